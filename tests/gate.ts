@@ -112,14 +112,16 @@ const mostlyWaits = (file: string): boolean =>
 
 type Environment = Readonly<Record<string, string>>;
 /** All tests use io_uring. These run again with each other kind of socket. */
-const socketTests = ["protocol", "faults_client"].map((name) => `tests/cluster/${name}.test.ts`);
+const socketTests = ["protocol", "faults_client"].map(
+  (name) => `tests/cluster/protocol/${name}.test.ts`,
+);
 const otherSockets: readonly { readonly name: string; readonly env: Environment }[] = [
   { name: "epoll", env: { PGPOOL_IO_URING: "off" } },
   { name: "Bun's sockets", env: { PGPOOL_TEST_TRANSPORT: "bun" } },
 ];
 /** These run again with four workers. With faults_client that would take twice as long. */
 const workerTests = ["faults_backend", "faults_routing", "faults_service", "pipelines"].map(
-  (name) => `tests/cluster/${name}.test.ts`,
+  (name) => `tests/cluster/protocol/${name}.test.ts`,
 );
 /** Their durations are not recorded. */
 const withFourWorkers = (files: readonly string[]) =>
@@ -161,7 +163,7 @@ function chooseScratch(): string {
 
 /**
  * Tells all test files where to make their directories, and gives them one folder for what initdb makes
- * (tests/cluster/data_templates.ts).
+ * (tests/cluster/harness/data_templates.ts).
  */
 function shareFolders(): void {
   const { PGPOOL_TEST_SCRATCH = chooseScratch() } = process.env;

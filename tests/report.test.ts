@@ -55,7 +55,7 @@ describe("readReport()", () => {
 });
 
 test("the tests of failover and of replication get no second run", () => {
-  const marked = ["failover", "native_faults", "consistency"].map(
+  const marked = ["failover/failover", "replication/native_faults", "routing/consistency"].map(
     (name) => `tests/cluster/${name}.test.ts`,
   );
   for (const file of marked) {

@@ -6,7 +6,7 @@
  * `--functions` the costs of single functions are printed too (functions.ts).
  */
 import { parseArgs } from "node:util";
-import { mustRun, Postgres, Scope } from "../cluster/harness.ts";
+import { mustRun, Postgres, Scope } from "../cluster/harness/harness.ts";
 import { contendersFor, renderAims } from "./aims.ts";
 import { allCases, type BenchContext, type Case, copyFile } from "./cases.ts";
 import {

@@ -1,6 +1,12 @@
 /** The cases of the bench. Each one runs one program once and returns a sample. */
 import { join } from "node:path";
-import { cString, eventually, frame, type Postgres, RawClient } from "../cluster/harness.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  type Postgres,
+  RawClient,
+} from "../cluster/harness/harness.ts";
 import { benchRole, type Contender, type Setting } from "./contenders.ts";
 import { memoryMb, ownMemoryMb, type PgbenchOptions, pgbench, psqlSeconds } from "./measure.ts";
 import type { Sample } from "./table.ts";

@@ -3,7 +3,7 @@
  * reads on a standby, and writes.
  */
 import { parseArgs } from "node:util";
-import { mustRun, Pgpool, Postgres, Scope } from "../cluster/harness.ts";
+import { mustRun, Pgpool, Postgres, Scope } from "../cluster/harness/harness.ts";
 import { runPaired } from "./paired.ts";
 import { renderReport } from "./table.ts";
 

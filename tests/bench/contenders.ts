@@ -19,7 +19,7 @@ import {
   type Scope,
   type ServerCertificate,
   serverCertificate,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 export const contenderNames = [
   "direct",

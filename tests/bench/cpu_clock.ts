@@ -1,7 +1,7 @@
 /** Reads the processor time of other processes, and of the whole machine. */
 import { dlopen, FFIType, ptr } from "bun:ffi";
 import { readFileSync } from "node:fs";
-import { processTree } from "../cluster/machine.ts";
+import { processTree } from "../cluster/harness/machine.ts";
 
 export const ticksPerSecond = 100; // USER_HZ, which is 100 on every Linux
 

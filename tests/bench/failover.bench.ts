@@ -17,8 +17,8 @@ import {
   RawClient,
   Scope,
   superuser,
-} from "../cluster/harness.ts";
-import { WriteLoad } from "../cluster/write_load.ts";
+} from "../cluster/harness/harness.ts";
+import { WriteLoad } from "../cluster/harness/write_load.ts";
 import { cell, markdown, percentile, spread } from "./table.ts";
 
 const usage = `usage: npm run bench:failover -- [options]

@@ -14,7 +14,7 @@ import {
   writeFileSync,
 } from "node:fs";
 import { join } from "node:path";
-import { mustRun, processTree } from "../cluster/machine.ts";
+import { mustRun, processTree } from "../cluster/harness/machine.ts";
 import { cpuClockOf, ticksPerSecond } from "./cpu_clock.ts";
 import { sampleOf, transactionsIn } from "./pgbench_log.ts";
 import type { Sample } from "./table.ts";

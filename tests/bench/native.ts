@@ -10,7 +10,7 @@ import {
   Postgres,
   type Program,
   Scope,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 import { startRelay } from "./contenders.ts";
 import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
 import type { CaseResult } from "./table.ts";

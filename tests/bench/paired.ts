@@ -3,7 +3,7 @@
  * round runs all of them: in turns of a fraction of a second or, when they write the same database, one after
  * the other.
  */
-import { type Postgres, superuser } from "../cluster/harness.ts";
+import { type Postgres, superuser } from "../cluster/harness/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";
 import type { CaseResult, Sample } from "./table.ts";
 import { Turns } from "./turns.ts";

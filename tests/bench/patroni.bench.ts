@@ -17,8 +17,8 @@ import {
   Scope,
   superuser,
   type Target,
-} from "../cluster/harness.ts";
-import { WriteLoad } from "../cluster/write_load.ts";
+} from "../cluster/harness/harness.ts";
+import { WriteLoad } from "../cluster/harness/write_load.ts";
 import { cell, markdown, spread } from "./table.ts";
 
 const usage = `usage: npm run bench:patroni -- [options]

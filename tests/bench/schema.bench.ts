@@ -3,7 +3,7 @@
  * new pgpools, reads each table of a tenant once, and is paired with a new direct connection.
  */
 import { parseArgs } from "node:util";
-import { Pgpool, Postgres, RawClient, Scope, superuser } from "../cluster/harness.ts";
+import { Pgpool, Postgres, RawClient, Scope, superuser } from "../cluster/harness/harness.ts";
 import { TABLES_PER_SCHEMA, tenantSql } from "./large_schema.ts";
 
 const { values: args } = parseArgs({

@@ -1,5 +1,5 @@
 /** Measures one large transfer by psql: its rate, the proxy's memory, and how busy each program is. */
-import type { Postgres } from "../cluster/harness.ts";
+import type { Postgres } from "../cluster/harness/harness.ts";
 import type { Contender } from "./contenders.ts";
 import { cpuSeconds, endedChildrenSeconds, memoryMb, peakMemoryMb } from "./measure.ts";
 import type { Sample } from "./table.ts";

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { spawn, spawnSync } from "node:child_process";
 import { fileURLToPath } from "node:url";
-import { eventually, isRunning } from "../cluster/machine.ts";
+import { eventually, isRunning } from "../cluster/harness/machine.ts";
 import { Turns } from "./turns.ts";
 
 test("a program that fails keeps no other from working", async () => {

@@ -7,7 +7,7 @@ import { readFileSync } from "node:fs";
 import { loadavg } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { EtcdMembers } from "../cluster/etcd.ts";
+import { EtcdMembers } from "../cluster/harness/etcd.ts";
 import {
   type ConfigValue,
   canMakeNetworks,
@@ -21,8 +21,8 @@ import {
   Scope,
   superuser,
   TestNetwork,
-} from "../cluster/harness.ts";
-import { WatchdogCluster, type WatchdogNode } from "../cluster/watchdog_cluster.ts";
+} from "../cluster/harness/harness.ts";
+import { WatchdogCluster, type WatchdogNode } from "../cluster/harness/watchdog_cluster.ts";
 import { cell, markdown, spread } from "./table.ts";
 
 const usage = `usage: npm run bench:watchdog -- [options]

@@ -13,7 +13,7 @@ import {
   Postgres,
   Scope,
   usualChecks,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 import { memoryMb } from "./measure.ts";
 import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
 import { absolute, cell, type Metric, markdown, ratios } from "./table.ts";

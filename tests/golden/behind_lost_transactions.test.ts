@@ -2,9 +2,9 @@
 import { describe, expect, test } from "bun:test";
 import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
 import { messageOf } from "./conversation.ts";
-import { traceOf } from "./model_play.ts";
-import { ModelPostgres } from "./model_postgres.ts";
-import { ModelStore } from "./model_sql.ts";
+import { traceOf } from "./model/model_play.ts";
+import { ModelPostgres } from "./model/model_postgres.ts";
+import { ModelStore } from "./model/model_sql.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));

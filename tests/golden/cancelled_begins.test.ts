@@ -8,9 +8,9 @@ import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
 import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
 import { sharingOn } from "./lending.ts";
-import { traceOf } from "./model_play.ts";
-import { ModelPostgres } from "./model_postgres.ts";
-import { ModelStore } from "./model_sql.ts";
+import { traceOf } from "./model/model_play.ts";
+import { ModelPostgres } from "./model/model_postgres.ts";
+import { ModelStore } from "./model/model_sql.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });

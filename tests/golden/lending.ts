@@ -13,7 +13,7 @@ import {
   SharedStatements,
   type StatementSharing,
 } from "../../proxy/session/statements/shared_statements.ts";
-import type { ModelPostgres } from "./model_postgres.ts";
+import type { ModelPostgres } from "./model/model_postgres.ts";
 
 export class Lending {
   readonly #servers: ModelPostgres[];

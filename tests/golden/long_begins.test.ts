@@ -1,6 +1,6 @@
 /** A query string that begins a transaction is refused while it waits, and is too long for pgpool to read or to analyse. */
 import { describe, expect, test } from "bun:test";
-import { query } from "./model_scripts.ts";
+import { query } from "./model/model_scripts.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 
 const values = `INSERT INTO t VALUES ('${"x".repeat(100_000)}');`;

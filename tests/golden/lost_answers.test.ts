@@ -8,7 +8,7 @@ import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { fieldOf } from "../../proxy/session/protocol/server_frames.ts";
 import { messageOf } from "./conversation.ts";
-import { alone } from "./model_play.ts";
+import { alone } from "./model/model_play.ts";
 import { insert, read } from "./replicating_pair.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 

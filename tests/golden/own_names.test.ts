@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { FrameDecoder } from "../../core/wire/frame.ts";
-import { alone, traceOf } from "./model_play.ts";
+import { alone, traceOf } from "./model/model_play.ts";
 import {
   bind,
   closeOf,
@@ -15,7 +15,7 @@ import {
   runs,
   type Script,
   sync,
-} from "./model_scripts.ts";
+} from "./model/model_scripts.ts";
 import { concat, Stage } from "./stage.ts";
 
 const read = "PREPARE a AS SELECT 7";

@@ -1,7 +1,7 @@
 /** The definitions that a prepared transaction has changed become visible with COMMIT PREPARED. */
 import { describe, expect, spyOn, test } from "bun:test";
 import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
-import { bind, execute, parse, query, sync } from "./model_scripts.ts";
+import { bind, execute, parse, query, sync } from "./model/model_scripts.ts";
 import { concat, Stage } from "./stage.ts";
 
 const alter = "ALTER TABLE t ALTER n TYPE bigint";

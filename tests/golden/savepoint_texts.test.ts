@@ -2,8 +2,8 @@
 import { test } from "bun:test";
 import fc from "fast-check";
 import { messageOf } from "./conversation.ts";
-import { chance, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
-import { query } from "./model_scripts.ts";
+import { chance, checkInTurn, numRuns, seed, timeoutMs } from "./model/model_play.ts";
+import { query } from "./model/model_scripts.ts";
 
 const insert = "INSERT INTO t VALUES (1)";
 const looks = ["SELECT n FROM t", "SHOW statement_timeout"];

@@ -9,9 +9,9 @@ import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { parseOf } from "../../proxy/session/protocol/own_messages.ts";
 import { noCode } from "../proxy/transaction_pool/no_code.ts";
-import { ModelPostgres } from "./model_postgres.ts";
-import { query } from "./model_scripts.ts";
-import { ModelStore } from "./model_sql.ts";
+import { ModelPostgres } from "./model/model_postgres.ts";
+import { query } from "./model/model_scripts.ts";
+import { ModelStore } from "./model/model_sql.ts";
 
 export const greeting = Buffer.concat([
   authenticationOk(),

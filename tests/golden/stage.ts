@@ -32,8 +32,8 @@ import { QuestionWaits } from "../../proxy/stats/question_waits.ts";
 import { parameterStatus } from "../core/wire/messages.ts";
 import { clusterOf, configOf, rulesOf, type Settings, trackingOf } from "../proxy/routing/rules.ts";
 import { Lending } from "./lending.ts";
-import { ModelPostgres } from "./model_postgres.ts";
-import { ModelStore } from "./model_sql.ts";
+import { ModelPostgres } from "./model/model_postgres.ts";
+import { ModelStore } from "./model/model_sql.ts";
 
 /** One for all tests: it is told nothing that another could see. */
 export const parser = await StatementParser.load();

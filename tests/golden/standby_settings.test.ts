@@ -5,9 +5,9 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
 import { messageOf } from "./conversation.ts";
-import { numRuns, seed, timeoutMs } from "./model_play.ts";
-import { mixed, query, type Script } from "./model_scripts.ts";
-import { ModelError } from "./model_sql.ts";
+import { numRuns, seed, timeoutMs } from "./model/model_play.ts";
+import { mixed, query, type Script } from "./model/model_scripts.ts";
+import { ModelError } from "./model/model_sql.ts";
 import { cancelled } from "./replicating_pair.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
 

@@ -1,7 +1,7 @@
 /** A standby on which the transaction has not begun follows the primary through its failures. */
 import { expect, test } from "bun:test";
-import { check, checkInTurn } from "./model_play.ts";
-import { parse, query, runs, type Script, sync } from "./model_scripts.ts";
+import { check, checkInTurn } from "./model/model_play.ts";
+import { parse, query, runs, type Script, sync } from "./model/model_scripts.ts";
 import { Stage, type StageNode } from "./stage.ts";
 
 const extended = (sql: string): Script => [parse("", sql), ...runs("")];

@@ -42,7 +42,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 const passwords: readonly (readonly [title: string, password: string])[] = [
   ["ASCII", "secret"],

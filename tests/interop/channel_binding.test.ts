@@ -16,7 +16,7 @@ import {
   serverCertificate,
   testNeeding,
   usualChecks,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 
 const hba = ["host all postgres all trust", "hostssl all all all scram-sha-256"];

@@ -12,7 +12,7 @@ import { loadConfig } from "../../core/config/load.ts";
 import type { Row } from "../../core/config/parameters/param.ts";
 import { paramNames, params } from "../../core/config/parameters/params.ts";
 import { meaningOf } from "../../core/config/value.ts";
-import { findProgram, runCommand, Scope, testNeeding } from "../cluster/harness.ts";
+import { findProgram, runCommand, Scope, testNeeding } from "../cluster/harness/harness.ts";
 
 const pgpoolTest = await testNeeding("pgpool2");
 

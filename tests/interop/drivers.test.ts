@@ -6,7 +6,13 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { join } from "node:path";
-import { everyPostgres, findPython, mustRun, Scope, testNeeding } from "../cluster/harness.ts";
+import {
+  everyPostgres,
+  findPython,
+  mustRun,
+  Scope,
+  testNeeding,
+} from "../cluster/harness/harness.ts";
 import { nodePostgres } from "./node_postgres.ts";
 import { postgresJs } from "./postgres_js.ts";
 import { type Route, routeEnv, startTopology, type Topology, untilAsleep } from "./topology.ts";

@@ -9,8 +9,8 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { checked, telling } from "../cluster/failover_stage.ts";
-import { findPython, Scope, testNeeding } from "../cluster/harness.ts";
+import { checked, telling } from "../cluster/harness/failover_stage.ts";
+import { findPython, Scope, testNeeding } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { type Route, routeEnv, startRoute, startServers } from "./topology.ts";
 

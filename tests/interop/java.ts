@@ -1,6 +1,6 @@
 /** Compiles the Java programs of the tests, which use pgjdbc. */
 import { basename, delimiter } from "node:path";
-import { mustRun, type Scope } from "../cluster/harness.ts";
+import { mustRun, type Scope } from "../cluster/harness/harness.ts";
 
 const jar = "/usr/share/java/postgresql.jar";
 /** These suit a program that runs for seconds. */

@@ -2,8 +2,8 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { mustRun, testNeeding } from "../cluster/harness.ts";
-import { withReplicas } from "../cluster/replicated_stage.ts";
+import { mustRun, testNeeding } from "../cluster/harness/harness.ts";
+import { withReplicas } from "../cluster/harness/replicated_stage.ts";
 import { routeEnv } from "./topology.ts";
 
 const pgbenchTest = await testNeeding("dist/pgpool", "pgbench", "psql");

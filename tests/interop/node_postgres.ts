@@ -1,6 +1,6 @@
 /** The script of the driver tests for node-postgres. */
 import pg from "pg";
-import { cancelRequest, eventually, int32s, RawClient } from "../cluster/harness.ts";
+import { cancelRequest, eventually, int32s, RawClient } from "../cluster/harness/harness.ts";
 import { Transcript } from "./transcript.ts";
 
 /** Members of pg.Client that its types lack, and that a cancel request needs. */

@@ -7,7 +7,14 @@
 import { afterAll, beforeAll, test } from "bun:test";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
-import { findPython, mustRun, Pgpool, Postgres, Scope, testNeeding } from "../cluster/harness.ts";
+import {
+  findPython,
+  mustRun,
+  Pgpool,
+  Postgres,
+  Scope,
+  testNeeding,
+} from "../cluster/harness/harness.ts";
 
 const { ROUNDS = "20" } = process.env;
 const deadlineMs = 60_000 + 1000 * Number(ROUNDS);

@@ -11,7 +11,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 const npmTest = await testNeeding("postgres", "git");
 const debianTest = await testNeeding("postgres", "dist/pgpool", "dpkg-deb");

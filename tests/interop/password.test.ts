@@ -18,7 +18,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 import { lookupPassword } from "../core/auth/passwords.ts";
 
 const toolTest = await testNeeding("pgpool2");

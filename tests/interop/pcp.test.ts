@@ -17,7 +17,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 const pcpTest = await testNeeding("pgpool2", "postgres", "dist/pgpool");
 

@@ -4,7 +4,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { mustRun, Scope, superuser, testNeeding } from "../cluster/harness.ts";
+import { mustRun, Scope, superuser, testNeeding } from "../cluster/harness/harness.ts";
 import { type Route, routeEnv, startTopology, type Topology } from "./topology.ts";
 
 const pgbenchTest = await testNeeding("pgbench");

@@ -17,7 +17,7 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 const setupTest = await testNeeding(
   "dist/pgpool",

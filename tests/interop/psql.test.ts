@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { runCommand, Scope, testNeeding } from "../cluster/harness.ts";
+import { runCommand, Scope, testNeeding } from "../cluster/harness/harness.ts";
 import {
   type Route,
   routeEnv,

@@ -4,8 +4,8 @@
  * through pgpool as straight from PostgreSQL. What may differ, and why, is in regress_accepted.json.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { missing, Scope } from "../cluster/harness.ts";
-import { findPostgres } from "../cluster/postgres.ts";
+import { missing, Scope } from "../cluster/harness/harness.ts";
+import { findPostgres } from "../cluster/harness/postgres.ts";
 import {
   type Comparison,
   compareRuns,

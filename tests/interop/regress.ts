@@ -5,8 +5,8 @@
 import { mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { parseArgs } from "node:util";
-import { Scope } from "../cluster/machine.ts";
-import { findPostgres } from "../cluster/postgres.ts";
+import { Scope } from "../cluster/harness/machine.ts";
+import { findPostgres } from "../cluster/harness/postgres.ts";
 import {
   type Comparison,
   compareRuns,

@@ -5,9 +5,9 @@
  */
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { eventually, mustRun, runCommand, type Scope, tail } from "../cluster/machine.ts";
-import { Pgpool, usualChecks } from "../cluster/pgpool.ts";
-import { Postgres, superuser } from "../cluster/postgres.ts";
+import { eventually, mustRun, runCommand, type Scope, tail } from "../cluster/harness/machine.ts";
+import { Pgpool, usualChecks } from "../cluster/harness/pgpool.ts";
+import { Postgres, superuser } from "../cluster/harness/postgres.ts";
 import type { RegressSuite } from "./regress_source.ts";
 
 /**

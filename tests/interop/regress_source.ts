@@ -15,8 +15,8 @@ import {
 } from "node:fs";
 import { homedir } from "node:os";
 import { join } from "node:path";
-import { findProgram, isExecutable, mustRun, runCommand } from "../cluster/machine.ts";
-import type { PostgresInstall } from "../cluster/postgres.ts";
+import { findProgram, isExecutable, mustRun, runCommand } from "../cluster/harness/machine.ts";
+import type { PostgresInstall } from "../cluster/harness/postgres.ts";
 
 /** Paths in the cache. A run must not change the files there. */
 export type RegressSuite = {

@@ -6,7 +6,7 @@
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
-import { findPython, mustRun, patient, Scope, testNeeding } from "../cluster/harness.ts";
+import { findPython, mustRun, patient, Scope, testNeeding } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { nodePostgres } from "./sharing/node_postgres.ts";
 import { postgresJs } from "./sharing/postgres_js.ts";

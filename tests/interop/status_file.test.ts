@@ -13,7 +13,7 @@ import {
   pcpAdmin,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 const interopTest = await testNeeding("pgpool2", "postgres", "dist/pgpool");
 

@@ -12,7 +12,7 @@ import {
   type Scope,
   superuser,
   usualChecks,
-} from "../cluster/harness.ts";
+} from "../cluster/harness/harness.ts";
 
 export type Topology = {
   readonly primary: Postgres;

@@ -3,9 +3,15 @@
  * others join, vote, take over what was decided, and go on when a node leaves or dies.
  */
 import { expect } from "bun:test";
-import { script, untilStatuses } from "../cluster/failover_stage.ts";
-import { originalPgpool, ourBinary, Postgres, Scope, testNeeding } from "../cluster/harness.ts";
-import { WatchdogCluster, type WatchdogNode } from "../cluster/watchdog_cluster.ts";
+import { script, untilStatuses } from "../cluster/harness/failover_stage.ts";
+import {
+  originalPgpool,
+  ourBinary,
+  Postgres,
+  Scope,
+  testNeeding,
+} from "../cluster/harness/harness.ts";
+import { WatchdogCluster, type WatchdogNode } from "../cluster/harness/watchdog_cluster.ts";
 
 const mixedTest = await testNeeding("postgres", "dist/pgpool", "pgpool2");
 

@@ -15,8 +15,8 @@ import {
   runCommand,
   Scope,
   testNeeding,
-} from "../cluster/harness.ts";
-import { WatchdogCluster } from "../cluster/watchdog_cluster.ts";
+} from "../cluster/harness/harness.ts";
+import { WatchdogCluster } from "../cluster/harness/watchdog_cluster.ts";
 
 const cliTest = await testNeeding("pgpool2", "dist/pgpool");
 

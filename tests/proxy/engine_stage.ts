@@ -7,7 +7,7 @@ import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Engine, EngineOptions } from "../../proxy/engine/engine.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
-import { ModelStore } from "../golden/model_sql.ts";
+import { ModelStore } from "../golden/model/model_sql.ts";
 import { SharedServer } from "../golden/shared_server.ts";
 import { parser } from "../golden/stage.ts";
 import { memoryEngine } from "./memory_engine.ts";

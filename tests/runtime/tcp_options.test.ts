@@ -13,7 +13,7 @@ import { addressOf, libc } from "../../proxy/transport/kernel/libc.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { withTcpOptions } from "../../proxy/transport/tcp_options.ts";
-import { Scope, serverCertificate } from "../cluster/harness.ts";
+import { Scope, serverCertificate } from "../cluster/harness/harness.ts";
 
 function optionsOf(descriptor: number) {
   return [TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT, TCP_USER_TIMEOUT].map((option) => {

@@ -11,7 +11,7 @@ import {
   removePidFile,
   writePidFile,
 } from "../../../cmd/cli/pid_file.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 let dir = "";
 let path = "";

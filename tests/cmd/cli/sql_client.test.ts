@@ -2,9 +2,9 @@
 import { expect, spyOn, test } from "bun:test";
 import { SqlClient } from "../../../cmd/cli/sql_client.ts";
 import { tlsFromEnvironment } from "../../../cmd/cli/sql_tls.ts";
-import { Scope } from "../../cluster/machine.ts";
-import { MockPostgres, type MockScript } from "../../cluster/mock_postgres.ts";
-import { frame, int32s } from "../../cluster/raw_peer.ts";
+import { Scope } from "../../cluster/harness/machine.ts";
+import { MockPostgres, type MockScript } from "../../cluster/harness/mock_postgres.ts";
+import { frame, int32s } from "../../cluster/harness/raw_peer.ts";
 
 const login = { user: "app", database: "appdb" };
 

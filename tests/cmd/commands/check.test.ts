@@ -4,7 +4,7 @@ import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { main } from "../../../cmd/main.ts";
-import { freePort } from "../../cluster/harness.ts";
+import { freePort } from "../../cluster/harness/harness.ts";
 import { makeCertificates } from "../../runtime/certificates.ts";
 
 let dir = "";

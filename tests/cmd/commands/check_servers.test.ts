@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { checkServers, withServers } from "../../../cmd/commands/check_servers.ts";
 import { loadConfig } from "../../../core/config/load.ts";
-import { freePort } from "../../cluster/machine.ts";
+import { freePort } from "../../cluster/harness/machine.ts";
 
 const files = { configFile: "/c", hbaFile: undefined, pcpFile: undefined, keyFile: undefined };
 

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { pidFileOf } from "../../../cmd/cli/load_config.ts";
 import { daemonArgs, stopSignal } from "../../../cmd/commands/pgpool.ts";
 import { main } from "../../../cmd/main.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 let dir = "";
 let conf = "";

@@ -9,7 +9,7 @@ import { readChoice } from "../../../cmd/setup/setup.ts";
 import * as files from "../../../cmd/setup/setup_files.ts";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { loadConfig } from "../../../core/config/load.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 const plan: files.SetupPlan = {
   dir: "/x/y",

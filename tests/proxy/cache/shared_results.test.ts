@@ -4,7 +4,7 @@ import fc from "fast-check";
 import { Versioned } from "../../../proxy/cache/cached_database.ts";
 import type { SharedMemory } from "../../../proxy/cache/shared_memory.ts";
 import { SharedResults } from "../../../proxy/cache/shared_results.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 import { collisions } from "../../collisions.ts";
 import { randomOf } from "../../random.ts";
 

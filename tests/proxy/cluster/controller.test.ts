@@ -4,7 +4,7 @@ import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import type { BackendConfig } from "../../../core/config/schema.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 /** The backends of a pgpool.conf with these ports and weights. */
 function backendsOf(...nodes: readonly { readonly port: number; readonly weight?: number }[]) {

@@ -3,7 +3,7 @@ import type { Log } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { Told } from "../../../core/cluster/patroni.ts";
 import { Members } from "../../../proxy/cluster/members.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 const told = (...names: readonly string[]): Told => ({
   members: names.map((name) => ({ name, host: `h-${name}`, port: 5432 })),

@@ -2,9 +2,9 @@ import { afterAll, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { loadConfig } from "../../../core/config/load.ts";
 import { dnsSource, type PatroniTls, patroniSource } from "../../../proxy/cluster/sources.ts";
-import { serverCertificate } from "../../cluster/certificate.ts";
-import { Scope } from "../../cluster/machine.ts";
-import { nameServer } from "../../cluster/name_server.ts";
+import { serverCertificate } from "../../cluster/harness/certificate.ts";
+import { Scope } from "../../cluster/harness/machine.ts";
+import { nameServer } from "../../cluster/harness/name_server.ts";
 
 function configOf(lines: Readonly<Record<string, string | number>>) {
   const text = Object.entries(lines)

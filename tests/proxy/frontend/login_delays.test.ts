@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import type { LoginAttempt } from "../../../core/auth/failed_logins.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { LoginDelays } from "../../../proxy/frontend/login_delays.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 
 const ann = { user: "ann", address: "10.0.0.7" };
 const wrong = { hasAnswered: true, sqlstate: "28P01" };

@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { createLog } from "../../../core/log/log.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { ModelStore } from "../../golden/model_sql.ts";
+import { ModelStore } from "../../golden/model/model_sql.ts";
 import { SharedServer } from "../../golden/shared_server.ts";
 import { parser } from "../../golden/stage.ts";
 import { EngineClient, letIn, MemoryConn } from "../engine_stage.ts";

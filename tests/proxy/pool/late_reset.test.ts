@@ -1,4 +1,4 @@
-/** What a connection with a late reset passes on. tests/cluster/late_reset.test.ts has real servers. */
+/** What a connection with a late reset passes on. tests/cluster/pooling/late_reset.test.ts has real servers. */
 import { expect, jest, test } from "bun:test";
 import {
   commandComplete,

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import type { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
 import { Meter, Meters } from "../../../proxy/stats/meter.ts";
-import { execute, flush, parse, sync } from "../../cluster/messages.ts";
+import { execute, flush, parse, sync } from "../../cluster/harness/messages.ts";
 
 const link = {} as NodeLink;
 const query = new TextEncoder().encode("Q....");

@@ -7,7 +7,7 @@ import { LateReports } from "../../../proxy/transaction_pool/late_reports.ts";
 import { LeadingStatements } from "../../../proxy/transaction_pool/leading_statements.ts";
 import { reportedOf } from "../../../proxy/transaction_pool/reported.ts";
 import { parameterStatus } from "../../core/wire/messages.ts";
-import { query, sync } from "../../golden/model_scripts.ts";
+import { query, sync } from "../../golden/model/model_scripts.ts";
 
 const zone = (value: string) => parameterStatus("TimeZone", value);
 const complete = (tag: string) => encodeBackend({ kind: "CommandComplete", tag });

@@ -2,7 +2,7 @@
 import { afterEach, expect, test } from "bun:test";
 import { createServer } from "node:net";
 import { Presence, type Watched } from "../../../watchdog/etcd/presence.ts";
-import { eventually, freePort, pause } from "../../cluster/machine.ts";
+import { eventually, freePort, pause } from "../../cluster/harness/machine.ts";
 
 const open: Presence[] = [];
 afterEach(() => {

@@ -4,7 +4,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { EtcdService } from "../../../watchdog/etcd/service.ts";
-import { eventually, freePort } from "../../cluster/machine.ts";
+import { eventually, freePort } from "../../cluster/harness/machine.ts";
 import { playGateway } from "./gateway.ts";
 import { rulesOf } from "./world.ts";
 

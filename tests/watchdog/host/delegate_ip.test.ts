@@ -9,7 +9,7 @@ import {
   type EscalationSettings,
   interfaceCommand,
 } from "../../../watchdog/host/delegate_ip.ts";
-import { eventually } from "../../cluster/machine.ts";
+import { eventually } from "../../cluster/harness/machine.ts";
 import { runWithFewDescriptors } from "../../without_descriptors.ts";
 
 const log: Log = { enabled: () => false, write: () => {}, as: () => log };

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { Heartbeats } from "../../../watchdog/lifecheck/heartbeats.ts";
-import { eventually, freePort } from "../../cluster/machine.ts";
+import { eventually, freePort } from "../../cluster/harness/machine.ts";
 
 test("a heartbeat goes to the known address of a name, without the name server", async () => {
   const port = await freePort();

@@ -8,7 +8,7 @@ import { connect } from "node:tls";
 import type { WatchdogEvent } from "../../../watchdog/election/node.ts";
 import { Links, type WatchdogTls } from "../../../watchdog/network/links.ts";
 import { encodePacket } from "../../../watchdog/protocol/wire.ts";
-import { freePort } from "../../cluster/machine.ts";
+import { freePort } from "../../cluster/harness/machine.ts";
 import { type Certificates, makeCertificates, type Pair } from "../../runtime/certificates.ts";
 import { infoOf } from "../node.ts";
 

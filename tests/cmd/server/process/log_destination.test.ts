@@ -7,7 +7,7 @@ import {
   openLogDestination,
 } from "../../../../cmd/server/process/log_destination.ts";
 import { createLog } from "../../../../core/log/log.ts";
-import { eventually } from "../../../cluster/machine.ts";
+import { eventually } from "../../../cluster/harness/machine.ts";
 import { runWithFewDescriptors } from "../../../without_descriptors.ts";
 
 const HOUR = 3_600_000;

@@ -3,8 +3,8 @@ import fc from "fast-check";
 import { isTimeWord, mayBeTimeWord, momentText } from "../../../../core/sql/syntax/time_of_day.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { timeIn, timeQuestion } from "../../../../proxy/session/replication/time_question.ts";
-import { MODEL_TIME, ModelPostgres } from "../../../golden/model_postgres.ts";
-import { ModelStore } from "../../../golden/model_sql.ts";
+import { MODEL_TIME, ModelPostgres } from "../../../golden/model/model_postgres.ts";
+import { ModelStore } from "../../../golden/model/model_sql.ts";
 
 test.each([
   [0, "2000-01-01 00:00:00.000000+00"],

@@ -1,7 +1,7 @@
 /** A statement is known by its whole text: no client can make one that is taken for another's. */
 import { expect, test } from "bun:test";
 import { SharedStatements } from "../../../../proxy/session/statements/shared_statements.ts";
-import { parse } from "../../../cluster/messages.ts";
+import { parse } from "../../../cluster/harness/messages.ts";
 import { collisions } from "../../../collisions.ts";
 
 test.each(collisions)("texts of the same %s are two statements", (_, one, other) => {

@@ -16,7 +16,7 @@ import {
   parse,
   query,
   sync,
-} from "../../../../golden/model_scripts.ts";
+} from "../../../../golden/model/model_scripts.ts";
 
 const parser = await StatementParser.load();
 const byId = "SELECT n FROM t WHERE id = ";

@@ -1,0 +1,17 @@
+/** What the query cache reads in the catalogs of a server. */
+import { expect, test } from "bun:test";
+import { cacheSql, databaseAnswer } from "../../../proxy/cache/cache_questions.ts";
+import { Postgres, Scope } from "../harness/harness.ts";
+
+test("a trigger in C may write anything, with and without PL/pgSQL in the database", async () => {
+  await using scope = new Scope();
+  const server = await Postgres.create(scope);
+  await server.sql(
+    `CREATE TABLE t (a int); CREATE TRIGGER c BEFORE UPDATE ON t
+     FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()`,
+  );
+  const answer = async () => databaseAnswer(await server.value(cacheSql([{ kind: "database" }])));
+  expect(await answer()).toMatchObject({ odd: false, wild: ["t"] });
+  await server.sql("DROP EXTENSION plpgsql");
+  expect(await answer()).toMatchObject({ odd: false, wild: ["t"] });
+}, 60_000);

@@ -1,0 +1,178 @@
+/** The primary changes while the former one still takes writes: that server acknowledges nothing more. */
+// No second run: rows may be lost, or differ between servers.
+
+import { expect } from "bun:test";
+import {
+  pcp,
+  primaryOf,
+  rejoin,
+  statuses,
+  type Team,
+  withPgpool,
+  withTeam,
+} from "../harness/failover_stage.ts";
+import {
+  eventually,
+  Postgres,
+  RawClient,
+  Scope,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
+import { bind, execute, flush, parse, sync } from "../harness/messages.ts";
+import { gatherResult } from "../harness/raw_client.ts";
+import { cString, frame } from "../harness/raw_peer.ts";
+import { untilWorkersLeft } from "../harness/worker_processes.ts";
+
+const pgTest = await testNeeding("postgres", "dist/pgpool");
+const rewindTest = await testNeeding("postgres (system)", "dist/pgpool");
+const login = { user: superuser, database: "test" };
+const insert = "INSERT INTO acked VALUES (1)";
+
+/** Each begins a write, and returns the messages that would commit it. */
+const writes: Record<string, (client: RawClient) => Promise<Uint8Array[]>> = {
+  block: async (client) => {
+    for (const sql of ["BEGIN", insert]) await client.rows(sql);
+    return [frame("Q", cString("COMMIT"))];
+  },
+  relayed: async (client) => {
+    for (let i = 0; i < 10; i++)
+      for (const sql of ["BEGIN", "DELETE FROM acked", "COMMIT"]) await client.rows(sql);
+    for (const sql of ["BEGIN", "DELETE FROM acked"]) await client.rows(sql);
+    return [frame("Q", cString("COMMIT"))];
+  },
+  pipeline: async (client) => {
+    client.send(parse("", insert), bind(""), execute(), flush);
+    await client.until("C");
+    return [sync];
+  },
+  copy: async (client) => {
+    client.send(frame("Q", cString("COPY acked FROM STDIN")));
+    await client.until("G");
+    return [frame("d", Buffer.from("1\n")), frame("c")];
+  },
+};
+
+/** Begins all writes, lets `depose` make node 1 the primary, and tries to commit them. */
+async function expectNoCommit({ nodes, pgpool, scope }: Team, depose: () => Promise<unknown>) {
+  const connect = async () => {
+    const client = await RawClient.login(pgpool.tcp, login);
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  const idle = await connect();
+  const begun = [];
+  for (const [name, begin] of Object.entries(writes)) {
+    const client = await connect();
+    begun.push({ name, client, end: await begin(client) });
+  }
+  await depose();
+  const codes: Record<string, string | undefined> = {};
+  for (const { name, client, end } of begun) {
+    client.send(...end);
+    codes[name] = gatherResult(await client.until("Z")).errors[0]?.C;
+  }
+  expect(codes).toEqual({ block: "57P01", relayed: "57P01", pipeline: "57P01", copy: "57P01" });
+  for (const client of [idle, ...begun.map(({ client }) => client)]) await client.rows(insert);
+  const counts = nodes.map((node) => node.value("SELECT count(*) FROM acked"));
+  expect(await Promise.all(counts)).toEqual(["0", "5"]);
+}
+
+async function createTable({ nodes: [primary, standby] }: Team) {
+  if (primary === undefined || standby === undefined) throw new Error("a server is missing");
+  await primary.sql("CREATE TABLE acked (id int)");
+  await standby.catchUpWith(primary);
+  return { primary, standby };
+}
+
+for (const config of [
+  { pool_mode: "session" },
+  { pool_mode: "transaction", backend_weight1: 0, workers: 2 },
+])
+  pgTest(`a primary that may not be detached commits nothing, with ${JSON.stringify(config)}`, () =>
+    withTeam(1, { ...config, backend_flag0: "DISALLOW_TO_FAILOVER" }, async (team) => {
+      const { standby } = await createTable(team);
+      await expectNoCommit(team, async () => {
+        await standby.promote();
+        await team.pgpool.logged(/set new primary node: 1/);
+        if ("workers" in config) await untilWorkersLeft(team.nodes[0]);
+      });
+      expect(await statuses(team.pgpool)).toBe("up up");
+      expect(await team.pgpool.sql("TABLE acked")).toHaveLength(5);
+    }),
+  );
+
+pgTest("the primary is detached when a node is attached that was promoted after it", () =>
+  withTeam(1, {}, async (team) => {
+    const { standby } = await createTable(team);
+    await pcp(team.pgpool, "detach_node", "1");
+    await standby.promote();
+    await expectNoCommit(team, () => pcp(team.pgpool, "attach_node", "1"));
+    expect(await statuses(team.pgpool)).toBe("down up");
+  }),
+);
+
+pgTest(
+  "a transaction goes on when its own server is attached as an ALWAYS_PRIMARY node",
+  async () => {
+    await using scope = new Scope();
+    const server = await Postgres.create(scope);
+    await server.sql("CREATE TABLE acked (id int)");
+    const config = { backend_flag0: "ALWAYS_PRIMARY" };
+    await withPgpool(scope, [server, server], config, async ({ pgpool }) => {
+      await pcp(pgpool, "detach_node", "0");
+      expect(await primaryOf(pgpool)).toBe(1);
+      const client = await RawClient.login(pgpool.tcp, login);
+      scope.defer(() => client.destroy());
+      for (const sql of ["BEGIN", insert]) await client.rows(sql);
+      await pcp(pgpool, "attach_node", "0");
+      expect(await primaryOf(pgpool)).toBe(0);
+      for (const sql of [insert, "COMMIT", insert]) await client.rows(sql);
+      expect(await server.value("SELECT count(*) FROM acked")).toBe("3");
+    });
+  },
+);
+
+rewindTest("without sr_check_period a former primary gets reads again when it is a standby", () => {
+  const config = {
+    sr_check_period: 0,
+    backend_flag0: "DISALLOW_TO_FAILOVER",
+    backend_weight1: 0,
+  };
+  return withTeam(
+    1,
+    config,
+    async (team) => {
+      const { pgpool, scope } = team;
+      const { primary, standby } = await createTable(team);
+      const readPort = async () => {
+        const [{ port } = {}] = await pgpool.sql("SELECT inet_server_port() AS port");
+        return Number(port);
+      };
+      await pcp(pgpool, "detach_node", "1");
+      await standby.promote();
+      await pcp(pgpool, "attach_node", "1");
+      expect(await readPort()).toBe(standby.port);
+      await primary.stop();
+      await rejoin(primary, standby, "server0", scope);
+      await eventually(readPort, (port) => port === primary.port, { what: "a read on node 0" });
+    },
+    { settings: { wal_log_hints: "on" } },
+  );
+});
+
+pgTest("a former primary that is attached does not replace one that fails to answer", () =>
+  withTeam(1, { health_check_period: 0, connect_timeout: 1000 }, async (team) => {
+    const { pgpool } = team;
+    const { standby } = await createTable(team);
+    await standby.promote();
+    await eventually(
+      () => statuses(pgpool),
+      (found) => found === "down up",
+    );
+    standby.suspend();
+    await pcp(pgpool, "attach_node", "0").finally(() => standby.continue());
+    expect(pgpool.log()).not.toContain("set new primary node: 0");
+    expect(await primaryOf(pgpool)).toBe(1);
+  }),
+);

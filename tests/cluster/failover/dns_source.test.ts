@@ -1,0 +1,128 @@
+/** `cluster_source = dns`: each address of a name is a server, as a headless service of Kubernetes has them. */
+
+import { expect } from "bun:test";
+import { connect, createServer } from "node:net";
+import {
+  eventually,
+  freePort,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+  superuser,
+  tail,
+  testNeeding,
+} from "../harness/harness.ts";
+import { nameServer } from "../harness/name_server.ts";
+
+const pgTest = await testNeeding("postgres", "dist/pgpool");
+
+/** Pods have addresses of their own and one port: whoever connects there is led to the server. */
+async function lead(scope: Scope, host: string, port: number, { port: to }: Postgres) {
+  const server = createServer((client) => {
+    const behind = connect(to, "127.0.0.1");
+    client.pipe(behind).pipe(client);
+    client.on("error", () => behind.destroy());
+    behind.on("error", () => client.destroy());
+  });
+  await new Promise<void>((resolve) => server.listen(port, host, resolve));
+  scope.defer(() => void server.close());
+}
+
+/** The nodes that are there: `0 primary up, 2 standby up`. */
+async function nodesOf(pgpool: Pgpool): Promise<string> {
+  const rows = await pgpool.show("pool_nodes");
+  return rows
+    .map(
+      ({ node_id, role, status }) => `${node_id} ${role} ${status === "waiting" ? "up" : status}`,
+    )
+    .join(", ");
+}
+
+const untilNodes = (pgpool: Pgpool, wanted: string) =>
+  eventually(
+    () => nodesOf(pgpool),
+    (found) => found === wanted,
+    { deadlineMs: 20_000, what: `the nodes to be "${wanted}"` },
+  );
+
+const portSql = "SELECT inet_server_port() AS port";
+
+/** A session that reads on this server within a transaction. */
+async function readingOn({ port }: Postgres, pgpool: Pgpool): Promise<RawClient> {
+  const attempt = async () => {
+    const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+    await client.rows("BEGIN");
+    const [row] = await client.rows(portSql);
+    if (Number(Object.values(row ?? {})[0]) === port) return client;
+    await client.terminate();
+    return undefined;
+  };
+  const found = await eventually(attempt, Boolean, { what: "a session that reads there" });
+  if (found === undefined) throw new Error("unreachable: eventually returned what it refuses");
+  return found;
+}
+
+pgTest(
+  "a server that gets an address is served, one that loses its own is drained, and the primary is followed",
+  async () => {
+    await using scope = new Scope();
+    const primary = await Postgres.create(scope);
+    const [one, two] = [await primary.createStandby(), await primary.createStandby()];
+    const port = await freePort();
+    const hosts = ["127.0.7.1", "127.0.7.2", "127.0.7.3"] as const;
+    for (const [i, server] of [primary, one, two].entries()) {
+      await lead(scope, hosts[i] ?? "", port, server);
+    }
+    let addresses: readonly string[] = [hosts[0], hosts[1]];
+    const names = await nameServer(() => addresses);
+    scope.defer(() => names.close());
+    const pgpool = await Pgpool.create(scope, {
+      backends: [],
+      config: {
+        ...{
+          cluster_source: "dns",
+          dns_name: "db.test",
+          dns_port: port,
+          dns_server: names.address,
+        },
+        ...{
+          failover_on_backend_error: true,
+          health_check_period: 1,
+          health_check_user: superuser,
+        },
+      },
+    });
+    try {
+      await pgpool.untilServing();
+      await untilNodes(pgpool, "0 primary up, 1 standby up");
+      const client = await readingOn(one, pgpool);
+
+      addresses = [...hosts];
+      await untilNodes(pgpool, "0 primary up, 1 standby up, 2 standby up");
+      (await readingOn(two, pgpool)).destroy();
+
+      addresses = [hosts[0], hosts[2]];
+      await pgpool.logged(/node 1 is drained/);
+      await eventually(
+        () => nodesOf(pgpool),
+        (nodes) => nodes.includes("1 standby down"),
+      );
+      // The transaction that began there ends as it would have, and until then the server is waited for.
+      await client.rows("CREATE TABLE begun (a int)");
+      expect(pgpool.log()).not.toMatch(/shutdown host 127\.0\.7\.2/);
+      await client.rows("COMMIT");
+      await untilNodes(pgpool, "0 primary up, 2 standby up");
+      expect(await client.rows(portSql)).not.toEqual([{ port: `${one.port}` }]);
+      client.destroy();
+
+      await two.promote();
+      await primary.kill();
+      await untilNodes(pgpool, "0 standby down, 2 primary up");
+      await pgpool.sql("CREATE TABLE written (a int)");
+    } catch (error) {
+      throw new Error(`${error}\n${tail(pgpool.log(), 60)}`, { cause: error });
+    }
+  },
+  60_000,
+);

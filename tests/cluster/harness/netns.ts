@@ -1,0 +1,76 @@
+/**
+ * Hosts in network namespaces (cmd/demo/demo_network.ts) whose network can fail: links can be cut, lose packets
+ * or work in one direction only. The network is removed in every case, and the next test removes that of a
+ * killed one.
+ */
+import {
+  freeSubnet,
+  HostNetwork,
+  INTERFACE,
+  ip,
+  whyNoNetworks,
+} from "../../../cmd/demo/demo_network.ts";
+import { findProgram, mustRun, runCommand, type Scope } from "./machine.ts";
+
+export class TestNetwork extends HostNetwork {
+  /** Makes a bridge with `count` hosts. The scope removes it at its end. */
+  static async create(scope: Scope, count: number): Promise<TestNetwork> {
+    const network = new TestNetwork(await freeSubnet(), count);
+    scope.defer(() => network.remove());
+    return await network.build();
+  }
+
+  /** The state as the host itself sees it. */
+  async setInterface(index: number, state: "up" | "down"): Promise<void> {
+    await ip("-n", this.host(index).namespace, "link", "set", INTERFACE, state);
+  }
+
+  /** Cuts the host off. Its own link stays up. */
+  async isolate(...indexes: readonly number[]): Promise<void> {
+    for (const index of indexes) await ip("link", "set", this.host(index).port, "nomaster");
+  }
+
+  async rejoin(...indexes: readonly number[]): Promise<void> {
+    for (const index of indexes) {
+      await ip("link", "set", this.host(index).port, "master", this.bridge);
+    }
+  }
+
+  /** Cuts or restores the whole network with this machine's way to the hosts. */
+  async setBridge(state: "up" | "down"): Promise<void> {
+    await ip("link", "set", this.bridge, state);
+  }
+
+  /**
+   * Drops packets from `from` to `to`, but not the answers to `to`: a link that works in one direction
+   * only.
+   */
+  async cutOneWay(from: number, to: number): Promise<void> {
+    await this.#filter(to, `ip saddr ${this.host(from).address} drop`);
+  }
+
+  /** Drops a share of what arrives at the host. */
+  async lose(index: number, percent: number): Promise<void> {
+    await this.#filter(index, `numgen random mod 100 < ${percent} drop`);
+  }
+
+  async #filter(index: number, rule: string): Promise<void> {
+    const { namespace } = this.host(index);
+    const nft = (text: string) => mustRun(["ip", "netns", "exec", namespace, "nft", text]);
+    await nft("add table inet faults");
+    await nft("add chain inet faults arriving { type filter hook input priority 0 ; }");
+    await nft(`add rule inet faults arriving ${rule}`);
+  }
+
+  /** Ends losses and one-way cuts of every host. */
+  async unfilter(): Promise<void> {
+    for (const { namespace } of this.hosts) {
+      // This fails when there are none, which is right too.
+      await runCommand(["ip", "netns", "exec", namespace, "nft", "delete table inet faults"]);
+    }
+  }
+}
+
+/** Whether this process may make namespaces and bridges here. */
+export const canMakeNetworks = (): boolean =>
+  findProgram("nft") !== undefined && whyNoNetworks() === undefined;

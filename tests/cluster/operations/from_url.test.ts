@@ -1,0 +1,169 @@
+/** `pgpool serve URL`, `pgpool init URL` and overrides, with an unprivileged role on TLS-only servers. */
+import { expect } from "bun:test";
+import { existsSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { parsePid } from "../../../cmd/cli/pid_file.ts";
+import { Authority } from "../harness/authority.ts";
+import {
+  eventually,
+  freePort,
+  mustRun,
+  ourBinary,
+  Postgres,
+  processTree,
+  runCommand,
+  Scope,
+  testNeeding,
+} from "../harness/harness.ts";
+
+const test = await testNeeding("dist/pgpool", "postgres", "openssl", "psql", "pgbench");
+const binary = ourBinary()?.path ?? "";
+const password = "s3cret:@/é";
+
+async function prepare(scope: Scope) {
+  const { owner } = scope;
+  const ca = await Authority.create(scope, "ca");
+  const { cert, key } = await ca.issue("localhost");
+  const primary = await Postgres.create(scope, {
+    settings: { ssl: "on", ssl_cert_file: cert, ssl_key_file: key },
+    hba: ["hostssl shop app 127.0.0.1/32 scram-sha-256"],
+  });
+  await primary.sql(`CREATE ROLE app LOGIN PASSWORD '${password}'`);
+  await primary.sql("CREATE DATABASE shop OWNER app");
+  const urlOf = ({ port }: { port: number }, secret = password, root = ca.cert) =>
+    `postgres://app:${encodeURIComponent(secret)}@localhost:${port}/shop?sslmode=verify-full&sslrootcert=${root}`;
+  const run = (args: readonly string[], env = {}) => runCommand([binary, ...args], { owner, env });
+  const client = (program: string, args: readonly string[], PGPASSWORD = password) =>
+    mustRun([primary.program(program), ...args], { env: { PGPASSWORD } });
+  const sql = async (url: string, text: string, secret = password) =>
+    (await client("psql", ["-XAtc", text, url], secret)).trim();
+  /** Runs in an unwritable directory, without HOME. */
+  const serve = async (args: readonly string[], env = {}) => {
+    const port = await freePort();
+    const argv = ["env", "-C/", "-uHOME", binary, "serve", ...args, "-c", `port=${port}`] as const;
+    const logPath = join(scope.dir, `pgpool-${port}.log`);
+    const server = scope.start({ name: "pgpool", argv, env, owner, logPath });
+    const url = `postgres://app@localhost:${port}/shop`;
+    await server.untilReady(async () => server.log().includes(`ready at ${url}\n`));
+    return { server, url };
+  };
+  return { primary, urlOf, run, client, sql, serve };
+}
+
+const titleOf = (pid = 0) => readFileSync(`/proc/${pid}/cmdline`, "utf8");
+
+test("one URL serves pgbench, and survives a server restart, a reload and an upgrade", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, run, client, sql, serve } = await prepare(scope);
+  const passfile = join(scope.dir, "pgpass");
+  writeFileSync(passfile, `localhost:*:shop:app:${password.replace(":", "\\:")}`, { mode: 0o600 });
+  scope.giveToOwner(passfile);
+  const plain = await serve([urlOf(primary, "")], { PGPASSFILE: passfile });
+  await client("pgbench", ["-i", plain.url]);
+  expect(await client("pgbench", ["-c4", "-t10", "-Mprepared", plain.url])).toContain("40/40");
+  expect(plain.server.log()).not.toContain("WARNING");
+  await expect(sql(plain.url, "SELECT 1", "wrong")).rejects.toThrow("authentication failed");
+  await primary.stop();
+  await expect(sql(plain.url, "SELECT 1")).rejects.toThrow();
+  await primary.start();
+  await eventually(() => sql(plain.url, "SELECT 1"));
+
+  const pidFile = `-cpid_file_name=${scope.dir}/pid`;
+  scope.defer(async () => void (await run([pidFile, "-mi", "stop"])));
+  const args = [urlOf(primary), pidFile, "-cworkers=2", "-crecovery_password=s3cret"];
+  const { server, url } = await serve(args, { PGPOOL_PARAMS_DEFAULT_POOL_SIZE: "8" });
+  expect(processTree(server.pid).map(titleOf).join()).not.toContain("s3cret");
+  for (const command of ["reload", "upgrade"]) {
+    expect(await run([command, pidFile])).toMatchObject({ code: 0 });
+    expect(await sql(url, "PGPOOL SHOW default_pool_size")).toBe("8");
+  }
+  expect((await sql(url, "SHOW pool_status")) + server.log()).not.toContain("s3cret");
+});
+
+test("with several URLs, the primary is detected and restarted servers return", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, run, sql, serve } = await prepare(scope);
+  const standby = await primary.createStandby();
+  const urls = [urlOf(standby), urlOf(primary)];
+  const { url, server } = await serve([
+    ...urls,
+    "-cbackend_weight1=0",
+    "-chealth_check_period=1",
+    "-chealth_check_max_retries=0",
+  ]);
+  const readsFrom = ({ port }: Postgres) =>
+    eventually(
+      async () => (await sql(url, "SELECT inet_server_port() FROM t LIMIT 1")) === `${port}`,
+    );
+  await sql(url, "CREATE TABLE t AS SELECT 1 AS n");
+  await readsFrom(standby);
+  expect(server.log()).not.toContain("WARNING");
+  expect(await sql(url, "PGPOOL SHOW read_consistency")).toBe("global");
+
+  const directory = join(scope.dir, "conf");
+  await run(["init", "-d", directory, `-cport=${await freePort()}`, ...urls]);
+  expect(await run(["doctor", "-f", join(directory, "pgpool.conf")])).toMatchObject({ code: 0 });
+
+  for (const stopped of [standby, primary]) {
+    await stopped.stop();
+    // Not SHOW pool_nodes: logins wait while there is no primary.
+    await eventually(() => server.log().includes(`done. shutdown host localhost(${stopped.port})`));
+    await stopped.start();
+    await eventually(() => sql(url, "INSERT INTO t VALUES (2)"));
+    await readsFrom(standby);
+  }
+  expect(await standby.isInRecovery()).toBe(true);
+
+  await standby.stop();
+  const degraded = await serve(urls);
+  expect(await sql(degraded.url, "INSERT INTO t VALUES (3)")).toBe("INSERT 0 1");
+});
+
+test("bad input changes nothing; init writes private files that a daemon runs", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, run, sql } = await prepare(scope);
+  const [directory, port] = [join(scope.dir, "conf"), await freePort()];
+  const init = ["init", "-d", directory, `-cport=${port}`];
+  const otherCa = await Authority.create(scope, "other");
+  for (const [url, cause] of [
+    [urlOf(primary, "s3cret2"), "password authentication failed"],
+    [urlOf(primary, ""), "requires a password"],
+    [urlOf(primary, password, otherCa.cert), "certificate"],
+    [urlOf({ port }), "refused"],
+  ] as const) {
+    for (const command of [["serve", `-cport=${port}`], init]) {
+      const { code, stderr } = await run([...command, url]);
+      expect(code).not.toBe(0);
+      expect(stderr).toMatch(new RegExp(`^.*${cause}.*\n.*HINT.*\n$`));
+      expect(stderr).not.toContain("s3cret");
+    }
+  }
+  expect(existsSync(directory)).toBe(false);
+
+  writeFileSync(join(scope.makeDir("conf"), "pool_passwd"), "");
+  expect((await run([...init, urlOf(primary)])).stderr).toContain("already exists");
+  expect(readdirSync(directory)).toEqual(["pool_passwd"]);
+  rmSync(directory, { recursive: true });
+  expect(await run([...init, urlOf(primary)])).toMatchObject({ code: 0 });
+  const modes = readdirSync(directory).map((name) => statSync(join(directory, name)).mode & 0o777);
+  expect(modes).toEqual([0o600, 0o600, 0o600]);
+
+  const file = `-f${directory}/pgpool.conf`;
+  expect((await run(["check", file])).stdout).toContain("no errors, no warnings");
+  for (const tool of ["check", "doctor"]) {
+    expect((await run([tool, file, "-cprot=1"])).stdout).toContain('parameter "prot"');
+  }
+  scope.defer(async () => void (await run([file, "-mi", "stop"])));
+  expect(await run([file, "-cdefault_pool_size=7", "-crecovery_password=s3cret"])).toMatchObject({
+    code: 0,
+  });
+  const url = `postgres://app@localhost:${port}/shop`;
+  for (const command of ["doctor", "reload", "upgrade"]) {
+    expect(await run([command, file])).toMatchObject({ code: 0 });
+    expect(await sql(url, "PGPOOL SHOW default_pool_size")).toBe("7");
+  }
+  await expect(sql(url, "SELECT 1", "wrong")).rejects.toThrow("authentication failed");
+  expect(titleOf(parsePid(readFileSync(`${directory}/pgpool.pid`, "utf8")))).not.toContain(
+    "s3cret",
+  );
+});

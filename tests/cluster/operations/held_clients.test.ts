@@ -1,0 +1,148 @@
+/** A drain or a recovery waits for clients, while a second order, a stop or a time limit comes in between. */
+
+import { describe, expect, test } from "bun:test";
+import { pcp, statuses, untilStatuses } from "../harness/failover_stage.ts";
+import { eventually, type Pgpool, RawClient, superuser } from "../harness/harness.ts";
+import { startupPacket } from "../harness/raw_peer.ts";
+import { upkeepStage } from "../harness/upkeep_stage.ts";
+
+const withStage = upkeepStage();
+const two = {
+  backend_weight0: 0,
+  backend_flag0: "ALLOW_TO_FAILOVER",
+  backend_flag1: "ALLOW_TO_FAILOVER",
+};
+const LATE = "clients did not leave in time";
+
+async function reload(pgpool: Pgpool, recovery_timeout: number): Promise<void> {
+  pgpool.reload({ recovery_timeout });
+  await eventually(
+    () => pgpool.sql("PGPOOL SHOW recovery_timeout"),
+    ([row = {}]) => Object.values(row)[0] === String(recovery_timeout),
+  );
+}
+
+test(
+  "a drain goes on when another one of the same node is refused",
+  withStage({ ...two, workers: 2 }, async ({ pgpool }) => {
+    const reader = await pgpool.loginWhole({ user: superuser, database: "test" });
+    await reader.rows("BEGIN");
+    await reader.rows("SELECT 1");
+    const patient = pcp(pgpool, "detach_node", "1", "-g");
+    await untilStatuses(pgpool, "up down");
+    await reload(pgpool, 0);
+    expect((await pcp(pgpool, "detach_node", "1", "-g")).stderr).toContain(LATE);
+    expect(await statuses(pgpool)).toBe("up down");
+    await reader.terminate();
+    expect(await patient).toMatchObject({ stderr: "" });
+  }),
+);
+
+describe.each(["streaming_replication", "raw"])("a drain of the primary in %s", (mode) => {
+  const config = { ...two, backend_clustering_mode: mode };
+  test(
+    "does not count for authentication_timeout",
+    withStage({ ...config, authentication_timeout: 1, recovery_timeout: 3 }, async (stage) => {
+      const writer = await stage.connect();
+      await writer.rows(`BEGIN; INSERT INTO ${stage.user} VALUES (1)`);
+      let isOver = false;
+      const order = pcp(stage.pgpool, "detach_node", "0", "-g").finally(() => {
+        isOver = true;
+      });
+      // One of these clients is the first that has to wait.
+      while (!isOver) await (await stage.connect()).terminate();
+      expect((await order).stderr).toContain(LATE);
+    }),
+  );
+});
+
+test(
+  "in raw mode a drain waits for a client that is logging in",
+  withStage({ ...two, backend_clustering_mode: "raw", recovery_timeout: 0 }, async (stage) => {
+    const client = await RawClient.connect(stage.pgpool.tcp);
+    client.send(startupPacket({ user: stage.user, database: "test" }));
+    await client.until("R");
+    expect((await pcp(stage.pgpool, "detach_node", "0", "-g")).stderr).toContain(LATE);
+    client.destroy();
+  }),
+);
+
+test(
+  "SHOW CLIENTS has the whole time for which a drain in raw mode holds a log-in",
+  withStage({ ...two, backend_clustering_mode: "raw" }, async ({ pgpool, connect, operator }) => {
+    const first = await connect();
+    const order = pcp(pgpool, "detach_node", "0", "-g");
+    let isSeen = false;
+    // One of these clients is the first that has to wait.
+    const comers = (async () => {
+      while (!isSeen) await (await connect()).terminate();
+    })();
+    // A log-in looks every 250 ms whether it may go on.
+    isSeen = await eventually(async () =>
+      (await operator.rows("SHOW CLIENTS")).some(
+        ({ state, wait_us }) => state === "waiting" && Number(wait_us) > 400_000,
+      ),
+    );
+    await first.terminate();
+    await Promise.all([order, comers]);
+  }),
+);
+
+describe("a recovery that waits for clients", () => {
+  const config = {
+    ...two,
+    backend_clustering_mode: "native_replication",
+    pool_mode: "session",
+    recovery_user: superuser,
+    recovery_database: "template1",
+  };
+  /** Resolves when the recovery waits for `client`. It has no scripts. */
+  async function begin(pgpool: Pgpool) {
+    await pcp(pgpool, "detach_node", "1");
+    const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+    const order = pcp(pgpool, "recovery_node", "1");
+    await pgpool.logged(/waiting for clients to leave/);
+    return { client, order };
+  }
+
+  test(
+    "holds none after a smart stop",
+    withStage(config, async ({ pgpool, connect, operator }) => {
+      const { client, order } = await begin(pgpool);
+      const held = connect();
+      await eventually(
+        () => operator.rows("SHOW CLIENTS"),
+        (rows) => rows.some(({ state }) => state === "waiting"),
+      );
+      pgpool.signal("SIGTERM");
+      expect((await order).stderr).toContain("pgpool is stopping");
+      await (await held).terminate();
+      await client.terminate();
+      await eventually(() => pgpool.end, Boolean);
+    }),
+  );
+
+  test(
+    "outlasts idle_session_timeout",
+    withStage(config, async ({ pgpool, primary }) => {
+      const role = `ALTER ROLE ${superuser} IN DATABASE template1`;
+      await primary.sql(`${role} SET idle_session_timeout = 500`);
+      const { client, order } = await begin(pgpool);
+      await primary.sql(`${role} RESET ALL`);
+      await client.rows("SELECT pg_sleep(0.6)");
+      await client.terminate();
+      expect((await order).stderr).toContain("executing remote start failed");
+    }),
+  );
+
+  test(
+    "tells that it has lost its source",
+    withStage(config, async ({ pgpool, primary }) => {
+      const { client, order } = await begin(pgpool);
+      await primary.sql(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE application_name = 'pgpool_recovery'`);
+      await client.terminate();
+      expect((await order).stderr).toContain("ERROR:  process recovery request failed\nDETAIL:");
+    }),
+  );
+});

@@ -1,0 +1,166 @@
+/** The HTTP port of the built binary: health, metrics, and whom it lets in. */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import {
+  type ConfigValue,
+  eventually,
+  freePort,
+  ourBinary,
+  Pgpool,
+  type PgpoolOptions,
+  Postgres,
+  pcpAdmin,
+  RawClient,
+  runCommand,
+  Scope,
+  serverCertificate,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
+
+const promtoolTest = await testNeeding("promtool");
+
+let scope: Scope;
+let server: Postgres;
+
+beforeAll(async () => {
+  scope = new Scope();
+  server = await Postgres.create(scope);
+}, 300_000);
+afterAll(() => scope.close());
+
+async function withHttp(
+  config: Record<string, ConfigValue>,
+  body: (pgpool: Pgpool, port: number) => Promise<void>,
+  options: Partial<PgpoolOptions> = {},
+): Promise<void> {
+  await using mine = new Scope();
+  const port = await freePort();
+  const pgpool = await Pgpool.create(mine, {
+    program: ourBinary(),
+    backends: [server],
+    pcpUsers: [pcpAdmin],
+    config: { num_init_children: 4, http_port: port, ...config },
+    ...options,
+  });
+  if (options.startLater !== true) await pgpool.untilServing();
+  await body(pgpool, port);
+}
+
+const login = { user: superuser, database: "test" };
+
+describe("health", () => {
+  test("turns bad when a stop begins, while clients are served to their end", async () => {
+    await withHttp({}, async (pgpool, port) => {
+      const ask = async (word: string) => {
+        const answer = await fetch(`http://127.0.0.1:${port}/health/${word}`);
+        return `${answer.status} ${(await answer.text()).trim()}`;
+      };
+      expect(await Promise.all(["live", "ready", "write", "read"].map(ask))).toEqual([
+        "200 ok",
+        "200 ok",
+        "200 ok",
+        "200 ok",
+      ]);
+      const client = await RawClient.login(pgpool.tcp, login);
+      const ended = pgpool.stop("smart");
+      await eventually(
+        () => ask("ready"),
+        (answer) => answer === "503 pgpool is stopping",
+      );
+      expect(await ask("live")).toBe("200 ok");
+      expect(await client.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+      await client.terminate();
+      expect(await ended).toBe("exit 0");
+    });
+  });
+
+  test("says that no server takes writes, and lives on", async () => {
+    const lost = await freePort();
+    await withHttp(
+      { backend_port0: lost, backend_flag0: "ALLOW_TO_FAILOVER", health_check_period: 1 },
+      async (pgpool, port) => {
+        await pgpool.start();
+        const ask = async () => {
+          const answer = await fetch(`http://localhost:${port}/health/write`);
+          return `${answer.status} ${(await answer.text()).trim()}`;
+        };
+        await eventually(ask, (answer) => answer === "503 no server takes writes");
+        const ready = await fetch(`http://localhost:${port}/health/ready`);
+        expect(ready.status).toBe(200);
+      },
+      { startLater: true },
+    );
+  });
+});
+
+describe("metrics", () => {
+  promtoolTest("are what Prometheus expects, under the names of pgpool2_exporter too", async () => {
+    await withHttp({ memory_cache_enabled: true }, async (pgpool, port) => {
+      const client = await RawClient.login(pgpool.tcp, login);
+      await client.rows("SELECT 1");
+      await RawClient.login(pgpool.tcp, { ...login, database: "no such" }).catch(() => undefined);
+      const answer = await fetch(`http://localhost:${port}/metrics`);
+      const text = await answer.text();
+      expect(answer.headers.get("content-type")).toStartWith("text/plain; version=0.0.4");
+      const node = `hostname="127.0.0.1",port="${server.port}",role="primary"`;
+      const lines = text.split("\n");
+      for (const line of [
+        `pgpool2_pool_nodes_status{${node}} 1`,
+        `pgpool2_frontend_used{username="${superuser}",database="test"} 1`,
+        "pgpool2_frontend_total 4",
+        'pgpool_clients{state="idle"} 1',
+        'pgpool_login_failures_total{cause="unknown_database",sqlstate="3D000"} 1',
+        `pgpool_server_connections{database="test",user="${superuser}",node="0",state="in_use"} 1`,
+      ]) {
+        expect(lines).toContain(line);
+      }
+      const count = /^pgpool_request_seconds_count (\d+)$/m.exec(text)?.[1];
+      expect(Number(count)).toBeGreaterThan(0);
+      const { code, stdout, stderr } = await runCommand(["promtool", "check", "metrics"], {
+        stdin: text,
+      });
+      expect({ code, stdout, stderr }).toEqual({ code: 0, stdout: "", stderr: "" });
+      await client.terminate();
+    });
+  });
+});
+
+describe("others than this machine", () => {
+  test("are served with TLS only: without, pgpool does not start", async () => {
+    await withHttp(
+      { http_listen_addresses: "*" },
+      async (pgpool) => {
+        const [program, ...args] = pgpool.argv;
+        const { code, stderr } = await runCommand([program, ...args]);
+        expect(code).not.toBe(0);
+        expect(stderr).toContain('opens the HTTP port at "*" without TLS');
+      },
+      { startLater: true },
+    );
+  });
+
+  test("show who they are: a user of pcp.conf, or a token", async () => {
+    const { key, cert } = await serverCertificate(scope);
+    const secure = { ssl: true, ssl_key: key, ssl_cert: cert };
+    await withHttp(
+      { ...secure, http_listen_addresses: "*", http_token_file: "tokens" },
+      async (pgpool, port) => {
+        const ask = async (path: string, authorization?: string) => {
+          const headers = authorization === undefined ? {} : { authorization };
+          const tls = { rejectUnauthorized: false };
+          return (await fetch(`https://127.0.0.1:${port}${path}`, { headers, tls })).status;
+        };
+        expect(await ask("/health/ready")).toBe(200);
+        expect(await ask("/metrics")).toBe(401);
+        expect(await ask("/metrics", `Basic ${btoa("admin:wrong")}`)).toBe(401);
+        expect(await ask("/metrics", `Basic ${btoa("admin:secret")}`)).toBe(200);
+        expect(await ask("/metrics", "Bearer a-token-of-the-monitoring")).toBe(200);
+        writeFileSync(join(pgpool.dir, "tokens"), "another-token-of-the-monitoring\n");
+        expect(await ask("/metrics", "Bearer a-token-of-the-monitoring")).toBe(401);
+      },
+      { files: { tokens: "a-token-of-the-monitoring" } },
+    );
+  });
+});

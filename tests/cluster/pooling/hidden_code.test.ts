@@ -1,0 +1,251 @@
+/** Code that no statement names must not pass the settings of one client to the next. */
+// No second run: a setting may have reached another client.
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import {
+  hiddenInReadsSql,
+  hiddenInWritesSql,
+} from "../../../proxy/transaction_pool/code/hidden_code.ts";
+import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { bind, execute, parse, sync } from "../harness/messages.ts";
+
+let scope: Scope;
+let server: Postgres;
+let pgpool: Pgpool;
+let databases = 0;
+
+beforeAll(async () => {
+  scope = new Scope();
+  server = await Postgres.create(scope, { settings: { log_statement: "all" } });
+  const config = { pool_mode: "transaction", default_pool_size: 1 };
+  pgpool = await Pgpool.create(scope, { backends: [server], config });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+/** Two clients share one connection to a new database with these definitions. */
+async function sharing(
+  definitions: string,
+  body: (a: RawClient, b: RawClient) => Promise<void>,
+  user = "postgres",
+) {
+  const login = { user, database: `d${++databases}` };
+  await server.sql(`CREATE DATABASE ${login.database}`);
+  await server.sql(definitions, login.database);
+  await RawClient.session(pgpool.tcp, login, (a) =>
+    RawClient.session(pgpool.tcp, login, (b) => body(a, b)),
+  );
+}
+
+const sets = "set_config('work_mem', '7MB', false)";
+const functions = `CREATE FUNCTION standard() RETURNS text RETURN ${sets};
+  CREATE FUNCTION inner_one() RETURNS text LANGUAGE sql AS $$SELECT ${sets}$$;
+  CREATE FUNCTION outer_one() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN inner_one(); END'`;
+const policy = (call: string) =>
+  `CREATE TABLE t AS SELECT 1; ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (${call} > '');
+   CREATE VIEW v AS TABLE t; ALTER VIEW v OWNER TO pg_read_all_data`;
+
+test.each([
+  ["a view itself", `CREATE VIEW v AS SELECT ${sets}`, "TABLE v"],
+  [
+    "a view with a computed argument",
+    "CREATE VIEW v AS SELECT set_config('work_mem', '7MB', false AND true)",
+    "TABLE v",
+  ],
+  ["a view's function with RETURN", "CREATE VIEW v AS SELECT standard()", "TABLE v"],
+  [
+    "a function that one with RETURN calls",
+    "CREATE FUNCTION f() RETURNS text RETURN outer_one(); CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
+  [
+    "a function that a string calls",
+    "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $$BEGIN DO 'BEGIN PERFORM inner_one(); END'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
+  ["a view in a second statement", `CREATE VIEW v AS SELECT ${sets}`, "BEGIN; TABLE v; COMMIT"],
+  [
+    "a rule",
+    `CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT ${sets}`,
+    "DELETE FROM t",
+  ],
+  [
+    "an extension's function in a rule",
+    "ALTER EXTENSION plpgsql ADD FUNCTION outer_one(); CREATE TABLE t (); CREATE RULE r AS ON DELETE TO t DO INSTEAD SELECT outer_one()",
+    "DELETE FROM t",
+  ],
+  [
+    "a parameter's default",
+    "CREATE FUNCTION f(text = inner_one()) RETURNS text LANGUAGE sql AS 'SELECT $1'; CREATE VIEW v AS SELECT f()",
+    "TABLE v",
+  ],
+  ["a policy's second function", policy("outer_one()"), "TABLE v"],
+  [
+    "a default's second function",
+    "CREATE TABLE t (s text DEFAULT outer_one())",
+    "INSERT INTO t DEFAULT VALUES",
+  ],
+  [
+    "a domain's default",
+    "CREATE DOMAIN d text DEFAULT inner_one(); CREATE TABLE t (s d)",
+    "INSERT INTO t DEFAULT VALUES",
+  ],
+])("what %s sets stays with its client", (_, definitions, sql) =>
+  sharing(`${functions}; ${definitions}`, async (a, b) => {
+    for (let round = 0; round < 3; round++) {
+      for (const each of ["RESET work_mem", sql, sql, sql]) await a.rows(each);
+      expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+      expect(await a.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+    }
+  }),
+);
+
+const setsTenant = "set_config('App.Tenant', '7', false)";
+
+test.each([
+  ["RETURN", `CREATE FUNCTION f() RETURNS text RETURN ${setsTenant}`, "SELECT f()"],
+  [
+    "BEGIN ATOMIC",
+    `CREATE FUNCTION f() RETURNS text BEGIN ATOMIC SELECT ${sets}; SELECT ${setsTenant}; END; CREATE VIEW v AS SELECT f()`,
+    "TABLE v",
+  ],
+  ["a view", `CREATE VIEW v AS SELECT ${setsTenant}`, "TABLE v"],
+])("a name of the application's own that is set in %s follows its client", (_, definitions, sql) =>
+  sharing(definitions, async (a, b) => {
+    const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '') AS tenant";
+    await a.rows(sql);
+    expect(await b.rows(tenant)).toEqual([{ tenant: null }]);
+    expect(await a.rows(tenant)).toEqual([{ tenant: "7" }]);
+  }),
+);
+
+test("a first read in the extended protocol makes pgpool read the code too", () =>
+  sharing(`CREATE VIEW v AS SELECT ${sets}`, async (a, b) => {
+    await a.extended("TABLE v", []);
+    expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+  }));
+
+test("a view's advisory lock keeps the connection with its client", () =>
+  sharing('CREATE VIEW v AS SELECT pg_try_advisory_lock(1, 2) AS "{ä"', async (a) => {
+    for (const sql of ["SELECT FROM pg_am", "TABLE v"]) await a.rows(sql);
+    await pgpool.logged(/keeps its connection to DB node 0: advisory lock/);
+  }));
+
+test("a user who may not read all catalogs keeps what a view's function sets", () =>
+  sharing(
+    `${functions}; CREATE VIEW v AS SELECT inner_one(); CREATE USER limited; GRANT ALL ON v TO limited;
+     REVOKE ALL ON pg_trigger FROM public`,
+    async (a, b) => {
+      for (const sql of ["TABLE v", "RESET ALL", "TABLE v"]) await a.rows(sql);
+      expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
+      await pgpool.logged(/could not read the functions and views of database "d\d+"/);
+    },
+    "limited",
+  ));
+
+async function readWithoutQuestion(a: RawClient, b: RawClient) {
+  // The first read is followed by the question for the code.
+  for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
+  const from = server.log().length;
+  for (const client of [a, b, a, b]) await client.rows("TABLE v");
+  expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
+}
+
+test("views with local settings or dynamic SQL cost reads no question", () =>
+  sharing(
+    `CREATE FUNCTION dynamic() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN 1; END$$;
+     CREATE FUNCTION tenant() RETURNS text STABLE RETURN current_setting('app.tenant', true);
+     CREATE FUNCTION release() RETURNS text IMMUTABLE RETURN current_setting('server_version') || '.';
+     CREATE VIEW v AS SELECT set_config('app.tenant', '1', true), coalesce(NULL, false), dynamic(), tenant()`,
+    readWithoutQuestion,
+  ));
+
+const getter = (
+  body: string,
+) => `${functions}; CREATE FUNCTION tenant(int) RETURNS text RETURN ${sets};
+  CREATE FUNCTION tenant() RETURNS text ${body}; ${policy("tenant()")}`;
+
+test.each([
+  ["an overload of a policy's function", getter("RETURN 'a'")],
+  [
+    "a function that a message names",
+    getter("LANGUAGE plpgsql AS $$BEGIN RAISE DEBUG 'execute inner_one()'; RETURN 'a'; END$$"),
+  ],
+  [
+    "a rule for writes",
+    `${functions}; CREATE TABLE v (); CREATE RULE r AS ON INSERT TO v DO SELECT ${sets}, outer_one()`,
+  ],
+])("what %s sets costs reads no question", (_, definitions) =>
+  sharing(definitions, readWithoutQuestion),
+);
+
+test("another session's temporary view costs reads no question", () =>
+  sharing("CREATE TABLE v ()", (a, b) =>
+    RawClient.session(
+      { host: "127.0.0.1", port: server.port },
+      { user: "postgres", database: `d${databases}` },
+      async (direct) => {
+        await direct.rows(`CREATE TEMP VIEW own AS SELECT ${sets}`);
+        await readWithoutQuestion(a, b);
+      },
+    ),
+  ));
+
+test.each([
+  ["a prepared statement", "RETURN current_setting('app.tenant')", "SELECT tenant()"],
+  ["PL/pgSQL", "LANGUAGE sql AS $$SELECT current_setting('app.tenant')$$", "SELECT planned()"],
+])("an IMMUTABLE function leaves no other client's tenant in the plan of %s", (_, body, sql) =>
+  sharing(
+    `CREATE FUNCTION tenant() RETURNS text IMMUTABLE ${body};
+     CREATE FUNCTION planned() RETURNS text STABLE LANGUAGE plpgsql AS 'BEGIN RETURN tenant(); END'`,
+    async (...clients) => {
+      for (const [tenant, client] of clients.entries())
+        await client.rows(`SET app.tenant = ${tenant}`);
+      for (let round = 0; round < 5; round++) {
+        for (const [tenant, client] of clients.entries()) {
+          client.send(...(round === 0 ? [parse("s", sql)] : []), bind("s"), execute(), sync);
+          expect(gatherResult(await client.until("Z")).rows).toEqual([[`${tenant}`]]);
+        }
+      }
+      await pgpool.logged(new RegExp(`function "tenant" in database "d${databases}" is IMMUTABLE`));
+    },
+  ),
+);
+
+test("views and defaults count where their function sets something for the session", async () => {
+  const mayLeave = () => server.value(`SELECT ${hiddenInWritesSql}`);
+  const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
+  const setter = (name: string, isLocal: boolean) =>
+    `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', lower(upper('--')), ${isLocal})$$`;
+  await server.sql(`${setter("briefly", true)}; CREATE VIEW brief AS SELECT briefly()`);
+  await server.sql(`${setter("lastingly", false)}; CREATE TABLE u (v text DEFAULT lastingly())`);
+  expect([await mayLeave(), await inReads()]).toEqual(["t", "f"]);
+  await server.sql(`CREATE FUNCTION harmless() RETURNS bool LANGUAGE plpgsql AS $$BEGIN
+    -- the tenant; set by the application
+    /* never use pg_advisory_lock */ SET  LOCAL a.b = '--';
+    RETURN set_config('a.b', lower('c'), true) = 'c' AND coalesce(NULL, false);
+  END$$; CREATE VIEW calm AS SELECT harmless()`);
+  expect(await inReads()).toBe("f");
+  await server.sql("CREATE VIEW lasting AS SELECT lastingly()");
+  expect(await inReads()).toBe("t");
+  for (const rest of ["':)', false", "lower(lower(lower(lower('c')))), false", "'c', 1 = 2"]) {
+    await server.sql(`CREATE OR REPLACE FUNCTION lastingly() RETURNS text LANGUAGE sql
+      AS $$SELECT set_config('a.b', ${rest})$$`);
+    expect(await inReads()).toBe("t");
+  }
+}, 60_000);
+
+test("the question about views and defaults reads only the source of their functions", () =>
+  sharing(
+    `${functions}; CREATE VIEW v AS SELECT outer_one(); CREATE TABLE t (a text DEFAULT outer_one())`,
+    async (client) => {
+      // The server chooses such a plan by itself when a database has a few extensions.
+      await client.rows("SET enable_nestloop = off");
+      const plan = await client.query(
+        `EXPLAIN ANALYZE SELECT ${hiddenInReadsSql}, ${hiddenInWritesSql}`,
+      );
+      const searches = plan.rows
+        .join("\n")
+        .matchAll(/Filter: .*regexp_replace.*\s+Rows Removed by Filter: (\d+)/g);
+      expect([...searches].map(([, count]) => count)).toEqual(["1", "1"]);
+    },
+  ));

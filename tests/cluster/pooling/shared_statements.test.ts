@@ -1,0 +1,295 @@
+/** Prepared statements of clients that share server connections: parsed once, and nobody else's. */
+// No second run: a client may have got the answer to another statement.
+
+import { afterEach, beforeEach, expect, test } from "bun:test";
+import { cString, frame, RawClient } from "../harness/harness.ts";
+import {
+  type BoundValue,
+  bind,
+  closeStatement,
+  describeStatement,
+  execute,
+  parse,
+  sync,
+} from "../harness/messages.ts";
+import { login, oneConnection } from "../harness/one_connection.ts";
+
+const servers = oneConnection();
+let clients: RawClient[];
+
+/** All of them use the one connection. */
+beforeEach(async () => {
+  clients = await Promise.all(
+    Array.from({ length: 4 }, () => RawClient.login(servers.pgpool.tcp, login)),
+  );
+  await clients[0]?.rows("DEALLOCATE ALL");
+});
+afterEach(() => {
+  for (const client of clients) client.destroy();
+});
+
+type Answer = { readonly rows: readonly string[]; readonly error: string | undefined };
+
+/** The first column, as text; and the first error. */
+async function answered(client: RawClient): Promise<Answer> {
+  const messages = await client.until("Z");
+  const error = messages.find(({ type }) => type === "E")?.body.toString("latin1");
+  return {
+    rows: messages.flatMap(({ type, body }) =>
+      type === "D" ? [body.subarray(6, 6 + body.readInt32BE(2)).toString()] : [],
+    ),
+    error: error
+      ?.split("\0")
+      .find((field) => field.startsWith("M"))
+      ?.slice(1),
+  };
+}
+
+async function prepare(client: RawClient, name: string, sql: string): Promise<Answer> {
+  client.send(parse(name, sql), describeStatement(name), sync);
+  return await answered(client);
+}
+
+async function run(client: RawClient, name: string, values: readonly BoundValue[] = []) {
+  client.send(bind(name, values), execute(), sync);
+  return await answered(client);
+}
+
+const names = async (client: RawClient) =>
+  (await client.rows("SELECT name FROM pg_prepared_statements")).map(({ name }) => name);
+
+test("one text is parsed once, whatever its clients call it", async () => {
+  const sql = "SELECT $1::int + 1";
+  for (const [i, client] of clients.entries()) {
+    expect(await prepare(client, `mine_${i}`, sql)).toEqual({ rows: [], error: undefined });
+  }
+  const [parsedAt] = await (clients[0] as RawClient).rows(
+    "SELECT prepare_time FROM pg_prepared_statements",
+  );
+  for (let round = 0; round < 3; round++) {
+    for (const [i, client] of clients.entries()) {
+      expect((await run(client, `mine_${i}`, [i])).rows).toEqual([String(i + 1)]);
+    }
+  }
+  expect(
+    await (clients[0] as RawClient).rows("SELECT prepare_time FROM pg_prepared_statements"),
+  ).toEqual([parsedAt ?? {}]);
+});
+
+test("the same name is another statement for each client, and nobody's until he has made it", async () => {
+  const [first, second, third] = clients as [RawClient, RawClient, RawClient];
+  await prepare(first, "s", "SELECT 'first'");
+  await prepare(second, "s", "SELECT 'second'");
+  expect((await run(first, "s")).rows).toEqual(["first"]);
+  expect((await run(second, "s")).rows).toEqual(["second"]);
+  expect((await run(third, "s")).error).toBe('prepared statement "s" does not exist');
+  expect((await prepare(first, "s", "SELECT 1")).error).toBe(
+    'prepared statement "s" already exists',
+  );
+  first.send(closeStatement("s"), sync);
+  expect(await answered(first)).toEqual({ rows: [], error: undefined });
+  expect((await run(first, "s")).error).toBe('prepared statement "s" does not exist');
+  await prepare(first, "s", "SELECT 'again'");
+  expect((await run(first, "s")).rows).toEqual(["again"]);
+  expect((await run(second, "s")).rows).toEqual(["second"]);
+});
+
+test("SQL finds what the protocol has prepared, by the client's name", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await prepare(first, "by_protocol", "SELECT 7 AS n");
+  expect(await second.query("EXECUTE by_protocol")).toMatchObject({ rows: [] });
+  expect(await first.rows("EXECUTE by_protocol")).toEqual([{ n: "7" }]);
+  await second.rows("SELECT 1");
+  expect(await first.rows("EXECUTE by_protocol")).toEqual([{ n: "7" }]);
+  await first.rows("DEALLOCATE by_protocol");
+  expect((await run(first, "by_protocol")).error).toBe(
+    'prepared statement "by_protocol" does not exist',
+  );
+});
+
+test("what a client forgets by DEALLOCATE ALL or DISCARD ALL, others still have", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  for (const forgets of [
+    "DEALLOCATE ALL",
+    "DISCARD ALL",
+    "DO 'BEGIN EXECUTE ''DEALLOCATE ALL''; END'",
+  ]) {
+    await prepare(first, "kept", "SELECT 'kept'");
+    expect((await run(first, "kept")).rows).toEqual(["kept"]);
+    await second.rows(forgets);
+    expect([forgets, await run(first, "kept")]).toEqual([
+      forgets,
+      { rows: ["kept"], error: undefined },
+    ]);
+    first.send(closeStatement("kept"), sync);
+    await answered(first);
+  }
+});
+
+test("a text that means something else with other settings is another statement", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  const sql = "SELECT to_char('01/02/2020'::date, 'Mon')";
+  await first.rows("SET datestyle = 'ISO, MDY'");
+  await second.rows("SET datestyle = 'ISO, DMY'");
+  for (const client of [first, second]) await prepare(client, "s", sql);
+  for (let round = 0; round < 2; round++) {
+    expect((await run(first, "s")).rows).toEqual(["Jan"]);
+    expect((await run(second, "s")).rows).toEqual(["Feb"]);
+  }
+  // In the transaction that sets it, too.
+  second.send(parse("b", "BEGIN"), bind("b"), execute(), sync);
+  await answered(second);
+  await second.rows("SET LOCAL datestyle = 'ISO, MDY'");
+  await prepare(second, "local", sql);
+  expect((await run(second, "local")).rows).toEqual(["Jan"]);
+  await second.rows("COMMIT");
+  expect((await run(second, "s")).rows).toEqual(["Feb"]);
+  await prepare(second, "late", sql);
+  expect((await run(second, "late")).rows).toEqual(["Feb"]);
+});
+
+test("a statement whose columns have changed is refused, also where another client has parsed it anew", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await first.rows("CREATE TABLE altered (a int); INSERT INTO altered VALUES (1)");
+  await prepare(first, "s", "SELECT * FROM altered");
+  expect((await run(first, "s")).rows).toEqual(["1"]);
+  await second.rows("ALTER TABLE altered ADD b int");
+  await prepare(second, "s", "SELECT * FROM altered");
+  expect((await run(second, "s")).rows).toEqual(["1"]);
+  expect((await run(first, "s")).error).toBe("cached plan must not change result type");
+  first.send(closeStatement("s"), sync);
+  await answered(first);
+  await prepare(first, "s", "SELECT * FROM altered");
+  expect((await run(first, "s")).rows).toEqual(["1"]);
+});
+
+test("a connection keeps a limited number of them", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  for (let i = 0; i < 250; i++) await prepare(first, `s${i}`, `SELECT ${i}`);
+  expect((await names(second)).length).toBeLessThanOrEqual(200);
+  for (const i of [0, 100, 249, 0]) expect((await run(first, `s${i}`)).rows).toEqual([String(i)]);
+  await second.rows("BEGIN");
+  for (let i = 0; i < 250; i++) await prepare(second, `s${i}`, `SELECT ${-i}`);
+  for (const i of [1, 249, 1]) expect((await run(second, `s${i}`)).rows).toEqual([String(-i)]);
+  await second.rows("COMMIT");
+});
+
+test("many are prepared before one Sync, and are there", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  const all = Array.from({ length: 250 }, (_, i) => i);
+  first.send(...all.map((i) => parse(`many${i}`, `SELECT ${i} AS many`)), sync);
+  expect(await answered(first)).toEqual({ rows: [], error: undefined });
+  for (const i of [0, 249]) expect((await run(first, `many${i}`)).rows).toEqual([String(i)]);
+  await prepare(second, "one", "SELECT 'one'");
+  first.send(parse("one", "SELECT 'one'"), sync, frame("Q", cString("DEALLOCATE ALL")));
+  for (let i = 0; i < 2; i++) await answered(first);
+  expect((await run(second, "one")).rows).toEqual(["one"]);
+});
+
+test("what SQL has prepared and the protocol executes leaves nothing to others", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await first.rows("PREPARE sets AS SELECT set_config('search_path', 'elsewhere', false)");
+  expect((await run(first, "sets")).rows).toEqual(["elsewhere"]);
+  expect(await second.rows("SHOW search_path")).not.toEqual([{ search_path: "elsewhere" }]);
+  expect(await first.rows("SHOW search_path")).toEqual([{ search_path: "elsewhere" }]);
+});
+
+test("a DEALLOCATE that is not reached leaves the statement as it was", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await prepare(first, "still", "SELECT 'here' AS it");
+  expect((await first.query("SELECT 1/0; DEALLOCATE still")).errors).toHaveLength(1);
+  expect(await first.rows("EXECUTE still")).toEqual([{ it: "here" }]);
+  await second.rows("PREPARE still AS SELECT 1");
+});
+
+test("a Parse that fails, and what is discarded behind it, leaves everybody his own", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await prepare(second, "good", "SELECT 'good'");
+  first.send(parse("bad", "SELECT nothing"), parse("good", "SELECT 'good'"), sync);
+  expect((await answered(first)).error).toBe('column "nothing" does not exist');
+  expect((await run(first, "good")).error).toBe('prepared statement "good" does not exist');
+  expect((await run(second, "good")).rows).toEqual(["good"]);
+  await prepare(first, "good", "SELECT 'good'");
+  expect((await run(first, "good")).rows).toEqual(["good"]);
+  expect((await run(second, "good")).rows).toEqual(["good"]);
+});
+
+test("what SQL has prepared is refused when its columns have changed since, as PostgreSQL does", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  const refused = "cached plan must not change result type";
+  await first.rows("CREATE TABLE grown (a int); INSERT INTO grown VALUES (1)");
+  await first.rows("PREPARE sql_s AS SELECT * FROM grown");
+  await first.rows("PREPARE same AS SELECT a FROM grown");
+  expect(await first.rows("EXECUTE sql_s")).toEqual([{ a: "1" }]);
+  await second.rows("ALTER TABLE grown ADD b int");
+  for (let round = 0; round < 2; round++) {
+    await expect(first.rows("EXECUTE sql_s")).rejects.toThrow(refused);
+    expect(await first.rows("EXECUTE same")).toEqual([{ a: "1" }]);
+    expect(await second.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+  }
+  expect((await run(first, "sql_s")).error).toBe(refused);
+  first.send(parse("", "EXECUTE sql_s"), bind(""), execute(), sync);
+  expect((await answered(first)).error).toBe(refused);
+
+  await first.rows("BEGIN");
+  await expect(first.rows("EXECUTE sql_s")).rejects.toThrow(refused);
+  await expect(first.rows("SELECT 1")).rejects.toThrow("current transaction is aborted");
+  await first.rows("ROLLBACK");
+  expect(await first.rows("EXECUTE same")).toEqual([{ a: "1" }]);
+
+  await first.rows("DEALLOCATE sql_s");
+  await first.rows("PREPARE sql_s AS SELECT * FROM grown");
+  expect(await first.rows("EXECUTE sql_s")).toEqual([{ a: "1", b: null }]);
+  await second.rows("SELECT 1");
+  expect(await first.rows("EXECUTE sql_s")).toEqual([{ a: "1", b: null }]);
+});
+
+test.each([
+  ["PREPARE", (client: RawClient) => client.rows("PREPARE s1 AS SELECT 1 AS one")],
+  ["Parse", (client: RawClient) => prepare(client, "s1", "SELECT 1 AS one")],
+])("an EXECUTE of what %s has made is described with its columns", async (_, make) => {
+  const [first, second] = clients as [RawClient, RawClient];
+  const described = async () => (await first.until("Z")).map(({ type }) => type).join("");
+  await make(first);
+  await prepare(first, "e", "EXECUTE s1");
+  await second.rows("SELECT 1");
+  first.send(describeStatement("e"), sync);
+  expect(await described()).toBe("tTZ");
+  // A Parse whose name is taken comes first on the connection.
+  first.send(parse("e", "SELECT 2"), sync, describeStatement("e"), sync);
+  expect(await described()).toBe("EZ");
+  expect(await described()).toBe("tTZ");
+  expect((await run(first, "e")).rows).toEqual(["1"]);
+});
+
+test("PREPARE is refused the name of a statement that pgpool answers itself", async () => {
+  const [first, second] = clients as [RawClient, RawClient];
+  await prepare(first, "own", "SHOW pool_version");
+  await expect(first.rows("PREPARE own AS SELECT 1")).rejects.toThrow("already exists");
+  await second.rows("PREPARE own AS SELECT 2");
+  expect((await run(first, "own")).rows).toHaveLength(1);
+  await first.rows("DEALLOCATE own; PREPARE own AS SELECT 1 AS one");
+  expect(await first.rows("EXECUTE own")).toEqual([{ one: "1" }]);
+});
+
+test.each([
+  ["Parse", [parse("q", "SELECT * FROM gone"), sync]],
+  ["Parse with a Describe", [parse("q", "SELECT * FROM gone"), describeStatement("q"), sync]],
+  ["PREPARE", [frame("Q", cString("PREPARE q AS SELECT * FROM gone"))]],
+])("a Query without a Sync before it ends when it executes an invalid %s", async (_, preparing) => {
+  const [client, other] = clients as [RawClient, RawClient];
+  await other.rows("CREATE TABLE gone AS SELECT 1");
+  client.send(...preparing);
+  await answered(client);
+  const executeBehind = (sql: string) => {
+    client.send(parse("", sql), bind(""), execute(), frame("Q", cString("EXECUTE q")));
+    return answered(client);
+  };
+  expect(await executeBehind("SET work_mem = '7MB'")).toEqual({ rows: ["1"], error: undefined });
+  await other.rows("DROP TABLE gone");
+  for (const sql of ["SET work_mem = '9MB'", "BEGIN"]) {
+    expect((await executeBehind(sql)).error).toBe('relation "gone" does not exist');
+    expect((await client.query("COMMIT")).tags).toEqual([sql === "BEGIN" ? "ROLLBACK" : "COMMIT"]);
+  }
+  expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+});

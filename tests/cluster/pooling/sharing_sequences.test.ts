@@ -1,0 +1,135 @@
+/** currval() and lastval() on shared connections: a client gets its own number or an error. */
+// No second run: a client may have got the number of another one.
+
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { bind, execute, parse, sync } from "../harness/messages.ts";
+import { gatherResult, type QueryResult } from "../harness/raw_client.ts";
+
+const login = { user: "postgres", database: "test" };
+const insert = "INSERT INTO t DEFAULT VALUES RETURNING id";
+const NOT_DEFINED = "55000";
+let scope: Scope;
+let primary: Postgres;
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  await primary.sql("CREATE TABLE t (id serial); CREATE TABLE child (id int)");
+}, 300_000);
+afterAll(() => scope.close());
+
+async function poolOf(size: number) {
+  const pgpool = await Pgpool.create(scope, {
+    backends: [primary],
+    config: { pool_mode: "transaction", default_pool_size: size },
+  });
+  await pgpool.untilServing();
+  return () => RawClient.login(pgpool.tcp, login);
+}
+
+const outcome = ({ errors, rows }: QueryResult) => errors[0]?.C ?? rows[0]?.[0];
+
+async function exchange(client: RawClient, ...messages: Buffer[]) {
+  client.send(...messages, sync);
+  return gatherResult(await client.until("Z"));
+}
+
+const asks: Record<string, (client: RawClient) => Promise<QueryResult>> = {
+  query: (client) => client.query("SELECT lastval()"),
+  extended: (client) => client.extended("SELECT pg_catalog.currval($1)", ["t_id_seq"]),
+  prepared: (client) => exchange(client, bind("last"), execute()),
+  write: (client) => client.query("INSERT INTO child VALUES (currval('t_id_seq')) RETURNING id"),
+  string: (client) => client.query("SET LOCAL work_mem = '5MB'; SELECT lastval()"),
+};
+
+test("a client gets its number until another one has used the connection, and then an error", async () => {
+  const connect = await poolOf(1);
+  const other = await connect();
+  for (const [name, ask] of Object.entries(asks)) {
+    for (const sharings of [
+      [true, false],
+      [false, true],
+    ]) {
+      const client = await connect();
+      await client.rows(`BEGIN; ${insert}`);
+      await exchange(client, parse("last", "SELECT lastval()"));
+      await client.rows("COMMIT");
+      for (const isShared of sharings) {
+        const own = outcome(await client.query(insert));
+        if (isShared) await other.rows(insert);
+        expect([name, outcome(await ask(client))]).toEqual([name, isShared ? NOT_DEFINED : own]);
+      }
+      await client.terminate();
+    }
+  }
+  await other.terminate();
+}, 120_000);
+
+test("a transaction and a statement that draw the number themselves get it", async () => {
+  const connect = await poolOf(1);
+  const [client, other] = [await connect(), await connect()];
+  expect(outcome(await client.query("SELECT lastval()"))).toBe(NOT_DEFINED);
+  await other.rows(insert);
+  expect(outcome(await client.query("SELECT nextval('t_id_seq') = lastval()"))).toBe("t");
+  await other.rows(insert);
+  await client.rows("BEGIN");
+  const own = outcome(await client.query(insert));
+  expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
+  await Promise.all([client.terminate(), other.terminate()]);
+}, 120_000);
+
+test("a first call finds no other client's number behind what PDO and DBD::Pg send after an INSERT", async () => {
+  const connect = await poolOf(1);
+  const other = await connect();
+  for (const between of [
+    "DEALLOCATE pdo",
+    "SELECT pg_get_serial_sequence(relname::text, 'id') FROM pg_catalog.pg_class WHERE relname = 't'",
+  ]) {
+    for (const isShared of [true, false]) {
+      const driver = await connect();
+      await exchange(driver, parse("pdo", insert));
+      const drawn = outcome(await exchange(driver, bind("pdo"), execute()));
+      if (isShared) await other.rows(insert);
+      await driver.rows(between);
+      expect(outcome(await driver.query("SELECT lastval()"))).toBe(isShared ? NOT_DEFINED : drawn);
+      await driver.terminate();
+    }
+  }
+  await other.terminate();
+}, 120_000);
+
+test("a first call finds no other client's number on a connection that is still answering", async () => {
+  const connect = await poolOf(1);
+  const other = await connect();
+  const read = frame("Q", cString("SELECT relname FROM pg_catalog.pg_class WHERE relname = 't'"));
+  const calls = [
+    [frame("Q", cString("SELECT lastval()"))],
+    [parse("", "SELECT lastval()"), bind(""), execute(), sync],
+  ];
+  for (const call of calls) {
+    for (const isShared of [true, false]) {
+      const driver = await connect();
+      const drawn = outcome(await driver.query(insert));
+      if (isShared) await other.rows(insert);
+      driver.send(read, ...call);
+      await driver.until("Z");
+      expect(outcome(gatherResult(await driver.until("Z")))).toBe(isShared ? NOT_DEFINED : drawn);
+      await driver.terminate();
+    }
+  }
+  await other.terminate();
+}, 120_000);
+
+test("a client returns to its last connection, though another one became idle later", async () => {
+  const connect = await poolOf(2);
+  const [client, other] = [await connect(), await connect()];
+  // The first write is followed by pgpool's question for triggers, during which its connection is not idle.
+  await client.rows(insert);
+  await client.rows("SELECT 1");
+  await other.rows(`BEGIN; ${insert}`);
+  const own = outcome(await client.query(insert));
+  await other.rows("COMMIT");
+  expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
+  await Promise.all([client.terminate(), other.terminate()]);
+}, 120_000);

@@ -1,0 +1,463 @@
+/**
+ * `read_consistency`: reads that are balanced to standbys which lag, and yet miss nothing that they
+ * must not.
+ */
+// No second run: a client may have been told what is no longer true.
+
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import type { History } from "../cache/query_cache_history.ts";
+import { objects, play, seed } from "../harness/counter_load.ts";
+import { makeSynchronous, withTeam } from "../harness/failover_stage.ts";
+import {
+  bind,
+  type ConfigValue,
+  eventually,
+  execute,
+  gatherResult,
+  Pgpool,
+  Postgres,
+  parse,
+  pause,
+  RawClient,
+  Scope,
+  sync,
+} from "../harness/harness.ts";
+
+const related = [
+  "CREATE TABLE t (v int); INSERT INTO t VALUES (0)",
+  "CREATE VIEW seen AS SELECT v FROM t",
+  "CREATE FUNCTION f() RETURNS int LANGUAGE sql STABLE AS 'SELECT v FROM t'",
+  "CREATE VIEW by_function AS SELECT f() AS v",
+  "CREATE TABLE log (v int); INSERT INTO log VALUES (0)",
+  `CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+   'BEGIN UPDATE log SET v = new.v; RETURN new; END'`,
+  "CREATE TRIGGER noted AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION note()",
+  "CREATE TABLE parent (v int) PARTITION BY RANGE (v)",
+  "CREATE TABLE part PARTITION OF parent FOR VALUES FROM (0) TO (10000)",
+  "CREATE TABLE master (id int PRIMARY KEY); INSERT INTO master VALUES (0)",
+  "CREATE TABLE detail (id int REFERENCES master ON UPDATE CASCADE); INSERT INTO detail VALUES (0)",
+  "CREATE TABLE quiet (v int); INSERT INTO quiet VALUES (1)",
+];
+
+let scope: Scope;
+let primary: Postgres;
+let standbys: Postgres[];
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  for (const sql of [...objects, ...related]) await primary.sql(sql);
+  standbys = [
+    await primary.createStandby({ recovery_min_apply_delay: "40ms" }),
+    await primary.createStandby(),
+  ];
+  for (const standby of standbys) {
+    await eventually(
+      () => standby.value("SELECT count(*) FROM pg_class WHERE relname = 'quiet'"),
+      (count) => count === "1",
+      { what: "the tables on a standby" },
+    );
+  }
+}, 300_000);
+afterAll(() => scope.close());
+
+/** The primary serves no reads that may go elsewhere. */
+async function start(
+  within: Scope,
+  config: Readonly<Record<string, ConfigValue>>,
+): Promise<Pgpool> {
+  const pgpool = await Pgpool.create(within, {
+    backends: [primary, ...standbys],
+    config: { num_init_children: 20, backend_weight0: 0, ...config },
+  });
+  await pgpool.untilServing();
+  return pgpool;
+}
+
+const login = (pgpool: Pgpool) =>
+  RawClient.login(pgpool.tcp, { user: "postgres", database: "test" }, 30_000);
+
+/** A client that has drawn this node for its reads, and may use all others. */
+const readerOf = (pgpool: Pgpool, node: number) =>
+  eventually(async () => {
+    const client = await pgpool.loginWhole({ user: "postgres", database: "test" }, 30_000);
+    const { [node]: { load_balance_node } = {} } = await client.rows("SHOW pool_nodes");
+    if (load_balance_node === "true") return client;
+    await client.terminate();
+    throw new Error(`the client has not drawn node ${node}`);
+  });
+
+/** How many statements went where for this reason, on all nodes together. */
+async function routed(pgpool: Pgpool, reason: string): Promise<number> {
+  const client = await login(pgpool);
+  const { rows } = await client.query("SHOW pool_route_stats");
+  client.destroy();
+  return rows.filter((row) => row[4] === reason).reduce((sum, row) => sum + Number(row[5]), 0);
+}
+
+/** One standby stops replaying again and again, the other is started anew, until `isOver`. */
+async function trouble(isOver: () => boolean): Promise<void> {
+  const [lagging, restarting] = standbys;
+  while (!isOver()) {
+    await lagging?.sql("SELECT pg_wal_replay_pause()");
+    await pause(400);
+    await lagging?.sql("SELECT pg_wal_replay_resume()");
+    await restarting?.stop();
+    await restarting?.start();
+    await pause(1500);
+  }
+}
+
+/** Writers and readers, while the standbys are in trouble. */
+async function playInTrouble(pgpool: Pgpool): Promise<History> {
+  let isOver = false;
+  const troubled = trouble(() => isOver);
+  const playing = play(pgpool, {
+    writers: 3,
+    readers: Array(5).fill("reader"),
+    isEnough: ({ watched }) => watched.reads > 100,
+  });
+  const { watched } = await playing.finally(() => {
+    isOver = true;
+  });
+  await troubled;
+  return watched;
+}
+
+for (const mode of ["session", "transaction"]) {
+  describe(`in ${mode} mode`, () => {
+    test("global: no session misses a commit, or sees its past undone", async () => {
+      await using here = new Scope();
+      const pgpool = await start(here, { read_consistency: "global", pool_mode: mode });
+      const watched = await playInTrouble(pgpool);
+      expect([seed, watched.staleReads()]).toEqual([seed, []]);
+      expect([seed, watched.undone()]).toEqual([seed, []]);
+    }, 300_000);
+
+    test("session: nobody misses what he has written or seen", async () => {
+      await using here = new Scope();
+      const config = {
+        read_consistency: "session",
+        pool_mode: mode,
+        statement_level_load_balance: true,
+      };
+      const pgpool = await start(here, config);
+      expect([seed, (await playInTrouble(pgpool)).undone()]).toEqual([seed, []]);
+      const client = await login(pgpool);
+      for (let v = 1; v <= 40; v++) {
+        await client.query(`UPDATE t SET v = ${v}`);
+        const { rows } = await client.query("SELECT v FROM t");
+        expect(rows).toEqual([[String(v)]]);
+        await client.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+        await client.query("SELECT v FROM quiet");
+        expect((await client.query("SELECT v FROM t")).rows).toEqual([[String(v)]]);
+        await client.query("COMMIT");
+      }
+      client.destroy();
+    }, 300_000);
+  });
+}
+
+describe("what a read depends on", () => {
+  let pgpool: Pgpool;
+  let client: RawClient;
+  beforeAll(async () => {
+    pgpool = await start(scope, { read_consistency: "global" });
+    client = await login(pgpool);
+  }, 60_000);
+  afterAll(() => client.destroy());
+
+  test.each([
+    ["the table itself", "UPDATE t SET v = $", "SELECT v FROM t"],
+    ["a view", "UPDATE t SET v = $", "SELECT v FROM seen"],
+    ["a stable function", "UPDATE t SET v = $", "SELECT f()"],
+    ["a view that calls one", "UPDATE t SET v = $", "SELECT v FROM by_function"],
+    ["a table that a trigger writes", "UPDATE t SET v = $", "SELECT v FROM log"],
+    ["a partition", "INSERT INTO parent VALUES ($)", "SELECT max(v) FROM part"],
+    ["a foreign key that acts", "UPDATE master SET id = $", "SELECT id FROM detail"],
+    [
+      "a function just made",
+      "CREATE FUNCTION made_$() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $'",
+      "SELECT made_$()",
+    ],
+    [
+      "the name of a table just made",
+      "CREATE TABLE named_$ ()",
+      "SELECT replace(to_regclass('named_$')::text, 'named_', '')",
+    ],
+    ["a table just made", "CREATE TABLE made_$ AS SELECT $ AS v", "SELECT v FROM made_$"],
+  ])(
+    "%s",
+    async (_, write, read) => {
+      for (let v = 1; v <= 40; v++) {
+        await client.query(write.replaceAll("$", String(v)));
+        const sql = read.replaceAll("$", String(v));
+        const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
+        expect(rows).toEqual([[String(v)]]);
+      }
+    },
+    60_000,
+  );
+
+  test("what SQL has prepared on a standby", async () => {
+    await client.query("PREPARE p AS SELECT v FROM t");
+    for (let v = 1; v <= 40; v++) {
+      await client.query(`UPDATE t SET v = ${v}`);
+      expect((await client.query("EXECUTE p")).rows).toEqual([[String(v)]]);
+    }
+    await client.query("DEALLOCATE p");
+  }, 60_000);
+
+  test("a Bind that comes behind a commit, while its Parse is not answered yet", async () => {
+    const sql = "SELECT v, inet_server_port() FROM t";
+    const reader = await readerOf(pgpool, 1);
+    const portOf = async () => (await reader.query(sql)).rows[0]?.[1];
+    await eventually(portOf, (port) => port === `${standbys[0]?.port}`, { what: "a standby" });
+    for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_pause()");
+    try {
+      reader.send(parse("", sql));
+      await client.query("SELECT 1");
+      await client.query("UPDATE t SET v = 1000");
+      reader.send(bind(""), execute(), sync);
+      expect(gatherResult(await reader.until("Z")).rows).toEqual([["1000", `${primary.port}`]]);
+    } finally {
+      for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_resume()");
+      reader.destroy();
+    }
+  }, 60_000);
+
+  test("a standby whose replay is paused is passed by, and serves again", async () => {
+    const read = async () => (await client.query("SELECT v FROM t")).rows[0]?.[0];
+    for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_pause()");
+    try {
+      await client.query("UPDATE t SET v = 1001");
+      for (let i = 0; i < 20; i++) {
+        expect(await read()).toBe("1001");
+        await pause(10);
+      }
+    } finally {
+      for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_resume()");
+    }
+    const before = await routed(pgpool, "load_balanced");
+    await eventually(
+      async () => ((await read()) === "1001" ? await routed(pgpool, "load_balanced") : 0),
+      (count) => count > before,
+      { what: "a read on a standby" },
+    );
+  }, 60_000);
+
+  test.each(["session", "transaction"])(
+    "%s: what one standby lacks another serves, with the session's settings",
+    async (pool_mode) => {
+      await using here = new Scope();
+      const pgpool = await start(here, { read_consistency: "global", pool_mode });
+      // Each standby has clients of both kinds. pgpool learns how far a standby is only from reads on it.
+      const clients: RawClient[] = [];
+      for (const node of [1, 1, 2, 2, 1, 1, 2, 2]) clients.push(await readerOf(pgpool, node));
+      // A SET in a transaction reaches only one of the standbys. A local one leaves both fit for reads.
+      const set = "SET DateStyle = 'German'";
+      const local = ["BEGIN", "SET TRANSACTION READ ONLY", "SET LOCAL search_path = b", "COMMIT"];
+      const talks = [
+        [set, ...local],
+        ["BEGIN", set, "COMMIT"],
+      ];
+      for (const [at, each] of clients.entries())
+        for (const sql of talks[at % 2] ?? []) await each.query(sql);
+      await standbys[0]?.sql("SELECT pg_wal_replay_pause()");
+      try {
+        await clients[0]?.query("UPDATE t SET v = 1002");
+        const before = await routed(pgpool, "other_standby");
+        await eventually(
+          async () => {
+            for (const each of clients) {
+              const { rows } = await each.query("SELECT v, date '2020-01-31' FROM t");
+              expect(rows).toEqual([["1002", "31.01.2020"]]);
+            }
+            return await routed(pgpool, "other_standby");
+          },
+          (count) => count > before,
+          { what: "a read on the other standby" },
+        );
+      } finally {
+        await standbys[0]?.sql("SELECT pg_wal_replay_resume()");
+        for (const each of clients) each.destroy();
+      }
+    },
+    60_000,
+  );
+
+  test.each([
+    ["others are written", "UPDATE c SET v = v + 1 WHERE k = 0"],
+    ["triggers write others", "UPDATE t SET v = 0"],
+  ])(
+    "reads of a quiet table stay on the standbys while %s",
+    async (_, write) => {
+      const writer = await login(pgpool);
+      let writes = 0;
+      let isOver = false;
+      const writing = (async () => {
+        while (!isOver) {
+          await writer.query(write);
+          writes++;
+        }
+      })();
+      await client.query("SELECT v FROM quiet");
+      const [balanced, missed] = [
+        await routed(pgpool, "load_balanced"),
+        await routed(pgpool, "not_replayed"),
+      ];
+      for (let i = 0; i < 500; i++) await client.query("SELECT v FROM quiet");
+      isOver = true;
+      await writing;
+      writer.destroy();
+      expect(writes).toBeGreaterThan(20);
+      const stayed = (await routed(pgpool, "load_balanced")) - balanced;
+      expect(stayed).toBeGreaterThan(450);
+      expect((await routed(pgpool, "not_replayed")) - missed).toBeLessThan(50);
+    },
+    60_000,
+  );
+});
+
+test.each(["session", "transaction"])(
+  "in %s mode: the question for the position disturbs nothing that commits",
+  async (pool_mode) => {
+    await using here = new Scope();
+    const pgpool = await start(here, { read_consistency: "global", pool_mode });
+    const client = await login(pgpool);
+    await client.query("CREATE TABLE w (v int)");
+    await client.query("CREATE PROCEDURE twice() LANGUAGE plpgsql AS 'BEGIN COMMIT; COMMIT; END'");
+    const alone = [
+      "VACUUM w",
+      "CREATE INDEX CONCURRENTLY w_$ ON w (v)",
+      "REINDEX TABLE CONCURRENTLY w",
+      "CREATE DATABASE db_$",
+      "DROP DATABASE db_$",
+      "CALL twice()",
+    ];
+    const chained = [
+      "BEGIN",
+      "INSERT INTO w VALUES (1)",
+      "COMMIT AND CHAIN",
+      "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+      "COMMIT",
+    ];
+    const say = async (sql: string, isSimple: boolean) => {
+      await pause(60); // the position that is known is old by now
+      const { errors } = isSimple ? await client.query(sql) : await client.extended(sql, []);
+      expect([sql, errors]).toEqual([sql, []]);
+    };
+    for (const isSimple of [true, false])
+      for (const sql of alone) await say(sql.replace("$", String(isSimple)), isSimple);
+    for (const sql of chained) await say(sql, true);
+    expect((await client.query("SELECT v FROM w")).rows).toEqual([["1"]]);
+    await client.query("DROP TABLE w; DROP PROCEDURE twice()");
+    client.destroy();
+  },
+  60_000,
+);
+
+test.each(["session", "global"])(
+  "%s: a standby that shows a commit before the primary does is not read",
+  async (level) => {
+    await using here = new Scope();
+    const pgpool = await start(here, { read_consistency: level, backend_weight1: 0 });
+    const [writer, reader] = [await login(pgpool), await login(pgpool)];
+    const [late, early] = standbys;
+    await writer.query("UPDATE t SET v = 0");
+    const read = async (from: string) =>
+      Number((await reader.query(`SELECT v FROM ${from}`)).rows[0]?.[0]);
+    await eventually(
+      async () => {
+        const before = await routed(pgpool, "load_balanced");
+        await read("t");
+        return (await routed(pgpool, "load_balanced")) - before;
+      },
+      (count) => count === 1,
+      { what: "a read on a standby" },
+    );
+    // The primary waits for the first standby before it shows the row; the second does not.
+    await late?.sql("SELECT pg_wal_replay_pause()");
+    await primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'server1'");
+    await primary.reload();
+    try {
+      await writer.query("SET synchronous_commit = remote_apply");
+      const written = writer.query("UPDATE t SET v = 1");
+      await eventually(
+        () => early?.value("SELECT v FROM t"),
+        (v) => v === "1",
+        { what: "the row on a standby" },
+      );
+      const seen: number[] = [];
+      for (let i = 0; i < 60; i++) {
+        seen.push(await read("t"));
+        await pause(5);
+      }
+      await reader.query("BEGIN");
+      await reader.query("CREATE TEMP TABLE here ()");
+      seen.push(await read("t"));
+      await reader.query("COMMIT");
+      expect(seen).toEqual(seen.toSorted((a, b) => a - b));
+      await late?.sql("SELECT pg_wal_replay_resume()");
+      expect((await written).errors).toEqual([]);
+      expect(await read("t")).toBe(1);
+    } finally {
+      await late?.sql("SELECT pg_wal_replay_resume()");
+      await primary.sql("ALTER SYSTEM RESET synchronous_standby_names");
+      await primary.reload();
+      for (const client of [writer, reader]) client.destroy();
+    }
+  },
+  60_000,
+);
+
+test("strict: what others write on the servers themselves is not missed", async () => {
+  await using here = new Scope();
+  const pgpool = await start(here, { read_consistency: "strict" });
+  const client = await login(pgpool);
+  for (let v = 2001; v <= 2060; v++) {
+    await primary.sql(`UPDATE t SET v = ${v}`);
+    const sql = "SELECT v FROM t";
+    const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
+    expect(rows).toEqual([[String(v)]]);
+  }
+  for (const standby of standbys) await standby.catchUpWith(primary);
+  const before = await routed(pgpool, "load_balanced");
+  for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
+  expect((await routed(pgpool, "load_balanced")) - before).toBeGreaterThan(10);
+  const { columns, rows } = await client.query("SHOW pool_route_stats");
+  const waited = columns.indexOf("waited_ms");
+  const balanced = rows.filter((row) => row[4] === "load_balanced");
+  expect(Math.max(...balanced.map((row) => Number(row[waited])))).toBeGreaterThan(0);
+  await client.query("UPDATE t SET v = 0");
+  client.destroy();
+}, 60_000);
+
+test.each([
+  ["global", "session"],
+  ["global", "transaction"],
+  ["session", "transaction"],
+])(
+  "%s, in %s mode: no read misses a commit over a failover",
+  async (level, mode) => {
+    const config = { failover_method: "promote", read_consistency: level, pool_mode: mode };
+    await withTeam(2, config, async ({ nodes, pgpool }) => {
+      await nodes[0]?.sql("CREATE TABLE t (v int); INSERT INTO t VALUES (0)");
+      await makeSynchronous(nodes);
+      await pgpool.logged(/synchronous with ANY 1/);
+      const clients = [await login(pgpool), await login(pgpool)] as const;
+      const [writer, other] = clients;
+      const reader = level === "global" ? other : writer;
+      for (let v = 1; v <= 60; v++) {
+        if (v === 20) await nodes[0]?.kill();
+        const { errors } = await writer.query(`UPDATE t SET v = ${v}`);
+        if (errors.length > 0) continue; // it was under way when the primary died
+        const sql = "SELECT v FROM t";
+        const { rows } = v % 2 === 0 ? await reader.query(sql) : await reader.extended(sql, []);
+        expect(rows).toEqual([[String(v)]]);
+      }
+      for (const client of clients) client.destroy();
+    });
+  },
+  120_000,
+);

@@ -1,0 +1,153 @@
+/**
+ * The table of destinations (tests/proxy/routing/case_table.ts) with the built binary and real
+ * servers, whose own logs tell what came to them. Each case is played four times: as it is written,
+ * and in three ways of the extended protocol, which must change nothing but what `whenExtended`
+ * says.
+ */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import {
+  asWeDo,
+  type CaseGroup,
+  caseGroups,
+  expectedNodes,
+  isReplicated,
+  type RoutingCase,
+  titleOfCase,
+  titleOfGroup,
+  weightsOf,
+} from "../../proxy/routing/case_table.ts";
+import {
+  eventually,
+  everyPostgres,
+  type PostgresInstall,
+  RawClient,
+  Scope,
+} from "../harness/harness.ts";
+import { type Outcome, RoutingStage, type Way } from "../harness/routing_stage.ts";
+
+const count = (groups: readonly CaseGroup[]) =>
+  groups.reduce((sum, { cases }) => sum + cases.length, 0);
+
+const everyWay: readonly Way[] = ["as written", "extended", "pipelined", "prepared"];
+
+for (const [i, install] of (await everyPostgres()).entries()) {
+  const ways = i === 0 ? everyWay : everyWay.slice(0, 1);
+  describe(`PostgreSQL ${install.major}`, () => playAll(install, ways));
+}
+
+function playAll(install: PostgresInstall, ways: readonly Way[]): void {
+  const refused: string[] = [];
+  const arrived = new Map<Way, number>(ways.map((way) => [way, 0]));
+  let scope: Scope;
+  let streaming: RoutingStage;
+  let replicated: RoutingStage;
+
+  beforeAll(async () => {
+    scope = new Scope();
+    streaming = await RoutingStage.streaming(scope, install);
+    replicated = await RoutingStage.replicated(scope, install);
+  }, 300_000);
+  afterAll(() => scope.close());
+
+  describe.each(caseGroups.map((group) => [titleOfGroup(group), group] as const))(
+    "%s",
+    (_, group) => {
+      let stage: RoutingStage;
+      let own: Scope;
+      beforeAll(async () => {
+        own = new Scope();
+        const isLogical = group.mode === "logical_replication";
+        const shared = isReplicated(group.mode) ? replicated : streaming;
+        stage = isLogical ? await RoutingStage.logical(own, install) : shared;
+        await stage.configure(group);
+      }, 300_000);
+      afterAll(() => own.close());
+
+      if (group.mode === "logical_replication") {
+        test("no delay is measured where each server writes a WAL of its own", async () => {
+          const nodes = await stage.pgpool.show("pool_nodes");
+          expect(nodes.map(({ pg_role }) => pg_role)).toEqual(["primary", "standby", "standby"]);
+          expect(nodes.map(({ replication_delay }) => replication_delay)).toEqual(["0", "0", "0"]);
+        });
+      }
+
+      const plays = ways.flatMap((way) => group.cases.map((row) => ({ way, row })));
+      for (const { way, row } of plays) {
+        test(`${way}: ${titleOfCase(row)}`, async () => {
+          const ours = asWeDo(row);
+          const read = way === "as written" ? ours : whenExtended(ours, way);
+          const outcome = await stage.play(row, way);
+          if (outcome.refused) {
+            refused.push(row.id);
+            return;
+          }
+          expect(outcome.reached).toEqual(expectedTexts(read, group));
+          expectAnswer(read, outcome);
+          arrived.set(way, (arrived.get(way) ?? 0) + 1);
+        });
+      }
+    },
+  );
+
+  test("every case was played and came to its nodes", () => {
+    const all = count(caseGroups);
+    const sums = [...arrived].map(([way, sum]) => `${sum} ${way}`).join(", ");
+    console.log(`routing cases on PostgreSQL ${install.major}: ${sums}`);
+    if (refused.length > 0) console.log(`not prepared by PostgreSQL: ${refused.join(" ")}`);
+    expect(all).toBe(532);
+    expect([...arrived]).toEqual(
+      ways.map((way) => [way, way === "prepared" ? all - refused.length : all]),
+    );
+    // What it cannot read, several statements at once, and what is there only later.
+    expect(refused.length).toBeLessThan(40);
+  });
+
+  test("in raw mode a session has one connection, to the main node", async () => {
+    await streaming.configure({ mode: "raw", settings: {}, cases: [] });
+    const login = { user: "postgres", database: "test" };
+    const client = await RawClient.login(streaming.pgpool.tcp, login);
+    await client.rows("SELECT * FROM t1");
+    await eventually(
+      () => streaming.sessions("test"),
+      (counts) => counts.join() === "1,0,0",
+      { what: "one connection" },
+    );
+    await client.terminate();
+  });
+}
+
+/** Per node the texts that its server should have seen. */
+function expectedTexts(row: RoutingCase, { mode }: CaseGroup): string[][] {
+  const nodes = expectedNodes(row, mode);
+  const text = (node: number) => (node === 0 ? row.sql : (row.otherNodesSql ?? row.sql));
+  return weightsOf(mode).map((_, node) => (nodes.includes(node) ? [text(node)] : []));
+}
+
+/** Exactly one answer per statement, and from the proxy itself what it is known to say. */
+function expectAnswer(row: RoutingCase, { answer }: Outcome): void {
+  const failed = row.before?.some((sql) => sql.includes("1/0")) === true;
+  if (row.expected !== "answered-by-proxy") {
+    expect(answer.status).toBeDefined();
+    return;
+  }
+  expect(answer.errors.map(({ C }) => C)).toEqual(failed ? ["25P02"] : []);
+  expect(answer.status).toBe(failed ? "E" : "I");
+  if (!failed) expect(answer.tags).toHaveLength(1);
+}
+
+/** What is different in the extended protocol. */
+function whenExtended(row: RoutingCase, way: Way): RoutingCase {
+  const { id } = row;
+  // Sent before the error is known, a read follows the one that fails, to be refused on that node.
+  if (way === "pipelined" && id === "A252") return { ...row, expected: "load-balanced" };
+  // A failed transaction refuses them itself: only what is pgpool's own is answered by it.
+  if (row.expected === "answered-by-proxy" && !/^(?:SHOW pool_|PGPOOL )/.test(row.sql)) {
+    return { ...row, expected: "primary" };
+  }
+  // 2.2: a COMMIT goes to both nodes even where there is nothing to end.
+  if (id === "A196") return { ...row, expected: "primary+load-balance-node" };
+  // A transaction begun in a text of several statements is the primary's alone. A simple read runs
+  // outside of it; a portal would end there with its segment, so it stays.
+  if (id === "A259") return { ...row, expected: "primary" };
+  return row;
+}

@@ -1,0 +1,130 @@
+/** A REPEATABLE READ READ ONLY transaction whose snapshot is on a standby, with statements that also concern the primary. */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import {
+  cString,
+  frame,
+  gatherResult,
+  type Pgpool,
+  type QueryResult,
+  type RawClient,
+  Scope,
+  superuser,
+} from "../harness/harness.ts";
+import { LoadBalanceStage, readT } from "../harness/load_balance_stage.ts";
+import { bind, execute, parse, sync } from "../harness/messages.ts";
+
+const objects = [
+  "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",
+  "CREATE UNLOGGED TABLE unlogged (i int); INSERT INTO unlogged VALUES (1)",
+  "CREATE TABLE orders (tenant text); INSERT INTO orders VALUES ('a'), ('b')",
+  "ALTER TABLE orders ENABLE ROW LEVEL SECURITY",
+  "CREATE POLICY own ON orders USING (tenant = current_setting('app.tenant'))",
+  "CREATE ROLE web; GRANT SELECT ON ALL TABLES IN SCHEMA public TO web",
+];
+
+let scope: Scope;
+let stage: LoadBalanceStage;
+let pools: { session: Pgpool; transaction: Pgpool };
+beforeAll(async () => {
+  scope = new Scope();
+  stage = await LoadBalanceStage.create(scope, objects);
+  const transaction = await stage.another(scope, { pool_mode: "transaction" });
+  pools = { session: stage.pgpool, transaction };
+}, 300_000);
+afterAll(() => scope.close());
+
+const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
+
+/** The ways to send several statements. The last row of each result is that of the last statement. */
+const ways: Record<string, (client: RawClient, sql: string[]) => Promise<QueryResult>> = {
+  "one Query each": async (client, statements) => {
+    for (const sql of statements.slice(0, -1)) await client.query(sql);
+    return client.query(statements.at(-1) ?? "");
+  },
+  "one query string": (client, statements) => client.query(statements.join("; ")),
+  "a pipeline": async (client, statements) => {
+    client.send(...statements.map(run), sync);
+    return gatherResult(await client.until("Z"));
+  },
+};
+
+describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
+  const inSnapshot = (body: (client: RawClient) => Promise<void>, before: string[] = []) =>
+    stage.session(
+      async (client) => {
+        for (const sql of before) await client.rows(sql);
+        await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+        expect(await stage.where(client)).toBe(1);
+        await body(client);
+      },
+      { user: superuser },
+      pools[mode],
+    );
+  const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
+  const onStandby = (value: string) => [value, String(stage.nodes[1].port)];
+  const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
+
+  test("the client is told the parameters that an error on the standby undoes", () =>
+    inSnapshot(
+      async (client) => {
+        const reported: string[] = [];
+        for (const sql of ["SET LOCAL application_name = 'new'", "SELECT 1/0", "ROLLBACK"]) {
+          client.send(frame("Q", cString(sql)));
+          for (const { type, body } of await client.until("Z"))
+            if (type === "S") reported.push(body.toString().split("\0")[1] ?? "");
+        }
+        expect(reported).toEqual(["new", "old"]);
+      },
+      ["SET application_name = 'old'"],
+    ));
+
+  describe.each(Object.entries(ways))("%s", (_name, say) => {
+    test("row security follows set_config()", () =>
+      inSnapshot(async (client) => {
+        expect((await say(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        expect((await client.query("SHOW app.tenant")).rows).toEqual([["b"]]);
+        await client.rows("COMMIT");
+        expect((await client.query(tenants)).rows).toEqual([onStandby("a,b")]);
+      }));
+
+    test("so it does when EXECUTE calls that", () =>
+      inSnapshot(
+        async (client) => {
+          expect((await say(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        },
+        [`PREPARE s AS ${asTenant}`],
+      ));
+
+    test("settings for the session outlast the transaction", () =>
+      inSnapshot(async (client) => {
+        await say(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
+        const both = "SELECT current_setting('app.t'), current_setting('work_mem') FROM t";
+        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
+        await client.rows("COMMIT");
+        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
+        expect((await client.query("SHOW app.t")).rows).toEqual([["7"]]);
+      }));
+
+    test("advisory locks and notifications are the primary's", () =>
+      inSnapshot(async (client) => {
+        const locks = ["xact_lock(1)", "lock(2)", "unlock(2)"].map(
+          (f) => `SELECT pg_advisory_${f}`,
+        );
+        const { rows, errors } = await say(client, [...locks, "SELECT pg_notify('c', '')", readT]);
+        expect([errors, rows.at(-1)]).toEqual([[], [String(stage.nodes[1].port)]]);
+        const held =
+          "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
+        expect(await stage.nodes[0].value(held)).toBe("1");
+        await client.rows("COMMIT");
+      }));
+
+    test("the transaction fails when the standby alone refuses a setting", () =>
+      inSnapshot(async (client) => {
+        const setting = "SELECT set_config('app.t', i::text, true) FROM unlogged";
+        const { errors, status } = await say(client, [setting, readT]);
+        expect([errors.length, status]).toEqual([1, "E"]);
+        expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
+        expect(await stage.where(client)).toBeNumber();
+      }));
+  });
+});

@@ -1,0 +1,54 @@
+/** What a pgpool takes over from etcd when it is started after all pgpools were stopped. */
+import { expect } from "bun:test";
+import { EtcdMembers } from "../harness/etcd.ts";
+import { primaryOf, untilStatuses } from "../harness/failover_stage.ts";
+import { MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
+import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
+
+const clusterTest = await testNeeding("dist/pgpool", "etcd");
+
+clusterTest(
+  "a server stays detached, and another primary is found",
+  async () => {
+    await using scope = new Scope();
+    let primary = 0;
+    const serverOf = (id: number) =>
+      MockPostgres.create(scope, {
+        onQuery: async (session, sql) => {
+          if (!sql.includes("pg_is_in_recovery")) return "as usual";
+          session.answer(id === primary ? "f" : "t");
+          return "done";
+        },
+      });
+    const backends = await Promise.all([0, 1, 2].map(serverOf));
+    const etcd = await EtcdMembers.startQuick(scope);
+    const cluster = await WatchdogCluster.create(scope, {
+      backends,
+      programs: [undefined, undefined],
+      config: {
+        wd_store: "etcd",
+        wd_etcd_endpoints: etcd.endpoints,
+        // Otherwise the regular check would find the primary later.
+        sr_check_period: 0,
+      },
+    });
+    await cluster.telling(async () => {
+      await cluster.start();
+      await cluster.untilAgreed();
+      const [first, second] = [cluster.pgpool(0), cluster.pgpool(1)];
+      expect(await primaryOf(first)).toBe(0);
+      expect(await first.pcp(["detach_node", "-n", "2"])).toMatchObject({ code: 0 });
+      for (const pgpool of [first, second]) await untilStatuses(pgpool, "up up down");
+      await Promise.all([first.stop(), second.stop()]);
+
+      primary = 1;
+      await second.start();
+      expect(await primaryOf(second)).toBe(1);
+      await untilStatuses(second, "up up down");
+      await first.start();
+      await cluster.untilAgreed();
+      expect(await primaryOf(first)).toBe(1);
+    });
+  },
+  150_000,
+);

@@ -1,0 +1,89 @@
+/**
+ * What three of our nodes do about backends when they vote in etcd: one of them acts, once, all agree, and
+ * what only one of them cannot reach it leaves out for itself.
+ */
+import { afterAll, beforeAll, expect } from "bun:test";
+import { EtcdMembers } from "../harness/etcd.ts";
+import { script, statuses } from "../harness/failover_stage.ts";
+import { eventually, freePort, MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
+import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
+
+const clusterTest = await testNeeding("dist/pgpool", "etcd");
+
+let scope: Scope;
+let cluster: WatchdogCluster;
+let second: MockPostgres;
+let etcd: EtcdMembers;
+let failover: ReturnType<typeof script>;
+
+/** It knows the second server by a port where nobody listens. */
+const BLIND = 2;
+
+beforeAll(async () => {
+  scope = new Scope();
+  const first = await MockPostgres.create(scope);
+  second = await MockPostgres.create(scope);
+  failover = script(scope, "failover");
+  etcd = await EtcdMembers.startQuick(scope);
+  const nowhere = await freePort();
+  cluster = await WatchdogCluster.create(scope, {
+    backends: [first, second],
+    config: {
+      backend_clustering_mode: "raw",
+      wd_store: "etcd",
+      wd_etcd_endpoints: etcd.endpoints,
+    },
+    configOf: (id) => ({
+      failover_command: `${failover.path} node=${id} backend=%d`,
+      ...(id === BLIND ? { backend_port1: nowhere } : {}),
+    }),
+  });
+  await cluster.telling(() => cluster.start());
+}, 300_000);
+afterAll(() => scope.close());
+
+const claim = (title: string, body: () => Promise<void>) =>
+  clusterTest(title, () => cluster.telling(body), 150_000);
+
+const untilSeen = (id: number, wanted: string) =>
+  eventually(
+    () => statuses(cluster.pgpool(id)),
+    (found) => found === wanted,
+    { deadlineMs: 60_000, what: `node ${id} to see the backends ${wanted}` },
+  );
+
+claim("what one node alone cannot reach is left out by that one alone", async () => {
+  await cluster.untilAgreed();
+  await untilSeen(BLIND, "up quarantine");
+  for (const id of [0, 1]) expect(await statuses(cluster.pgpool(id))).not.toContain("down");
+  expect(failover.calls()).toBe("");
+});
+
+claim("an operator's word at any node is done by the leader and seen by the others", async () => {
+  const { id: leader } = await cluster.untilAgreed();
+  const asked = leader === 0 ? 1 : 0;
+  const order = (...words: string[]) => cluster.pgpool(asked).pcp(words);
+  expect(await order("detach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
+  for (const id of [0, 1, 2]) await untilSeen(id, "up down");
+  expect(failover.calls()).toBe(`node=${leader} backend=1\n`);
+  expect(await order("attach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
+  for (const id of [0, 1]) await untilSeen(id, "up up");
+});
+
+claim("what most of them cannot reach is detached for all, once, by the leader", async () => {
+  const { id: leader } = await cluster.untilAgreed();
+  second.close();
+  for (const id of [0, 1, 2]) await untilSeen(id, "up down");
+  expect(failover.calls()).toBe(`node=${leader} backend=1\n`.repeat(2));
+});
+
+claim("an etcd that was made anew is told by them how the servers are", async () => {
+  await etcd.makeAnew();
+  await eventually(
+    async () => (await etcd.ctl("get", "--print-value-only", "/pgpool/backends")).stdout,
+    (told) => told.includes('"statuses":[2,3]') || told.includes('"statuses":[1,3]'),
+    { deadlineMs: 60_000, what: "the leader to write down the servers" },
+  );
+  await cluster.untilAgreed();
+  for (const id of [0, 1, 2]) await untilSeen(id, "up down");
+});

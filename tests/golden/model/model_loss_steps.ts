@@ -1,0 +1,49 @@
+/** Plays a conversation again and again, and loses a node one step later each time. Random moves rarely meet such a moment. */
+import fc from "fast-check";
+import { messagesIn } from "../../../proxy/session/forwarding/unbegun.ts";
+import type { Stage } from "../stage.ts";
+import { Fate } from "./model_fate.ts";
+import { Report, traceOf } from "./model_play.ts";
+
+export type Loss = {
+  readonly node: number;
+  /** The server shuts down, and says so. */
+  readonly goodbye: boolean;
+  /** Who goes on at each step: a server answers one message, or pgpool does what it has put off. */
+  readonly turns: readonly number[];
+};
+
+export const anyLoss = (node: fc.Arbitrary<number>): fc.Arbitrary<Loss> =>
+  fc.record({
+    node,
+    goodbye: fc.boolean(),
+    turns: fc.array(fc.nat(5), { maxLength: 30, size: "max" }),
+  });
+
+/** Returns false when all was answered before the last of these steps. */
+function advance(stage: Stage, steps: number, turns: readonly number[]): boolean {
+  for (let step = 0; step < steps; step++) {
+    const working = stage.nodes.filter(({ idle }) => !idle);
+    if (working.length === 0 && !stage.session.busy) return false;
+    const node = working[(turns[step] ?? 0) % (working.length + 1)];
+    if (node === undefined) stage.runTasks();
+    else stage.hear(node, 1);
+  }
+  return true;
+}
+
+/** `begin` makes a stage whose client has sent its requests. Each stage is yielded when all is over. */
+export function* lostAtEachStep(begin: () => Stage, { node, goodbye, turns }: Loss) {
+  for (let steps = 0; ; steps++) {
+    const stage = begin();
+    if (!advance(stage, steps, turns)) return;
+    const happened = [`${steps} steps`];
+    const fate = new Fate(stage, happened);
+    fate.move({ kind: "lose", id: node, goodbye, bytes: 10_000 });
+    fate.conclude();
+    const report = new Report();
+    report.note("what happened", happened);
+    report.note("the client was told", traceOf(messagesIn(stage.seen)));
+    yield { stage, report };
+  }
+}

@@ -1,0 +1,315 @@
+/**
+ * Where pgpool replicates, and nodes are lost: the client is told what one server alone would have
+ * told it. If it is told of a loss, in the place of an answer, then that is an error like others, and
+ * all that follows from it follows as it would from theirs.
+ */
+import { describe, test } from "bun:test";
+import fc from "fast-check";
+import type { ClusteringMode } from "../../../core/base/state.ts";
+import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
+import { decodeFrontend } from "../../../core/wire/frontend.ts";
+import { traceFrontend } from "../../core/wire/trace.ts";
+import { concat, Stage, type StageNode } from "../stage.ts";
+import { answersOf, likeOneServer } from "./model_loss_errors.ts";
+import { chance, Report, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
+import {
+  bind,
+  closeOf,
+  copyDone,
+  execute,
+  flush,
+  functionCall,
+  mostlyBatched,
+  parse,
+  query,
+  runs,
+  type Script,
+  single,
+  sync,
+} from "./model_scripts.ts";
+
+/** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
+const numRuns = "FC_RUNS" in process.env ? usualRuns : 150;
+const nodes = 3;
+
+type Move =
+  | { readonly kind: "client"; readonly bytes: number }
+  | { readonly kind: "node"; readonly id: number; readonly messages: number }
+  /** It works off all its messages, and nothing of the answers arrives yet. */
+  | { readonly kind: "work"; readonly id: number }
+  /** Its connection ends, and of what it has said this many bytes still arrive. */
+  | { readonly kind: "lose"; readonly id: number; readonly bytes: number }
+  /** A node that is gone leaves the cluster. */
+  | { readonly kind: "detach"; readonly id: number };
+
+const id = fc.nat(nodes - 1);
+const arrivals = fc.oneof(fc.nat(40), fc.constant(10_000));
+const anyMove: fc.Arbitrary<Move> = fc.oneof(
+  { weight: 8, arbitrary: fc.record({ kind: fc.constant("client"), bytes: fc.nat(150) }) },
+  {
+    weight: 16,
+    arbitrary: fc.record({ kind: fc.constant("node"), id, messages: fc.nat({ max: 4 }) }),
+  },
+  {
+    weight: 2,
+    arbitrary: fc.record({
+      kind: fc.constant("lose"),
+      id: fc.constantFrom(0, 0, 1, 2),
+      bytes: arrivals,
+    }),
+  },
+  { weight: 2, arbitrary: fc.record({ kind: fc.constant("detach"), id }) },
+);
+
+function lose(stage: Stage, node: StageNode, bytes: number): void {
+  if (stage.nodes.filter(({ gone }) => !gone).length === 1) return;
+  stage.arrive(node, bytes);
+  node.gone = true;
+  stage.session.nodeLost(node.link, "lost");
+}
+
+function detach(stage: Stage, node: StageNode): void {
+  stage.setStatus(node.id, "down");
+  stage.session.nodeLost(node.link, "detached");
+}
+
+function check(
+  script: Script,
+  moves: readonly Move[],
+  draws: readonly number[],
+  mode: ClusteringMode = "native_replication",
+): void {
+  const happened: string[] = [];
+  let drawn = 0;
+  const stage = new Stage({
+    nodes,
+    mode,
+    random: () => draws[drawn++ % draws.length] ?? 0.5,
+    onNode: (node, bytes) => {
+      for (const frame of new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(bytes.slice()))
+        happened.push(`  to ${node} ${traceFrontend(frame)}`);
+    },
+    onClient: (bytes) => happened.push(`client is sent ${bytes.length} bytes`),
+  });
+  const report = new Report();
+  report.note(
+    "the client said",
+    script.map((raw) => traceFrontend(frameOf(raw))),
+  );
+  report.note("what happened", happened);
+  const stream = concat(script);
+  let at = 0;
+  for (const move of moves) {
+    if (move.kind === "client") {
+      stage.say(stream.slice(at, at + move.bytes));
+      at += move.bytes;
+      continue;
+    }
+    const node = stage.nodes[move.id] as StageNode;
+    if (move.kind === "detach" ? !node.gone : node.gone) continue;
+    if (move.kind !== "node") happened.push(`${move.kind} ${move.id}`);
+    if (move.kind === "node") stage.hear(node, move.messages);
+    else if (move.kind === "work") node.work();
+    else if (move.kind === "lose") lose(stage, node, move.bytes);
+    else detach(stage, node);
+  }
+  for (const node of stage.nodes) if (node.gone) detach(stage, node);
+  stage.say(stream.slice(at));
+  stage.settle();
+  if (stage.ended !== undefined) report.fail(`it has ended: ${JSON.stringify(stage.ended)}`);
+  if (stage.session.busy) report.fail("answers are due");
+  const { rows } = likeOneServer(answersOf(stage), script, report, true);
+  const survivors = stage.nodes.filter(({ gone }) => !gone).map(({ id }) => stage.stores[id]);
+  const held = survivors.map((store) => ({ rows: store?.rows, sequence: store?.sequence }));
+  const isTrue = script.some(endsWithin) || held[0]?.rows === rows;
+  if (!isTrue || held.some((each) => !Bun.deepEquals(each, held[0]))) {
+    report.fail(`${rows} rows should be there, and there are ${JSON.stringify(held)}`);
+  }
+}
+
+/** Work before an end within a pipeline lasts a little longer where something fails between them. */
+function endsWithin(raw: Uint8Array): boolean {
+  const said = decodeFrontend(frameOf(raw));
+  return said.kind === "Parse" && /^(?:BEGIN|COMMIT|ROLLBACK|DISCARD)/.test(said.sql);
+}
+
+const all: Move = { kind: "client", bytes: 1000 };
+/** Works off its question of the catalogs, and then our BEGIN and the client's first message. */
+const hears = (messages: number): Move => ({ kind: "node", id: 0, messages });
+const dies = (id: number): Move => ({ kind: "lose", id, bytes: 0 });
+
+const cases: readonly (readonly [title: string, script: Script, moves: readonly Move[]])[] = [
+  [
+    "a statement that only the node which died has parsed is prepared on the others",
+    [parse("s1", "INSERT INTO t VALUES (1)"), ...runs("s1"), ...runs("s1")],
+    [all, hears(8), hears(9), dies(0)],
+  ],
+  [
+    "a statement that was parsed before a deadlock is prepared on the nodes that were spared both",
+    [
+      parse("s1", "INSERT INTO t VALUES (1)"),
+      parse("", "UPDATE busy SET n = 1"),
+      ...runs(""),
+      ...runs("s1"),
+    ],
+    [],
+  ],
+  [
+    "what is closed behind a deadlock is closed on the nodes that were spared both",
+    [
+      ...[parse("s1", "INSERT INTO t VALUES ($1)"), sync],
+      ...[closeOf("S", "s1"), parse("", "UPDATE busy SET n = 1"), ...runs("")],
+      ...[parse("", "DEALLOCATE s1"), ...runs("")],
+    ],
+    [],
+  ],
+  [
+    "what only the node which died has parsed is closed in a failed transaction",
+    [
+      ...[parse("s1", "SELECT 1/0"), sync],
+      ...[query("BEGIN"), execute("missing"), sync],
+      ...[closeOf("S", "s1"), parse("s1", "ROLLBACK"), ...runs("s1")],
+    ],
+    [{ kind: "client", bytes: 26 }, { kind: "node", id: 1, messages: 9 }, dies(1)],
+  ],
+  [
+    "a read that another node has repeated, and that has failed there, is known there",
+    [parse("s1", "SELECT 1/0"), ...runs("s1"), ...runs("s1")],
+    [all, dies(1)],
+  ],
+  [
+    "BEGIN in the extended protocol is answered in full though the main node dies of it",
+    [parse("", "BEGIN"), ...runs(""), query("SELECT n FROM t"), query("COMMIT")],
+    [all, dies(0)],
+  ],
+  [
+    "a COMMIT that cannot be bound leaves no node in the failed transaction",
+    [
+      query("BEGIN"),
+      parse("", "COMMIT"),
+      bind("", "", ["1"]),
+      execute(""),
+      sync,
+      query("ROLLBACK"),
+      query("BEGIN"),
+      query("INSERT INTO t VALUES (1)"),
+      query("COMMIT"),
+    ],
+    [],
+  ],
+  [
+    "a function call leaves the unnamed statement alone",
+    [parse("", "SELECT 1"), sync, functionCall, ...runs("")],
+    [],
+  ],
+];
+for (const [title, script, moves] of cases) test(title, () => check(script, moves, [0]));
+
+const statement = (sql: string, name = "") => [parse(name, sql), bind("", name), execute("")];
+const insert = "INSERT INTO t VALUES (1)";
+const read = "SELECT n FROM t";
+
+describe.each([
+  ["a read of its segment", statement(read)],
+  ["a read", [query("BEGIN"), ...statement(read), sync]],
+  ["a Query", [query("BEGIN"), query(read)]],
+  ["a Parse", [query("BEGIN"), parse("s1", read), sync]],
+])("another isolation level is refused behind %s whose node is lost", (_, looked) => {
+  const level = "BEGIN ISOLATION LEVEL SERIALIZABLE";
+  test.each([
+    ["Query", [query(level)]],
+    ["Execute", statement(level)],
+  ])("in %s", (_, refused) => {
+    const first = [query("BEGIN"), query(read), query(read), query("COMMIT"), ...looked, flush];
+    const script = [...first, ...refused, sync, query("ROLLBACK"), query(level)];
+    const everyNode = [0, 1, 2].map((id): Move => ({ kind: "node", id, messages: 99 }));
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => everyNode).flat(),
+    ];
+    for (const id of [1, 2]) {
+      check(script, [...before, dies(id)], [0]);
+      check(script, [...before, all, dies(id)], [0]);
+    }
+  });
+});
+
+describe.each([
+  ["Query", [query("BEGIN")]],
+  ["Execute", statement("BEGIN", "s1")],
+  ["nothing", []],
+])("a node is lost within each message of its answer, with %s for BEGIN", (_, begin) => {
+  test.each([
+    ["reads", [...statement(read), ...statement(read, "s2")]],
+    ["reads with a Sync each", [...statement(read), sync, ...statement(read, "s2")]],
+    ["writes", [...statement(insert), ...statement(insert, "s2")]],
+    ["executions of one write", [...statement(insert), bind("", ""), execute("")]],
+    ["a setting", statement("SET statement_timeout = '7'")],
+  ])("%s", (_, work) => {
+    // The catalogs are asked in the first transaction.
+    const first = [query("BEGIN"), query(read), query(insert), query("COMMIT")];
+    const script = [...first, ...begin, ...work, sync, query(insert), query("COMMIT")];
+    const everyNode = [0, 1, 2].map((id): Move => ({ kind: "node", id, messages: 99 }));
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => everyNode).flat(),
+      all,
+    ];
+    for (const id of [0, 1, 2]) {
+      // No message is shorter than five bytes.
+      for (let bytes = 0; bytes < 110; bytes += 5) {
+        check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
+      }
+    }
+  });
+});
+
+describe.each([
+  ["pgpool's commit", [], [...statement(insert), sync]],
+  ["pgpool's commit of a Query", [], [query(insert)]],
+  ["COMMIT as a Query", [query("BEGIN")], [query(insert), query("COMMIT")]],
+  ["COMMIT without a Sync", [query("BEGIN")], [query(insert), ...statement("COMMIT", "s1")]],
+  ["ROLLBACK", [query("BEGIN")], [query(insert), ...statement("ROLLBACK"), sync]],
+])("a node is lost while the main node has %s", (_, begin, ended) => {
+  test.each([
+    ["a write", statement(insert)],
+    ["a read", statement(read)],
+    ["a BEGIN", [...statement("BEGIN"), sync, ...statement(insert)]],
+    ["a Query", [query(insert)]],
+  ])("and %s behind it", (_, work) => {
+    const first = [query(read), query(insert), ...begin];
+    const script = [...first, ...ended, ...work, sync, query("COMMIT")];
+    const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 12 }, () => [0, 1, 2].map(hear)).flat(),
+      all,
+      ...[0, 1, 2, 1, 2].map(hear),
+    ];
+    for (let bytes = 0; bytes < 140; bytes += 5) {
+      // Only the main node has something to say.
+      for (const id of bytes === 0 ? [0, 1, 2] : [0])
+        check(script, [...before, { kind: "work", id }, { kind: "lose", id, bytes }], [0]);
+    }
+  });
+});
+
+test.each([
+  ["anything", "native_replication", single],
+  ["statements that are sent together", "native_replication", mostlyBatched],
+  ["statements that are sent together", "snapshot_isolation", mostlyBatched],
+] as const)(
+  "whichever nodes are lost, the client is told what one server would have told it: %s in %s",
+  (_, mode, said) => {
+    fc.assert(
+      fc.property(
+        fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+        fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
+        fc.array(chance, { minLength: 1, maxLength: 4 }),
+        (script, moves, draws) => check(script, moves, draws, mode),
+      ),
+      { seed, numRuns, includeErrorInReport: true },
+    );
+  },
+  timeoutMs,
+);

@@ -1,0 +1,79 @@
+/** Whenever a standby is lost, the client notices nothing, or gets an error with the effects that any error has. */
+import { test } from "bun:test";
+import fc from "fast-check";
+import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
+import { messageOf } from "../conversation.ts";
+import { concat, Stage } from "../stage.ts";
+import { answersOf, likeOneServer, tellsOfLoss } from "./model_loss_errors.ts";
+import { anyLoss, type Loss, lostAtEachStep } from "./model_loss_steps.ts";
+import { numRuns, seed, timeoutMs, traceOf } from "./model_play.ts";
+import { mixed, mixedWithNames, query, type Script, transactions } from "./model_scripts.ts";
+
+/** These show what has lasted. */
+const ending = ["COMMIT", "SHOW statement_timeout", "SHOW application_name"].map(query);
+
+/** The session reads on the last node, which is the one that is lost. */
+function check(shares: boolean, said: Script, loss: Loss): void {
+  const script = [...said, ...ending];
+  const begin = () => {
+    const stage = new Stage({ nodes: loss.node + 1, shares });
+    stage.say(concat(script));
+    return stage;
+  };
+  for (const { stage, report } of lostAtEachStep(begin, loss)) {
+    // A Sync may report the loss although its segment has failed already.
+    const told = answersOf(stage).filter(
+      (raw, at, all) => !tellsOfLoss(raw) || all[at - 1]?.[0] !== BACKEND.ErrorResponse,
+    );
+    // A portal is gone with its standby.
+    if (traceOf(told).some((line) => line.includes('"34000"'))) continue;
+    const { rows } = likeOneServer(told, script, report);
+    if (rows !== stage.store.rows) report.fail(`${stage.store.rows} rows, and not ${rows}`);
+  }
+}
+
+const scriptOf = (line: string): Script => line.split(" | ").map(messageOf);
+const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
+const write = "INSERT INTO t VALUES (1)";
+
+test.each([
+  [
+    "a read that is lost undoes the SET of its segment",
+    `${run("SET statement_timeout = '7'")} | ${run("SELECT n FROM t")} | S`,
+  ],
+  [
+    "a Close that is lost in a failed transaction ends its segment",
+    `P "a" SELECT 1 | S | Q BEGIN | Q SELECT 1/0 | C S "a" | ${run("ROLLBACK")} | ${run(write)} | S`,
+  ],
+  [
+    "a transaction that has failed on the standby does not make the next one fail",
+    `Q BEGIN | Q SELECT 1/0 | Q ROLLBACK | Q BEGIN | Q ${write}`,
+  ],
+])("%s", (_, line) => {
+  for (const goodbye of [false, true])
+    check(false, scriptOf(line), { node: 1, goodbye, turns: [] });
+});
+
+test("a SET does not last on the next standby when its segment fails before a COMMIT for the primary alone", () => {
+  const commit = 'P "c" COMMIT | B "" "c" | E ""';
+  const line = `${commit} | ${run("SET statement_timeout = '7'")} | ${commit} | S`;
+  check(false, scriptOf(line), { node: 2, goodbye: false, turns: [] });
+});
+
+test("the next standby's shared connection does not lack a SET of the same pipeline", () => {
+  const script = scriptOf("Q SET statement_timeout = '7' | Q SELECT n FROM t");
+  check(true, script, { node: 2, goodbye: true, turns: [] });
+});
+
+test(
+  "the client is told what one server would tell that has failed at the same messages",
+  () => {
+    // The model server runs a Close before it fails there, and a lost standby does not.
+    const anyScript = fc
+      .oneof(mixed(), mixedWithNames, transactions)
+      .map((script) => script.filter(([type]) => type !== FRONTEND.Close));
+    const options = { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true };
+    fc.assert(fc.property(fc.boolean(), anyScript, anyLoss(fc.constantFrom(1, 2)), check), options);
+  },
+  timeoutMs,
+);

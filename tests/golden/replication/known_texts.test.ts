@@ -1,0 +1,42 @@
+/** What the other node gets of a repeated write that tells the time. The model servers do not know these texts. */
+import { expect, test } from "bun:test";
+import { commandComplete, encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
+import { queryMessage } from "../../../proxy/session/protocol/messages.ts";
+import { timeQuestion } from "../../../proxy/session/replication/time_question.ts";
+import { concat, Stage, type StageNode } from "../stage.ts";
+
+const told = encodeBackend({ kind: "FunctionCallResponse", value: new Uint8Array(8) });
+const time = "CAST('2000-01-01 00:00:00.000000+00'::pg_catalog.text AS pg_catalog.timestamptz)";
+
+/** The texts that node 1 gets. All statements succeed. */
+function textsForOther(texts: readonly string[]): string[] {
+  const due: [node: number, bytes: Uint8Array][] = [];
+  const onNode = (node: number, bytes: Uint8Array) => void due.push([node, bytes]);
+  const stage = new Stage({ nodes: 2, mode: "native_replication", onNode });
+  stage.router.catalog.noteDeferredKeys(false, 0, false);
+  const got: string[] = [];
+  for (const sql of texts) {
+    stage.say(queryMessage(sql));
+    for (let next = due.shift(); next !== undefined; next = due.shift()) {
+      const [node, bytes] = next;
+      const isAsked = bytes[0] === timeQuestion[0];
+      const query = bytes.subarray(isAsked ? timeQuestion.length : 0);
+      if (node === 1) got.push(Buffer.from(query.subarray(5, -1)).toString());
+      const tag = commandComplete(sql.startsWith("UPDATE") ? "UPDATE 1" : sql);
+      const answer = [tag, readyForQuery(sql === "COMMIT" ? "I" : "T")];
+      if (isAsked) answer.unshift(told, readyForQuery("T"));
+      stage.session.fromNode((stage.nodes[node] as StageNode).link, concat(answer));
+    }
+  }
+  return got;
+}
+
+test.each(["ab", "a\\b", "it''s", "Grüße 😀", "", "now"])("the first string is %j", (first) => {
+  const before = Array(12).fill(["BEGIN", "UPDATE t SET n = 1", "COMMIT"]).flat();
+  const writes = [first, "xyz", "ä", first].map(
+    (string, at) => `UPDATE u SET p = '${string}', at = CURRENT_TIMESTAMP WHERE id = ${10 ** at}`,
+  );
+  expect(textsForOther([...before, "BEGIN", ...writes]).slice(-4)).toEqual(
+    writes.map((sql) => sql.replace("CURRENT_TIMESTAMP", time)),
+  );
+});

@@ -1,0 +1,15 @@
+/** Where pgpool replicates, the last node runs alone what several nodes would run. */
+import { expect, test } from "bun:test";
+import { query } from "../model/model_scripts.ts";
+import { concat, Stage } from "../stage.ts";
+
+test.each(["COMMIT; BEGIN", "COMMIT AND CHAIN"])(
+  "the isolation level can be set behind a query string with a read and %s",
+  (end) => {
+    const stage = new Stage({ nodes: 1, mode: "native_replication" });
+    const texts = ["BEGIN", `SELECT n FROM t; ${end}`, "BEGIN ISOLATION LEVEL SERIALIZABLE"];
+    stage.say(concat([...texts, "INSERT INTO t VALUES (1)", "COMMIT"].map(query)));
+    stage.settle();
+    expect(stage.store.rows).toBe(1);
+  },
+);

@@ -1,0 +1,140 @@
+/** Where pgpool replicates, routing takes the statements in pgpool's own block for one transaction. */
+import { describe, expect, test } from "bun:test";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { Cluster, insert, read, run } from "../replicating_pair.ts";
+
+const alter = "ALTER TABLE t ALTER n TYPE int";
+const lockTimeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
+
+test.each([
+  ["a write", run(insert(1)), {}, 0],
+  ["a write", run(insert(1)), { disable_load_balance_on_write: "off" }, 0],
+  ["a write and a BEGIN", `${run(insert(1))} | ${run("BEGIN")}`, {}, 0],
+  ["a SET", run("SET statement_timeout = '7'"), {}, 1],
+  ["a write with a Sync", `${run(insert(1))} | S`, {}, 1],
+])("a read behind %s: %s with %j on node %d", (_, before, settings, node) => {
+  const cluster = new Cluster("native_replication", settings);
+  cluster.answer(`${before} | ${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+});
+
+test.each(["Q BEGIN", "S"])(
+  "EXECUTE of a read behind %s and a write runs on the main node",
+  (before) => {
+    const cluster = new Cluster();
+    cluster.answer(
+      `Q PREPARE r AS ${read} | ${before} | ${run(insert(1))} | ${run("EXECUTE r")} | S`,
+    );
+    expect(cluster.stage.statements.at(-1)).toStartWith("node 0: Execute EXECUTE r");
+  },
+);
+
+test("lock_timeout on another node fails the transaction on all, and the session goes on", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
+  cluster.other.server.failAfter(0, timeout);
+  expect([cluster.answer(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
+});
+
+test("lock_timeout in different statements of a query string is no difference in rows", () => {
+  const cluster = new Cluster("native_replication", { failover_if_affected_tuples_mismatch: "on" });
+  cluster.answer("Q BEGIN");
+  cluster.main.server.failAfter(1, lockTimeout);
+  cluster.other.server.failAfter(0, lockTimeout);
+  const told = cluster.answer(`Q ${insert(1)}; ${insert(2)}`);
+  expect([told, cluster.statuses, cluster.stage.noted]).toEqual(["CEe", "EE", []]);
+});
+
+test("a failed query string whose savepoint keeps rows on one node only is a difference in rows", () => {
+  const cluster = new Cluster();
+  cluster.answer("Q BEGIN");
+  cluster.other.server.failAfter(0, lockTimeout);
+  cluster.answer(`Q ${insert(1)}; SAVEPOINT a; SELECT 1/0`);
+  expect(Buffer.from(cluster.stage.seen).includes("XX001")).toBe(true);
+});
+
+test.each([
+  ["S", "S"],
+  ["Q BEGIN", 'B "" s | E "" | S | Q ROLLBACK'],
+])("a Parse can be repeated after lock_timeout on the main node: %s, %s", (before, rest) => {
+  const cluster = new Cluster();
+  cluster.answer(before);
+  cluster.main.server.failAfter(0, lockTimeout);
+  expect(cluster.answer(`P s ${insert(1)} | ${rest}`)).toStartWith("E");
+  expect([cluster.answer(`${run(insert(2), "s")} | S`), cluster.rows]).toEqual(["12Ci", [1, 1]]);
+});
+
+test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {
+  const cluster = new Cluster();
+  const { catalog } = cluster.stage.router;
+  const { generation } = catalog;
+  cluster.answer(`Q BEGIN | Q ${alter} | Q COMMIT AND CHAIN`);
+  expect(catalog.generation).toBeGreaterThan(generation);
+});
+
+test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
+  "changed definitions are the session's own until %s commits them",
+  (end) => {
+    const cluster = new Cluster();
+    const { catalog } = cluster.stage.router;
+    cluster.answer(`${run(alter)} | ${run(read)} | ${run(insert(1))} | H`);
+    const { generation } = catalog;
+    expect(catalog.mayHaveChanged(generation)).toBe(true);
+    cluster.answer(end);
+    expect(catalog.generation).toBeGreaterThan(generation);
+    expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
+  },
+);
+
+test.each([
+  ["SET statement_timeout = '7'", true],
+  ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false],
+])("behind %s, what the catalogs say outlasts the transaction: %p", (set, outlasts) => {
+  const cluster = new Cluster();
+  const { router } = cluster.stage;
+  cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
+  const known = router.texts.basisOf(router.facts(insert(1)));
+  expect(known.map((columns) => columns !== undefined)).toEqual([outlasts]);
+});
+
+describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
+  const write = run(insert(1));
+
+  test.each([
+    [`${write} | P "" COMMIT | B "" "" 1 | E ""`, "12C1Ei"],
+    [`${write} | P "" DISCARD ALL | B "" "" 1 | E ""`, "12C1Ei"],
+    [`P c COMMIT | ${write} | B p c | B p c | E p`, "112C2Ei"],
+    [`P c COMMIT | B p c | E p | ${write} | E p`, "12NC12CEi"],
+    [`P c COMMIT | B p c | ${run("ROLLBACK")} | ${write} | E p`, "1212NC12CEi"],
+  ])("a portal that does not exist commits nothing: %s", (line, answer) => {
+    const cluster = new Cluster(mode);
+    expect([cluster.answer(`${line} | S`), cluster.rows]).toEqual([answer, [0, 0]]);
+  });
+});
+
+test.each([
+  ["native_replication", "SERIALIZABLE", 0],
+  ["native_replication", "REPEATABLE READ", 0],
+  ["snapshot_isolation", "SERIALIZABLE", 0],
+  ["snapshot_isolation", "REPEATABLE READ", 1],
+] as const)("in %s a read behind SET TRANSACTION with %s runs on node %d", (mode, level, node) => {
+  const cluster = new Cluster(mode);
+  cluster.answer(`${run(`SET TRANSACTION ISOLATION LEVEL ${level}`)} | ${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+  cluster.answer(`${run(read)} | S`);
+  expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+});
+
+test.each([read, "SELECT pg_catalog.upper(f())"])(
+  "a default level does not move the second read of a segment away from the snapshot of %s",
+  (first) => {
+    const cluster = new Cluster("native_replication", {
+      read_only_function_list: "f,pg_catalog.upper,upper",
+    });
+    cluster.stage.router.session.defaultIsolation = "repeatable_read";
+    cluster.answer(`${run(first)} | H`);
+    cluster.answer(`${run(read)} | S`);
+    expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+  },
+);

@@ -1,0 +1,20 @@
+/** What a transaction of plain statements changes in the session, although it is not recorded. */
+import { expect, test } from "bun:test";
+import { Cluster } from "../replicating_pair.ts";
+
+test("the session may have temporary tables after its first write", () => {
+  const cluster = new Cluster();
+  const { catalog } = cluster.stage.router;
+  catalog.temporariesPossible = false;
+  for (const sql of ["BEGIN", "UPDATE t SET n = 1", "COMMIT"]) cluster.answer(`Q ${sql}`);
+  expect(catalog.temporariesPossible).toBe(true);
+});
+
+test.each(["SHOW pool_version", "BEGIN", "COMMIT", "DISCARD ALL", "CREATE DATABASE d"])(
+  "COMMIT closes a portal of %s that was bound before the BEGIN",
+  (sql) => {
+    const cluster = new Cluster();
+    for (const line of [`P s ${sql} | B p s | H`, "Q BEGIN", "Q COMMIT"]) cluster.answer(line);
+    expect([cluster.answer("E p | S"), cluster.rows]).toEqual(["Ei", [0, 0]]);
+  },
+);

@@ -1,0 +1,330 @@
+/**
+ * Frequent statements run without a script where pgpool replicates. Servers and client are told the same in
+ * the same order as by scripts, which run everything while the log has lines for all messages.
+ */
+import { describe, expect, spyOn, test } from "bun:test";
+import fc from "fast-check";
+import { encodeBackend } from "../../../core/wire/backend.ts";
+import type { Observer } from "../../../proxy/session/handler/ports.ts";
+import { numRuns, seed, timeoutMs } from "../model/model_play.ts";
+import { MODEL_TIME } from "../model/model_postgres.ts";
+import {
+  bind,
+  block,
+  describeOf,
+  parse,
+  query,
+  runs,
+  type Script,
+  sync,
+} from "../model/model_scripts.ts";
+import { Stage, type StageNode } from "../stage.ts";
+
+const observer: Observer = { fromClient() {}, fromNode() {}, toNode() {} };
+const texts = [
+  ...["BEGIN", "COMMIT", "ROLLBACK", "SELECT n FROM t", "SELECT 1/0", "UPDATE t SET n = 1"],
+  ...["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (CURRENT_TIMESTAMP)"],
+  ...["UPDATE busy SET n = 1", "SAVEPOINT a", "ROLLBACK TO a", "NOTIFY c", "LISTEN c"],
+  "SELECT pg_catalog.upper('execute s1')",
+];
+const plain = fc.constantFrom(...texts).map((sql): Script => [query(sql)]);
+/** Routing hears of such a transaction only when something else happens in it. */
+const transaction = fc
+  .array(
+    fc.oneof(
+      { weight: 3, arbitrary: fc.constant<Script>([query("UPDATE t SET n = 1")]) },
+      { weight: 3, arbitrary: fc.constant<Script>([query("SELECT n FROM t")]) },
+      { weight: 2, arbitrary: plain },
+    ),
+    { maxLength: 5 },
+  )
+  .map((statements): Script => [query("BEGIN"), ...statements.flat(), query("COMMIT")]);
+
+const INSERT = "INSERT INTO t VALUES (CURRENT_TIMESTAMP)";
+/** Its numbers have one to four digits. */
+const usualTexts = (n: number) => [
+  ...["BEGIN", `UPDATE t SET n = ${7 ** (n % 5)}`, "SELECT n FROM t", INSERT, "COMMIT"],
+];
+const usual = (n: number): Script => usualTexts(n).map(query);
+/** After these transactions their statements are known by their bytes. */
+const warmUp: Script = Array.from({ length: 8 }, (_, n) => usual(n)).flat();
+
+const events = ["reloaded", "tick", "lost", "retired", "left"] as const;
+
+type Played = {
+  /** Whether `warmUp` runs undisturbed before the script. */
+  readonly isWarm?: boolean;
+  /** The parameter disable_load_balance_on_write. */
+  readonly onWrite?: string;
+  readonly script: Script;
+  /** Between two messages these nodes answer in pieces of this size. */
+  readonly moves: readonly (readonly [node: number, size: number])[];
+  /**
+   * The configuration is reloaded, a second passes, a node is detached, or the client leaves before this message is
+   * answered.
+   */
+  readonly event: readonly [at: number, kind: (typeof events)[number] | "none"];
+  /** From this message on, the node says `after` messages and then an error. */
+  readonly error?: Readonly<{ at: number; node: number; after: number; code: string }>;
+};
+
+/** The other nodes still run a statement after the first of these errors, but not after the second. */
+const [DUPLICATE, CANCELLED] = ["23505", "57014"];
+const errorOf = (code: string) =>
+  encodeBackend({
+    kind: "ErrorResponse",
+    fields: Object.entries({ S: "ERROR", V: "ERROR", C: code, M: "refused" }).map(
+      ([code, value]) => ({ code, value }),
+    ),
+  });
+
+function sayAll(stage: Stage, script: Script): void {
+  for (const message of script) {
+    stage.say(message);
+    stage.settle();
+  }
+}
+
+/** What was said to whom, in order, and what the log and the counters have learned. */
+function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
+  const { script, moves, event, error, onWrite = "transaction" } = played;
+  const told: [whom: string, text: string][] = [];
+  const note = (whom: string, bytes: Uint8Array) => {
+    const last = told.at(-1);
+    const text = Buffer.from(bytes).toString("latin1");
+    if (last?.[0] === whom) last[1] += text;
+    else told.push([whom, text]);
+  };
+  const stage = new Stage({
+    nodes,
+    mode: "native_replication",
+    settings: { disable_load_balance_on_write: onWrite },
+    onNode: (node, bytes) => note(`node ${node}`, bytes),
+    onClient: (bytes) => note("client", bytes),
+  });
+  if (byScripts) stage.session.observer = observer;
+  if (played.isWarm === true) sayAll(stage, warmUp);
+  script.forEach((message, index) => {
+    if (stage.ended !== undefined) return;
+    if (error?.at === index)
+      stage.nodes[error.node]?.server.failAfter(error.after, errorOf(error.code));
+    stage.say(message);
+    for (const [id, size] of moves) {
+      const node = stage.nodes[id % nodes];
+      if (node !== undefined) stage.hear(node, 1, size);
+    }
+    const [at, kind] = event;
+    if (at === index) happens(stage, kind);
+    stage.settle();
+  });
+  const said = told.map(([whom, text]) => `${whom}: ${text}`);
+  return [...said, ...stage.noted, ...stage.statements];
+}
+
+function happens(stage: Stage, kind: Played["event"][1]): void {
+  const last = stage.nodes.at(-1);
+  const { observer } = stage.session;
+  if (kind === "reloaded") stage.session.observer = observer;
+  if (kind === "tick") stage.session.tick();
+  if (kind === "left") stage.session.end({ kind: "broken", why: "the client has gone" });
+  const [main] = stage.nodes;
+  if (kind === "retired" && main !== undefined && main !== last) {
+    stage.setStatus(main.id, "down");
+    stage.session.retire(main.link);
+  }
+  if (kind !== "lost" || last === undefined) return;
+  stage.setStatus(last.id, "down");
+  stage.session.nodeLost(last.link, "detached");
+}
+
+const cases: readonly (readonly [title: string, script: Script])[] = [
+  [
+    "a statement that may execute another one, which its node lacks",
+    [
+      ...[parse("s1", "SELECT 1"), ...runs("s1")],
+      ...[query("BEGIN"), query("INSERT INTO t VALUES (1)"), query("SELECT pg_catalog.upper('a')")],
+      ...[query("SELECT pg_catalog.upper('execute s1')"), ...runs("s1"), query("COMMIT")],
+    ],
+  ],
+  [
+    "a read in a failed transaction, which leaves the unnamed portal",
+    [
+      ...[query("BEGIN"), parse("", "SELECT 1"), bind("", ""), sync, parse("s1", "SELCT"), sync],
+      ...[query("SELECT n FROM t"), describeOf("P", ""), sync, query("ROLLBACK")],
+    ],
+  ],
+];
+
+describe("statements without a script are told as by one", () => {
+  test.each(cases)("%s", (_, script) => {
+    for (let at = 0; at < script.length; at++) {
+      const played: Played = { script, moves: [], event: [at, "reloaded"] };
+      expect(toldIn(2, false, played)).toEqual(toldIn(2, true, played));
+    }
+  });
+
+  test.each([...events])("repeated transactions: %s", (kind) => {
+    const texts = ["BEGIN", "UPDATE t SET n = 1", "SELECT n FROM t", "COMMIT", "SELECT n FROM t"];
+    const script = [...texts, ...texts, ...texts].map(query);
+    for (let at = 0; at < script.length; at++) {
+      const played: Played = { script, moves: [], event: [at, kind] };
+      expect(toldIn(3, false, played)).toEqual(toldIn(3, true, played));
+    }
+  });
+
+  for (const nodes of [1, 2, 3]) {
+    test(
+      `${nodes} nodes`,
+      () => {
+        fc.assert(
+          fc.property(
+            fc.record({
+              isWarm: fc.integer({ min: 0, max: 7 }).map((n) => n === 4),
+              script: fc
+                .array(
+                  fc.oneof(
+                    { weight: 6, arbitrary: plain },
+                    { weight: 3, arbitrary: transaction },
+                    { weight: 1, arbitrary: fc.nat(4).map(usual) },
+                    { weight: 1, arbitrary: block },
+                  ),
+                  {
+                    maxLength: 12,
+                  },
+                )
+                .map((blocks) => [...blocks.flat(), sync]),
+              onWrite: fc.constantFrom("transaction", "transaction", "off", "trans_transaction"),
+              moves: fc.array(fc.tuple(fc.nat(2), fc.integer({ min: 1, max: 60 })), {
+                maxLength: 4,
+              }),
+              event: fc.tuple(fc.nat(16), fc.constantFrom(...events, "none" as const)),
+            }),
+            (played) => {
+              expect(toldIn(nodes, false, played)).toEqual(toldIn(nodes, true, played));
+            },
+          ),
+          { seed, numRuns },
+        );
+      },
+      timeoutMs,
+    );
+  }
+});
+
+describe("statements that are known by their bytes", () => {
+  const WHOLE = 1000;
+  /** How far the nodes have come with a statement, and whether an answer arrives in pieces. */
+  const progress: readonly Played["moves"][] = [
+    ...[[], [0], [1], [0, 0], [0, 0, 1], [1, 2]].map((ids) =>
+      ids.map((id) => [id, WHOLE] as const),
+    ),
+    [[0, 7]],
+  ];
+  /** The second transaction shows what the first one has left. */
+  const script = [...usual(3), ...usual(1)];
+  const places = usual(0).map((_, at) => at);
+
+  function expectSame(nodes: number, played: Omit<Played, "isWarm">): void {
+    const warm = { ...played, isWarm: true };
+    expect(toldIn(nodes, false, warm)).toEqual(toldIn(nodes, true, warm));
+  }
+
+  function warmStage(nodes: number): Stage {
+    const stage = new Stage({ nodes, mode: "native_replication" });
+    sayAll(stage, warmUp);
+    return stage;
+  }
+
+  /** The texts whose facts the session looks up while it runs this script. */
+  function lookedUp(stage: Stage, script: Script): string[] {
+    const facts = spyOn(stage.router, "facts");
+    sayAll(stage, script);
+    const texts = facts.mock.calls.map(([sql]) => sql);
+    facts.mockRestore();
+    return texts;
+  }
+
+  test.each([2, 3])("are not looked up, with %d nodes", (nodes) => {
+    expect(lookedUp(warmStage(nodes), script)).toEqual([]);
+  });
+
+  test("are looked up in a short session", () => {
+    const stage = new Stage({ nodes: 2, mode: "native_replication" });
+    sayAll(stage, [...usual(0), ...usual(1)]);
+    expect(lookedUp(stage, usual(2))).toEqual(usualTexts(2));
+  });
+
+  test("are looked up after a reload, and then known again", () => {
+    const stage = warmStage(2);
+    happens(stage, "reloaded");
+    expect(lookedUp(stage, usual(0))).toEqual(usualTexts(0));
+    sayAll(stage, usual(1));
+    expect(lookedUp(stage, script)).toEqual([]);
+  });
+
+  test("after a second, only one that depends on the catalogs is looked up", () => {
+    const stage = warmStage(2);
+    happens(stage, "tick");
+    expect(lookedUp(stage, script)).toEqual([INSERT]);
+  });
+
+  test("the other nodes get the time of the main node, as they did before it was known", () => {
+    const stage = warmStage(3);
+    sayAll(stage, script);
+    const timed = `INSERT INTO t VALUES (CAST('${MODEL_TIME}'::pg_catalog.text AS pg_catalog.timestamptz))`;
+    const executed = stage.stores.map((store) => [...store.executed]);
+    expect(executed).toEqual([[[INSERT, 10]], [[timed, 10]], [[timed, 10]]]);
+  });
+
+  test.each([0, 1, 3])(
+    "one that fails after %d seconds is cancelled on the other node as by a script",
+    (seconds) => {
+      const notedIn = (byScripts: boolean) => {
+        const stage = warmStage(2);
+        if (byScripts) stage.session.observer = observer;
+        sayAll(stage, usual(0).slice(0, 1));
+        stage.say(query("UPDATE t SET n = 1"));
+        for (let second = 0; second < seconds; second++) happens(stage, "tick");
+        const main = stage.nodes[0] as StageNode;
+        main.server.failAfter(0, errorOf(DUPLICATE));
+        stage.hear(main);
+        return Array.from({ length: 15 }, () => {
+          happens(stage, "tick");
+          return [...stage.noted];
+        });
+      };
+      const noted = notedIn(false);
+      expect(noted.at(-1)).toContain("node 1 is to cancel");
+      expect(noted).toEqual(notedIn(true));
+    },
+  );
+
+  test.each([...events])("are told as by a script: %s", (kind) => {
+    for (const at of places)
+      for (const moves of progress) expectSame(3, { script, moves, event: [at, kind] });
+  });
+
+  const refusals = [0, 1, 2].flatMap((node) =>
+    [DUPLICATE, CANCELLED].map((code) => [node, code] as const),
+  );
+  test.each(refusals)("are told as by a script when node %d answers %s", (node, code) => {
+    for (const at of places) {
+      // The main node answers the question for the time with two messages.
+      for (const after of node === 0 && usualTexts(0)[at] === INSERT ? [0, 2] : [0])
+        for (const moves of progress.slice(0, 2))
+          expectSame(3, { script, moves, event: [at, "none"], error: { at, node, after, code } });
+    }
+  });
+
+  test.each(["SELECT 1/0", "UPDATE busy SET n = 1", "ROLLBACK", "SAVEPOINT a", "BEGIN", "COMMIT"])(
+    "are told as by a script around %s",
+    (sql) => {
+      for (const at of places)
+        expectSame(2, {
+          script: script.toSpliced(at, 0, query(sql)),
+          moves: [],
+          event: [0, "none"],
+        });
+    },
+  );
+});

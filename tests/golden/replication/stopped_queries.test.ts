@@ -1,0 +1,128 @@
+/** Where pgpool replicates, one node stops in a text that commits by itself. */
+import { describe, expect, test } from "bun:test";
+import { errorResponse } from "../../../core/wire/backend.ts";
+import { WHOLE_SIZE_MAX } from "../../../proxy/session/protocol/messages.ts";
+import { endOfStatements } from "../../../proxy/session/replication/stopped_queries.ts";
+import { Cluster, insert, run } from "../replicating_pair.ts";
+
+const write = insert(1);
+const block = `BEGIN; ${write}; COMMIT`;
+/** pgpool does not cut a string with this statement into parts. */
+const whole = "SET backslash_quote = 'on'";
+const errorOf = (code: string) => errorResponse({ severity: "ERROR", code, message: "stopped" });
+
+describe.each([
+  ["native_replication", "57014"],
+  ["native_replication", "55P03"],
+  ["snapshot_isolation", "40P01"],
+] as const)("in %s with %s", (mode, code) => {
+  test.each([
+    [block, 1, "CEe", 0],
+    [`${block}; ${block}`, 4, "CCCCEe", 1],
+    [`${block}; ${write}; ${write}`, 4, "CCCCEi", 1],
+    [`BEGIN; ROLLBACK; ${block}`, 3, "CCCEe", 0],
+    [`${block}; BEGIN`, 4, "CCCCEe", 1],
+  ])(
+    "the main node stops %s behind %d statements, and so does the other one",
+    (sql, at, answer, rows) => {
+      const cluster = new Cluster(mode);
+      cluster.main.server.failAfter(at + 1, errorOf(code));
+      const told = cluster.answer(`Q ${whole}; ${sql}`);
+      expect([told, cluster.rows]).toEqual([`C${answer}`, [rows, rows]]);
+      expect(cluster.statuses).toBe(answer.slice(-1).toUpperCase().repeat(2));
+      expect(Buffer.from(cluster.stage.seen).toString()).toContain(code);
+    },
+  );
+
+  test("the main node stops behind a new savepoint: a rollback to it keeps the same rows on all nodes", () => {
+    const cluster = new Cluster(mode);
+    for (const sql of ["BEGIN", "SAVEPOINT a", write]) cluster.answer(`Q ${sql}`);
+    cluster.main.server.failAfter(2, errorOf(code));
+    expect(cluster.answer(`Q RELEASE a; SAVEPOINT a; ${write}`)).toBe("CCEe");
+    for (const sql of ["ROLLBACK TO a", "COMMIT"]) cluster.answer(`Q ${sql}`);
+    expect(cluster.rows).toEqual([1, 1]);
+  });
+
+  test("another node stops before a COMMIT that the main node has run: the difference is reported", () => {
+    const cluster = new Cluster(mode);
+    cluster.other.server.failAfter(2, errorOf(code));
+    cluster.answer(`Q ${whole}; ${block}; BEGIN`);
+    expect(cluster.stage.noted).toContain("failed to read kind from backend");
+    expect(cluster.stage.ended?.kind).toBe("broken");
+  });
+
+  test("another node stops behind the last COMMIT: the transaction fails on all", () => {
+    const cluster = new Cluster(mode);
+    cluster.other.server.failAfter(5, errorOf(code));
+    expect(cluster.answer(`Q ${whole}; ${block}; BEGIN; ${write}`)).toBe("CCCCCEe");
+    expect([cluster.rows, cluster.statuses]).toEqual([[1, 1], "EE"]);
+  });
+});
+
+test.each([
+  [1, "CEe", 0],
+  [4, "CCCCEe", 1],
+])(
+  "both nodes stop behind %d statements of a text that is too long to be parsed",
+  (at, answer, rows) => {
+    const cluster = new Cluster();
+    cluster.main.server.failAfter(at, errorOf("55P03"));
+    const told = cluster.answer(`Q ${block};${" ".repeat(WHOLE_SIZE_MAX)}${block}`);
+    expect([told, cluster.rows]).toEqual([answer, [rows, rows]]);
+  },
+);
+
+test.each([
+  ";SELECT ';' -- ;\n;; COMMIT ",
+  "CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b); END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; SELECT 2; END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT t.end FROM t; SELECT 2; END",
+  "BEGIN; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT t.case FROM t; END",
+  "BEGIN; CREATE OR REPLACE PROCEDURE p() BEGIN ATOMIC SELECT 1 AS end; SELECT 2 end; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1 AS case, 2 case; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT t.begin atomic FROM t; END",
+  "BEGIN; CREATE PROCEDURE p() BEGIN ATOMIC SELECT atomic end FROM t;; END",
+  "CREATE PROCEDURE p() BEGIN ATOMIC END; END",
+  "SELECT begin atomic FROM t; CREATE VIEW v AS SELECT t.begin atomic FROM t",
+])("%j has two statements", (two) => {
+  expect(endOfStatements(`${two}; SELECT 1; COMMIT`, 2, true)).toBe(two.length);
+  expect(endOfStatements(two, 2, true)).toBe(two.length);
+});
+
+test.each([
+  [true, "SELECT 'a\\'"],
+  [false, "SELECT 'a\\';', N'\\';'\n'\\';'"],
+])("with standard_conforming_strings %p, %j is one statement", (standardStrings, one) => {
+  expect(endOfStatements(`${one}; SELECT ';'`, 1, standardStrings)).toBe(one.length);
+});
+
+describe.each([
+  ["a Query", (sql: string) => `Q ${sql}`],
+  ["an Execute", (sql: string) => `${run(sql)} | S`],
+])("%s outside of a block", (_, lineOf) => {
+  const index = "CREATE INDEX CONCURRENTLY ON t (n)";
+
+  function stopped(sql: string, code: string) {
+    const cluster = new Cluster();
+    cluster.main.server.failAfter(0, errorOf(code));
+    const answer = cluster.answer(lineOf(sql));
+    const { noted, ended } = cluster.stage;
+    const warns = noted.some((line) => line.startsWith("the nodes may differ"));
+    return { answer, hasOtherRun: cluster.rows[1] !== 0, warns, ended };
+  }
+
+  test.each([
+    ["DROP DATABASE d", "55P03", false],
+    [index, "55P03", true],
+    [index, "57014", true],
+    ["DO 'COMMIT'", "57014", true],
+  ])("the main node stops %s with %s, and no other node runs it", (sql, code, warns) => {
+    const answer = expect.stringMatching(/Ei$/);
+    expect(stopped(sql, code)).toEqual({ answer, hasOtherRun: false, warns, ended: undefined });
+  });
+
+  test("after lock_timeout the others run code that may have committed, and the difference is reported", () => {
+    const { warns, ended } = stopped("DO 'COMMIT'", "55P03");
+    expect([warns, ended?.kind]).toEqual([true, "broken"]);
+  });
+});
