@@ -111,12 +111,11 @@ const mostlyWaits = (file: string): boolean =>
   filters.length === 0 && /watchdog|wd_cli|etcd|patroni/.test(file);
 
 type Environment = Readonly<Record<string, string>>;
-/** All tests use io_uring. These run again with each other kind of socket. */
+/** All tests use epoll. These run again with each other kind of socket. */
 const socketTests = ["protocol", "faults_client"].map(
   (name) => `tests/cluster/protocol/${name}.test.ts`,
 );
 const otherSockets: readonly { readonly name: string; readonly env: Environment }[] = [
-  { name: "epoll", env: { PGPOOL_IO_URING: "off" } },
   { name: "Bun's sockets", env: { PGPOOL_TEST_TRANSPORT: "bun" } },
 ];
 /** These run again with four workers. With faults_client that would take twice as long. */

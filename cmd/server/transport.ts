@@ -50,21 +50,14 @@ async function openKernelTransport(
   log: Log,
   inherited: InheritedSockets | undefined,
 ): Promise<Transport | undefined> {
-  const { PGPOOL_IO_URING } = process.env;
-  const withoutUring = PGPOOL_IO_URING === "off";
   try {
     const module = await import("../../proxy/transport/kernel/transport.ts");
-    const { transport, sockets, why } = await module.openKernelTransport({
-      withoutUring,
-      inherited,
-    });
-    log.write("LOG", `clients and servers are spoken to by ${sockets}`, {
-      detail: why && `not by io_uring: ${why}`,
-    });
+    const transport = await module.openKernelTransport(inherited);
+    log.write("LOG", "I/O method: epoll");
     return transport;
   } catch (error) {
     const detail = error instanceof Error ? error.message : String(error);
-    log.write("LOG", "clients and servers are spoken to by the sockets of Bun", { detail });
+    log.write("LOG", "I/O method: Bun sockets", { detail });
     return undefined;
   }
 }

@@ -20,9 +20,8 @@ export type Aim = {
 
 type Contenders = Pick<Aim, "subject" | "peer" | "relay" | "relayPeer">;
 const alone: Contenders = { subject: "ours", peer: "PgBouncer" };
-const byUring: Contenders = { ...alone, relay: "relay" };
-const byEpoll: Contenders = { ...alone, subject: "ours by epoll", relay: "relay by epoll" };
-const toPgpool: Contenders = { ...byUring, peer: "Pgpool-II" };
+const withRelay: Contenders = { ...alone, relay: "relay" };
+const toPgpool: Contenders = { ...withRelay, peer: "Pgpool-II" };
 const withStandby: Contenders = {
   subject: "ours with a standby",
   peer: "ours",
@@ -45,27 +44,24 @@ const row = (
 ): Aim => ({ figure, cases, metric, ...contenders, aim });
 
 export const aims: readonly Aim[] = [
-  row("throughput, 32 clients", protocols(32), "rate", byUring, 1.1),
-  row("throughput, 8 clients", protocols(8), "rate", byUring, 1.1),
-  row("throughput by epoll, 32 clients", protocols(32), "rate", byEpoll, 1),
-  row("throughput by epoll, 8 clients", protocols(8), "rate", byEpoll, 1),
+  row("throughput, 32 clients", protocols(32), "rate", withRelay, 1.1),
+  row("throughput, 8 clients", protocols(8), "rate", withRelay, 1.1),
   row("throughput, 32 clients", protocols(32), "rate", toPgpool, 2.5),
   row("throughput, 8 clients", protocols(8), "rate", toPgpool, 2.5),
-  row("processor time, 32 clients", protocols(32), "cpuUs", byUring, 0.8),
-  row("processor time by epoll, 32 clients", protocols(32), "cpuUs", byEpoll, 1.1),
-  row("median latency, 1 client", protocols(1), "p50Ms", byUring, 1),
-  row("p99, 32 clients", protocols(32), "p99Ms", byUring, 1),
+  row("processor time, 32 clients", protocols(32), "cpuUs", withRelay, 0.8),
+  row("median latency, 1 client", protocols(1), "p50Ms", withRelay, 1),
+  row("p99, 32 clients", protocols(32), "p99Ms", withRelay, 1),
   row(
     "throughput, 1,000 clients on 20 connections, simple / extended",
     sharing,
     "rate",
-    byUring,
+    withRelay,
     1.05,
   ),
   row("throughput with a standby, 32 clients", protocols(32), "rate", withStandby, 0.95),
   row("COPY out / COPY in / 1,000,000 rows", transfers, "rate", alone, 1),
   row("throughput with TLS, 32 clients, simple", ["tls simple c=32"], "rate", alone, 1),
-  row("log-ins, trust", ["connections trust c=8"], "rate", byUring, 1),
+  row("log-ins, trust", ["connections trust c=8"], "rate", withRelay, 1),
   row("log-ins, SCRAM / TLS", provenLogins, "rate", alone, 1),
   row("query cache hits, 8 clients, simple", ["cache hits simple c=8"], "rate", toPgpool, 2.5),
   row("query cache hits, 8 clients, prepared", ["cache hits prepared c=8"], "rate", toPgpool, 6),

@@ -24,11 +24,9 @@ import {
 export const contenderNames = [
   "direct",
   "ours",
-  "ours by epoll",
   "ours by Bun",
   "ours with a standby",
   "relay",
-  "relay by epoll",
   "relay with a standby",
   "PgBouncer",
   "PgBouncer again",
@@ -42,8 +40,6 @@ export type Contender = {
   /** Root of the proxy's process tree; undefined for PostgreSQL itself. */
   readonly pid: number | undefined;
 };
-
-const withoutUring = { PGPOOL_IO_URING: "off" };
 
 export type Setting = {
   readonly tls: boolean;
@@ -66,11 +62,9 @@ export function installed(): ContenderName[] {
   const present: Record<ContenderName, boolean> = {
     direct: true,
     ours: ourBinary() !== undefined,
-    "ours by epoll": ourBinary() !== undefined,
     "ours by Bun": ourBinary() !== undefined,
     "ours with a standby": ourBinary() !== undefined,
     relay: process.platform === "linux",
-    "relay by epoll": process.platform === "linux",
     "relay with a standby": process.platform === "linux",
     PgBouncer: pgbouncerProgram() !== undefined,
     "PgBouncer again": pgbouncerProgram() !== undefined,
@@ -91,7 +85,6 @@ export async function startContender(
     case "direct":
       return { name, port: backend.port, pid: undefined };
     case "ours":
-    case "ours by epoll":
     case "ours by Bun":
       return startPgpool(scope, [backend], name, ourBinary(), setting);
     case "ours with a standby":
@@ -100,7 +93,6 @@ export async function startContender(
       if (setting.shared) throw new Error("its clients do not share connections");
       return startPgpool(scope, [backend], name, originalPgpool(), setting);
     case "relay":
-    case "relay by epoll":
       return startRelay(scope, [backend], name, setting);
     case "relay with a standby":
       return startRelay(scope, both(backend, standby), name, setting);
@@ -130,7 +122,7 @@ export async function startRelay(
   const program = join(import.meta.dir, "relay.ts");
   const relay = scope.start({
     name,
-    env: { ...process.env, ...(name === "relay by epoll" ? withoutUring : {}) },
+    env: process.env,
     argv: [
       process.execPath,
       program,
@@ -161,7 +153,6 @@ async function startPgpool(
   const options: PgpoolOptions = {
     program,
     backends,
-    env: name === "ours by epoll" ? withoutUring : {},
     config: {
       load_balance_mode: true,
       num_init_children: setting.clients,

@@ -40,8 +40,7 @@ const { values: args } = parseArgs({
     replicate: { type: "boolean", default: false },
   },
 });
-const { PGPOOL_IO_URING } = process.env;
-const { transport } = await openKernelTransport({ withoutUring: PGPOOL_IO_URING === "off" });
+const transport = await openKernelTransport();
 
 const handler = (onData: ConnHandler["onData"], other?: Conn): ConnHandler => ({
   onData,

@@ -1,7 +1,7 @@
 /** Opens a connection to itself, closes all sockets, and must then end by itself. A test runs it. */
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 
-const { transport } = await openKernelTransport({ withoutUring: process.argv[2] === "epoll" });
+const transport = await openKernelTransport();
 const listener = await transport.listen(
   { kind: "tcp", host: "127.0.0.1", port: 0, backlog: 1 },
   (server) => {

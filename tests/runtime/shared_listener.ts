@@ -12,10 +12,7 @@ const inherited = {
   has: () => shared !== undefined,
   take: () => shared && libc().fcntl(shared, F_DUPFD, 0),
 };
-const { transport } = await openKernelTransport({
-  withoutUring: process.argv[2] === "epoll",
-  inherited,
-});
+const transport = await openKernelTransport(inherited);
 let onClient = () => {};
 const nextClient = () =>
   new Promise<void>((resolve) => {

@@ -23,9 +23,9 @@ function optionsOf(descriptor: number) {
   });
 }
 
-const kernel = await openKernelTransport({ withoutUring: true });
+const kernel = await openKernelTransport();
 
-for (const [index, plain] of [kernel.transport, bunTransport, nodeTransport].entries())
+for (const [index, plain] of [kernel, bunTransport, nodeTransport].entries())
   test(`TCP options stay in effect on both ends of a TLS connection (${plain.name})`, async () => {
     await using scope = new Scope();
     const idleSeconds = 71 + index; // identifies this test's sockets

@@ -20,27 +20,21 @@ beforeAll(() => {
 });
 afterAll(() => rmSync(root, { recursive: true, force: true }));
 
-const uring = await openKernelTransport({ withoutUring: false });
-const epoll = await openKernelTransport({ withoutUring: true });
-
-test("the kernel transport speaks io_uring here, and epoll when told to", () => {
-  expect([uring.sockets, epoll.sockets]).toEqual(["io_uring", "epoll"]);
-});
+const epoll = await openKernelTransport();
 
 for (const [file, title] of Object.entries({
   "last_socket.ts": "a process ends after its last socket",
   "shared_listener.ts": "no client is missed when a listener leaves a shared socket",
 }))
-  test.each(["io_uring", "epoll"])(`${title} (%s)`, (sockets) => {
+  test(title, () => {
     const program = fileURLToPath(new URL(file, import.meta.url));
     const options = { encoding: "utf8", timeout: 20_000 } as const;
-    const { status, stderr } = spawnSync(process.execPath, [program, sockets], options);
+    const { status, stderr } = spawnSync(process.execPath, [program], options);
     expect({ status, stderr }).toEqual({ status: 0, stderr: "" });
   });
 
 for (const [name, transport] of [
-  ["io_uring", uring.transport],
-  ["epoll", epoll.transport],
+  ["epoll", epoll],
   ["bun", bunTransport],
   ["node", nodeTransport],
 ] as const) {

@@ -71,7 +71,7 @@ export const connectionParams = {
     values: ["kernel", "bun", "node"],
     context: "restart",
     since: "0.1",
-    brief: "Sockets by system calls (io_uring, else epoll), by Bun's library, or by node:net",
+    brief: "Sockets by system calls (epoll), by Bun's library, or by node:net",
   },
   workers: {
     type: "int",

@@ -1,7 +1,7 @@
 /**
  * Reads or writes several non-blocking sockets with one system call, io_submit(2). The kernel does the work on
- * sockets at once, so all results are there when the call returns. Containers that refuse io_uring usually
- * permit this call. Where it is refused too, each socket gets a system call of its own.
+ * sockets at once, so all results are there when the call returns. Where the call is refused,
+ * each socket gets a system call of its own.
  */
 import { type Pointer, toArrayBuffer } from "bun:ffi";
 import {

@@ -14,6 +14,8 @@ import type {
 } from "../conn.ts";
 import { Delivery, type DeliveryOwner, lingerMs } from "../delivery.ts";
 import { plainBytesBeforeTls, tlsFailure } from "../handshake.ts";
+import type { EpollPoller } from "./epoll.ts";
+import type { EpollSocket, SocketOwner } from "./epoll_socket.ts";
 import {
   F_GETFL,
   F_SETFL,
@@ -27,13 +29,12 @@ import {
   TCP_USER_TIMEOUT,
 } from "./layout.ts";
 import { addressOf, libc } from "./libc.ts";
-import type { Poller, SocketOwner, StreamSocket } from "./poller.ts";
 
 const optionValue = new Int32Array(1);
 
 export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   readonly peer: PeerAddress;
-  readonly #socket: StreamSocket;
+  readonly #socket: EpollSocket;
   readonly #descriptor: number;
   /**
    * `ending`: what is queued still goes out, nothing else is accepted. `securing`: the descriptor is
@@ -45,7 +46,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   #linger: ReturnType<typeof setTimeout> | undefined;
   readonly delivery = new Delivery(this);
 
-  constructor(poller: Poller, descriptor: number, peer: PeerAddress) {
+  constructor(poller: EpollPoller, descriptor: number, peer: PeerAddress) {
     this.peer = peer;
     this.#descriptor = descriptor;
     this.#socket = poller.open(descriptor, this);

@@ -1,9 +1,9 @@
 /**
- * Sockets by epoll(7), for systems that do not permit io_uring. The kernel reports which sockets are ready,
- * and these are read and written in batches (`EpollTurn`).
+ * Sockets by epoll(7). The kernel reports which sockets are ready,
+ * and these are read and written in batches (`EpollTurn`). The poller owns the descriptors passed to it.
  */
 import { EpollShared } from "./epoll_shared.ts";
-import { EpollSocket } from "./epoll_socket.ts";
+import { EpollSocket, type SocketOwner } from "./epoll_socket.ts";
 import {
   EAGAIN,
   ECONNABORTED,
@@ -18,16 +18,19 @@ import {
   SOL_SOCKET,
 } from "./layout.ts";
 import { addressOf, errno, errorOf } from "./libc.ts";
-import type { Acceptor, Poller, SocketOwner, StreamSocket } from "./poller.ts";
+
+/** A listening socket whose clients are accepted. */
+export interface Acceptor {
+  /** Resolves when the socket is closed. */
+  close(): Promise<void>;
+}
 
 /** The most clients that are accepted from a listener in one turn. The others wait in its backlog. */
 const ACCEPTED_MAX = 64;
 /** The pause after a failed accept, in milliseconds. There may be no free descriptor or memory. */
 const ACCEPT_PAUSE_MS = 100;
 
-export class EpollPoller implements Poller {
-  readonly name = "epoll";
-  readonly socketFlags = SOCK_NONBLOCK;
+export class EpollPoller {
   readonly #shared: EpollShared;
   #runtimeReady = false;
 
@@ -41,27 +44,32 @@ export class EpollPoller implements Poller {
     });
   }
 
+  /** The number of sockets, listeners and unfinished connects. While it is 0 the loop need not run. */
   get subjects(): number {
     return this.#shared.watched - 1;
   }
 
+  /** Called when a descriptor is added, so that a stopped loop restarts. */
   set onWork(onWork: () => void) {
     this.#shared.onWork = onWork;
   }
 
+  /** Waits for events and reports them. Returns their number. */
   turn(limitMs: number): number {
     this.#runtimeReady = false;
     return this.#shared.wait(limitMs);
   }
 
+  /** Whether the runtime's own event loop has events. */
   runtimeIsReady(): boolean {
     return this.#runtimeReady;
   }
 
-  open(descriptor: number, owner: SocketOwner): StreamSocket {
+  open(descriptor: number, owner: SocketOwner): EpollSocket {
     return new EpollSocket(this.#shared, descriptor, owner);
   }
 
+  /** Accepts clients. `onAccepted` gets their descriptors. */
   accept(descriptor: number, onAccepted: (descriptor: number) => void): Acceptor {
     const shared = this.#shared;
     const { libc } = shared;
@@ -96,10 +104,15 @@ export class EpollPoller implements Poller {
     };
   }
 
+  /** As `RawSockets.watch`. */
   watch(descriptor: number, onReadable: () => void): void {
     this.#shared.watch(descriptor, EPOLLIN, { ready: onReadable });
   }
 
+  /**
+   * Connects the socket. Rejects with the system's error. When `signal` is aborted the descriptor is
+   * closed.
+   */
   connect(descriptor: number, address: Uint8Array, signal: AbortSignal): Promise<void> {
     const shared = this.#shared;
     const { libc } = shared;

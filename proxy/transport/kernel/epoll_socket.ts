@@ -18,14 +18,32 @@ import {
   SHUT_WR,
 } from "./layout.ts";
 import { errno, errorOf } from "./libc.ts";
-import type { Detached, SocketOwner, StreamSocket } from "./poller.ts";
+
+export type Detached = { readonly descriptor: number; readonly received: Uint8Array };
+
+/** Receives the events of a connected socket. */
+export interface SocketOwner {
+  /** Receives the data. A socket calls it directly, so that nothing else of its owner has to be in a cache. */
+  readonly delivery: {
+    /** `chunk` is valid until this function returns. */
+    data(chunk: Uint8Array): void;
+  };
+  /** All data were sent. Called after `send` has returned false, or after `tellWhenSent`. */
+  onSent(): void;
+  /** The peer will send no more. */
+  onPeerFinished(): void;
+  /** The same during a pause. `onPeerFinished` follows after the pause. */
+  onFinishedInPause(): void;
+  /** The connection is broken. The descriptor is closed already. */
+  onBroken(error: Error): void;
+}
 
 const FLAGS = MSG_DONTWAIT | MSG_NOSIGNAL;
 /** How many bytes are still read during a pause. Most pauses end before that. */
 const PAUSED_BYTES_MAX = 32 * 1024;
 const nothing = new Uint8Array(0);
 
-export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
+export class EpollSocket implements Watcher, BatchedSocket {
   readonly #shared: EpollShared;
   readonly #turn: EpollTurn;
   readonly descriptor: number;
@@ -56,6 +74,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     shared.watch(descriptor, EPOLLIN, this);
   }
 
+  /** The number of buffered bytes. */
   get unsent(): number {
     return this.gatheredSize + this.#queued;
   }
@@ -66,6 +85,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
 
   // ---------------------------------------------------------------- sending
 
+  /** Sends bytes, like `Conn.send`. Returns false when much is buffered: stop until `onSent`. */
   send(bytes: Uint8Array): boolean {
     if (this.#queued === 0 && this.#turn.gather(this, bytes)) return true;
     this.writeGathered();
@@ -87,6 +107,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     if (this.#failure === 0 && error !== EAGAIN && error !== EINTR) this.#failure = error;
   }
 
+  /** Gives the kernel the bytes that wait for the end of the turn, if the socket can do so now. */
   writeGathered(): void {
     if (this.gatheredSize > 0) this.#turn.write();
   }
@@ -132,11 +153,13 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     }
   }
 
+  /** Makes the socket call `onSent` when all data were sent, even if `send` has not returned false. */
   tellWhenSent(): void {
     this.#isAwaited = true;
     this.#want(this.#events | EPOLLOUT);
   }
 
+  /** Ends the sending direction. Call this only when all data were sent. */
   shutDown(): void {
     this.#shared.libc.shutdown(this.descriptor, SHUT_WR);
   }
@@ -191,6 +214,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     if (this.#pausedBytes >= PAUSED_BYTES_MAX) this.#want(this.#events & ~EPOLLIN);
   }
 
+  /** Stops reading soon. Data that were read meanwhile are still reported. */
   pause(): void {
     this.#paused = true;
   }
@@ -223,6 +247,7 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     if (isOwned) this.#owner.onBroken(error);
   }
 
+  /** Closes the socket. The owner gets no more events. */
   close(): void {
     if (!this.#isOpen) return;
     this.writeGathered();
@@ -238,6 +263,10 @@ export class EpollSocket implements StreamSocket, Watcher, BatchedSocket {
     this.#shared.forget(this.descriptor);
   }
 
+  /**
+   * Stops without closing the socket, after all data were sent. Resolves to the descriptor and the
+   * unreported data of the peer; undefined when the peer has disconnected.
+   */
   detach(): Promise<Detached | undefined> {
     return new Promise((resolve) => {
       if (!this.#isOpen) return resolve(undefined);

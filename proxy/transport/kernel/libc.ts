@@ -42,14 +42,8 @@ const symbols = {
 
 /** syscall(2) has a variable number of arguments, so each form is declared as a function of its own. */
 const setupForm = { syscall: { args: [T.i64, T.u32, T.ptr], returns: T.i32 } } as const;
-const enterForm = {
-  syscall: { args: [T.i64, T.i32, T.u32, T.u32, T.u32, T.ptr, T.u64_fast], returns: T.i32 },
-} as const;
 const submitForm = {
   syscall: { args: [T.i64, T.ptr, T.u64_fast, T.ptr], returns: T.i32 },
-} as const;
-const registerForm = {
-  syscall: { args: [T.i64, T.i32, T.u32, T.ptr, T.u32], returns: T.i32 },
 } as const;
 
 export type Libc = ReturnType<typeof open>;
@@ -57,14 +51,10 @@ export type Libc = ReturnType<typeof open>;
 function open() {
   const name = names.find(exists);
   if (name === undefined) throw new Error(`none of ${names.join(", ")} can be loaded`);
-  const setup = dlopen(name, setupForm).symbols.syscall;
   return {
     ...dlopen(name, symbols).symbols,
-    ioSetup: setup,
+    ioSetup: dlopen(name, setupForm).symbols.syscall,
     ioSubmit: dlopen(name, submitForm).symbols.syscall,
-    ioUringSetup: setup,
-    ioUringEnter: dlopen(name, enterForm).symbols.syscall,
-    ioUringRegister: dlopen(name, registerForm).symbols.syscall,
   };
 }
 
@@ -103,12 +93,7 @@ export function errorOf(number: number, what: string): Error & { readonly code: 
 export type FixedMemory = { readonly address: Pointer; readonly bytes: Uint8Array<ArrayBuffer> };
 
 export function fixedMemory(size: number): FixedMemory {
-  return mapMemory(size, MAP_PRIVATE_ANONYMOUS, -1, 0);
-}
-
-/** mmap(2) to read and write. */
-export function mapMemory(size: number, flags: number, fd: number, offset: number): FixedMemory {
-  const address = libc().mmap(null, size, PROT_READ_WRITE, flags, fd, offset);
+  const address = libc().mmap(null, size, PROT_READ_WRITE, MAP_PRIVATE_ANONYMOUS, -1, 0);
   const pointer = Number(address) as Pointer;
   // An error is -1, which is the highest address as a pointer.
   if (pointer <= 0 || pointer > Number.MAX_SAFE_INTEGER) throw errorOf(errno(), "mmap");

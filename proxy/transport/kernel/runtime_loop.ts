@@ -1,32 +1,21 @@
 /**
- * Finds the descriptor on which Bun's event loop waits, and provides a way to wake that loop.
+ * Finds the descriptor on which Bun's event loop waits.
  *
- * Bun has no functions for this. The descriptor is found as the epoll instance that watches a socket of
+ * Bun has no function for this. The descriptor is found as the epoll instance that watches a socket of
  * this thread, in /proc/self/fdinfo (proc(5)).
  */
 import { readdirSync, readFileSync, readlinkSync } from "node:fs";
-import { socketPair } from "./pair.ts";
+import { closeDescriptor, socketPair } from "./pair.ts";
 
-export type RuntimeLoop = {
-  /** Its epoll descriptor. */
-  readonly descriptor: number;
-  /** A byte written here wakes the loop, which then calls `onWoken`. */
-  readonly wakeDescriptor: number;
-  onWoken: () => void;
-  /** Whether this keeps the process running. */
-  keepAlive(on: boolean): void;
-};
-
-export async function runtimeLoop(): Promise<RuntimeLoop> {
-  const [watched, wakeDescriptor] = socketPair();
-  const hears = { onWoken() {} };
-  const options = { fd: watched, socket: { data: () => hears.onWoken() } };
+export async function runtimeDescriptor(): Promise<number> {
+  const [watched, peer] = socketPair();
+  const options = { fd: watched, socket: { data() {} } };
   const socket = await Bun.connect(options as unknown as Bun.UnixSocketOptions<undefined>);
-  socket.unref();
   const descriptor = epollDescriptors().find((candidate) => watches(candidate, watched));
+  socket.terminate();
+  closeDescriptor(peer);
   if (descriptor === undefined) throw new Error("the event loop of the runtime cannot be found");
-  const keepAlive = (on: boolean) => void (on ? socket.ref() : socket.unref());
-  return Object.assign(hears, { descriptor, wakeDescriptor, keepAlive });
+  return descriptor;
 }
 
 function epollDescriptors(): readonly number[] {

@@ -1,4 +1,4 @@
-/** TCP and Unix sockets by system calls: io_uring if it is permitted, else epoll. */
+/** TCP and Unix sockets by system calls, with epoll. */
 import { networkInterfaces } from "node:os";
 import { bindAll, connectAny, listenUnix } from "../address.ts";
 import type {
@@ -13,7 +13,7 @@ import type {
 } from "../conn.ts";
 import type { DialAddress } from "../refusal.ts";
 import { KernelConn } from "./conn.ts";
-import { EpollPoller } from "./epoll.ts";
+import { type Acceptor, EpollPoller } from "./epoll.ts";
 import {
   AF_INET6,
   AF_UNIX,
@@ -28,14 +28,14 @@ import {
   SO_KEEPALIVE,
   SO_REUSEADDR,
   SOCK_CLOEXEC,
+  SOCK_NONBLOCK,
   SOCK_STREAM,
   SOL_SOCKET,
   TCP_NODELAY,
 } from "./layout.ts";
 import { addressOf, errno, errorOf, libc, processor } from "./libc.ts";
 import { SocketLoop } from "./loop.ts";
-import type { Acceptor, Poller } from "./poller.ts";
-import { runtimeLoop } from "./runtime_loop.ts";
+import { runtimeDescriptor } from "./runtime_loop.ts";
 import {
   decodePeer,
   encodeSockaddr,
@@ -43,48 +43,14 @@ import {
   SOCKADDR_SIZE_MAX,
   type SocketAddress,
 } from "./sockaddr.ts";
-import { UringPoller } from "./uring.ts";
-import { RuntimeWaker } from "./waker.ts";
 
-export type KernelTransport = {
-  readonly transport: Transport;
-  readonly sockets: "io_uring" | "epoll";
-  /** Why it is not io_uring; undefined when it is. */
-  readonly why: string | undefined;
-};
-
-/**
- * Starts the event loop for sockets in this thread. Rejects when neither way is possible: outside of Linux,
- * or with an unknown processor or libc. `withoutUring` chooses epoll.
- */
-export async function openKernelTransport({
-  withoutUring,
-  inherited,
-}: {
-  readonly withoutUring: boolean;
-  readonly inherited?: InheritedSockets | undefined;
-}): Promise<KernelTransport> {
+/** Starts the event loop for sockets in this thread. Rejects outside Linux, or with an unknown CPU or libc. */
+export async function openKernelTransport(inherited?: InheritedSockets): Promise<Transport> {
   if (process.platform !== "linux" || processor === undefined) {
     throw new Error(`sockets of ${process.platform} on ${process.arch} are not known here`);
   }
-  const runtime = await runtimeLoop();
-  let why = "switched off by PGPOOL_IO_URING=off";
-  if (!withoutUring) {
-    try {
-      const poller = new UringPoller(runtime.descriptor);
-      const waker = new RuntimeWaker(poller.descriptor, runtime);
-      new SocketLoop(poller, waker);
-      return { transport: transportOn(poller, inherited), sockets: poller.name, why: undefined };
-    } catch (error) {
-      why = error instanceof Error ? error.message : String(error);
-    }
-  }
-  const poller = new EpollPoller(runtime.descriptor, processor);
-  new SocketLoop(poller, undefined);
-  return { transport: transportOn(poller, inherited), sockets: poller.name, why };
-}
-
-function transportOn(poller: Poller, inherited?: InheritedSockets): Transport {
+  const poller = new EpollPoller(await runtimeDescriptor(), processor);
+  new SocketLoop(poller);
   const raw = rawSocketsOn(poller, inherited);
   return {
     name: "kernel",
@@ -98,7 +64,7 @@ function transportOn(poller: Poller, inherited?: InheritedSockets): Transport {
 
 type OnAccepted = (descriptor: number) => void;
 
-function rawSocketsOn(poller: Poller, inherited?: InheritedSockets): RawSockets {
+function rawSocketsOn(poller: EpollPoller, inherited?: InheritedSockets): RawSockets {
   /** Opens a listening socket, or takes the inherited one for this address. */
   const listenAt = (address: SocketAddress, backlog: number, onAccepted: OnAccepted) => {
     const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;
@@ -124,8 +90,8 @@ function rawSocketsOn(poller: Poller, inherited?: InheritedSockets): RawSockets 
     },
     open: (socket, onConn) => open(poller, socket, onConn),
     adopt(socket, onConn) {
-      // The other process may use io_uring while this one cannot.
-      if (poller.socketFlags !== 0) libc().fcntl(socket.descriptor, F_SETFL, poller.socketFlags);
+      // The main process may be of a release that used io_uring, with blocking sockets.
+      libc().fcntl(socket.descriptor, F_SETFL, O_NONBLOCK);
       open(poller, socket, onConn);
     },
     close: ({ descriptor }) => void libc().close(descriptor),
@@ -138,13 +104,13 @@ const on = new Int32Array([1]);
 const off = new Int32Array([0]);
 
 function listenOn(
-  poller: Poller,
+  poller: EpollPoller,
   address: SocketAddress,
   name: string,
   backlog: number,
   onAccepted: OnAccepted,
 ): Listener {
-  const descriptor = socketFor(address, poller.socketFlags);
+  const descriptor = socketFor(address);
   // Accepted sockets inherit these two options.
   setOptions(descriptor, address);
   setOption(descriptor, SOL_SOCKET, SO_REUSEADDR, on);
@@ -167,7 +133,7 @@ function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
 
 /** Uses a socket of another process, which accepts clients there until this one does. */
 function goOnListening(
-  poller: Poller,
+  poller: EpollPoller,
   socket: SharedSocket,
   backlog: number,
   mayAccept: Promise<void>,
@@ -176,8 +142,8 @@ function goOnListening(
   const { descriptor } = socket;
   // Commands that this process runs must not inherit the socket.
   libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
-  const flags = libc().fcntl(descriptor, F_GETFL, 0) & ~O_NONBLOCK;
-  libc().fcntl(descriptor, F_SETFL, flags | poller.socketFlags);
+  // Releases that used io_uring hand over blocking sockets.
+  libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | O_NONBLOCK);
   libc().listen(descriptor, backlog);
   let acceptor: Acceptor | undefined;
   let isClosed = false;
@@ -195,7 +161,7 @@ function goOnListening(
 }
 
 function open(
-  poller: Poller,
+  poller: EpollPoller,
   { descriptor, kind }: AcceptedSocket,
   onConn: (conn: Conn) => void,
 ): void {
@@ -213,15 +179,15 @@ function open(
   }
 }
 
-async function dial(poller: Poller, address: DialAddress, signal: AbortSignal): Promise<Conn> {
-  const descriptor = socketFor(address, poller.socketFlags);
+async function dial(poller: EpollPoller, address: DialAddress, signal: AbortSignal): Promise<Conn> {
+  const descriptor = socketFor(address);
   setOptions(descriptor, address);
   await poller.connect(descriptor, encodeSockaddr(address, scopeOf), signal);
   return new KernelConn(poller, descriptor, address.kind === "unix" ? { kind: "unix" } : address);
 }
 
-function socketFor(address: SocketAddress, flags: number): number {
-  const type = SOCK_STREAM | SOCK_CLOEXEC | flags;
+function socketFor(address: SocketAddress): number {
+  const type = SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK;
   const descriptor = libc().socket(familyOf(address), type, 0);
   if (descriptor < 0) throw errorOf(errno(), "socket");
   return descriptor;

@@ -237,7 +237,7 @@ export class Pgpool {
       name: `${this.program.kind} on ${this.host}:${this.port}`,
       argv: this.argv,
       logPath: join(this.dir, "pgpool.log"),
-      env: { ...socketsFromOutside(), ...this.#options.env },
+      env: { ...this.#options.env },
     });
     this.#process = started;
     return started;
@@ -382,12 +382,6 @@ export class Pgpool {
       Object.fromEntries(Object.entries(row).map(([column, value]) => [column, value ?? ""])),
     );
   }
-}
-
-/** npm test repeats some tests with each other kind of socket, and sets it in the environment. */
-function socketsFromOutside(): Record<string, string> {
-  const { PGPOOL_IO_URING } = process.env;
-  return PGPOOL_IO_URING === undefined ? {} : { PGPOOL_IO_URING };
 }
 
 function renderConfig(config: Readonly<Record<string, ConfigValue>>): string[] {

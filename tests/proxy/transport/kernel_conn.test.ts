@@ -1,12 +1,13 @@
 /** What a connection of the kernel transport asks of its socket. */
 import { expect, test } from "bun:test";
 import { KernelConn } from "../../../proxy/transport/kernel/conn.ts";
-import type { Poller, SocketOwner, StreamSocket } from "../../../proxy/transport/kernel/poller.ts";
+import type { EpollPoller } from "../../../proxy/transport/kernel/epoll.ts";
+import type { EpollSocket, SocketOwner } from "../../../proxy/transport/kernel/epoll_socket.ts";
 
 test("reads on when its owner has got all that a pause held back", async () => {
   let owner: SocketOwner | undefined;
   let isReading = true;
-  const socket: Partial<StreamSocket> = {
+  const socket: Partial<EpollSocket> = {
     unsent: 0,
     pause: () => {
       isReading = false;
@@ -15,13 +16,13 @@ test("reads on when its owner has got all that a pause held back", async () => {
       isReading = true;
     },
   };
-  const poller: Partial<Poller> = {
+  const poller: Partial<EpollPoller> = {
     open: (_descriptor, of) => {
       owner = of;
-      return socket as StreamSocket;
+      return socket as EpollSocket;
     },
   };
-  const conn = new KernelConn(poller as Poller, -1, { kind: "unix" });
+  const conn = new KernelConn(poller as EpollPoller, -1, { kind: "unix" });
   const received: number[] = [];
   // As one that passes on more than its own peer takes at once.
   conn.handler = {

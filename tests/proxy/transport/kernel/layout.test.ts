@@ -9,7 +9,7 @@ import * as layout from "../../../../proxy/transport/kernel/layout.ts";
 
 const foreignHeaders = "/usr/aarch64-linux-gnu/include";
 const muslHeaders = `/usr/include/${process.arch === "arm64" ? "aarch64" : "x86_64"}-linux-musl`;
-const hasCompiler = Bun.which("gcc") !== null && existsSync("/usr/include/linux/io_uring.h");
+const hasCompiler = Bun.which("gcc") !== null && existsSync("/usr/include/linux/aio_abi.h");
 
 const headers = [
   "stddef.h",
@@ -26,13 +26,11 @@ const headers = [
   "sys/uio.h",
   "sys/un.h",
   "linux/aio_abi.h",
-  "linux/io_uring.h",
 ];
 
 /** What the headers have under two names; all other numbers are called as there. */
 const sums: Readonly<Record<string, string>> = {
   PROT_READ_WRITE: "PROT_READ | PROT_WRITE",
-  MAP_SHARED_POPULATE: "MAP_SHARED | MAP_POPULATE",
   MAP_PRIVATE_ANONYMOUS: "MAP_PRIVATE | MAP_ANONYMOUS",
 };
 
@@ -52,64 +50,6 @@ function structures(processor: layout.Processor) {
       },
     ],
     ["struct io_event", layout.ioEvent, { data: "data", result: "res" }],
-    [
-      "struct io_uring_params",
-      layout.ioUringParams,
-      {
-        sqEntries: "sq_entries",
-        cqEntries: "cq_entries",
-        flags: "flags",
-        features: "features",
-        sqOff: "sq_off",
-        cqOff: "cq_off",
-      },
-    ],
-    [
-      "struct io_sqring_offsets",
-      layout.ioSqringOffsets,
-      { head: "head", tail: "tail", ringMask: "ring_mask", flags: "flags", array: "array" },
-    ],
-    [
-      "struct io_cqring_offsets",
-      layout.ioCqringOffsets,
-      { head: "head", tail: "tail", ringMask: "ring_mask", cqes: "cqes" },
-    ],
-    [
-      "struct io_uring_sqe",
-      layout.ioUringSqe,
-      {
-        opcode: "opcode",
-        flags: "flags",
-        ioprio: "ioprio",
-        fd: "fd",
-        off: "off",
-        addr: "addr",
-        len: "len",
-        opFlags: "msg_flags",
-        userData: "user_data",
-        bufGroup: "buf_group",
-      },
-    ],
-    [
-      "struct io_uring_cqe",
-      layout.ioUringCqe,
-      { userData: "user_data", res: "res", flags: "flags" },
-    ],
-    [
-      "struct io_uring_getevents_arg",
-      layout.ioUringGeteventsArg,
-      { sigmaskSize: "sigmask_sz", ts: "ts" },
-    ],
-    [
-      "struct io_uring_buf_reg",
-      layout.ioUringBufReg,
-      { ringAddr: "ring_addr", ringEntries: "ring_entries", bgid: "bgid" },
-    ],
-    [
-      "struct io_uring_buf",
-      layout.ioUringBuf,
-      { addr: "addr", len: "len", bid: "bid", tail: "resv" },
-    ],
     [
       "struct msghdr",
       layout.msghdr,
@@ -168,7 +108,7 @@ describe.skipIf(!hasCompiler)("numbers and structures are those of the C headers
 
   test("of this processor", () => {
     const equals = assertionsOf(native);
-    expect(equals.length).toBeGreaterThan(100);
+    expect(equals.length).toBeGreaterThan(60);
     expect(complaints(equals, [])).toBe("");
   });
 

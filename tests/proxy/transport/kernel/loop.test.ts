@@ -1,7 +1,7 @@
-/** When the loop of the sockets lets the runtime work, and when the thread sleeps. */
+/** When the loop of the sockets lets the runtime work, and when it stops. */
 import { afterEach, beforeEach, expect, spyOn, test } from "bun:test";
+import type { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
 import { SocketLoop } from "../../../../proxy/transport/kernel/loop.ts";
-import type { Poller } from "../../../../proxy/transport/kernel/poller.ts";
 
 let now = 0;
 let clock: ReturnType<typeof spyOn>;
@@ -15,38 +15,32 @@ const runtimesTurn = () => new Promise((resolve) => setImmediate(resolve));
 
 /** A loop whose turns take a millisecond each, and have events until the time is `busyUntil`. */
 function stage(busyUntil: number, runtimeReadyAt = -1) {
-  const waker = { isArmed: false, onWake() {}, arm() {}, disarm() {} };
-  waker.arm = () => Object.assign(waker, { isArmed: true });
-  waker.disarm = () => Object.assign(waker, { isArmed: false });
   const poller = {
-    subjects: 1,
+    subjects: 0,
     onWork() {},
     turn: () => (++now <= busyUntil ? 1 : 0),
     runtimeIsReady: () => now === runtimeReadyAt,
   };
-  new SocketLoop(poller as unknown as Poller, waker);
+  new SocketLoop(poller as unknown as EpollPoller);
   poller.onWork();
-  return { poller, waker };
+  return poller;
 }
 
 test("under full load the runtime has its turn every 20 ms, and at once when it has an event", async () => {
-  const { waker } = stage(70, 45);
+  stage(70, 45);
   const turnsAt: number[] = [];
-  while (!waker.isArmed) {
+  while (now <= 70) {
     await runtimesTurn();
     turnsAt.push(now);
   }
   expect(turnsAt).toEqual([20, 40, 45, 65, 71]);
 });
 
-test("without traffic the thread sleeps until the waker or a new request ends that", async () => {
-  const { poller, waker } = stage(0);
+test("without sockets the loop stops until one is added", async () => {
+  const poller = stage(0);
   for (let count = 0; count < 5; count++) await runtimesTurn();
-  expect([now, waker.isArmed]).toEqual([1, true]);
-  waker.onWake();
-  expect(now).toBe(2);
+  expect(now).toBe(1);
   poller.onWork();
-  expect(waker.isArmed).toBe(false);
   await runtimesTurn();
-  expect([now, waker.isArmed]).toEqual([3, true]);
+  expect(now).toBe(2);
 });
