@@ -20,7 +20,7 @@ import {
 } from "../transport/conn.ts";
 import { type BackendTls, negotiateTls } from "./backend_tls.ts";
 
-export const terminateMessage = encodeFrontend({ kind: "Terminate" });
+const terminateMessage = encodeFrontend({ kind: "Terminate" });
 
 /** The facts for all connections to servers. */
 export type BackendWorld = {
@@ -64,8 +64,7 @@ const noNotices: readonly Uint8Array[] = [];
 
 export class Backend implements ConnHandler {
   readonly node: NodeId;
-  /** A `LateReset` takes its place for a while. */
-  conn: Conn;
+  readonly conn: Conn;
   readonly target: ConnectTarget;
   readonly demand: SetDemand;
   readonly #processId: number;

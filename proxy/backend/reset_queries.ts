@@ -2,21 +2,16 @@
 import type { Config } from "../../core/config/schema.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 
-export const DISCARD_ALL = "DISCARD ALL";
-
 export class ResetQueries {
   readonly texts: readonly string[];
   /** One Query for each. */
   readonly messages: Uint8Array;
   /** Whether they remove temporary tables. */
   readonly dropsTemporaries: boolean;
-  /** Whether DISCARD ALL is the only one, as it is by default outside of a transaction. */
-  readonly isDiscardAll: boolean;
 
   constructor(texts: readonly string[]) {
     this.texts = texts;
     this.dropsTemporaries = texts.some((sql) => /^\s*discard\s+(all|temp)/i.test(sql));
-    this.isDiscardAll = texts.length === 1 && texts[0] === DISCARD_ALL;
     this.messages = Buffer.concat(texts.map((sql) => encodeFrontend({ kind: "Query", sql })));
   }
 }

@@ -39,7 +39,6 @@ import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { Gate } from "../pool/gate.ts";
 import { KeptAccess } from "../pool/kept_access.ts";
-import { LateResets } from "../pool/late_resets.ts";
 import { type BackendSet, isComplete, Pool } from "../pool/pool.ts";
 import { type SlotRecord, Slots } from "../pool/slots.ts";
 import { SlowStandbys } from "../pool/slow_standbys.ts";
@@ -138,7 +137,6 @@ export class Engine implements LoginEngine {
   clockStepMs = 0;
   readonly steadyClock: Clock;
   readonly keptAccess: KeptAccess;
-  readonly lateResets = new LateResets();
   readonly loginDelays = new LoginDelays(this);
   readonly random: Random;
   readonly pid: number;

@@ -24,7 +24,6 @@ import {
 import { isDraining } from "../backend/draining.ts";
 import { greetingOf } from "../backend/greeting.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
-import { type LateResets, mayBeResetLate } from "../pool/late_resets.ts";
 import { BackendSet } from "../pool/pool.ts";
 import { SessionReset, usedIn } from "../pool/reset.ts";
 import type { Holder, Slot, SlotActivity } from "../pool/slots.ts";
@@ -55,7 +54,6 @@ import { attachedMeanwhile, newSession, type SessionOwner } from "./session_star
 /** What the engine does for clients in a session. */
 export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly lateResets: LateResets;
   readonly clients: { gone(client: Client): void };
   /** Answers SHOW pool_nodes and its kin, and PGPOOL commands. */
   answer(client: Client, facts: StatementFacts): AdminAnswer;
@@ -108,8 +106,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   held: HeldMessages | undefined;
   /** Is created when a server is lost. */
   #reconnection: Reconnection | undefined;
-  /** Whether a server has reported a new value, which the next client must not be greeted with. */
-  #hasChangedParameters = false;
   #done = false;
   /** The clean-up of the server connections after the session. */
   #reset: SessionReset | undefined;
@@ -288,7 +284,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
-    this.#hasChangedParameters = true;
     if (link === this.session.primaryLink) this.source.noteParameter(frame);
     this.set.backends[link.id]?.rememberParameter(frame);
   }
@@ -500,11 +495,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       for (const sql of texts) log.write("LOG", `statement: ${sql}`);
     }
     for (const { node } of used) this.notes.reset(node, queriesFor(node).texts);
-    if (!links.some(isOpen) && this.#mayResetLate(used)) {
-      for (const backend of used) this.#engine.lateResets.add(backend);
-      this.#passOn();
-      return true;
-    }
     this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
       this.session.run(() => {
         // A cancel request that is still on its way could cancel the next client's statement.
@@ -513,18 +503,6 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       }),
     );
     return true;
-  }
-
-  /**
-   * Whether log-ins are frequent, and the reset probably has nothing to undo. Otherwise it could take long or fail,
-   * and the next client must not wait for it.
-   */
-  #mayResetLate(used: readonly Backend[]): boolean {
-    const { config, keptAccess } = this.#engine;
-    const hasOnlyRead = this.notes.areAllPlainReads && !this.session.hasCalledFunction;
-    if (!hasOnlyRead || this.#hasChangedParameters) return false;
-    if (!resetQueriesOf(config, false).isDiscardAll || !used.every(mayBeResetLate)) return false;
-    return keptAccess.areLoginsFrequent(this.set);
   }
 
   /** Gives the connections back for the next client, who would otherwise have to wait for a check of its role. */

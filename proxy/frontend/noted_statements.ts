@@ -40,8 +40,6 @@ interface NotedClient {
 
 export class NotedStatements implements StatementNotes {
   readonly waits: QuestionWaits;
-  /** Whether all statements so far were reads that call no code of users. */
-  areAllPlainReads = true;
   readonly #client: NotedClient;
   readonly #engine: EngineServices;
   /** The last statement on each node. */
@@ -101,7 +99,6 @@ export class NotedStatements implements StatementNotes {
     const { id } = link;
     const { leases, log, set } = this.#client;
     leases?.note(id, label, sql, facts);
-    if (!facts.isPlainRead) this.areAllPlainReads = false;
     if (label === "" || label === "Execute") {
       const { counters } = this.#engine;
       counters.statement(id, facts.counter);

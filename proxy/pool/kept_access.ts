@@ -143,13 +143,6 @@ export class KeptAccess {
     return now - known.cameAt < CLOSE_MS && now - known.askedAt >= RENEW_MS;
   }
 
-  /** Whether log-ins follow each other so closely that the last check has served one more of them. */
-  areLoginsFrequent({ identity }: Kept): boolean {
-    const known = this.#unchanged.get(nameOf(identity));
-    if (known === undefined || known.cameAt <= known.askedAt) return false;
-    return this.#clock() - known.cameAt < CLOSE_MS;
-  }
-
   /** Asks the server whether another client may get these connections. */
   async ask({ openedAs, identity, backends }: Kept): Promise<boolean> {
     const now = this.#clock();

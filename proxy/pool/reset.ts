@@ -89,7 +89,7 @@ export class Reset implements ConnHandler {
   }
 }
 
-export const RESET_TIMEOUT_MS = 10_000;
+const RESET_TIMEOUT_MS = 10_000;
 
 /**
  * The connections that a session has used, and that must be reset. Undefined when no other client may have

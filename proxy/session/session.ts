@@ -32,8 +32,6 @@ const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
 
 export class Session implements HandledSession {
   relayed: RequestRelay | undefined;
-  /** Whether the client has sent a FunctionCall, of which no statement tells. */
-  hasCalledFunction = false;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
@@ -197,7 +195,6 @@ export class Session implements HandledSession {
         requests.copyEnd(bytes, at, end);
         return true;
       case 0x46: // FunctionCall
-        this.hasCalledFunction = true;
         return requests.functionCall(bytes, at, end);
       case 0x58: // Terminate
         return requests.terminate();

@@ -162,17 +162,4 @@ describe("a kept connection", () => {
     now = 95;
     expect(access.needsRenewal(set)).toBe(false);
   });
-
-  test("has frequent log-ins from the second one that a check has served, until there is a pause", async () => {
-    let now = 0;
-    const access = new KeptAccess(() => now);
-    const set = await kept(access, [row(first()), row(unchanged)]);
-    await access.isCurrent(set);
-    now = 1;
-    expect(access.areLoginsFrequent(set)).toBe(false);
-    await access.isCurrent(set);
-    expect(access.areLoginsFrequent(set)).toBe(true);
-    now = 6;
-    expect(access.areLoginsFrequent(set)).toBe(false);
-  });
 });
