@@ -215,10 +215,10 @@ const isForAll = (scope: PcpScope): boolean => scope === "cluster";
 
 export async function carriedOut(
   ordered: Promise<OrderResult>,
-  { gracefully }: { readonly gracefully: boolean } = { gracefully: false },
+  { gracefully, switchover }: { readonly gracefully?: boolean; readonly switchover?: boolean } = {},
 ): Promise<void> {
   const { promise: waited, resolve } = Promise.withResolvers<undefined>();
-  const timer = gracefully ? undefined : setTimeout(resolve, ORDER_WAIT_MS);
+  const timer = gracefully || switchover ? undefined : setTimeout(resolve, ORDER_WAIT_MS);
   const result = await Promise.race([ordered, waited]);
   clearTimeout(timer);
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });

@@ -3,11 +3,15 @@
  * another server or balance over several, and only new connections show where it leads.
  */
 
+import { type Lineage, succeeds } from "./primary.ts";
+
 /** The server that one new connection reached. */
 export type ServerIdentity = {
   /** Differs between servers, and changes when a server restarts. */
   readonly id: string;
   readonly inRecovery: boolean;
+  /** For a primary, if it could be read. */
+  readonly lineage?: Lineage | undefined;
   /** The IP address that was connected to. */
   readonly address: string;
   /** When the connection attempt began, in milliseconds since the epoch. */
@@ -29,6 +33,9 @@ type Entry = {
 /** Random balancing skips one of n servers 10n times in a row with a probability below 1 in 20,000. */
 const MISSES_PER_SERVER = 10;
 
+/** Outlasts stale DNS caches. After that, a move to an older timeline counts as a deliberate rollback. */
+const ROLLBACK_AFTER_MS = 300_000;
+
 export class Endpoint {
   readonly #servers = new Map<string, Entry>();
   #observations = 0;
@@ -43,6 +50,8 @@ export class Endpoint {
     takesWrites: boolean,
     now: number,
   ): { readonly server: EndpointServer; readonly hasRetired: boolean } {
+    if (takesWrites && this.isSuperseded(identity))
+      return { server: { retiredAt: now }, hasRetired: false };
     const server = this.#entryOf(identity);
     if (server.retiredAt !== undefined) {
       // A slow login may have connected before the address moved.
@@ -60,13 +69,26 @@ export class Endpoint {
       if (other === server) continue;
       const isGone = this.#observations - other.lastSeen >= missesMax;
       if (isGone) this.#servers.delete(id);
-      if (other.retiredAt === undefined && (isGone || (isPrimary && !other.hasReturned))) {
+      const isReplaced = !other.hasReturned || succeeds(identity.lineage, other.identity.lineage);
+      if (other.retiredAt === undefined && (isGone || (isPrimary && isReplaced))) {
         other.retiredAt = now;
         hasRetired = true;
       }
     }
     if (this.#servers.size === 1) server.hasReturned = false;
     return { server, hasRetired };
+  }
+
+  /** Whether the address recently led to a primary on a newer timeline. */
+  isSuperseded({ lineage, startedAt }: ServerIdentity): boolean {
+    return [...this.#servers.values()].some(
+      ({ identity: other }) =>
+        succeeds(other.lineage, lineage) && startedAt - other.startedAt < ROLLBACK_AFTER_MS,
+    );
+  }
+
+  lastIdentityOf(id: string): ServerIdentity | undefined {
+    return this.#servers.get(id)?.identity;
   }
 
   #entryOf(identity: ServerIdentity): Entry {

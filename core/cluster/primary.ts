@@ -25,6 +25,20 @@ export const succeeds = (one: Lineage | undefined, other: Lineage | undefined): 
   one.systemIdentifier === other.systemIdentifier &&
   one.timeline > other.timeline;
 
+/** Why a writable server must not replace the last primary; undefined if it may. */
+export function whyIneligible(
+  candidate: Lineage | undefined,
+  last: Lineage | undefined,
+  requireSameCluster: boolean,
+): string | undefined {
+  if (candidate === undefined || last === undefined) return undefined;
+  if (succeeds(last, candidate))
+    return `it is a former primary on timeline ${candidate.timeline}, and the cluster is on timeline ${last.timeline}`;
+  if (requireSameCluster && candidate.systemIdentifier !== last.systemIdentifier)
+    return "its system identifier differs from the primary's";
+  return undefined;
+}
+
 export type PrimaryRules = {
   /** A live node with the flag ALWAYS_PRIMARY, which is the primary whatever its server answers. */
   readonly alwaysPrimary: NodeId | undefined;

@@ -3,6 +3,7 @@
  * clients and for the streaming replication check. A full pool opens none, so host names are also resolved
  * periodically, and a change is verified with a probe connection.
  */
+import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import {
@@ -14,11 +15,12 @@ import {
 } from "../../core/base/state.ts";
 import { Endpoint, type EndpointServer, type ServerIdentity } from "../../core/cluster/endpoint.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
 import { isDenied, noPassword } from "../transaction_pool/login_refused.ts";
 import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
-import { identifyServer } from "./server_identity.ts";
+import { identifyServer, lineageOf } from "./server_identity.ts";
 
 interface EndpointEngine {
   readonly config: Config;
@@ -69,16 +71,33 @@ export class Endpoints {
     if (backend.conn.peer.kind !== "tcp" && !tracksReplay(engine, node)) return backend;
     const close = () => backend.close();
     signal.addEventListener("abort", close);
-    const identity = await identifyServer(backend, startedAt);
+    const identity = await this.#identify(node, backend, startedAt);
     signal.removeEventListener("abort", close);
     if (signal.aborted && backend.closed)
       throw new BackendUnavailable(`failed to create a backend ${node} connection`, {
         cause: signal.reason,
       });
     if (identity === undefined) return backend;
+    if (this.#takesWrites(node) && this.#endpoints[node]?.isSuperseded(identity)) {
+      backend.close();
+      throw formerPrimary(node);
+    }
     backend.server = this.#observe(node, identity);
     if (secret?.kind !== "client") this.#logins.set(node, repeatable(login, secret));
     return backend;
+  }
+
+  /** A running primary never changes its timeline, so that is read once per server. */
+  async #identify(
+    node: NodeId,
+    backend: Backend,
+    startedAt: number,
+  ): Promise<ServerIdentity | undefined> {
+    const identity = await identifyServer(backend, startedAt);
+    if (identity === undefined || identity.inRecovery) return identity;
+    const known = this.#endpoints[node]?.lastIdentityOf(identity.id);
+    if (known?.inRecovery === false) return { ...identity, lineage: known.lineage };
+    return { ...identity, lineage: await lineageOf(backend).catch(() => undefined) };
   }
 
   /** Takes the results of the streaming replication check, which reach every worker with the state. */
@@ -147,3 +166,13 @@ const repeatable = (
   user,
   secretFor: () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword())),
 });
+
+/** Reported as cannot_connect_now, which is temporary and does not trigger a failover. */
+function formerPrimary(node: NodeId): BackendRefused {
+  const message = `the address of DB node ${node} leads to a former primary on an older timeline`;
+  return new BackendRefused(
+    message,
+    message,
+    errorResponse({ severity: "FATAL", code: "57P03", message }),
+  );
+}

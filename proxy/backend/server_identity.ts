@@ -1,8 +1,11 @@
 /** Finds out which server a new connection has reached. */
+
 import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
-import { serverIdSql } from "../../core/cluster/timeline.ts";
+import type { Lineage } from "../../core/cluster/primary.ts";
+import { primaryTimelineSql, serverIdSql } from "../../core/cluster/timeline.ts";
 import { rowOf } from "../pool/kept_access.ts";
 import type { Backend } from "./backend.ts";
+import { queryRows } from "./backend_query.ts";
 
 /** Needs no privilege. */
 const IDENTITY_SQL = `SELECT pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), ${serverIdSql}`;
@@ -19,4 +22,14 @@ export async function identifyServer(
   // Another pid means a pooler in between, whose connections are not tied to one server.
   if (Number(pid) !== backend.processId) return undefined;
   return { id, inRecovery: inRecovery === "t", address: peer.host, startedAt };
+}
+
+/** For a primary. Some cloud services do not allow this. */
+const lineageSql = `SELECT ${primaryTimelineSql},
+  system_identifier FROM pg_catalog.pg_control_system()`;
+
+export async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
+  const [row] = await queryRows(backend, lineageSql);
+  const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1] ?? ""];
+  return timeline > 0 ? { systemIdentifier, timeline } : undefined;
 }

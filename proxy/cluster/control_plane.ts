@@ -75,6 +75,8 @@ const LEAVE_MS = 500;
 /** The pause after a check for which pgpool lacked a resource, in milliseconds. */
 const LACK_MS = 1000;
 const SWITCHOVER_PROBE_MS = 3000;
+const SWITCHOVER_CONFIRM_MS = 3000;
+const SWITCHOVER_POLL_MS = 100;
 
 export class ControlPlane implements ClusterControl, EngineControl {
   readonly #options: ControlPlaneOptions;
@@ -105,6 +107,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
         !this.#failover.busy && !this.#failover.following && otherPgpools?.isFollowing !== true,
       learnStatsReaders: (users) => this.#statsReaders.learn(users),
       succeed: (succession) => void this.#failover.request({ kind: "succeed", ...succession }),
+      detachIneligible: (node, why) => {
+        if (!this.#leads) return;
+        log.write("WARNING", `detaching node ${node}: ${why}`, {
+          hint: "Check its address, or rebuild it as a standby of the current primary.",
+        });
+        const request = { kind: "detach", nodes: [node], why } as const;
+        void this.#failover.request(request, { confirmed: true, switchover: true });
+      },
       detachFalse: (node) => {
         if (!this.#leads) return;
         const why = "it calls itself the primary, and is not";
@@ -170,8 +180,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
         const isWatched = failover_method === "promote" && this.state.lostPrimary !== undefined;
         return isWatched ? "pgpool" : "nobody";
       },
-      ask: async (node) =>
-        this.#isSaidDown(node) ? undefined : await this.#streaming.answerOf(node),
+      ask: async (node) => {
+        const answer = this.#isSaidDown(node) ? undefined : await this.#streaming.answerOf(node);
+        return answer === "primary" && this.#streaming.whyIneligible(node) ? undefined : answer;
+      },
       lineages: () => this.#streaming.lineages,
       attach: (node, asBefore) =>
         this.#failover.request({ kind: "attach", node, asBefore }, { confirmed: true }),
@@ -404,6 +416,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       const hint = "pcp_recovery_node makes it the same as the others, and attaches it";
       this.#options.log.write("WARNING", message, { hint });
     }
+    this.#streaming.allowAsPrimary(node);
     return await this.#order({ kind: "attach", node }, false);
   }
 
@@ -417,7 +430,28 @@ export class ControlPlane implements ClusterControl, EngineControl {
       (await this.#probeSwitchoverTarget(node)) ??
       whyOutdated(request, primary, this.state.primary);
     if (why !== undefined) return { kind: "refused", why };
-    return await this.#order(request, options.gracefully);
+    const result = await this.#order(request, options.gracefully);
+    return result.kind === "done" ? await this.#confirmSwitchover(node) : result;
+  }
+
+  /** Waits briefly, because a watchdog standby learns the new primary from the leader. */
+  async #confirmSwitchover(node: NodeId): Promise<OrderResult> {
+    const { signal } = this.#stop;
+    let remainingMs = SWITCHOVER_CONFIRM_MS;
+    while (this.state.primary !== node && remainingMs > 0 && !signal.aborted) {
+      await pause(SWITCHOVER_POLL_MS, signal);
+      if (this.state.ongoing === undefined) remainingMs -= SWITCHOVER_POLL_MS;
+    }
+    const { primary } = this.state;
+    if (primary === node) return { kind: "done" };
+    const outcome =
+      primary === undefined ? "there is no primary" : `node ${primary} is the primary`;
+    return {
+      kind: "refused",
+      why: `failover_command has not promoted node ${node}: ${outcome}`,
+      detail:
+        "See the pgpool log. Make sure that no promotion is in progress before reattaching the old primary.",
+    };
   }
 
   /** Returns the reason for a refusal. The node's status may be stale, as health checks are optional. */

@@ -21,15 +21,11 @@ import {
   type PrimaryVerdict,
   type RoleAnswer,
   succeeds,
+  whyIneligible,
 } from "../../core/cluster/primary.ts";
 import type { ServerAnswer } from "../../core/cluster/returns.ts";
 import { type Succession, successionOf } from "../../core/cluster/succession.ts";
-import {
-  primaryTimelineSql,
-  serverIdSql,
-  standbyTimelineSql,
-  TimelineCheck,
-} from "../../core/cluster/timeline.ts";
+import { serverIdSql, standbyTimelineSql, TimelineCheck } from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
@@ -40,7 +36,7 @@ import {
   reasonOf,
   withBackend,
 } from "../backend/connection.ts";
-import { identifyServer } from "../backend/server_identity.ts";
+import { identifyServer, lineageOf } from "../backend/server_identity.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { type Address, backendAt } from "./places.ts";
@@ -74,9 +70,6 @@ const roleSql = "SELECT pg_catalog.pg_is_in_recovery()";
 const primaryLsnSql = "SELECT pg_catalog.pg_current_wal_lsn()";
 const replayLsnSql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
 const replaySql = `SELECT ${serverIdSql}, ${standbyTimelineSql}`;
-/** For a primary. Some cloud services do not allow this. */
-const lineageSql = `SELECT ${primaryTimelineSql},
-  system_identifier FROM pg_catalog.pg_control_system()`;
 const standbySql = `SELECT application_name, state, sync_state,
   COALESCE((EXTRACT(EPOCH FROM replay_lag) OPERATOR(pg_catalog.*) 1000000)::bigint, 0) FROM pg_catalog.pg_stat_replication`;
 
@@ -158,19 +151,22 @@ export async function askNode(
     // An error here does not matter for the search.
     const statsReaders = await askStatsReaders(backend).catch(() => undefined);
     const lineage = await lineageOf(backend).catch(() => undefined);
-    return { node, inRecovery, lsn, identity, lineage, standbys, statsReaders, error };
+    return {
+      node,
+      inRecovery,
+      lsn,
+      identity: identity && { ...identity, lineage },
+      lineage,
+      standbys,
+      statsReaders,
+      error,
+    };
   });
 }
 
-async function isInRecovery(backend: Backend): Promise<boolean> {
+export async function isInRecovery(backend: Backend): Promise<boolean> {
   const [row] = await queryRows(backend, roleSql);
   return row?.[0] === "t";
-}
-
-async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
-  const [row] = await queryRows(backend, lineageSql);
-  const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1] ?? ""];
-  return timeline > 0 ? { systemIdentifier, timeline } : undefined;
 }
 
 /** Without the right to see all statistics, a user only sees that there is a walreceiver. */
@@ -265,6 +261,7 @@ export type StreamingCheckPorts = {
   readonly succeed: (succession: Succession) => void;
   /** Detaches a false primary, with detach_false_primary. */
   readonly detachFalse: (node: NodeId) => void;
+  readonly detachIneligible: (node: NodeId, why: string) => void;
 };
 
 /** The interval of looking whether a reload has turned the check on, in milliseconds. */
@@ -290,9 +287,58 @@ export class StreamingCheck {
   /** The nodes for which a failed status query has been logged. */
   readonly #warned = new Set<NodeId>();
   #timer: ReturnType<typeof setTimeout> | undefined;
+  /** Outlives the detach of that node, so that failover cannot go back to an older timeline. */
+  #lastPrimary: NodeId | undefined;
+  readonly #allowedByOperator = new Set<NodeId>();
 
   constructor(ports: StreamingCheckPorts) {
     this.#ports = ports;
+    ports.controller.subscribe(({ primary }) => {
+      if (primary === undefined) return;
+      this.#lastPrimary = primary;
+      this.#allowedByOperator.clear();
+    });
+  }
+
+  /** An operator who attaches a node while there is no primary overrides `whyIneligible`. */
+  allowAsPrimary(node: NodeId): void {
+    if (this.#ports.controller.state.primary === undefined) this.#allowedByOperator.add(node);
+  }
+
+  /** For a node that has just answered as a primary. */
+  whyIneligible(node: NodeId, primary = this.#lastPrimary): string | undefined {
+    const { controller, world } = this.#ports;
+    if (primary === undefined || !streams(controller.state) || this.#allowedByOperator.has(node))
+      return undefined;
+    const isExternal = world.config().failover_method === "external";
+    return whyIneligible(this.#lineages.get(node), this.#lineages.get(primary), isExternal);
+  }
+
+  #judge(state: ClusterState, answers: readonly NodeAnswer[]): Promise<PrimaryVerdict> {
+    // While the primary is up, detach_false_primary must see the other writable servers.
+    const isPrimaryUp = answers.some(
+      ({ node, inRecovery }) => node === state.primary && !inRecovery,
+    );
+    const eligible = answers.filter(
+      ({ node, lineage }) =>
+        isPrimaryUp || lineage === undefined || this.whyIneligible(node) === undefined,
+    );
+    return judge(this.#ports.world, state, eligible, this.#lineages);
+  }
+
+  /**
+   * Without a primary, writes fall back to the main node, which must not be one of these servers. With
+   * external failover they are detached early, since they are reattached automatically once repaired.
+   */
+  #detachIneligible(answers: readonly NodeAnswer[], primary: NodeId | undefined): void {
+    const { controller, world, detachIneligible } = this.#ports;
+    const { failover_method, backends } = world.config();
+    if (primary !== undefined && failover_method !== "external") return;
+    for (const { node, lineage } of answers) {
+      if (node === controller.state.primary || !backends[node]?.flag.allowToFailover) continue;
+      const why = lineage && this.whyIneligible(node, primary);
+      if (why !== undefined) detachIneligible(node, why);
+    }
   }
 
   start(): void {
@@ -309,10 +355,11 @@ export class StreamingCheck {
     const { controller, world } = this.#ports;
     const { state } = controller;
     const answers = await this.#ask(state, SEARCH_MS_MAX);
-    const { primary, invalid } = await judge(world, state, answers, this.#lineages);
+    const { primary, invalid } = await this.#judge(state, answers);
     // With replication_delay_source_cmd the delays are measured in the regular rounds.
     const byCommand = world.config().replication_delay_source_cmd !== "";
     this.#report(answers, primary, byCommand ? noDelays : undefined);
+    this.#detachIneligible(answers, primary);
     if (primary === undefined) return undefined;
     for (const { node, inRecovery } of answers) {
       const role = inRecovery ? "standby" : node === primary ? "primary" : undefined;
@@ -367,7 +414,7 @@ export class StreamingCheck {
       `could not read the replication status of node ${node}`,
       {
         detail: reasonOf(error),
-        hint: "The role is still detected. With a delay threshold, a standby whose delay is unknown gets no reads.",
+        hint: "The role is still detected. To load balance reads without WAL positions, set read_consistency = eventual and delay_threshold = 0.",
       },
     );
   }
@@ -429,14 +476,14 @@ export class StreamingCheck {
 
   async #round(enabled: boolean): Promise<void> {
     this.#timer = undefined;
-    const { controller, world, mayJudge, succeed } = this.#ports;
+    const { controller, mayJudge, succeed } = this.#ports;
     if (!enabled) await this.#askSuperseded();
     if (enabled && hasPrimary(controller.state) && mayJudge()) {
       // The command comes first, since it may take long, and the nodes' answers would be outdated then.
       const delays = await this.#delaysByCommand(controller.state.primary);
       const { state } = controller;
       const answers = await this.#ask(state);
-      const { primary: found, invalid } = await judge(world, state, answers, this.#lineages);
+      const { primary: found, invalid } = await this.#judge(state, answers);
       // After a change in the meantime these answers are outdated.
       const hasLostNodes = changeOf(state, controller.state).lost.length > 0;
       if (!hasLostNodes && controller.state.ongoing === undefined && mayJudge()) {
@@ -452,6 +499,7 @@ export class StreamingCheck {
         if (present === undefined && primary !== undefined) controller.setPrimary(primary);
         if (succession !== undefined) succeed(succession);
         for (const node of invalid) this.#reportFalse(node);
+        if (succession === undefined) this.#detachIneligible(answers, primary);
       }
     }
     this.#schedule();

@@ -8,6 +8,7 @@ import {
   rejoin,
   statuses,
   type Team,
+  untilStatuses,
   withPgpool,
   withTeam,
 } from "../harness/failover_stage.ts";
@@ -174,5 +175,18 @@ pgTest("a former primary that is attached does not replace one that fails to ans
     await pcp(pgpool, "attach_node", "0").finally(() => standby.continue());
     expect(pgpool.log()).not.toContain("set new primary node: 0");
     expect(await primaryOf(pgpool)).toBe(1);
+  }),
+);
+
+pgTest("only an operator can fail over to an older timeline", () =>
+  withTeam(1, {}, async ({ nodes, pgpool }) => {
+    await nodes[1]?.promote();
+    await untilStatuses(pgpool, "down up");
+    await pcp(pgpool, "attach_node", "0");
+    await untilStatuses(pgpool, "up up");
+    await nodes[1]?.kill();
+    await pgpool.logged(/detaching node 0: it is a former primary.*Failover done.*Failover done/s);
+    await pcp(pgpool, "attach_node", "0");
+    await eventually(() => pgpool.sql("CREATE TABLE rolled_back ()"));
   }),
 );

@@ -107,6 +107,14 @@ for (const mode of [{ pool_mode: "session" }, { pool_mode: "transaction", worker
       expect(numberIn(await inTransaction.rows(WRITE))).toBe(second.port);
       expect(await newClientGets(WRITE)).toBe(second.port);
       expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
+
+      // A stale route back to the old primary. Another database forces a new server connection.
+      rw.targets = [first];
+      if (mode.pool_mode === "session")
+        await expect(
+          RawClient.login(pgpool.tcp, { user: superuser, database: "template1" }),
+        ).rejects.toThrow("older timeline");
+      expect(numberIn(await client.rows(WRITE))).toBe(second.port);
     },
     120_000,
   );

@@ -363,6 +363,13 @@ rewindTest("a switchover that cannot promote leaves the primary attached", () =>
   ),
 );
 
+rewindTest("a switchover fails if failover_command promotes nothing", () =>
+  withTeam(1, { failover_command: "false", search_primary_node_timeout: 1 }, async ({ pgpool }) => {
+    const { stderr } = await pcp(pgpool, "promote_node", "1", "-s");
+    expect(stderr).toContain("has not promoted node 1: there is no primary");
+  }),
+);
+
 rewindTest("timeouts beyond the range of a timer do not fail health checks", () =>
   withTeam(
     0,

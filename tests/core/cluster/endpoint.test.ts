@@ -47,3 +47,17 @@ test("a probe is due after a DNS change or a demotion", () => {
   expect([isDue("A", "b"), isDue("Ab", "ab")]).toEqual([true, true]);
   expect([isDue("A", "ba"), isDue("AB", "b"), isDue("a", "a")]).toEqual([false, false, false]);
 });
+
+test("a flapping name does not reinstate an older timeline, but a lasting rollback does", () => {
+  const endpoint = new Endpoint();
+  const connect = (letter: string, timeline: number, now: number) => {
+    const lineage = { systemIdentifier: "1", timeline };
+    return endpoint.observe({ ...identityOf(letter, now), lineage }, true, now).server;
+  };
+  connect("A", 1, 0);
+  const promoted = connect("B", 2, 1);
+  for (let now = 2; now < 50; now++) expect(connect("A", 1, now).retiredAt).toBeDefined();
+  expect(promoted.retiredAt).toBeUndefined();
+  expect(connect("A", 1, 400_000).retiredAt).toBeUndefined();
+  expect(promoted.retiredAt).toBeDefined();
+});
