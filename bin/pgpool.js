@@ -52,7 +52,11 @@ const [program, ...words] = existsSync(built)
   ? [built, ...args]
   : [findBun(), ...ignoreProjectFiles, join(root, "cmd/main.ts"), ...args];
 
-const child = spawn(program, words, { stdio: "inherit" });
+// The arguments may contain a password, which ps would show.
+process.title = "pgpool";
+
+const env = { ...process.env, PGPOOL_LAUNCHER_PID: String(process.pid) };
+const child = spawn(program, words, { stdio: "inherit", env });
 for (const signal of ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1"]) {
   process.on(signal, () => child.kill(signal));
 }

@@ -1,10 +1,12 @@
 /** Reads pgpool.conf for the commands that need a parameter of it. */
+
 import { lstatSync, readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { resolve } from "node:path";
 import { ConfigError } from "../../core/base/errors.ts";
 import { serverRule } from "../../core/config/checks.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "../../core/config/conf_file.ts";
+import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { type Section, settingsOf, type UrlSetup } from "../../core/config/from_urls.ts";
 import { type ConfigSource, examineConfig, loadConfig, toMessage } from "../../core/config/load.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
@@ -37,11 +39,20 @@ export type ConfigLocation = { readonly configFile: string; readonly input: Conf
 /** The default pgpool.conf may be missing if parameters are set in another way. */
 export function locateConfig(options: ConfigOptions, urlSetup?: UrlSetup): ConfigLocation {
   const { "config-file": named, set = [] } = options;
+  rejectUrl(named);
   const overrides = parseOverrides(process.env, set);
   const configFile = resolve(named ?? `${defaultConfigDir()}/pgpool.conf`);
   const usesFile = named !== undefined || overrides.length === 0 || !isMissing(configFile);
   if (urlSetup === undefined && usesFile) return { configFile, input: { overrides } };
   return { configFile: resolve("pgpool.conf"), input: filelessInput(overrides, urlSetup) };
+}
+
+/** The error omits the argument, which may contain a password. */
+export function rejectUrl(argument: string | undefined): void {
+  if (argument === undefined || !looksLikeUrl(argument)) return;
+  throw new ConfigError("expected a configuration file, not a connection URL", {
+    hint: 'Run "pgpool serve URL", or create a file for -f with "pgpool init URL".',
+  });
 }
 
 /** An inaccessible file is not missing: ignoring it would drop its access rules. */

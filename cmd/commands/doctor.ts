@@ -7,7 +7,7 @@ import { type BackendConfig, type Config, isUsed } from "../../core/config/schem
 import { type Asker, type ProbeWorld, withBackend } from "../../proxy/backend/connection.ts";
 import { defaultKeyFile, workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
-import { configuredHbaFile, locateConfig, setFlag } from "../cli/load_config.ts";
+import { configuredHbaFile, locateConfig, rejectUrl, setFlag } from "../cli/load_config.ts";
 import { defineCommand, type Values } from "../cli/options.ts";
 import { remarksOnOpenFiles } from "../server/process/open_files.ts";
 import { staleMarkers, uncleanStopWarning } from "../server/process/unclean_stop.ts";
@@ -52,7 +52,8 @@ Data integrity or Failover.
 `,
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
-  async run(values, _operands, call) {
+  async run(values, operands, call) {
+    for (const argument of [...operands, values.dbname]) rejectUrl(argument);
     const location = locateConfig(values);
     const beside = (name: string) => join(dirname(location.configFile), name);
     const instance = findInstance(location);
@@ -63,7 +64,10 @@ Data integrity or Failover.
       pcpFile: running?.pcpFile ?? beside("pcp.conf"),
       keyFile: running?.keyFile ?? defaultKeyFile(),
     };
-    const found = [...(await examine(files, instance, values)), ...instanceAdvice(instance)];
+    const found = [
+      ...(await examine(files, instance, values)),
+      ...instanceAdvice(instance, location),
+    ];
     // Several checks report an unreachable server.
     const advice = inOrder([...new Map(found.map((each) => [each.message, each])).values()]);
     if (values.json) call.out(`${JSON.stringify(advice)}\n`);

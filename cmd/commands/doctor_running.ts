@@ -1,8 +1,12 @@
 /** The part of `pgpool doctor` that inspects the running pgpool and logs in through it. */
+
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import { nodeId } from "../../core/base/state.ts";
 import type { Advice } from "../../core/cluster/diagnosis.ts";
+import { isFailoverExternal } from "../../core/config/external_failover.ts";
+import { examineConfig } from "../../core/config/load.ts";
+import type { Config } from "../../core/config/schema.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
@@ -12,7 +16,7 @@ import {
   reasonOf,
   withServer,
 } from "../../proxy/backend/connection.ts";
-import { type ConfigLocation, pidFileOf } from "../cli/load_config.ts";
+import { type ConfigLocation, configSource, pidFileOf } from "../cli/load_config.ts";
 import { readPidFile } from "../cli/pid_file.ts";
 import { type RuntimeState, readRuntimeState } from "../server/process/runtime_state.ts";
 import { backendName } from "./check_servers.ts";
@@ -34,10 +38,15 @@ export function findInstance({ configFile, input }: ConfigLocation): Instance {
   }
 }
 
-export function instanceAdvice(instance: Instance): readonly Advice[] {
+export function instanceAdvice(
+  instance: Instance,
+  { configFile, input }: ConfigLocation,
+): readonly Advice[] {
   switch (instance.kind) {
     case "running":
-      return instance.state === undefined ? [] : stateAdvice(instance.state);
+      return instance.state === undefined
+        ? []
+        : stateAdvice(instance.state, examineConfig(configSource(configFile, input)).config);
     case "missing":
       return [
         {
@@ -65,12 +74,23 @@ export function instanceAdvice(instance: Instance): readonly Advice[] {
   }
 }
 
-function stateAdvice({ detached, acceptsWrites, reloadError }: RuntimeState): readonly Advice[] {
+function reattachHint(id: number, config: Config): string {
+  if (config.pcp_listen_addresses.length > 0 || config.pcp_socket_dir.length > 0)
+    return `Run "pcp_attach_node -n ${id}" if its data is current, or else "pcp_recovery_node -n ${id}".`;
+  return isFailoverExternal(config)
+    ? "It is reattached automatically once it streams from the primary."
+    : "PCP is disabled. Once its data is current, restart pgpool with -D.";
+}
+
+function stateAdvice(
+  { detached, acceptsWrites, reloadError }: RuntimeState,
+  config: Config,
+): readonly Advice[] {
   const advice = detached.map(
     (node): Advice => ({
       harm: "failover",
       message: `${backendName(node)} is detached in the running pgpool`,
-      cure: `See the pgpool log for the cause. Run "pcp_attach_node -n ${node.id}" if its data is current, or else "pcp_recovery_node -n ${node.id}".`,
+      cure: `See the pgpool log for the cause. ${reattachHint(node.id, config)}`,
     }),
   );
   if (!acceptsWrites) {

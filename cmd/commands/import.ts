@@ -32,7 +32,7 @@ export const importCommand = defineCommand({
     }
     const readNamed = (name: string) => read(resolve(dirname(ini), name));
     const sections = parseIni(read(ini), readNamed);
-    const { conf, hba, remarks } = fromPgbouncer(sections);
+    const { conf, hba, remarks } = fromPgbouncer(resolveTlsPaths(sections, dirname(ini)));
     const directory = resolve(values.directory ?? ".");
     const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
     const userlist = authFileOf(sections);
@@ -57,6 +57,15 @@ export const importCommand = defineCommand({
 });
 
 type File = { readonly path: string; readonly content: Uint8Array; readonly mode?: number };
+
+/** pgpool would resolve a relative path against the output directory. */
+function resolveTlsPaths(sections: Sections, base: string): Sections {
+  const settings = sections.get("pgbouncer")?.map(([name, value]) => {
+    const isPath = /_tls_\w+_file$/.test(name) && value !== "";
+    return [name, isPath ? resolve(base, value) : value] as const;
+  });
+  return settings === undefined ? sections : new Map(sections).set("pgbouncer", settings);
+}
 
 /** Empty when there is none. */
 const authFileOf = (sections: Sections): string =>

@@ -1,5 +1,5 @@
 /** `pgpool init URL...` saves the configuration that `pgpool serve URL...` would run. */
-import { lstatSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, lstatSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { ConfigError } from "../../core/base/errors.ts";
 import { formatSetting, type Setting } from "../../core/config/conf_file.ts";
@@ -53,6 +53,11 @@ Existing files are never overwritten.
       pool_passwd: setup.poolPasswd,
     });
     for (const warning of setup.warnings) call.err(`WARNING:  ${warning}\n`);
+    for (const option of ["sslrootcert", "sslcrl", "sslcert", "sslkey"] as const) {
+      const path = config[`backend_${option}`];
+      if (path !== "" && path !== "system" && !existsSync(resolve(directory, path)))
+        call.err(`WARNING:  ${option} file "${path}" does not exist\n`);
+    }
     call.out(`Wrote pgpool.conf, pool_hba.conf and pool_passwd to ${directory}
 Start pgpool:  pgpool serve -f ${configFile}
 Connect to:    ${clientUrl(setup, config)}

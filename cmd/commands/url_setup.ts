@@ -1,12 +1,17 @@
 /** The effects behind `pgpool serve URL` and `pgpool init URL`: reading .pgpass, and a test login. */
+
 import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
+import { type Lineage, succeeds } from "../../core/cluster/primary.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
+import type { Backend } from "../../proxy/backend/backend.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { failingOf, reasonOf, TooSlow, withBackend } from "../../proxy/backend/connection.ts";
-import { srChecker } from "../../proxy/cluster/probes.ts";
+import { lineageOf } from "../../proxy/backend/server_identity.ts";
+import { isInRecovery, srChecker } from "../../proxy/cluster/probes.ts";
 import { ownAccount } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";
@@ -53,10 +58,16 @@ export async function testLogins(
 ): Promise<void> {
   const world = worldOf(config, files);
   const backends = config.backends.filter(isUsed);
+  const servers: Server[] = [];
+  const isCluster =
+    backends.length > 1 && config.backend_clustering_mode === "streaming_replication";
   const attempts = backends.map(async ({ id, hostname, port, connect_timeout }) => {
     const limit = { limitMs: connect_timeout, signal: new AbortController().signal };
     try {
-      return await withBackend(world, id, srChecker(config), limit, async () => []);
+      return await withBackend(world, id, srChecker(config), limit, async (backend) => {
+        if (isCluster) servers.push(await inspect(backend, `${hostname}:${port}`));
+        return [];
+      });
     } catch (error) {
       const { reason, hint } = explain(error);
       const message = `connection to server at "${hostname}", port ${port} failed: ${reason}`;
@@ -68,7 +79,44 @@ export async function testLogins(
     failures.find(({ cause }) => !isOutage(cause)) ??
     (failures.length === backends.length ? failures[0] : undefined);
   if (fatal !== undefined) throw fatal;
+  requireOneCluster(servers);
   for (const { message } of failures) call.err(`WARNING:  ${message}\n`);
+}
+
+type Server = {
+  readonly name: string;
+  readonly isPrimary: boolean;
+  readonly systemIdentifier: string | undefined;
+  readonly lineage: Lineage | undefined;
+};
+
+async function inspect(backend: Backend, name: string): Promise<Server> {
+  const isPrimary = !(await isInRecovery(backend));
+  // Managed services may deny these functions.
+  const sql = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
+  const [row] = await queryRows(backend, sql).catch(() => []);
+  const lineage = isPrimary ? await lineageOf(backend).catch(() => undefined) : undefined;
+  return { name, isPrimary, systemIdentifier: row?.[0], lineage };
+}
+
+/** Otherwise a failover would move writes to unrelated data. */
+function requireOneCluster(servers: readonly Server[]): void {
+  const hint = "The URLs must name one primary and its physical standbys.";
+  const [first, ...others] = servers.filter(({ systemIdentifier }) => systemIdentifier);
+  const foreign = others.find((other) => other.systemIdentifier !== first?.systemIdentifier);
+  if (first && foreign) {
+    throw new ConfigError(
+      `servers ${first.name} and ${foreign.name} have different system identifiers`,
+      { hint },
+    );
+  }
+  const [primary, rival] = servers.filter(
+    ({ isPrimary, lineage }) =>
+      isPrimary && !servers.some((other) => succeeds(other.lineage, lineage)),
+  );
+  if (primary && rival) {
+    throw new ConfigError(`servers ${primary.name} and ${rival.name} are both primaries`, { hint });
+  }
 }
 
 function isOutage(error: unknown): boolean {
@@ -93,5 +141,10 @@ function explain(error: unknown): { readonly reason: string; readonly hint: stri
     return { reason: "the server requires a password", hint };
   }
   const hint = error instanceof PgpoolError ? error.hint : undefined;
-  return { reason, hint: hint ?? "Check the host and port in the URL, and that the server is up." };
+  if (hint === undefined)
+    return { reason, hint: "Check the host and port in the URL, and that the server is up." };
+  return {
+    reason: reason.replace(`. ${hint}`, ""),
+    hint: hint.replace(/backend_(ssl\w+|host)(?:name\d+)?/g, "the URL's $1"),
+  };
 }

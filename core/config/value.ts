@@ -95,7 +95,8 @@ function parseEnum(name: string, row: EnumRow, text: string): string {
   const value = row.values.find((candidate) => candidate.toLowerCase() === word);
   const meant = value ?? row.aliases?.[word];
   if (meant !== undefined) return meant;
-  throw invalid(name, text, `Available values: ${(row.listed ?? row.values).join(", ")}.`);
+  const listed = (row.listed ?? row.values).filter((candidate) => candidate !== "");
+  throw invalid(name, text, `Available values: ${listed.join(", ")}.`);
 }
 
 function parseList(name: string, row: ListRow, text: string): ParsedValue {

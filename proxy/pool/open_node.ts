@@ -118,6 +118,6 @@ function unreachable(
     ? `backend_flag${node} has DISALLOW_TO_FAILOVER`
     : "failover_on_backend_error is off";
   return new NotAccepting(`failed to create a backend ${node} connection`, {
-    detail: `not executing failover because ${why}`,
+    detail: `not executing failover because ${why}; ${error.detail ?? error.message}`,
   });
 }

@@ -56,6 +56,7 @@ export async function openListeners<Client>(
   addresses: readonly ListenAddress[],
   onClient: (client: Client) => void,
   log: Log,
+  inUseHint?: string,
 ): Promise<readonly Listener[]> {
   const listeners: Listener[] = [];
   const failures: string[] = [];
@@ -75,6 +76,7 @@ export async function openListeners<Client>(
         await Promise.all(listeners.map((listener) => listener.close()));
         throw new ConfigError(`failed to bind a socket: "${name}"`, {
           detail: `bind socket failed with error: "${reason}"`,
+          hint: isTaken(error) ? inUseHint : undefined,
         });
       }
       const detail = `bind on socket failed with error "${reason}"`;

@@ -14,6 +14,8 @@ import type {
 import { listenAddresses, openListeners } from "../../../proxy/transport/listener.ts";
 import { groupId } from "../../cli/account.ts";
 
+const IN_USE_HINT = "Stop the process that uses this port, or choose another with -c port=NUMBER.";
+
 /** What can be done with a client that is not served yet. */
 type Holding<Client> = {
   readonly [action in "pause" | "resume" | "destroy"]: (client: Client) => void;
@@ -117,10 +119,13 @@ export function sqlSocketsOf(transport: Transport, config: Config, log: Log): Sq
   const addresses = addressesOf(config);
   const { raw } = transport;
   if (raw === undefined)
-    return new ListenSockets((add) => openListeners(transport, addresses, add, log), holdingConns);
+    return new ListenSockets(
+      (add) => openListeners(transport, addresses, add, log, IN_USE_HINT),
+      holdingConns,
+    );
   // Nothing is read from a socket before it is opened.
   const holding = { pause() {}, resume() {}, destroy: raw.close };
-  return new ListenSockets((add) => openListeners(raw, addresses, add, log), holding);
+  return new ListenSockets((add) => openListeners(raw, addresses, add, log, IN_USE_HINT), holding);
 }
 
 /** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */

@@ -6,6 +6,7 @@
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log, ProcessControl, StopMode } from "../../../core/base/ports.ts";
 import { ConfigFileError, contextOf } from "../../../core/config/conf_file.ts";
+import { onInterrupt } from "./interrupt.ts";
 
 /** What is stopped, reloaded and rotated. */
 type Server = {
@@ -116,7 +117,7 @@ export class ServerControl implements ProcessControl {
   /** SIGUSR1 rotates the log, as in Pgpool-II's logger process. SIGUSR2 is for `pgpool upgrade`. */
   handleSignals(): void {
     process.on("SIGTERM", () => this.stop("smart"));
-    process.on("SIGINT", () => this.stop("fast"));
+    onInterrupt(() => this.stop("fast"));
     process.on("SIGQUIT", () => this.stop("immediate"));
     process.on("SIGHUP", () => this.reload());
     process.on("SIGUSR1", () => void this.rotateLog());

@@ -64,7 +64,7 @@ test("one URL serves pgbench, and survives a server restart, a reload and an upg
   expect(plain.server.log()).not.toContain("WARNING");
   await expect(sql(plain.url, "SELECT 1", "wrong")).rejects.toThrow("authentication failed");
   await primary.stop();
-  await expect(sql(plain.url, "SELECT 1")).rejects.toThrow();
+  await expect(sql(plain.url, "SELECT 1")).rejects.toThrow(`port ${primary.port}`);
   await primary.start();
   await eventually(() => sql(plain.url, "SELECT 1"));
 
@@ -128,7 +128,7 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
   for (const [url, cause] of [
     [urlOf(primary, "s3cret2"), "password authentication failed"],
     [urlOf(primary, ""), "requires a password"],
-    [urlOf(primary, password, otherCa.cert), "certificate"],
+    [urlOf(primary, password, otherCa.cert), "TLS handshake failed"],
     [urlOf({ port }), "refused"],
   ] as const) {
     for (const command of [["serve", `-cport=${port}`], init]) {
@@ -139,6 +139,11 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
     }
   }
   expect(existsSync(directory)).toBe(false);
+  const { stderr } = await run([...init, urlOf(primary, password, otherCa.cert)]);
+  expect(stderr.match(/Set .*?sslrootcert/g)).toEqual(["Set the URL's sslrootcert"]);
+  expect((await run(["serve", urlOf(primary), `-cport=${primary.port}`])).stderr).toContain(
+    "-c port=",
+  );
 
   writeFileSync(join(scope.makeDir("conf"), "pool_passwd"), "");
   expect((await run([...init, urlOf(primary)])).stderr).toContain("already exists");
@@ -167,3 +172,107 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
     "s3cret",
   );
 });
+
+const fastChecks = [
+  "-chealth_check_period=1",
+  "-chealth_check_max_retries=0",
+  "-csr_check_period=1",
+];
+
+test("a former primary is detached at startup and never takes writes", async () => {
+  await using scope = new Scope();
+  const { primary: former, urlOf, run, sql, serve } = await prepare(scope);
+  const promoted = await former.createStandby();
+  await promoted.promote();
+  const urls = [urlOf(former), urlOf(promoted)];
+  const pidFile = `-cpid_file_name=${scope.dir}/pid`;
+  const { url, server } = await serve([...urls, ...fastChecks, pidFile]);
+  await eventually(() => server.log().includes("detaching node 0: it is a former primary"));
+  await run(["init", "-d", `${scope.dir}/conf`, `-cport=${new URL(url).port}`, pidFile, ...urls]);
+  expect((await run(["doctor", `-f${scope.dir}/conf/pgpool.conf`])).stdout).toMatch(
+    /reattached\s+automatically/,
+  );
+  await promoted.stop();
+  await eventually(() => server.log().includes(`done. shutdown host localhost(${promoted.port})`));
+  await promoted.start();
+  await eventually(() => sql(url, "CREATE TABLE t ()"));
+  expect(await sql(urlOf(promoted), "SELECT count(*) FROM t")).toBe("0");
+});
+
+test("an unrelated cluster is refused at startup, and is no failover target later", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, run, sql, serve } = await prepare(scope);
+  const other = await Postgres.create(scope);
+  await other.sql("CREATE ROLE app LOGIN");
+  await other.sql("CREATE DATABASE shop OWNER app");
+  const [own = "", foreign = ""] = [primary, other].map((each) => urlOf(each).split("?")[0]);
+  const init = async (...urls: string[]) => (await run(["init", "-d", scope.dir, ...urls])).stderr;
+  expect(await init(own, foreign)).toContain("different system identifiers");
+  expect(await init(own, own.replace("localhost", "127.0.0.1"))).toContain("both primaries");
+  await other.stop();
+  const { url, server } = await serve([own, foreign, ...fastChecks]);
+  await other.start();
+  await primary.stop();
+  await eventually(() => server.log().includes(`done. shutdown host localhost(${primary.port})`));
+  const write = eventually(() => sql(url, "CREATE TABLE t ()"));
+  await primary.start();
+  await write;
+  expect(await sql(own, "SELECT count(*) FROM t")).toBe("0");
+});
+
+test("without WAL functions, the settings in the log hint load balance reads", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, sql, serve } = await prepare(scope);
+  await primary.sql("REVOKE ALL ON FUNCTION pg_current_wal_lsn() FROM PUBLIC", "shop");
+  const standby = await primary.createStandby();
+  const settings = ["-cread_consistency=eventual", "-cdelay_threshold=0", "-cbackend_weight0=0"];
+  const { url, server } = await serve([urlOf(primary), urlOf(standby), ...settings]);
+  expect(server.log()).toContain("read_consistency = eventual and delay_threshold = 0");
+  await eventually(async () => (await sql(url, "SELECT inet_server_port()")) === `${standby.port}`);
+});
+
+test("misplaced URLs and bad TLS options are explained", async () => {
+  await using scope = new Scope();
+  const stderrOf = async (...args: string[]) => (await runCommand([binary, ...args])).stderr;
+  const url = `postgres://app:s3cret@localhost:${await freePort()}/shop`;
+  for (const args of [["serve", "-f"], ["doctor", "-f"], ["doctor"]]) {
+    const stderr = await stderrOf(...args, url);
+    expect(stderr).toContain("pgpool init URL");
+    expect(stderr).not.toContain("s3cret");
+  }
+  const init = ["init", "--no-connect", "-d", scope.dir];
+  expect(await stderrOf(...init, `${url}?sslmode=verify`)).toContain("Available values: disable,");
+  expect(await stderrOf(...init, `${url}?sslrootcert=${scope.dir}/ca`)).toContain(
+    'ca" does not exist',
+  );
+});
+
+test("import resolves TLS paths against the directory of pgbouncer.ini", async () => {
+  await using scope = new Scope();
+  const ini = join(scope.dir, "pgbouncer.ini");
+  writeFileSync(
+    ini,
+    "[databases]\n* = host=localhost\n[pgbouncer]\nserver_tls_sslmode = verify-ca\nserver_tls_ca_file = ca.pem\n",
+  );
+  await mustRun([binary, "import", "-d", `${scope.dir}/out`, ini]);
+  expect(readFileSync(`${scope.dir}/out/pgpool.conf`, "utf8")).toContain(`${scope.dir}/ca.pem`);
+});
+
+for (const signal of ["SIGINT", "SIGKILL"] as const)
+  test(`the npm launcher hides passwords, and ${signal} causes a fast shutdown`, async () => {
+    await using scope = new Scope();
+    const { urlOf, primary } = await prepare(scope);
+    const script = join(import.meta.dir, "../../../bin/pgpool.js");
+    const argv = ["node", script, "serve", urlOf(primary), `-cport=${await freePort()}`] as const;
+    const launcher = scope.start({
+      name: "launcher",
+      argv,
+      logPath: join(scope.dir, "launcher.log"),
+    });
+    await launcher.untilReady(async () => launcher.log().includes("ready at"));
+    const pids = processTree(launcher.pid);
+    expect(pids.map(titleOf).join()).not.toContain("s3cret");
+    for (const pid of signal === "SIGINT" ? pids : [launcher.pid]) process.kill(pid, signal);
+    await eventually(() => launcher.end && launcher.log().includes("shutting down by signal 2"));
+    expect(launcher.log()).not.toContain("by signal 3");
+  });
