@@ -122,7 +122,6 @@ export async function startRelay(
   const program = join(import.meta.dir, "relay.ts");
   const relay = scope.start({
     name,
-    env: process.env,
     argv: [
       process.execPath,
       program,
