@@ -4,6 +4,7 @@
  */
 import type { ConnHandler } from "./conn.ts";
 import { copyOfChunk } from "./garbage.ts";
+import { scheduleImmediate } from "./immediate.ts";
 
 /**
  * How long a peer may take to read the last data and to close the connection too. It is longer than a round
@@ -113,7 +114,7 @@ export class Delivery {
    * end of the handshake, and the caller must be able to set its handler first.
    */
   settled(): void {
-    setImmediate(() => {
+    scheduleImmediate(() => {
       this.#settling = false;
       this.#release();
     });

@@ -4,6 +4,7 @@
  * ms for its timers.
  */
 import { drainMicrotasks } from "bun:jsc";
+import { hasPendingImmediate } from "../immediate.ts";
 import type { EpollPoller } from "./epoll.ts";
 
 /** How long the runtime's timers may have to wait while there is work. */
@@ -36,7 +37,7 @@ export class SocketLoop {
         drainMicrotasks();
         now = performance.now();
         if (happened > 0) this.#busyAt = now;
-        if (this.#poller.runtimeIsReady()) break;
+        if (this.#poller.runtimeIsReady() || hasPendingImmediate()) break;
         isQuiet = happened === 0;
       }
     } finally {
@@ -45,6 +46,7 @@ export class SocketLoop {
   };
 
   #patienceMs(now: number): number {
+    if (hasPendingImmediate()) return 0;
     return now - this.#busyAt > IDLE_AFTER_MS ? IDLE_TURN_MS : TURN_MS;
   }
 

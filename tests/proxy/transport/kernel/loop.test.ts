@@ -1,5 +1,6 @@
 /** When the loop of the sockets lets the runtime work, and when it stops. */
 import { afterEach, beforeEach, expect, spyOn, test } from "bun:test";
+import { scheduleImmediate } from "../../../../proxy/transport/immediate.ts";
 import type { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
 import { SocketLoop } from "../../../../proxy/transport/kernel/loop.ts";
 
@@ -43,4 +44,13 @@ test("without sockets the loop stops until one is added", async () => {
   poller.onWork();
   await runtimesTurn();
   expect(now).toBe(2);
+});
+
+test("the loop yields without blocking while an immediate is pending", async () => {
+  const turn = spyOn(stage(1), "turn");
+  await new Promise<void>(scheduleImmediate);
+  expect(turn).toHaveBeenCalledTimes(1);
+  expect(turn).toHaveBeenCalledWith(0);
+  await runtimesTurn();
+  expect(turn).toHaveBeenLastCalledWith(20);
 });
