@@ -23,7 +23,7 @@ if (values.target !== undefined && !isTarget(values.target)) {
   console.error(`unknown target "${values.target}"; such as bun-linux-x64 or bun-linux-arm64`);
   process.exit(1);
 }
-/** The SQL parser with its WebAssembly inside, in the place of the one that reads node_modules. */
+/** Embeds the parser's WebAssembly, since the binary has no node_modules. */
 const embeddedParser: Bun.BunPlugin = {
   name: "embedded parser",
   setup(build) {
@@ -34,7 +34,7 @@ const embeddedParser: Bun.BunPlugin = {
   },
 };
 
-/** The scripts of samples/ as texts, in the place of the module that reads them. */
+/** Embeds the scripts in samples/ as strings. */
 const embeddedScripts: Bun.BunPlugin = {
   name: "embedded scripts",
   setup(build) {
@@ -45,7 +45,7 @@ const embeddedScripts: Bun.BunPlugin = {
   },
 };
 
-/** The dashboard in the place of the module that makes it; one build within another never ends. */
+/** Embeds the dashboard. It is built first, because a nested `Bun.build` hangs. */
 const page = JSON.stringify(await dashboard());
 const embeddedDashboard: Bun.BunPlugin = {
   name: "embedded dashboard",
@@ -59,7 +59,7 @@ const embeddedDashboard: Bun.BunPlugin = {
 
 const startedMs = performance.now();
 mkdirSync(dirname(values.outfile), { recursive: true });
-const unfinished = `${values.outfile}.new.${process.pid}`; // the old one may be running meanwhile
+const unfinished = `${values.outfile}.new.${process.pid}`; // the old binary may be running
 const result = await Bun.build({
   entrypoints: [join(import.meta.dir, "cmd", "main.ts")],
   // bytecode starts faster; with the default format it would bake in the build machine's paths

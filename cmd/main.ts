@@ -1,7 +1,7 @@
 /**
- * The entry point of all programs. A link with the name of a program of Pgpool-II (`pg_md5`,
- * `pcp_node_info`) runs that program. `pgpool` runs the command that its first words name, else the
- * server. Only the code of the chosen program is loaded, so that `--version` is quick.
+ * Entry point of the multi-call binary. A symlink with a Pgpool-II program name (`pg_md5`,
+ * `pcp_node_info`) runs that program. `pgpool` runs a subcommand, or else the server. Commands are
+ * loaded lazily, so that `--version` is fast.
  */
 import { basename } from "node:path";
 import { nearest } from "../core/base/nearest.ts";
@@ -20,9 +20,8 @@ import {
 import { isCompiled, pamHelperWord, workerWord } from "./cli/self.ts";
 import type { WorkerFiles } from "./server/worker.ts";
 
-/** One call of the binary. */
 type Call = Omit<Invocation, "program"> & {
-  /** The name it was run by, path included. */
+  /** Includes the path. */
   readonly argv0: string;
   readonly args: readonly string[];
 };
@@ -30,14 +29,13 @@ type Call = Omit<Invocation, "program"> & {
 type Program = {
   /** The name of the link in bin/, for programs that Pgpool-II has. */
   readonly classic?: ClassicName;
-  /** What follows `pgpool`. */
+  /** The subcommand path after `pgpool`. */
   readonly words: readonly string[];
   readonly run: (args: readonly string[], call: Invocation) => Promise<number>;
   /** For completions and the manual page. */
   readonly options?: () => Promise<Described>;
 };
 
-/** A command whose code is loaded when it is needed. */
 const runs = <F extends Flags>(
   load: () => Promise<Command<F>>,
 ): Required<Pick<Program, "run" | "options">> => ({
@@ -148,7 +146,6 @@ const invalidPcp: Program["run"] = async (_, call) => {
 
 type Group = "pcp" | "watchdog";
 
-/** The names of a group's programs. */
 const wordsAfter = (group: Group): readonly string[] =>
   programs.flatMap(({ words: [first, second = ""] }) => (first === group ? [second] : []));
 
@@ -163,7 +160,7 @@ const groupList =
     return args.length === 0 ? 1 : 0;
   };
 
-/** An unknown word after `pgpool watchdog`. */
+/** Handles an unknown subcommand of `pgpool watchdog`. */
 const invalidWatchdog: Program["run"] = async ([word = ""], call) => {
   call.err(unknownCommand("pgpool watchdog", word, wordsAfter("watchdog")));
   return 1;
@@ -195,7 +192,7 @@ const worker: Program["run"] = async ([files = ""]) => {
   return 0;
 };
 
-/** The program that a call chooses, its name in messages, and its arguments. */
+/** The selected program, its name in messages, and its arguments. */
 type Choice = {
   readonly program: string;
   readonly run: Program["run"];
@@ -204,7 +201,7 @@ type Choice = {
   readonly style: "log" | "plain";
 };
 
-/** Chooses by the name of the called link, then by the first words. */
+/** Dispatches on the executable name, then on the leading arguments. */
 export function choose(argv0: string, args: readonly string[]): Choice {
   const name = basename(argv0);
   const classic = programs.find((program) => program.classic === name);
@@ -254,7 +251,7 @@ export function choose(argv0: string, args: readonly string[]): Choice {
   }
 }
 
-/** `pgpool pcp` takes `node-info` for `node_info`. */
+/** `pgpool pcp` accepts `node-info` for `node_info`. */
 function spelled(args: readonly string[], at: number): string | undefined {
   return args[0] === "pcp" && at === 1 ? args[at]?.replaceAll("-", "_") : args[at];
 }
@@ -280,7 +277,7 @@ export async function main(call: Call): Promise<number> {
   }
 }
 
-/** Ends the process when all output has been written, which takes time with a slow pipe. */
+/** Exiting at once would truncate output to a slow pipe. */
 async function endProcess(exitCode: number): Promise<never> {
   for (const stream of [process.stdout, process.stderr]) {
     await new Promise<void>((resolve) => {

@@ -1,4 +1,4 @@
-/** Makes PCP replies about nodes, processes, health checks and settings. */
+/** Builds PCP responses about nodes, processes, health checks and settings. */
 
 import { healthCheckStatsById } from "../core/admin/show_nodes.ts";
 import { showPoolPools } from "../core/admin/show_processes.ts";
@@ -14,7 +14,7 @@ import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { numberIn } from "../core/pcp/request.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
-/** The frames of a reply. */
+/** The frames of a response. */
 export type Frames = Iterable<Uint8Array>;
 
 export const nodeCount = (view: AdminView): Frames => [
@@ -26,7 +26,7 @@ export function processList(view: AdminView): Frames {
   return [encodeTexts("n", [String(pids.length), ...pids])];
 }
 
-/** `-1` means all nodes. Each server is asked for its role first. */
+/** `-1` means all nodes. Probes each server for its role first. */
 export async function nodeInfo(services: PcpServices, argument: string): Promise<Frames> {
   const id = numberIn(argument);
   const { nodes } = services.view().cluster;
@@ -106,9 +106,9 @@ export const poolStatus = (view: AdminView): Frames =>
   encodeArray("pool_status", showPoolStatus(view).rows.map(texts));
 
 /**
- * A request that Pgpool-II does not have: the version and start time, and the last events as triples of
- * time, node and text. With the query cache there is one more triple, whose node is `cache` and whose text
- * is JSON. Shared connections have such a triple too.
+ * An extension to Pgpool-II's protocol: the version, start time, and recent events as (time, node,
+ * text) triples. The query cache adds a triple with node `cache` and JSON text. Transaction pooling
+ * adds a similar one.
  */
 export function status(services: PcpServices): Frames {
   const view = services.view();

@@ -1,7 +1,4 @@
-/**
- * The PCP client of all pcp programs: it connects, logs in, sends a request and reads the reply. The texts
- * of errors are those of Pgpool-II's library.
- */
+/** The client used by all pcp programs. Error messages match Pgpool-II's library. */
 
 import { connect as connectSocket, type Socket } from "node:net";
 import { pcpMd5 } from "../core/auth/password.ts";
@@ -31,7 +28,7 @@ export class PcpFailure extends PgpoolError {
   }
 }
 
-/** The error for an unexpected reply. */
+/** The error for an unexpected response. */
 const UNKNOWN = "Unknown Error";
 
 export type PcpTarget =
@@ -60,7 +57,7 @@ export class PcpClient {
       this.#cutter.push(chunk);
       this.#wake?.();
     });
-    socket.on("error", () => socket.destroy()); // whoever waits for a frame gets the error
+    socket.on("error", () => socket.destroy()); // the pending read reports the failure
     socket.on("close", () => {
       this.#ended = true;
       this.#wake?.();
@@ -83,7 +80,7 @@ export class PcpClient {
     return new PcpClient(socket, options);
   }
 
-  /** @throws PcpFailure when the server does not let the user in */
+  /** @throws PcpFailure if authentication fails */
   async logIn(user: string, password: Uint8Array): Promise<void> {
     if (encodeText(user).length >= PCP_NAME_SIZE_MAX) {
       throw new PcpFailure("PCP authorization failed. username too long.");
@@ -93,7 +90,7 @@ export class PcpClient {
     await this.#exchange({ kind: "authenticate", user, response });
   }
 
-  /** @throws PcpFailure, with the server's report when it refused */
+  /** @throws PcpFailure, with the server's error if it rejected the request */
   async ask(request: PcpRequest): Promise<PcpReply> {
     this.#send(request, true);
     const reader = new ReplyReader();
@@ -104,7 +101,7 @@ export class PcpClient {
     }
   }
 
-  /** Disconnects with the message for that. */
+  /** Sends the disconnect message and closes. */
   close(): void {
     if (this.#socket.writable) this.#send({ kind: "disconnect" }, true);
     this.#socket.end();
@@ -129,7 +126,7 @@ export class PcpClient {
       this.#trace(`DEBUG: send: tos="${requestLetter(request)}", len=${bytes.length - 1}`);
   }
 
-  /** The next frame of a reply. Notices are skipped. */
+  /** The next response frame. Notices are skipped. */
   async #receive(letter: string): Promise<PcpFrame> {
     for (;;) {
       const frame = await this.#frame();

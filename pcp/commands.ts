@@ -1,6 +1,6 @@
 /**
- * Carries out the requests of a logged-in PCP client. It checks them, calls the services, and makes the
- * reply. Error texts are those of Pgpool-II.
+ * Validates and executes the requests of an authenticated PCP client. Error messages match
+ * Pgpool-II.
  */
 
 import { consoleCommandOf } from "../core/admin/console_command.ts";
@@ -29,7 +29,6 @@ export type PcpCommand = Exclude<PcpRequest, { readonly kind: OfConnection }>;
 
 type PcpAnswer = {
   readonly frames: Frames;
-  /** An action after the reply was sent. */
   readonly afterwards?: () => void;
 };
 
@@ -63,7 +62,7 @@ export async function perform(
       return { frames: [encodeTexts("w", [json])] };
     }
     case "stop_recovery":
-      return { frames: [] }; // accepted without effect and without a reply, as in Pgpool-II
+      return { frames: [] }; // a no-op without a response, as in Pgpool-II
     case "stop":
       return stop(command, services);
     default:
@@ -72,7 +71,7 @@ export async function perform(
   }
 }
 
-/** Requests whose reply is an acknowledgement. */
+/** Requests whose response is only an acknowledgement. */
 type Action = Extract<
   PcpCommand,
   {
@@ -116,7 +115,7 @@ async function act(action: Action, services: PcpServices, signal: AbortSignal): 
   }
 }
 
-/** The reply comes when the command is done. */
+/** Responds after the command completes. */
 async function console(text: string, services: PcpServices, signal: AbortSignal): Promise<void> {
   const command = consoleCommandOf(text);
   if (command.kind === "show") throw new PcpError("SHOW is for the console itself");

@@ -1,4 +1,4 @@
-/** Carries out the commands of the console, which are those of PgBouncer. */
+/** Executes the commands of the PgBouncer-compatible admin console. */
 
 import {
   CONSOLE_HELP,
@@ -11,7 +11,7 @@ import { encodeTypedTable } from "../core/admin/table.ts";
 import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 
-/** The messages of the reply, without ReadyForQuery. Rejects with a PgpoolError. */
+/** Returns the response messages, without ReadyForQuery. Rejects with a PgpoolError. */
 export async function consoleAnswer(
   text: string,
   operator: { readonly looksOnly: boolean; readonly signal: AbortSignal },
@@ -43,7 +43,7 @@ async function show(
   return Buffer.concat([noticeResponse(usage), commandComplete("SHOW")]);
 }
 
-/** Resolves when it is done. */
+/** Resolves when the command completes. */
 export async function carryOut(
   command: Exclude<ConsoleCommand, { kind: "show" }>,
   services: PcpServices,

@@ -1,6 +1,6 @@
 /**
- * The PCP server. It accepts connections and limits their number. When there are too many, one without a
- * log-in is closed, so that nobody can lock operators out.
+ * The PCP server. At the connection limit it evicts an unauthenticated connection, so that
+ * operators cannot be locked out.
  */
 
 import type { Log } from "../core/base/ports.ts";
@@ -8,14 +8,13 @@ import type { Config } from "../core/config/schema.ts";
 import type { PcpConn } from "./services.ts";
 import { PcpSession, type PcpWorld } from "./session.ts";
 
-/** The most connections. */
 const SESSIONS_MAX = 128;
 
 export class PcpServer {
   readonly #world: PcpWorld;
   readonly #log: Log;
   readonly #logsSessions: () => boolean;
-  /** In the order of their connection. */
+  /** Oldest first. */
   readonly #sessions = new Set<PcpSession>();
   #lastNumber = 0;
 
@@ -55,7 +54,7 @@ export class PcpServer {
     if (this.#sessions.size > SESSIONS_MAX) this.#makeRoom(session);
   }
 
-  /** Closes the oldest connection without a log-in, or the new one when all have logged in. */
+  /** Closes the oldest unauthenticated connection, which may be the new one. */
   #makeRoom(latest: PcpSession): void {
     const oldest = [...this.#sessions].find((session) => !session.loggedIn) ?? latest;
     oldest.refuse("too many PCP connections");
@@ -72,7 +71,7 @@ type PcpAddress =
   | { readonly kind: "tcp"; readonly host: string; readonly port: number; readonly backlog: number }
   | { readonly kind: "unix"; readonly path: string; readonly mode: number };
 
-/** The backlog of the listening sockets. When it is full a client tries again only after a second. */
+/** If the backlog overflows, a client retries only after a second. */
 const BACKLOG = 128;
 const SOCKET_MODE = 0o777;
 

@@ -8,25 +8,25 @@ import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
 
-/** The present answer of a PostgreSQL server. */
+/** The live status of a PostgreSQL server. */
 export type NodeProbe = {
   readonly pgStatus: "up" | "down" | "unknown";
   readonly serverRole: "primary" | "standby" | "unknown";
 };
 
 /**
- * Actions reject with a PgpoolError, which is sent to the client. They resolve when the request was
- * accepted; recovery, switchover and graceful orders resolve when they are done.
+ * Actions reject with a PgpoolError, which is sent to the client. They resolve once accepted,
+ * except recovery, switchover and graceful commands, which resolve on completion.
  */
 export interface PcpServices {
   /** Updates `view`, when several processes serve clients. */
   refresh(): Promise<void>;
-  /** The state of the server, with the settings of no session. */
+  /** The server state, without session-level settings. */
   view(): AdminView;
   /** Oldest first. */
   events(): readonly ClusterEvent[];
   changes(): ClusterChanges;
-  /** Asks a server for its role. Never rejects, and takes at most a few seconds. */
+  /** Queries a server's role. Never rejects, and times out after a few seconds. */
   probe(node: NodeId): Promise<NodeProbe>;
   /** Why neither recovery nor a stop is possible now, such as `failover is in progress`. */
   busyWith(): string | undefined;
@@ -37,24 +37,23 @@ export interface PcpServices {
     options: { readonly gracefully: boolean; readonly switchover: boolean },
   ): Promise<void>;
   recoverNode(node: NodeId): Promise<void>;
-  /** Called after the reply was sent. */
+  /** Called after the response is sent. */
   stop(mode: StopMode, scope: PcpScope): void;
   reload(scope: PcpScope): Promise<void>;
   rotateLog(scope: PcpScope): Promise<void>;
   invalidateCache(): Promise<void>;
-  /**
-   * Carries out an action on a database. Resolves when it is done. `signal` is aborted when nobody waits
-   * for it any more.
-   */
+  /** Resolves when the action completes. `signal` is aborted if the caller stops waiting. */
   onDatabase(
     action: DatabaseAction,
     database: string | undefined,
     signal: AbortSignal,
   ): Promise<void>;
-  /** Ends the session with this number in SHOW pool_processes. */
+  /** Terminates the session with this pid in SHOW pool_processes. */
   killClient(pid: number): Promise<void>;
-  /** Facts for the console that are not in `view`. */
-  /** `withHosts` resolves the host names of the servers, which may take long. */
+  /**
+   * Console data that is not in `view`. `withHosts` resolves the servers' host names, which may be
+   * slow.
+   */
   consoleFacts(options: { readonly withHosts: boolean }): Promise<ConsoleFacts>;
   /** The JSON of one watchdog node, or of all with -1. */
   watchdogInfo(id: number): Promise<string>;

@@ -1,6 +1,6 @@
 /**
- * A PCP connection: the log-in, and then the requests. Each is answered before the next is read, so a
- * client cannot make it buffer more than one request and two chunks.
+ * A PCP connection: login, then requests. They are handled one at a time, which limits buffering to
+ * one request and two chunks.
  */
 
 import { ConfigError, PgpoolError } from "../core/base/errors.ts";
@@ -22,15 +22,15 @@ import type { PcpConn, PcpConnHandler, PcpServices } from "./services.ts";
 
 export type PcpWorld = {
   readonly services: PcpServices;
-  /** Reads pcp.conf. It is called for each log-in. Rejects with a PcpError. */
+  /** Reads pcp.conf at each login. Rejects with a PcpError. */
   readonly passwords: () => Promise<Uint8Array>;
-  /** Resolves after a while, to slow down the guessing of passwords. */
+  /** Slows down password guessing. */
   readonly pause: () => Promise<void>;
   /** Returns four random bytes. */
   readonly salt: () => Uint8Array;
   /** Calls `callback` once after the delay. The returned function cancels that. */
   readonly after: (delayMs: number, callback: () => void) => () => void;
-  /** The time limit of the log-in; 0 for none. */
+  /** 0 disables the timeout. */
   readonly loginLimitMs: () => number;
 };
 
@@ -68,12 +68,11 @@ export class PcpSession implements PcpConnHandler {
     conn.handler = this;
   }
 
-  /** Whether a user has logged in. */
   get loggedIn(): boolean {
     return this.#user !== undefined;
   }
 
-  /** Closes a connection without a log-in. */
+  /** Closes an unauthenticated connection. */
   refuse(detail: string): void {
     this.#fail(notAuthenticated(detail));
   }
@@ -106,7 +105,7 @@ export class PcpSession implements PcpConnHandler {
     this.#onClose(this);
   }
 
-  /** Handles the received requests one after the other. Meanwhile the socket is not read. */
+  /** Handles buffered requests in order, with the socket paused. */
   async #work(): Promise<void> {
     this.#working = true;
     this.#conn.pause();
@@ -156,7 +155,7 @@ export class PcpSession implements PcpConnHandler {
 
   async #perform(command: PcpCommand): Promise<void> {
     const { signal } = this.#disconnection;
-    // Only a socket that is read shows that the client has left, which takes a PAUSE back.
+    // Keep reading to detect a disconnect, which cancels a PAUSE.
     const mayBeCancelled = command.kind === "console" && this.#cutter.buffered === 0;
     if (mayBeCancelled) this.#conn.resume();
     const { frames, afterwards } = await perform(command, this.#world.services, signal);
@@ -197,7 +196,7 @@ export class PcpSession implements PcpConnHandler {
     await this.#send([encodeTexts("a")]);
   }
 
-  /** Sends a long reply in pieces, as fast as the client reads. */
+  /** Sends a response in batches, with backpressure. */
   async #send(frames: Iterable<Uint8Array>): Promise<void> {
     let batch: Uint8Array[] = [];
     let size = 0;
@@ -229,7 +228,7 @@ export class PcpSession implements PcpConnHandler {
     this.#conn.send(encodeNotice({ severity: name, sqlstate: "XX000", message, detail }));
   }
 
-  /** Sends an error, after which the connection stays open. */
+  /** The connection stays open. */
   #tell(error: PgpoolError): void {
     const { message, detail, hint, sqlstate } = error;
     this.#log.write("ERROR", message, { detail, hint });
@@ -237,7 +236,7 @@ export class PcpSession implements PcpConnHandler {
     this.#conn.send(encodeError({ severity: "ERROR", sqlstate, message, detail, hint }));
   }
 
-  /** Sends a last error and closes the connection. */
+  /** Sends a FATAL error and closes the connection. */
   #fail(error: unknown): void {
     if (this.#closed) return;
     if (!(error instanceof Goodbye)) {
@@ -252,18 +251,18 @@ export class PcpSession implements PcpConnHandler {
   }
 }
 
-/** Long answers are sent in pieces of this size. */
+/** Batch size for long responses, in bytes. */
 const SEND_SIZE = 32 * 1024;
 
-/** The client has disconnected. */
+/** Thrown on the client's disconnect message. */
 class Goodbye extends Error {}
 
 const notAuthenticated = (detail: string): PcpError =>
   new PcpError("authentication failed for new PCP connection", { severity: "FATAL", detail });
 
 /**
- * Whether the connection stays open after the error. It does not after an error in pgpool itself. A wrong
- * configuration file has severity FATAL for a start, but not for a client that requests a reload.
+ * Whether the connection survives the error. Internal errors close it. A ConfigError is FATAL at
+ * startup, but not for a client that requests a reload.
  */
 function isRefusal(error: unknown): error is PgpoolError {
   if (error instanceof ConfigError) return true;
@@ -272,7 +271,7 @@ function isRefusal(error: unknown): error is PgpoolError {
 
 const UNNAMED: readonly MessageLevel[] = ["fatal", "panic"];
 
-/** Reads the name of a level in any case. In Pgpool-II there is also `commerror`, between LOG and INFO. */
+/** Case-insensitive. Pgpool-II also accepts `commerror`, between LOG and INFO. */
 function levelNamed(value: string): MessageLevel | undefined {
   const name = value.toLowerCase();
   if (name === "commerror") return "info";

@@ -1,4 +1,4 @@
-/** Texts that are another's by a hash of 32 bits, and must not be by anything of ours. */
+/** Strings with colliding 32-bit hashes, which pgpool must still distinguish. */
 export const collisions: readonly (readonly [hash: string, one: string, other: string])[] = [
   ["CRC-32", "SELECT 4110059549", "SELECT 2901651790"],
   ["Adler-32", "SELECT 2027808452", "SELECT 2162395217"],

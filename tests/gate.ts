@@ -1,6 +1,7 @@
 /**
  * The gate every change passes: `bun tests/gate.ts ok|cluster|interop|workers|all [filter…]`, the
- * filters being parts of test file names. Prints a line for each step and, last of all, the sums.
+ * filters being parts of test file names. Prints a line for each step and, last of all, the totals.
+ *
  *
  *   ok       format, lint, types, unit tests, fuzz smoke: under a minute
  *   cluster  build, then the tests with real PostgreSQL servers
@@ -8,12 +9,13 @@
  *   workers  build, then most fault tests and some generated conversations with four workers
  *   all      ok, build, Deno's check of the sources, runtime checks, workers, cluster and interop
  *
- * A file of cluster, interop or workers that fails runs once more, alone, and counts as passed if it
- * passes then. The summary names it: it wants mending (docs/developing/testing.md).
+ *  A file of cluster, interop or workers that fails runs once more, alone, and counts as passed if
+ *  it passes then. The summary names it: it needs a fix (docs/developing/testing.md).
  *
- * The files that took longest by tests/durations.json start first. DURATIONS=write records them anew.
+ *  The files that took longest by tests/durations.json start first. DURATIONS=write records them
+ *  again.
  *
- * With CI=true a skipped test is a failure: there everything must be installed.
+ *  With CI=true a skipped test is a failure: there everything must be installed.
  */
 import { execFileSync, spawn } from "node:child_process";
 import {

@@ -27,7 +27,7 @@ describe("readReport()", () => {
     });
   });
 
-  test("tells how many failed in each file, once for all its nested suites", () => {
+  test("counts failures in each file, once for all its nested suites", () => {
     const failing = (file: string, failures: number) => {
       const inner = `    <testsuite name="inner" file="${file}" failures="${failures}" />`;
       return `  <testsuite name="x" file="${file}" tests="4" failures="${failures}">\n${inner}\n  </testsuite>`;
@@ -44,7 +44,7 @@ describe("readReport()", () => {
     expect(result).toMatchObject({ passed: 1, failed: 1, notes: ["no tests ran in b.test.ts"] });
   });
 
-  test("an unhappy end without a failed test is a failure", () => {
+  test("a nonzero exit without a failed test is a failure", () => {
     const xml = report('tests="1" failures="0" skipped="0"', suite("a.test.ts", passing));
     expect(readReport(xml, { files: ["a.test.ts"], ok: false }).failed).toBe(1);
   });
@@ -54,7 +54,7 @@ describe("readReport()", () => {
   });
 });
 
-test("the tests of failover and of replication get no second run", () => {
+test("failover and replication tests are not retried", () => {
   const marked = ["failover/failover", "replication/native_faults", "routing/consistency"].map(
     (name) => `tests/cluster/${name}.test.ts`,
   );
@@ -65,7 +65,7 @@ test("the tests of failover and of replication get no second run", () => {
   }
 });
 
-describe("a second run", () => {
+describe("a retry", () => {
   const result = (passed: number, failing: Record<string, number>): StepResult => ({
     passed,
     failed: Object.values(failing).reduce((sum, count) => sum + count, 0),
@@ -83,7 +83,7 @@ describe("a second run", () => {
     expect(unsteady(result(9, { a: 1, marked: 1 }), textOf)).toEqual([]);
   });
 
-  test("that passes counts, and is told", () => {
+  test("that passes counts, and is reported", () => {
     expect(afterSecondRun(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual({
       ...result(11, { b: 1 }),
       notes: ["unsteady: a failed 2 and passed in a second run, alone"],
@@ -98,6 +98,6 @@ describe("a second run", () => {
   });
 });
 
-test("sums() is the last line of the gate", () => {
+test("totals() is the last line of the gate", () => {
   expect(sums({ passed: 1, failed: 2, skipped: 3 })).toBe("1 passed, 2 failed, 3 skipped");
 });

@@ -1,4 +1,4 @@
-/** Runs code in a process of its own, which can use up its file descriptors. */
+/** Runs code in a subprocess that can exhaust its file descriptors. */
 
 const prelude = `
 import { closeSync, openSync } from "node:fs";

@@ -1,6 +1,6 @@
 /**
- * Runs the watchdog of this pgpool: the state machine (election.ts), a clock, and the modules that carry
- * out its effects. Events are handled one after the other, including those that effects cause.
+ * Runs the watchdog: drives the state machine (election.ts) and executes its effects. Events are
+ * handled serially, including those caused by effects.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -54,7 +54,7 @@ export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
 };
 
 const TICK_MS = 1000;
-/** How long to wait until the other nodes have connected to the new process of this node. */
+/** How long to wait for peers to reconnect after a handover. */
 const CALL_LIMIT_MS = 3000;
 const LOOK_MS = 10;
 
@@ -71,11 +71,11 @@ export class WatchdogService implements ClusterService {
   #waker: ReturnType<typeof setTimeout> | undefined;
   #wakeAt: number | undefined;
   #isOver = false;
-  /** The node after it was moved to another process. */
+  /** Set once the node is handed over to another process. */
   #moved: MovedNode | undefined;
   /** The difference between the clock of the old process and that of this one. */
   #clockShiftMs = 0;
-  /** The time of day at which the node's clock began, as its first process saw it. */
+  /** Wall-clock origin of the node's clock, as measured by its first process. */
   #origin: number;
 
   constructor(options: WatchdogOptions) {
@@ -127,10 +127,10 @@ export class WatchdogService implements ClusterService {
   }
 
   /**
-   * Takes over the node of another process. Resolves when the other nodes have connected. Rejects with the
-   * system's error.
+   * Resumes a node handed over by another process. Resolves once peers are connected; rejects with
+   * a system error.
    *
-   * @throws ConfigError when the configuration is that of another node
+   * @throws ConfigError if the node's identity changed
    */
   async goOn(moved: MovedPlace): Promise<void> {
     const { rules, now, pgpool } = this.#options;
@@ -151,7 +151,7 @@ export class WatchdogService implements ClusterService {
     pgpool.notify("state_changed");
   }
 
-  /** Why the node cannot move to another process now; undefined when it can. */
+  /** Why a handover is not possible now; undefined if it is. */
   get reasonToStay(): string | undefined {
     if (!this.#host.delegateIp.isSettled) return "the delegate IP is about to come or to go";
     return reasonToStay(this.#options.rules(), this.#node);
@@ -182,8 +182,8 @@ export class WatchdogService implements ClusterService {
   }
 
   /**
-   * Returns the node and the delegate IP to the old process. `tell` makes that process take them back.
-   * Resolves when the other nodes have connected to it.
+   * Returns the node and the delegate IP to the old process, which `notify` signals to resume.
+   * Resolves once peers have reconnected to it.
    */
   async giveBack(tell: () => void): Promise<void> {
     if (this.#moved === undefined) this.handOver();
@@ -193,14 +193,14 @@ export class WatchdogService implements ClusterService {
     await this.#leave();
   }
 
-  /** Stops this process's part, since another one has the node and the delegate IP. */
+  /** Another process now owns the node and the delegate IP. */
   async #leave(): Promise<void> {
     this.#isOver = true;
     this.#host.delegateIp.leave();
     await this.#links.close();
   }
 
-  /** The time for heartbeats. It goes on steadily through an upgrade, also after the machine's clock was set back. */
+  /** Monotonic across upgrades, even if the system clock is set back. */
   get heartbeatTime(): number {
     return this.#origin + this.#now();
   }
@@ -248,7 +248,7 @@ export class WatchdogService implements ClusterService {
     this.#isOver = true;
     clearInterval(this.#ticker);
     clearTimeout(this.#waker);
-    // An effect may have called this function: the remaining effects must be carried out first.
+    // This may be called from an effect, so let the remaining effects run first.
     await Promise.resolve();
     this.#options.log.write("LOG", "Watchdog is shutting down");
     this.happen({ kind: "stop" });
@@ -272,17 +272,17 @@ export class WatchdogService implements ClusterService {
     return { beacon: beaconOf(this.#turn()), status };
   }
 
-  /** Gives the functions of the state machine the present state to read. Nothing carries out the effects of this turn. */
+  /** Lets state machine helpers read the current state. Its effects are discarded. */
   #turn(): Turn {
     return new Turn(this.#options.rules(), this.#node, this.#now());
   }
 
-  /** Sends a request as a local program does, and resolves to the answer. */
+  /** Sends a request as an IPC client would. */
   async ask(command: IpcCommand): Promise<Answer> {
     return await this.#host.ask(command);
   }
 
-  /** Takes or releases the lock for follow_primary_command. Resolves to whether it was free. */
+  /** Acquires or releases the follow_primary_command lock. Resolves to whether it was granted. */
   async followLock(wanted: boolean): Promise<boolean> {
     const { promise, resolve } = Promise.withResolvers<Answer>();
     const client = this.#host.newClient(resolve);
@@ -355,9 +355,7 @@ export class WatchdogService implements ClusterService {
     }
   }
 
-  /**
-   * Refuses a request, because another process has the node. A program that tries again reaches that one.
-   */
+  /** Another process owns the node. A client that retries will reach it. */
   #turnAway(client: number): void {
     this.#host.answer(client, { kind: "in_transition" });
   }
@@ -383,7 +381,7 @@ export class WatchdogService implements ClusterService {
   }
 }
 
-/** Waits until `isSo` returns true, or until the time limit. */
+/** Polls until `condition` holds or the timeout expires. */
 async function within(isSo: () => boolean, limitMs: number): Promise<void> {
   for (let waitedMs = 0; !isSo() && waitedMs < limitMs; waitedMs += LOOK_MS) await delay(LOOK_MS);
 }

@@ -7,12 +7,12 @@ import { readFileSync } from "node:fs";
 
 export type Account = { readonly name: string; readonly home: string };
 
-/** The account of a user id, by default of the effective one; undefined when it has no entry. */
+/** Looks up a uid, by default the effective one. Undefined if it has no entry. */
 export function ownAccount(uid: number = process.geteuid?.() ?? -1): Account | undefined {
   return accountIn(readText("/etc/passwd"), uid) ?? accountIn(getentPasswd(uid), uid);
 }
 
-/** The same for a running server, which must not stand still while a directory service is slow. */
+/** Asynchronous variant for the server, which must not block on a slow directory service. */
 export async function findAccount(uid: number, limitMs: number): Promise<Account | undefined> {
   const local = accountIn(readText("/etc/passwd"), uid);
   if (local !== undefined) return local;
@@ -23,7 +23,7 @@ export async function findAccount(uid: number, limitMs: number): Promise<Account
   });
 }
 
-/** The entry of `uid` in text of the form of /etc/passwd. */
+/** Finds `uid` in text in /etc/passwd format. */
 export function accountIn(passwd: string, uid: number): Account | undefined {
   for (const line of passwd.split("\n")) {
     const [name, , id, , , home] = line.split(":");
@@ -47,7 +47,7 @@ export function groupId(group: string): number | undefined {
   return groupIn(readText("/etc/group"), group) ?? groupIn(asked(), group);
 }
 
-/** The number of a group by its name, in text of the form of /etc/group. */
+/** Finds a group's gid in text in /etc/group format. */
 export function groupIn(text: string, name: string): number | undefined {
   const entry = text.split("\n").find((line) => line.startsWith(`${name}:`));
   const id = entry?.split(":")[2];

@@ -1,4 +1,4 @@
-/** The names of Pgpool-II's programs. An installation has a link of each name to the one binary. */
+/** Pgpool-II's program names. Each is installed as a symlink to the single binary. */
 
 /** `pcp_NAME`, or `pgpool pcp NAME`. */
 export const pcpNames = [

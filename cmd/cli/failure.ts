@@ -1,4 +1,4 @@
-/** Failures of commands: the text on stderr and the exit code. */
+/** Maps command failures to an error message and an exit code. */
 
 import { type ErrorOptions, PgpoolError } from "../../core/base/errors.ts";
 import { ConfigFileError, contextOf } from "../../core/config/conf_file.ts";
@@ -48,7 +48,7 @@ export function describeFailure(
   };
 }
 
-/** An error of the operating system, such as a missing file, which is no fault of this program. */
+/** An operating system error, such as a missing file, as opposed to a bug. */
 function isSystemError(error: unknown): boolean {
   return error instanceof Error && "code" in error && "syscall" in error;
 }

@@ -78,7 +78,7 @@ export const filelessInput = (overrides: readonly Setting[], urlSetup?: UrlSetup
   urlSetup,
 });
 
-/** The file as `loadConfig` and `reloadConfig` take it. */
+/** The input of `loadConfig` and `reloadConfig`. */
 export const configSource = (file: string, input?: ConfigInput): ConfigSource => ({
   file,
   readFile: readIfPossible,
@@ -102,10 +102,10 @@ function readIfPossible(path: string): string | undefined {
 }
 
 /**
- * The pid file of a running server. Other mistakes of the configuration are returned as `messages` and
- * are no errors, because `pgpool stop` must work while somebody edits the file.
+ * The pid file of a running server. Other configuration errors are only returned as `messages`,
+ * because `pgpool stop` must work while the file is being edited.
  *
- * @throws ConfigError for a wrong pid_file_name, which ends a program with exit code 3
+ * @throws ConfigError if pid_file_name is invalid (exit code 3)
  */
 export function pidFileOf(
   file: string,
@@ -127,11 +127,7 @@ export function pidFileOf(
   };
 }
 
-/**
- * The configuration for a start, which must have no mistakes.
- *
- * @throws ConfigError also when the file cannot be read or names no PostgreSQL server
- */
+/** @throws ConfigError if the configuration is invalid, unreadable or has no PostgreSQL server */
 export function startingConfig(file: string, input: ConfigInput): Config {
   const unreadable = unreadableFile(file, input);
   if (unreadable !== undefined) throw unreadable;

@@ -1,4 +1,4 @@
-/** `pgpool completion` makes completions for shells, and the manual page, from the tables of options. */
+/** `pgpool completion` generates shell completions and the man page from the option tables. */
 import type { ClassicName } from "./classic_names.ts";
 import { type Command, defineCommand, type Flags, helpText } from "./options.ts";
 
@@ -6,9 +6,9 @@ export type Described = Pick<Command<Flags>, "name" | "brief" | "usage" | "flags
   readonly notes?: string;
 };
 export type DescribedCommand = {
-  /** What follows `pgpool`. */
+  /** The subcommand path after `pgpool`. */
   readonly words: readonly string[];
-  /** The name of the link that is the same program. */
+  /** The equivalent Pgpool-II program name. */
   readonly classic?: ClassicName | undefined;
   readonly command: Described;
 };
@@ -18,7 +18,7 @@ type Writer = (commands: readonly DescribedCommand[]) => string;
 const optionsOf = ({ flags }: Described): readonly string[] =>
   Object.keys(flags).map((name) => `--${name}`);
 
-/** The words of commands that may follow other words. Key "" has those that follow `pgpool`. */
+/** Subcommands by parent command. The key "" is the top level. */
 function nextWords(commands: readonly DescribedCommand[]): ReadonlyMap<string, readonly string[]> {
   const found = new Map<string, Set<string>>([["", new Set(["help", "version", "check", "stop"])]]);
   for (const { words } of commands) {
@@ -30,7 +30,7 @@ function nextWords(commands: readonly DescribedCommand[]): ReadonlyMap<string, r
   return new Map([...found].map(([before, next]) => [before, [...next]]));
 }
 
-/** The words and options that may come next, by the words before them. */
+/** Completion candidates (subcommands and options) by parent command. */
 function choices(commands: readonly DescribedCommand[]): ReadonlyMap<string, readonly string[]> {
   const all = new Map(nextWords(commands));
   for (const { words, command } of commands) {
@@ -40,7 +40,6 @@ function choices(commands: readonly DescribedCommand[]): ReadonlyMap<string, rea
   return all;
 }
 
-/** The programs with a name of their own, and their options. */
 const ownNames = (commands: readonly DescribedCommand[]) =>
   commands.flatMap(({ classic, command }) => (classic === undefined ? [] : [{ classic, command }]));
 

@@ -1,7 +1,7 @@
 /**
- * Reads command lines as getopt_long does, with `parseArgs` of node:util: joined short options (`-vw`,
- * `-p9898`), long options abbreviated to a unique prefix, operands anywhere, and `--`. Each command has a
- * table of its options, from which parsing, error messages and `--help` are made.
+ * Parses command lines like getopt_long, using `parseArgs` from node:util: bundled short options
+ * (`-vw`, `-p9898`), unique prefixes of long options, operands anywhere, and `--`. Each command's
+ * option table drives parsing, error messages and `--help`.
  */
 import { parseArgs } from "node:util";
 import { nearest } from "../../core/base/nearest.ts";
@@ -14,9 +14,9 @@ type Flag = {
   /** The option may be repeated, and its arguments are collected. */
   readonly multiple?: true;
   readonly brief: string;
-  /** A whole word that means this option too, such as `-pg`, which getopt would read as `-p g`. */
+  /** A single-dash alias such as `-pg`, which getopt would read as `-p g`. */
   readonly word?: string;
-  /** Heading in help under which the row stands; rows without one come first. */
+  /** Section heading in the help. Options without one come first. */
   readonly group?: string;
 };
 export type Flags = Readonly<Record<string, Flag>>;
@@ -32,9 +32,9 @@ export type Values<F extends Flags> = {
 
 type Reply = { readonly to: "stdout" | "stderr"; readonly exitCode: number };
 
-/** The name and the output of one call of a command. */
+/** The program name and output streams of one invocation. */
 export type Invocation = {
-  /** The name that messages and help call the program by: `pg_md5`, `pgpool md5`. */
+  /** The name used in messages and help: `pg_md5`, `pgpool md5`. */
   readonly program: string;
   readonly out: (text: string) => void;
   readonly err: (text: string) => void;
@@ -43,22 +43,22 @@ export type Invocation = {
 export type Command<F extends Flags> = {
   readonly name: string;
   readonly brief: string;
-  /** What may follow the program's name, one form each. */
+  /** Usage lines, without the program name. */
   readonly usage: readonly string[];
   readonly flags: F;
-  /** Stands below the options in help. */
+  /** Printed below the options in the help. */
   readonly notes?: string;
-  /** What a row named `version` prints, without the newline. */
+  /** Output of the `version` option, without the newline. */
   readonly version?: string;
   readonly help: Reply;
-  /** After the message about a wrong option (always on stderr): the usage text or a hint to it. */
+  /** What to print after an option error (itself always on stderr): the usage or a hint. */
   readonly misuse: Reply & {
     /** "hint and a line" adds an empty line, as Pgpool-II's pcp programs do. */
     readonly show: "usage" | "hint" | "hint and a line";
   };
-  /** Messages about wrong options are those of glibc's getopt (the default) or of BSD's. */
+  /** Whether option errors follow glibc's getopt (the default) or BSD's. */
   readonly wording?: "gnu" | "bsd";
-  /** The exit code. `operands` are the words that are not options, in order. */
+  /** Resolves to the exit code. `operands` are the positional arguments. */
   run(values: Values<F>, operands: readonly string[], call: Invocation): Promise<number>;
 };
 
@@ -91,7 +91,7 @@ export async function runCommand<F extends Flags>(
   }
 }
 
-/** Reports a wrong command line as the command's `misuse` says, and returns its exit code. */
+/** Reports an invalid command line according to `misuse`, and returns the exit code. */
 export function refuse<F extends Flags>(
   command: Command<F>,
   call: Invocation,
@@ -123,7 +123,7 @@ function say(call: Invocation, reply: Reply, text: string): void {
   else call.err(text);
 }
 
-/** Parses a command line. As with getopt, reading ends at the first mistake. */
+/** Like getopt, stops at the first error. */
 export function parseOptions<F extends Flags>(
   command: Pick<Command<F>, "flags" | "wording">,
   args: readonly string[],
@@ -161,8 +161,8 @@ type OptionToken = {
 };
 
 /**
- * `parseArgs` does not know abbreviated options, nor whether they take the next word as their argument. So
- * the first abbreviation is replaced by the whole name, and the line is parsed again.
+ * `parseArgs` cannot tell whether an abbreviated option takes an argument, so expand one
+ * abbreviation at a time and parse again.
  */
 function readTokens(flags: Flags, given: readonly string[]): readonly Token[] {
   const args = given.map((arg) => wholeWord(flags, arg));
@@ -195,7 +195,7 @@ function isLong(token: OptionToken): boolean {
   return token.rawName.startsWith("--") && token.rawName.length > 2; // `-v-` holds a short `-`
 }
 
-/** The whole name of an abbreviation; undefined when it is none or is ambiguous. */
+/** The full option name. Undefined unless the token is an unambiguous abbreviation. */
 function expansion(flags: Flags, token: OptionToken): string | undefined {
   if (Object.hasOwn(flags, token.name)) return undefined;
   const names = candidates(flags, token);
@@ -206,7 +206,7 @@ function candidates(flags: Flags, token: OptionToken): readonly string[] {
   return Object.keys(flags).filter((name) => name.startsWith(token.name));
 }
 
-/** The message of glibc's getopt_long about this option; undefined when it is right. */
+/** The error message of glibc's getopt_long, or undefined for a valid option. */
 function faultGnu(flags: Flags, token: OptionToken): string | undefined {
   const flag = flagOf(flags, token);
   const spelled = `option '${token.rawName}'`;
@@ -254,7 +254,7 @@ function flagOf(flags: Flags, token: OptionToken): Flag | undefined {
 const briefColumn = 26;
 const lineWidth = 79;
 
-/** The text of `--help`, made from the rows. */
+/** Generates `--help` from the option table. */
 export function helpText<F extends Flags>(
   command: Pick<Command<F>, "brief" | "usage" | "flags" | "notes">,
   program: string,

@@ -9,9 +9,8 @@ import { CommandFailure } from "./failure.ts";
 
 type PidFile =
   | { readonly kind: "missing" }
-  /** The server that wrote it runs. */
   | { readonly kind: "running"; readonly pid: number }
-  /** The server that wrote it has ended, or the text is no pid. */
+  /** The server has exited, or the file contains no valid pid. */
   | { readonly kind: "stale"; readonly pid: number | undefined };
 
 /** @throws CommandFailure with exit code 3 for a file that is empty or cannot be read */
@@ -26,7 +25,7 @@ export function readPidFile(path: string): PidFile {
   return runs ? { kind: "running", pid } : { kind: "stale", pid };
 }
 
-/** The pid in a pid file's text: the NUL and whatever follows it do not count. */
+/** Ignores the NUL and anything after it. */
 export function parsePid(text: string): number | undefined {
   const digits = /^\s*(\d+)\s*(\0|$)/.exec(text)?.[1];
   const pid = Number(digits);
@@ -34,8 +33,8 @@ export function parsePid(text: string): number | undefined {
 }
 
 /**
- * Whether a process with this pid runs and belongs to this user. A process of another user is not the
- * server that wrote the file: it got the pid later. A zombie counts as ended.
+ * Whether the process is running and belongs to this user. Another owner means that the pid was
+ * reused. A zombie counts as exited.
  */
 export function isAlive(pid: number): boolean {
   try {
@@ -74,13 +73,13 @@ export function commandLineOf(pid: number): CommandLine | undefined {
     const directory = readlinkSync(`/proc/${pid}/cwd`);
     return { args: first < 0 ? [] : words.slice(first), env, directory };
   } catch {
-    return undefined; // there is no /proc, or the process has ended
+    return undefined; // no /proc, or the process has exited
   }
 }
 
 function isZombie(pid: number): boolean {
   const stat = readIfThere(`/proc/${pid}/stat`);
-  if (stat === undefined) return false; // there is no /proc, or the process has ended
+  if (stat === undefined) return false; // no /proc, or the process has exited
   return stat.slice(stat.lastIndexOf(")") + 2).startsWith("Z"); // after the name in parentheses
 }
 

@@ -18,10 +18,10 @@ export class Progress {
     this.#screen = screen;
   }
 
-  /** `share` is from 0 to 1, or undefined when it is unknown. */
+  /** `fraction` is from 0 to 1, or undefined if unknown. */
   show(step: string, share: number | undefined): void {
     const { write, isTerminal, width } = this.#screen;
-    const columns = width || 80; // some terminals say 0
+    const columns = width || 80; // some terminals report 0
     if (isTerminal) write(`${CLEAR_LINE}${barText(step, share).slice(0, columns - 1)}`);
     else if (step !== this.#step) write(`${step}\n`);
     this.#step = step;

@@ -1,18 +1,18 @@
-/** Command lines with which this program starts itself again, compiled or from source. */
+/** Command lines for spawning this program, compiled or from source. */
 import process from "node:process";
 
-/** The program to spawn, and arguments that come first. */
+/** The executable and its leading arguments. */
 export type Self = { readonly file: string; readonly args: readonly string[] };
 
-/** The command of the process that calls PAM for the server. */
+/** Runs the helper process that calls PAM for the server. */
 export const pamHelperWord = "pam-helper";
 
 /** True in the compiled binary, which has no sources and no node_modules. */
 export const isCompiled: boolean = "Bun" in globalThis && Bun.isStandaloneExecutable;
 
 /**
- * The file of this program. When a newer one has taken its place, as an upgrade of the package does, Linux
- * says so behind its name; the file itself can still be had from /proc.
+ * Linux appends " (deleted)" when the executable was replaced, as by a package upgrade. The
+ * original is still available through /proc.
  */
 export function ownFile(path: string = process.execPath): string {
   return path.endsWith(" (deleted)") ? "/proc/self/exe" : path;
@@ -26,10 +26,7 @@ export function selfCommand(): Self {
   return { file: process.execPath, args: [...options, ...script] };
 }
 
-/**
- * For a process that the running server needs beside it: the same program, even when another version
- * has been installed since.
- */
+/** Child processes must run the server's version, even if another has been installed since. */
 function companionCommand(): Self {
   const { file, args } = selfCommand();
   return { file: isCompiled && process.platform === "linux" ? "/proc/self/exe" : file, args };
@@ -40,7 +37,6 @@ export function pamHelperProgram(): Self {
   return { file, args: [...args, pamHelperWord] };
 }
 
-/** The command of a process that serves some of the clients. */
 export const workerWord = "worker";
 
 export function workerProgram(files: object): Self {

@@ -19,7 +19,7 @@ export type SqlLogin = {
   readonly user: string;
   readonly database: string;
   readonly applicationName?: string;
-  /** For servers that ask for one: without it their demand is an error. */
+  /** If unset, the login fails when the server requires a password. */
   readonly password?: string | undefined;
 };
 
@@ -28,7 +28,7 @@ export type SqlResult = {
   readonly rows: readonly (readonly (string | null)[])[];
 };
 
-/** The server answered with an error: `message` is its text, `sqlstate` its code. */
+/** An ErrorResponse from the server. */
 export class SqlError extends PgpoolError {
   override readonly sqlstate: string;
 

@@ -1,6 +1,6 @@
-/** Prints rows as a table, in the form of psql. */
+/** Formats rows as a psql-style table. */
 
-/** The text has no newline at its end. */
+/** No trailing newline. */
 export function tableText(table: {
   readonly columns: readonly string[];
   readonly rows: readonly (readonly (string | null)[])[];

@@ -1,4 +1,4 @@
-/** Asks for a password on the terminal without showing it. */
+/** Prompts for a password without echo. */
 import { decodeText } from "../../core/wire/text.ts";
 
 /** The parts of process.stdin and process.stderr that a prompt uses. */
@@ -23,7 +23,6 @@ const keyDelete = 0x7f;
 
 export class HiddenPrompt {
   readonly #terminal: Terminal;
-  /** Bytes typed before the next question. */
   #ahead: number[] = [];
   #interrupted = false;
 
@@ -37,8 +36,8 @@ export class HiddenPrompt {
   }
 
   /**
-   * Shows the question and returns the line typed, without its newline. Bytes that are not UTF-8
-   * are kept (core/wire/text.ts). The end of the input ends the line.
+   * Returns the entered line without its newline. Invalid UTF-8 is preserved (core/wire/text.ts).
+   * EOF ends the line.
    */
   async ask(question: string): Promise<string> {
     const { input, write, interrupt } = this.#terminal;
@@ -51,7 +50,7 @@ export class HiddenPrompt {
       input.setRawMode?.(false);
       input.pause();
       write("\n");
-      if (this.#interrupted) interrupt(); // after the terminal has its old mode
+      if (this.#interrupted) interrupt(); // after restoring the terminal mode
     }
   }
 

@@ -1,5 +1,5 @@
 /**
- * `pgpool check` reads every file that a start or a reload reads, and reports all mistakes at once. It
+ * `pgpool check` validates every file read at startup or reload, and reports all errors at once. It
  * writes nothing and connects to no server. check_start.ts covers directories and sockets.
  */
 import { existsSync, readFileSync } from "node:fs";
@@ -22,7 +22,7 @@ import { readTlsFiles } from "../server/auth/tls_files.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
 import { Watchdog } from "../server/watchdog/watchdog_service.ts";
 
-/** The files of one server; those that are undefined are not looked at. */
+/** Undefined files are not checked. */
 export type ServerFiles = {
   readonly configFile: string;
   readonly input?: ConfigInput;
@@ -35,9 +35,9 @@ export type ServerFiles = {
 export type Finding = ConfigMessage & { readonly harm?: Harm };
 
 type Checked = {
-  /** With an ERROR a start fails, and a reload keeps the configuration that is in force. */
+  /** An ERROR would make startup or a reload fail. */
   readonly findings: readonly Finding[];
-  /** What could be read of pgpool.conf. */
+  /** The part of pgpool.conf that could be parsed. */
   readonly loaded: Pick<Loaded, "config" | "settings"> | undefined;
 };
 
@@ -52,7 +52,7 @@ export function checkFiles(files: ServerFiles): Checked {
   );
   const errors: ConfigError[] = [...mistakes];
   const idle = serverRule(config, configFile);
-  // With a mistake in the file, the line that names a server may be the one that was not understood.
+  // After a parse error, the server may be defined on the invalid line.
   if (idle !== undefined && mistakes.length === 0) errors.push(idle);
   return {
     findings: [
@@ -64,12 +64,12 @@ export function checkFiles(files: ServerFiles): Checked {
   };
 }
 
-/** Returns warnings, and throws ConfigError for a mistake. */
+/** Returns warnings, and throws ConfigError on an error. */
 type Check = () => readonly Finding[];
 
 const asSecurity = (message: ConfigMessage): Finding => ({ ...message, harm: "security" });
 
-/** The checks of what a start needs beside pgpool.conf. */
+/** Checks of the startup requirements other than pgpool.conf. */
 function checksOf(config: Config, files: ServerFiles): readonly Check[] {
   const { configFile, hbaFile, pcpFile, keyFile } = files;
   const pathOf = (name: string) => (name === "" ? "" : resolvePath(directoryOf(configFile), name));
@@ -81,7 +81,7 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
         : [];
     },
     () => {
-      addressesOf(config); // looks for unix_socket_group
+      addressesOf(config); // validates unix_socket_group
       return [];
     },
   ];
@@ -154,7 +154,7 @@ function remarksOnWatchdog(
   return log.messages;
 }
 
-/** A log that keeps its messages in a list. */
+/** Collects log messages in memory. */
 export class MessageList implements Log {
   readonly messages: ConfigMessage[] = [];
 

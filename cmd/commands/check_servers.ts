@@ -26,7 +26,7 @@ import { withServersNow } from "../server/member_source.ts";
 import { askEtcd, etcdOf } from "../server/watchdog/watchdog_links.ts";
 import { type Finding, MessageList, passwordsOf, type ServerFiles } from "./check.ts";
 
-/** The time limit of a login, even where connect_timeout is longer or 0. */
+/** Applies even if connect_timeout is longer or 0. */
 const LOGIN_MS_MAX = 10_000;
 
 /** For each server: whether pgpool can log in, and whether it is a primary. A failed login is an ERROR. */
@@ -39,7 +39,7 @@ export async function checkServers(
   return await checkLogins(worldOf(config, files), files);
 }
 
-/** Tries every login that pgpool itself makes, and checks that clients can authenticate. */
+/** Tests every internal login, and checks that clients can authenticate. */
 export async function checkLogins(
   world: ProbeWorld,
   files: ServerFiles,
@@ -79,7 +79,7 @@ export const backendName = (backend: {
   readonly port: number;
 }): string => `backend ${backend.id} (${backend.hostname}:${backend.port})`;
 
-/** The configuration with the servers that others name; or without, and why. */
+/** Adds the discovered servers. On failure, returns the original configuration and the error. */
 export async function withServers(
   loaded: Pick<Loaded, "config" | "settings">,
   { configFile }: ServerFiles,
@@ -95,10 +95,10 @@ export async function withServers(
   }
 }
 
-/** The different queries for passwords: that of `auth_query`, and those of single databases. */
+/** The distinct password queries: `auth_query` and its per-database overrides. */
 function authQuestionsOf(config: Config): readonly AuthQuestion[] {
   const { user, query, dbname } = config.databaseAuth;
-  // sr_check_database stands for all databases that have no settings of their own.
+  // sr_check_database represents all databases without overrides.
   const databases = new Set([
     config.sr_check_database || "postgres",
     ...user.keys(),
@@ -184,7 +184,7 @@ export const replicationAsker = (config: Config): Asker => ({
   parameter: "sr_check_user",
 });
 
-/** The users of the streaming replication check and of the health check, as far as they are set. */
+/** The configured logins of the streaming replication check and the health check. */
 function askersOf(config: Config, backend: BackendConfig): readonly Asker[] {
   const replication = replicationAsker(config);
   const health: Asker = {

@@ -1,6 +1,6 @@
 /**
- * A dry run of what a start acquires, in the order of serve.ts: log file, pid file and sockets. It binds
- * each port for a moment and creates no file.
+ * A dry run of startup, in the order of serve.ts: log file, pid file and sockets. It binds each
+ * port briefly and creates no file.
  */
 import { createSocket } from "node:dgram";
 import { once } from "node:events";
@@ -64,7 +64,7 @@ export async function checkStart(
       sockets.ownPorts = runningPorts(config, pidFile);
       requireDirectory("pid_file_name", dirname(pidFile));
     });
-    // A start only logs that it cannot write pgpool_status.
+    // An unwritable pgpool_status does not prevent startup.
     const workDir = workDirectory(configDir, config.work_dir);
     await step(() => requireDirectory("work_dir", workDir), "WARNING");
     const sqlHint = "Check port, listen_addresses and unix_socket_directories.";

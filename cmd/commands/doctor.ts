@@ -208,7 +208,7 @@ const scripts = [
   ...(["wd_escalation_command", "wd_de_escalation_command"] as const),
 ] as const;
 
-/** Commands that begin with a path where no executable file is. */
+/** Finds commands whose absolute path is not an executable file. */
 function missingScripts(config: Config): readonly Advice[] {
   return scripts.flatMap((name): readonly Advice[] => {
     const [program = ""] = config[name].trim().split(/\s+/);

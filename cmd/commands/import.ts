@@ -1,4 +1,4 @@
-/** `pgpool import pgbouncer.ini`: PgBouncer's files as pgpool.conf, pool_hba.conf and pool_passwd. */
+/** `pgpool import` converts PgBouncer's files to pgpool.conf, pool_hba.conf and pool_passwd. */
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
 import { ConfigError } from "../../core/base/errors.ts";

@@ -33,7 +33,7 @@ import {
   writeEntry,
 } from "./password_file.ts";
 
-/** The parts of the machine that the commands use; tests replace them. */
+/** Replaced in tests. */
 export type PasswordWorld = {
   readonly account: () => Account | undefined;
   readonly env: Readonly<Record<string, string | undefined>>;
@@ -74,7 +74,6 @@ const md5Flags = (configDir: string) =>
 
 type Md5Flags = ReturnType<typeof md5Flags>;
 
-/** `world` is replaced only by tests. */
 export function makeMd5Command(world: PasswordWorld): Command<Md5Flags> {
   const command = defineCommand({
     name: "pg_md5",
@@ -173,7 +172,6 @@ const encFlags = (configDir: string) =>
 
 type EncFlags = ReturnType<typeof encFlags>;
 
-/** `world` is replaced only by tests. */
 export function makeEncCommand(world: PasswordWorld): Command<EncFlags> {
   const command = defineCommand({
     name: "pg_enc",
@@ -278,7 +276,7 @@ function encryptPairs(
   return 0;
 }
 
-// --- What both share ---------------------------------------------------------------------------
+// --- Shared helpers ---
 
 /** Prints errors without the name of the program, as Pgpool-II's pg_md5 and pg_enc do. */
 function plainly<F extends Flags>(run: Command<F>["run"]): Command<F>["run"] {
@@ -322,7 +320,7 @@ function storeEntry(
   world: PasswordWorld,
   call: Invocation,
 ): void {
-  // What follows a line break would become an entry of its own.
+  // A line break would inject another entry.
   if (/[\n\0]/.test(user)) {
     throw new CommandFailure("a user name must not contain line breaks", { exitCode: 1 });
   }

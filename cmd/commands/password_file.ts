@@ -20,15 +20,15 @@ import { AUTHENTICATION_BODY_SIZE_MAX } from "../../core/wire/frame.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { configSource } from "../cli/load_config.ts";
 
-/** The most bytes that both commands take for the name of a user. */
+/** In bytes. */
 export const userSizeMax = 128;
-/** The most bytes that PostgreSQL takes for a password. */
+/** PostgreSQL's limit, in bytes. */
 export const passwordSizeMax = AUTHENTICATION_BODY_SIZE_MAX - 1;
 
 /**
- * The path of the pool_passwd file that this pgpool.conf names.
+ * The pool_passwd path set in `configFile`.
  *
- * @throws CommandFailure when there is no such configuration, ConfigError when it is wrong
+ * @throws CommandFailure if the configuration is missing, ConfigError if it is invalid
  */
 export function passwordFileOf(configFile: string, warn: (text: string) => void): string {
   const file = resolve(configFile);
@@ -47,9 +47,9 @@ export function passwordFileOf(configFile: string, warn: (text: string) => void)
 }
 
 /**
- * Sets the entry of a user. The file is written in place and is never empty meanwhile. A new file can be
- * read by its owner only. When root makes it, those who can read `configFile` can read it too, because the
- * service runs as another user.
+ * Sets a user's entry in place, without ever emptying the file. A new file has mode 0600. If root
+ * creates it, it gets the owner and group read access of `configFile`, because the service runs as
+ * another user.
  */
 export function writeEntry(path: string, user: string, value: string, configFile: string): void {
   const isNew = !existsSync(path);
@@ -82,7 +82,7 @@ function shareAs(configFile: string, file: number): void {
   fchmodSync(file, 0o600 | (mode & 0o040));
 }
 
-/** The text of a key file; undefined when it cannot be used. Others' access to it is a warning. */
+/** Undefined if the key file is unusable. Group or world access only causes a warning. */
 export function readKeyText(path: string, warn: (text: string) => void): Uint8Array | undefined {
   try {
     const stats = statSync(path);
@@ -106,8 +106,8 @@ const newline = 0x0a;
 const carriageReturn = 0x0d;
 
 /**
- * Parses lines of `user:password`. The password begins after the first colon, and may have colons and
- * blanks. There are no comments. A byte order mark and the carriage returns of Windows are left out.
+ * Parses `user:password` lines. The password starts after the first colon and may contain colons
+ * and spaces. There are no comments. A byte order mark and CRLF line endings are accepted.
  */
 export function readPairs(content: Uint8Array): readonly PairLine[] {
   const lines: PairLine[] = [];

@@ -196,7 +196,7 @@ const commands = [
   "help",
 ];
 
-/** The message about a wrong command; undefined when it is right. */
+/** Undefined if the operands are valid. */
 function wrongWord(program: string, [verb, extra]: readonly string[]): string | undefined {
   if (verb === undefined) return undefined;
   if ([verb, extra ?? ""].some(looksLikeUrl)) {
@@ -299,7 +299,7 @@ async function start(
   });
 }
 
-/** Starts the server in the background, and prints the errors of the start. */
+/** Starts the server in the background, and prints startup errors. */
 async function detach(values: ServerValues, pidFile: string, call: Invocation): Promise<number> {
   if (pidFile === "") {
     throw new ConfigError("running in the background requires a pid file", {
@@ -339,7 +339,7 @@ const stopPollMs = 50;
 const dotEveryMs = 1000;
 const repeatEveryMs = 5000;
 
-/** Waits without a time limit, as Pgpool-II does: a smart stop lasts until all clients have left. */
+/** No timeout, as in Pgpool-II: a smart shutdown waits for all clients to disconnect. */
 async function stop(pidFile: string, signal: StopSignal, call: Invocation): Promise<number> {
   const stopText = (of: number) => `could not stop process with pid: ${of}`;
   const pid = serverPid(pidFile, stopText, 3);
@@ -360,11 +360,11 @@ function repeat(pid: number, signal: StopSignal): void {
   try {
     process.kill(pid, signal);
   } catch {
-    // The server has ended.
+    // The server has exited.
   }
 }
 
-/** Makes the server read its files again, unless they have mistakes, and waits for the result. */
+/** Validates the files, signals the server, and waits for the result. */
 async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
   const { configFile, input } = locateConfig(values);
@@ -372,7 +372,7 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   if (unreadable !== undefined) throw unreadable;
   const { pidFile } = pidFileOf(configFile, input);
   const found = readPidFile(pidFile);
-  // The files are checked first, as half a file may have lost its pid_file_name.
+  // Validate first, since a truncated file may lack pid_file_name.
   if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
     call.err("Reload failed; the previous configuration is still in effect.\n");
     return 1;
@@ -385,7 +385,7 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   return 0;
 }
 
-/** Prints the mistakes in the files that a reload of this server reads. Resolves to false for an error. */
+/** Prints the problems in the files that a reload would read. Resolves to false on an error. */
 export async function filesAreGood(
   values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
   pid: number | undefined,

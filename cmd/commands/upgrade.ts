@@ -1,7 +1,7 @@
 /**
- * `pgpool upgrade` replaces the running server by this program, at the same addresses. The old process
- * serves its clients to their end. Its part is in upgrade_requests.ts, that of the new one in
- * predecessor.ts.
+ * `pgpool upgrade` replaces the running server with this binary, on the same sockets. The old
+ * process serves its clients until they disconnect. See requests.ts (old process) and
+ * predecessor.ts (new process) in cmd/server/upgrade.
  */
 import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
@@ -67,7 +67,7 @@ one serves its clients to their end, and goes. If the new one cannot start, the 
   },
 });
 
-/** A server answers within this time that it starts the new process, unless it is older than this command. */
+/** A server that does not acknowledge in time is assumed to predate this command. */
 const FIRST_ANSWER_MS = 10_000;
 const POLL_MS = 50;
 
@@ -86,7 +86,7 @@ async function ask(
     const deadline = performance.now() + FIRST_ANSWER_MS;
     for (;;) {
       await delay(POLL_MS);
-      // A process without clients ends right after its answer, so the file is read second.
+      // Check before reading the file: a process without clients exits right after responding.
       const hasEnded = !isAlive(pid);
       const answer = answerIn(path);
       if (answer !== undefined && answer.kind !== "starting") return answer;
@@ -100,7 +100,7 @@ async function ask(
   }
 }
 
-/** Undefined before the answer, and while the server writes it. */
+/** Undefined until the response is completely written. */
 function answerIn(path: string): UpgradeAnswer | undefined {
   try {
     return upgradeRequest.parse(JSON.parse(readFileSync(path, "utf8"))).answer;

@@ -1,4 +1,4 @@
-/** The effects behind `pgpool serve URL` and `pgpool init URL`: reading .pgpass, and a test login. */
+/** The I/O of `pgpool serve URL` and `pgpool init URL`: reading .pgpass, and a test login. */
 
 import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";

@@ -1,7 +1,7 @@
 /**
- * wd_cli, or `pgpool watchdog cli`: prints the nodes that the watchdog of this host knows, or tells it that
- * a node is dead or alive, as an external life check does. `pgpool watchdog info` and `pgpool watchdog
- * inform DEAD|ALIVE` are its two operations. Pgpool-II's wd_cli has no `--json`.
+ * wd_cli, or `pgpool watchdog cli`: lists the local watchdog's nodes, or reports a node as dead or
+ * alive for an external life check. The operations are also available as `pgpool watchdog info` and
+ * `pgpool watchdog inform DEAD|ALIVE`. Pgpool-II's wd_cli has no `--json`.
  */
 
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -127,7 +127,7 @@ export const infoCommand: Command<typeof subcommandFlags> = defineCommand({
   ...shared,
   async run(given, operands, call) {
     ignore(operands, call);
-    // Without criteria this command means all nodes, and needs no warning as wd_cli does.
+    // Default to all nodes, without wd_cli's warning.
     const searches = criteriaOf(given).length > 0;
     const all: { readonly all?: true } = searches ? {} : { all: true };
     return await perform({ kind: "info" }, { ...all, ...given }, call);
@@ -154,7 +154,7 @@ function ignore(operands: readonly string[], call: Invocation): void {
   }
 }
 
-// ---------------------------------------------------------------- the command line
+// --- Command line ---
 
 type Criterion = readonly [title: string, fits: (node: WatchdogNode) => boolean, text: string];
 
@@ -179,7 +179,7 @@ const STATUSES = { DEAD: 1, ALIVE: 2 } as const;
 const statusOf = (text: string): keyof typeof STATUSES | undefined =>
   (["DEAD", "ALIVE"] as const).find((status) => status === text.toUpperCase());
 
-/** The message and the exit code for wrong options. For a port out of range the code is 0, as in Pgpool-II. */
+/** Returns an error message and exit code. An out-of-range port exits with 0, as in Pgpool-II. */
 function faultOf(operation: Operation, given: Given): readonly [string, number] | undefined {
   const { "ipc-port": ipcPort } = given;
   for (const [title, text] of [
@@ -202,7 +202,7 @@ function faultOf(operation: Operation, given: Given): readonly [string, number] 
     const hint = `Try wd_cli --help" for more information.\n`;
     return [`Invalid option "-a --all" for inform status operation. ${hint}`, 1];
   }
-  // The first node is the local one, and a watchdog that is told of its own death stops pgpool.
+  // The default would be the local node, and reporting it as dead stops pgpool.
   if (criteriaOf(given).length === 0) {
     return ["Missing node search criteria. Which node is meant must be said", 1];
   }
@@ -211,7 +211,7 @@ function faultOf(operation: Operation, given: Given): readonly [string, number] 
 
 type Place = { readonly dir: string; readonly port: number; readonly authKey: string };
 
-/** @throws PgpoolError when the configuration named cannot be read */
+/** @throws PgpoolError if the configuration file cannot be read */
 function placeOf(given: Given): Place {
   const { "config-file": file, "auth-key": key, "socket-dir": dir, "ipc-port": port } = given;
   const config = file === undefined ? undefined : loadPlace(file);
@@ -234,7 +234,7 @@ function loadPlace(file: string): Place {
   };
 }
 
-// ---------------------------------------------------------------- the dialogue
+// --- IPC requests ---
 
 async function perform(operation: Operation, given: Given, call: Invocation): Promise<number> {
   const fault = faultOf(operation, given);
@@ -261,7 +261,7 @@ async function perform(operation: Operation, given: Given, call: Invocation): Pr
   return await inform(operation.status, node, { given, call, place, path });
 }
 
-/** The JSON of the list of nodes; undefined when the answer holds none. */
+/** The node list as JSON, if the response contains one. */
 function listOf(answer: IpcAnswer): string | undefined {
   if (answer.kind !== "frame" || answer.frame.letter !== "7") return undefined;
   const json = jsonText(answer.frame.body);
@@ -307,7 +307,7 @@ function showInfo(
   return 0;
 }
 
-/** The second word stands for the state of the life check, and is always 0 in Pgpool-II. */
+/** The second field is the life check state, which is always 0 in Pgpool-II. */
 const plainLine = (node: WatchdogNode): string =>
   `${node.id} 0 "${node.stateName}""${node.nodeName}""${node.hostName}" ${node.wdPort} ${node.pgpoolPort}\n`;
 
@@ -379,7 +379,7 @@ function notFound(call: Invocation, given: Given, criteria: readonly Criterion[]
   return 1;
 }
 
-// ---------------------------------------------------------------- what is said
+// --- Output ---
 
 function traceRequest(operation: Operation, given: Given, place: Place, call: Invocation): void {
   const { "config-file": file } = given;

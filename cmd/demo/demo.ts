@@ -180,7 +180,7 @@ async function takeDown({ dir }: Stage): Promise<void> {
   console.log("  nothing is left behind");
 }
 
-/** The first of `count` free ports in a row, below those that the system takes for outgoing connections. */
+/** The first of `count` consecutive free ports below the ephemeral range. */
 async function freePorts(count: number): Promise<number> {
   for (let tries = 0; tries < 100; tries++) {
     const first = 10_000 + Math.floor(Math.random() * 9_000);

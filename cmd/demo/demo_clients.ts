@@ -1,18 +1,17 @@
-/** The clients of the failover demonstration. Each uses one session and counts what fails. */
+/** Clients for the failover demo. Each uses one session and counts failures. */
 import { setTimeout as delay } from "node:timers/promises";
 import { type SqlClient, SqlError } from "../cli/sql_client.ts";
 import { connectTo, portOfNode, type Stage } from "./demo_stage.ts";
 
-/** Between two statements, so that the demonstration leaves the machine to others. */
+/** Delay between statements, to limit CPU usage. */
 const pauseMs = 2;
 
-/** Times are performance.now(). `port` is that of the server that took it. */
+/** `at` is from performance.now(). `port` identifies the server that accepted the write. */
 type Ack = { readonly number: number; readonly at: number; readonly port: number };
 type Failure = { readonly at: number; readonly message: string };
 
 abstract class Client {
   protected readonly stage: Stage;
-  /** Connections that were lost. */
   sessionsLost = 0;
   #sql: SqlClient | undefined;
   #stopping = false;
@@ -20,12 +19,12 @@ abstract class Client {
 
   constructor(stage: Stage) {
     this.stage = stage;
-    // Ctrl-C must not wait for the answer to a statement.
+    // Ctrl-C must not wait for a pending response.
     stage.signal.addEventListener("abort", () => this.#sql?.close());
-    this.#done = Promise.resolve().then(() => this.#run()); // once the subclass is complete
+    this.#done = Promise.resolve().then(() => this.#run()); // after the subclass is initialized
   }
 
-  /** Resolves when the last statement has been answered. */
+  /** Resolves when the last statement completes. */
   async stop(): Promise<void> {
     this.#stopping = true;
     await this.#done;
@@ -40,7 +39,7 @@ abstract class Client {
         this.#sql ??= await this.connect();
         await this.act(this.#sql);
       } catch {
-        // `act` has counted the errors of statements; here the connection is lost.
+        // The connection is lost. `runStatement` counts statement errors.
         if (this.#sql !== undefined) this.sessionsLost++;
         this.#sql?.close();
         this.#sql = undefined;
@@ -51,7 +50,7 @@ abstract class Client {
   }
 }
 
-/** Inserts 1, 2, 3, … A number whose write failed is not tried again. */
+/** Inserts 1, 2, 3, … Failed writes are not retried. */
 export class Writer extends Client {
   readonly acked: Ack[] = [];
   readonly failed: Failure[] = [];

@@ -24,7 +24,7 @@ import {
 const nodes = Array.from({ length: nodeCount }, (_, node) => node);
 const seconds = (ms: number): string => `${(ms / 1000).toFixed(2)} s`;
 
-/** Resolves to what went wrong. */
+/** Resolves to the problems found. */
 export async function showFailover(stage: Stage): Promise<readonly string[]> {
   await prepare(stage);
   heading("Before");
@@ -123,7 +123,7 @@ async function killPrimary(stage: Stage, writer: Writer): Promise<void> {
   await until(stage, "a write on a new primary, and a standby that follows it", look, 60_000);
 }
 
-/** Patterns of pgpool's log, and what the demonstration prints for each. */
+/** Log patterns, and the message to print for each. */
 const logPatterns: readonly (readonly [RegExp, (group: string) => string])[] = [
   [/=== Starting degeneration/, () => "pgpool marks node 0 as down"],
   [/promoting node (\d+)/, (node) => `pgpool promotes node ${node}, which has received most`],
@@ -143,7 +143,7 @@ async function tellHealed(stage: Stage): Promise<readonly string[]> {
   ];
 }
 
-/** Looks for every acknowledged number on every server that is up. */
+/** Verifies that every live server has every acknowledged write. */
 async function tellWrites(stage: Stage, writer: Writer): Promise<readonly string[]> {
   heading("Was anything lost?");
   const { acked, failed, sessionsLost } = writer;

@@ -1,6 +1,6 @@
 /**
- * Several hosts with a network on one machine: network namespaces joined by a bridge. This needs Linux
- * and root. The demonstration and the tests use it.
+ * Simulates several hosts with bridged network namespaces, for the demo and tests. Requires Linux
+ * and root.
  */
 import { execFile, spawnSync } from "node:child_process";
 import { accessSync, constants, existsSync, readdirSync } from "node:fs";
@@ -13,13 +13,13 @@ type NetHost = {
   readonly index: number;
   readonly address: string;
   readonly namespace: string;
-  /** The interface of the bridge that leads to this host. */
+  /** The bridge port for this host. */
   readonly port: string;
-  /** Put in front of a command, these words run it on this host: `[...host.under, "pgpool", "-n"]`. */
+  /** Runs a command on this host: `[...host.execPrefix, "pgpool", "-n"]`. */
   readonly under: readonly string[];
 };
 
-/** Names of interfaces have at most 15 characters: this, the pid of the process that made them, a suffix. */
+/** Interface names (prefix, creator's pid, suffix) are limited to 15 characters. */
 const PREFIX = "pgn";
 const nameOf = (what: string) => `${PREFIX}${process.pid}${what}`;
 const ownerOf = (name: string): number => Number(/^pgn(\d+)[a-z]/.exec(name)?.[1] ?? Number.NaN);
@@ -34,7 +34,7 @@ export class HostNetwork {
   readonly hosts: readonly NetHost[];
   /** The address of this machine on the bridge. Servers that listen here can be reached by all hosts. */
   readonly gateway: string;
-  /** An address that no host has at first. */
+  /** Initially unassigned. */
   readonly delegateIp: string;
   readonly bridge: string;
 
@@ -55,7 +55,7 @@ export class HostNetwork {
     });
   }
 
-  /** Makes a bridge with `count` hosts. `remove` or the end of this process removes all of it. */
+  /** Creates a bridge with `count` hosts. Cleaned up by `remove` or at process exit. */
   static async make(count: number): Promise<HostNetwork> {
     return await new HostNetwork(await freeSubnet(), count).build();
   }
@@ -85,7 +85,7 @@ export class HostNetwork {
     return host;
   }
 
-  /** Removes the delegate IP from a host, as a loss of power would. */
+  /** Simulates the effect of a power failure. */
   async forget(index: number): Promise<void> {
     const { namespace } = this.host(index);
     const isThere = async () => (await this.holdersOf(this.delegateIp)).includes(index);
@@ -131,7 +131,7 @@ export class HostNetwork {
 
 const execute = promisify(execFile);
 
-/** Runs `ip`; rejects with what it says when it fails. */
+/** Rejects with the output of `ip` on failure. */
 export const ip = async (...args: readonly string[]): Promise<string> =>
   (await execute("ip", args)).stdout;
 
@@ -178,7 +178,7 @@ export async function freeSubnet(): Promise<string> {
   }
 }
 
-/** Why this process cannot make namespaces and bridges here; undefined where it can. */
+/** Undefined if this process can create namespaces and bridges. */
 export function whyNoNetworks(): string | undefined {
   if (userInfo().uid !== 0) return "network namespaces need root";
   const absent = ["ip", "arping", "ping"].filter((name) => findDirectory(name) === undefined);

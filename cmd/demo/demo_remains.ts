@@ -1,4 +1,4 @@
-/** Removes the processes of the demonstration, and what they leave when they are killed. */
+/** Kills the demo's processes and cleans up after them. */
 import { spawnSync } from "node:child_process";
 import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
@@ -10,9 +10,8 @@ export function killAll(dir: string): void {
 }
 
 /**
- * Removes what killed servers have left: the pid file, because pg_ctl would wait for it, and a small
- * segment of System V shared memory, whose key and id are in the seventh line of postmaster.pid. Without
- * the program ipcrm that segment stays.
+ * Removes the pid files of killed servers, which pg_ctl would wait for, and their System V shared
+ * memory segments (line 7 of postmaster.pid). Without ipcrm the segments leak.
  */
 export function forgetDead(dir: string): void {
   for (const { path, lines } of pidFiles(dir).filter(({ pid }) => !isRunning(pid))) {
@@ -24,7 +23,7 @@ export function forgetDead(dir: string): void {
 
 const isRunning = (pid: number): boolean => pid > 0 && isAlive(pid);
 
-/** The pid files of pgpool and PostgreSQL. Servers that were stopped in order have removed theirs. */
+/** The pid files of pgpool and PostgreSQL. A clean shutdown removes them. */
 function pidFiles(dir: string) {
   const clusters = Array.from({ length: nodeCount }, (_, node) => `data${node}/postmaster.pid`);
   const paths = ["run/pgpool.pid", ...clusters].map((name) => join(dir, name));

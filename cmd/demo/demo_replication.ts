@@ -1,4 +1,4 @@
-/** The demonstration of native replication and snapshot isolation: every server has what is written. */
+/** Demo of native replication and snapshot isolation: writes reach every server. */
 import { join } from "node:path";
 import { canRun } from "../setup/owner.ts";
 import { findPostgres } from "../setup/postgres_finder.ts";

@@ -1,4 +1,4 @@
-/** What all parts of the demonstration use: the installation, queries to it, and output. */
+/** Shared by all demos: the installation, query helpers and output. */
 import { spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -11,12 +11,12 @@ const root = fileURLToPath(new URL("../..", import.meta.url).href);
 
 export type Stage = {
   readonly dir: string;
-  /** pgpool's; PCP has the next one, and the nodes those after it. */
+  /** pgpool's port, followed by those of PCP and the nodes. */
   readonly port: number;
   readonly user: string;
   readonly mode: ClusteringMode;
   readonly binary: string;
-  /** Aborted when the demonstration is to end. */
+  /** Aborted on interrupt. */
   readonly signal: AbortSignal;
 };
 
@@ -33,7 +33,7 @@ const loginOf = (stage: Stage, database = "test"): SqlLogin => ({
 export const connectTo = (stage: Stage, port = stage.port): Promise<SqlClient> =>
   SqlClient.connect({ host: "127.0.0.1", port }, loginOf(stage));
 
-/** One query in a session of its own, through pgpool unless a port is given. */
+/** Runs one query in a new session, through pgpool unless a port is given. */
 export const ask = (
   stage: Stage,
   sql: string,
@@ -44,7 +44,6 @@ export const ask = (
 
 type NodeRow = { readonly id: number; readonly status: string; readonly role: string };
 
-/** Asks pgpool for its nodes. */
 export const poolNodes = async (stage: Stage): Promise<readonly NodeRow[]> =>
   nodeRows(await ask(stage, "SHOW pool_nodes"));
 
@@ -57,7 +56,7 @@ function nodeRows({ columns, rows }: SqlResult): readonly NodeRow[] {
   }));
 }
 
-/** Asks for the nodes and shows them. */
+/** Prints and returns the result of SHOW pool_nodes. */
 export async function showNodes(stage: Stage): Promise<readonly NodeRow[]> {
   show("SHOW pool_nodes");
   const result = await ask(stage, "SHOW pool_nodes");
@@ -74,9 +73,9 @@ export async function showNodes(stage: Stage): Promise<readonly NodeRow[]> {
 }
 
 /**
- * Waits until `holds` returns true.
+ * Polls until `condition` returns true.
  *
- * @throws Error at the deadline, or when the demonstration is to end
+ * @throws Error on timeout or interrupt
  */
 export async function until(
   stage: Stage,
@@ -102,7 +101,7 @@ export async function until(
 
 const escapes = { bold: 1, red: 31, green: 32, dim: 2 } as const;
 
-/** Coloured on a terminal that wants colours, elsewhere as it is. */
+/** Returns the text unchanged unless the terminal has colors enabled. */
 export function paint(style: keyof typeof escapes, text: string): string {
   const { TERM } = process.env;
   const colours = process.stdout.isTTY && !("NO_COLOR" in process.env) && TERM !== "dumb";
@@ -120,7 +119,7 @@ export function show(...statements: readonly string[]): void {
 type RunOptions = {
   readonly cwd?: string;
   readonly env?: Readonly<Record<string, string>>;
-  /** Runs it in a session of its own, which Ctrl-C of the terminal does not end. */
+  /** Run in a new session, so that Ctrl-C does not reach it. */
   readonly apart?: boolean;
   /** Shows the output only when the program fails. */
   readonly quiet?: boolean;

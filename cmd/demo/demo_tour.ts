@@ -14,7 +14,7 @@ import {
   showNodes,
 } from "./demo_stage.ts";
 
-/** Resolves to what went wrong. */
+/** Resolves to the problems found. */
 export async function tour(stage: Stage): Promise<readonly string[]> {
   return [
     ...(await tourWho(stage)),
@@ -55,13 +55,13 @@ async function tourWho(stage: Stage): Promise<readonly string[]> {
 const readCount = 10;
 const readsMax = 100;
 
-/** All reads of a session go to one node, so each read here has a session of its own. */
+/** Load balancing is per session, so each read uses a new one. */
 async function tourReads(stage: Stage): Promise<readonly string[]> {
   heading(`${readCount} reads, each in a new session`);
   const sql = "SELECT inet_server_port()";
   show(sql);
   const counts = new Map<string, number>();
-  // pgpool chooses nodes at random. If the first ten reads went to one node, more reads rule out chance.
+  // Nodes are chosen at random, so keep reading if the first ten all hit one node.
   for (let read = 0; read < readCount || (counts.size < 2 && read < readsMax); read++) {
     const { rows } = await ask(stage, sql);
     const name = nodeName(stage, rows[0]?.[0] ?? null);

@@ -1,7 +1,7 @@
 /**
- * `npm run demo -- --watchdog`: a client writes through the delegate IP of three pgpools, and the leader
- * is killed. Each pgpool has a network namespace as its host. Where these cannot be made, all three
- * listen on the loopback, and the demonstration prints what it leaves out.
+ * `npm run demo -- --watchdog`: kills the leader of three pgpools while a client writes through the
+ * delegate IP. Each pgpool runs in a network namespace. Without namespaces all three listen on
+ * loopback, and the demo prints what it skips.
  */
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import {
@@ -35,7 +35,7 @@ const configOf = (cluster: Cluster, id: number): string =>
   join(home(cluster, id), "etc/pgpool.conf");
 const portOf = (stage: Stage, id: number): number => stage.port + 4 * id;
 
-/** Resolves to what went wrong. */
+/** Resolves to the problems found. */
 export async function showWatchdog(
   stage: Stage,
   stay: (hints: readonly string[]) => Promise<void>,
@@ -118,7 +118,7 @@ function prepare(cluster: Cluster): void {
     const lines = [
       "",
       "# The demonstration.",
-      // All hosts share the file system, where each pgpool needs a socket of its own.
+      // The hosts share a file system, so each pgpool needs a separate socket directory.
       `unix_socket_directories = '${home(cluster, id)}/run'`,
       ...quick,
       ...same,
@@ -152,12 +152,12 @@ function start(cluster: Cluster, id: number): void {
     ...["-n", "-D", "-f", configOf(cluster, id), "-F", join(home(cluster, id), "etc/pcp.conf")],
   ];
   const [program = "", ...args] = argv;
-  // Detached, so that Ctrl-C of the terminal does not end it.
+  // Detached, so that Ctrl-C does not reach it.
   cluster.pgpools[id] = spawn(program, args, { stdio: ["ignore", log, log], detached: true });
   closeSync(log);
 }
 
-// ---------------------------------------------------------------- the watchdog's view
+// --- Watchdog status ---
 
 type Info = {
   readonly escalated: boolean;
@@ -165,14 +165,14 @@ type Info = {
   readonly nodes: readonly { readonly id: number; readonly state_name: string }[];
 };
 
-/** `pgpool watchdog info` of one pgpool, whose own node is the first; undefined while it does not answer. */
+/** `pgpool watchdog info`, with the local node first. Undefined if it does not respond. */
 function infoOf(cluster: Cluster, id: number): Info | undefined {
   const args = ["watchdog", "info", "--json", "-f", configOf(cluster, id)];
   const { status, stdout } = spawnSync(cluster.stage.binary, args, { encoding: "utf8" });
   return status === 0 ? (JSON.parse(stdout) as Info) : undefined;
 }
 
-/** Waits until one of these pgpools leads the others with a quorum. Resolves to its id. */
+/** Waits for a leader with quorum, and resolves to its id. */
 async function untilLed(cluster: Cluster, among: readonly number[]): Promise<number> {
   let leader = -1;
   const isLed = () => {
@@ -194,9 +194,8 @@ function tell(cluster: Cluster, asked: number): void {
   console.log(lines.replaceAll(/LEADER/g, (word) => paint("green", word)));
 }
 
-// ---------------------------------------------------------------- the client
+// --- Client ---
 
-/** A client of the demonstration waits so long for an answer. */
 const ANSWER_MS_MAX = 1000;
 
 async function inTime<T>(promise: Promise<T>): Promise<T> {
@@ -222,7 +221,7 @@ async function connectAnywhere({ stage, network }: Cluster): Promise<SqlClient> 
   throw last;
 }
 
-/** Inserts 1, 2, 3, … and connects anew whenever its connection is lost. */
+/** Inserts 1, 2, 3, … and reconnects when the connection is lost. */
 class Writer {
   readonly acked: { readonly number: number; readonly at: number }[] = [];
   sessionsLost = 0;
@@ -305,7 +304,6 @@ async function tellWrites(cluster: Cluster, writer: Writer): Promise<readonly st
   return missing + twice === 0 ? [] : ["writes were lost, or made twice"];
 }
 
-/** Prints the last lines of a pgpool's log. */
 function tellLog(cluster: Cluster, id: number): void {
   const path = join(home(cluster, id), "log/pgpool.log");
   const lines = existsSync(path) ? readFileSync(path, "utf8").trimEnd().split("\n") : [];
@@ -334,7 +332,7 @@ async function takeDown(cluster: Cluster): Promise<void> {
   while (!pgpools.every(isGone) && performance.now() < end) await delay(20);
   for (const pgpool of pgpools) if (!isGone(pgpool)) pgpool?.kill("SIGKILL");
   network?.remove();
-  rmSync(join(stage.dir, "shutdownall"), { force: true }); // it would wait for pgpools that have ended
+  rmSync(join(stage.dir, "shutdownall"), { force: true }); // it would wait for pgpools that have exited
   const script = join(stage.dir, "pgpool0/shutdownall");
   if (!existsSync(script)) return;
   const text = readFileSync(script, "utf8");

@@ -1,6 +1,5 @@
 /**
- * The programs pcp_*, or `pgpool pcp NAME`, in a table. Their options and exit codes are those of
- * Pgpool-II, which has no `--json`.
+ * The pcp_* programs, or `pgpool pcp NAME`. Options and exit codes match Pgpool-II, plus `--json`.
  */
 
 import { compatibleVersion } from "../../core/base/version.ts";
@@ -47,7 +46,7 @@ import {
 } from "./pcp_text.ts";
 import { watchRecovery } from "./recovery_watch.ts";
 
-/** The given options, of all that any of the programs has. */
+/** Parsed options of any pcp program. */
 type Given = CallValues & {
   readonly [name in Subject | "mode" | "scope"]?: string;
 } & { readonly [name in Switch]?: true };
@@ -55,16 +54,16 @@ type Given = CallValues & {
 type Switch = "all" | "gracefully" | "switchover" | keyof typeof reportFlags;
 
 type Program = {
-  /** What follows `pcp_`. */
+  /** Without the `pcp_` prefix. */
   readonly name: string;
   readonly brief: string;
   readonly flags: Flags;
-  /** The option whose value may stand without its name (`pcp_node_info 0`), and whether it is required. */
+  /** The option that may also be given positionally (`pcp_node_info 0`). */
   readonly subject?: { readonly option: Subject; readonly required: boolean };
   readonly request: (given: Given) => PcpRequest;
-  /** Prints the answer. Programs without it print that the command was successful. */
+  /** Formats the response. The default is "Command Successful". */
   readonly text?: (reply: PcpReply, options: OutputOptions) => string;
-  /** The command may take minutes, so its progress is shown. */
+  /** For commands that may take minutes. */
   readonly isLong?: true;
   readonly json?: (reply: PcpReply, options: OutputOptions, given: Given) => Json;
 };
@@ -86,7 +85,7 @@ const scopeFlag = {
 
 const needsNode = { option: "node-id", required: true } as const;
 const nodeOf = (given: Given): string => argument(given["node-id"], "-1");
-/** A number without needless blanks, sign and zeros. */
+/** Normalizes a number: no spaces, plus sign or leading zeros. */
 const argument = (value: string | undefined, otherwise: string): string =>
   value === undefined ? otherwise : String(integerOf(value) ?? value);
 
@@ -276,7 +275,7 @@ const programs: readonly Program[] = [
   },
 ];
 
-/** `name` is what follows `pcp_`. Tests replace `machine`. */
+/** `name` excludes the `pcp_` prefix. Tests replace `deps`. */
 export function pcpCommand(name: string, machine: PcpMachine = thisMachine): Command<Flags> {
   const program = programs.find((row) => row.name === name);
   if (program === undefined) throw new Error(`no pcp program ${name}`);
@@ -413,7 +412,7 @@ async function perform(
   }
 }
 
-/** Asks for the password once, also when a command opens two connections. */
+/** Prompts only once, even if a command opens two connections. */
 function askingOnce(machine: PcpMachine): PcpMachine {
   let answer: Promise<string> | undefined;
   const ask = (question: string) => {
@@ -423,7 +422,7 @@ function askingOnce(machine: PcpMachine): PcpMachine {
   return { ...machine, prompt: { ask } };
 }
 
-/** Waits for the reply, and shows the progress on standard error meanwhile. */
+/** Shows progress on stderr while the response is pending. */
 async function watched(
   asked: Promise<PcpReply>,
   given: Given,
@@ -454,7 +453,7 @@ function answerText(program: Program, given: Given, call: Invocation, reply: Pcp
   return program.text?.(reply, options) ?? `${call.program} -- Command Successful\n`;
 }
 
-/** Reports a failure. With `--json` the exit code is always 1; else the caller gives that of Pgpool-II. */
+/** With `--json` the exit code is always 1. Otherwise the caller passes Pgpool-II's. */
 export function tellFailure(
   failure: PcpFailure,
   given: { readonly json?: true },

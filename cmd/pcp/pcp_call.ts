@@ -11,7 +11,7 @@ import { fileProblem } from "../cli/file_problem.ts";
 import type { Values } from "../cli/options.ts";
 import { HiddenPrompt } from "../cli/terminal.ts";
 
-/** Options of every pcp program. In its help they come first, then its own, then `reportFlags`. */
+/** Common to all pcp programs. Help lists these, then the program's options, then `reportFlags`. */
 export const callFlags = {
   username: { short: "U", arg: "NAME", brief: "user name of pcp.conf (default: yours)" },
   host: {
@@ -38,7 +38,7 @@ export const reportFlags = {
 
 export type CallValues = Values<typeof callFlags>;
 
-/** The parts of the machine that a call uses; tests replace them. */
+/** Replaced in tests. */
 export type PcpMachine = {
   readonly env: NodeJS.ProcessEnv;
   readonly account: () => { readonly name: string; readonly home: string } | undefined;
@@ -52,7 +52,7 @@ export const thisMachine: PcpMachine = {
 };
 
 const DEFAULT_PORT = 9898;
-/** The directories where a server's socket may be without -h: Pgpool-II's default, then Debian's. */
+/** Searched without -h: Pgpool-II's default, then Debian's. */
 const SOCKET_DIRS = ["/tmp", "/var/run/postgresql"] as const;
 
 /** Undefined when the port is out of the range that Pgpool-II allows. */
@@ -93,18 +93,18 @@ export async function openCall(
   }
 }
 
-/** As in libpq, 0 or less is no limit. @throws PcpFailure */
+/** As in libpq, 0 or less disables the timeout. @throws PcpFailure */
 function connectLimitMs(values: CallValues, { env }: PcpMachine): number {
   const { PGCONNECT_TIMEOUT: usual = "" } = env;
   const text = values["connect-timeout"];
-  // The variable may be meant for other programs, so a wrong value of it is no error.
+  // The variable may be meant for other programs, so an invalid value is ignored.
   const seconds = text === undefined ? (integerOf(usual) ?? 0) : integerOf(text);
   if (seconds === undefined)
     throw new PcpFailure(`invalid integer value "${text}" for the connect timeout`);
   return clampDelay(seconds * 1000);
 }
 
-/** `passName` is the name of the host in the password file. */
+/** `passfileHost` is the host to match in the password file. */
 function placeOf(
   host: string,
   port: number,
@@ -161,7 +161,7 @@ function readPasswordFile(
     return readFileSync(path);
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
-    // Most users have no ~/.pcppass. A warning is due for one that exists or is named in PCPPASSFILE.
+    // Most users have no ~/.pcppass, so warn only if it exists or PCPPASSFILE is set.
     if (hint !== undefined || isNamed) {
       const cure = hint === undefined ? "" : `. ${hint}`;
       warn(`WARNING: could not read password file "${path}": ${reason}${cure}`);

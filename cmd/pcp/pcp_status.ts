@@ -48,7 +48,7 @@ type Screen = {
   readonly terminal: boolean;
   readonly colours: boolean;
   readonly now: () => number;
-  /** Waits for the next screen of --watch. Resolves to false when there is none. */
+  /** Waits for the next --watch refresh. Resolves to false to stop. */
   readonly pause: (ms: number) => Promise<boolean>;
 };
 
@@ -100,7 +100,7 @@ async function showOnce(values: StatusValues, call: Invocation, screen: Screen):
 
 const CLEAR = "\x1b[H\x1b[2J";
 
-/** Goes on when the server cannot be reached, as it may come back. */
+/** Keeps polling an unreachable server, since it may recover. */
 async function watch(
   values: StatusValues,
   intervalMs: number,
@@ -139,8 +139,8 @@ async function askOverview(client: PcpClient): Promise<Overview> {
 }
 
 /**
- * Events, cache and other facts that Pgpool-II does not have. This question comes last, because Pgpool-II
- * answers it by closing the connection.
+ * Events, cache statistics and other extensions. Must be the last request, because Pgpool-II closes
+ * the connection on it.
  */
 async function askStatus(client: PcpClient): Promise<readonly string[] | undefined> {
   try {
@@ -190,7 +190,7 @@ function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCa
   return `cache      ${entries} results in ${bytes(size)}, ${ratio} % of ${asked} reads, ${forgottenCount} forgotten`;
 }
 
-/** Replaces control characters in the name of a user or database, because a terminal would obey them. */
+/** Prevents terminal escape injection through user and database names. */
 const printable = (name: string): string => name.replace(/\p{Cc}/gu, "?");
 
 const listed = (parts: readonly string[]): string =>
@@ -267,7 +267,7 @@ export function bytes(count: number): string {
   return `${unit === 0 ? value : value.toFixed(1)} ${units[unit]}`;
 }
 
-/** `3 d 04:05:06`, without the days while there are none. */
+/** `3 d 04:05:06`. Zero days are omitted. */
 export function duration(seconds: number): string {
   const whole = Math.max(0, Math.floor(seconds));
   const two = (value: number) => String(Math.floor(value)).padStart(2, "0");

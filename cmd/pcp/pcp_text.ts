@@ -1,4 +1,4 @@
-/** The output of the pcp_* programs. Scripts read it, so it has the form that it has in Pgpool-II. */
+/** Output of the pcp_* programs. Scripts parse it, so the format matches Pgpool-II. */
 
 import { formatTime } from "../../core/base/time.ts";
 import { nodesOf, type OutputOptions, shownProcesses, watchdogOf } from "../../core/pcp/facts.ts";
@@ -237,7 +237,7 @@ function watchdogVerbose(info: WatchdogInfo): string {
   return `Watchdog Cluster Information \n${cluster}\nWatchdog Node Information \n${nodes.join("\n")}\n`;
 }
 
-/** Titles of a fixed width; a server of an older release leaves some out. */
+/** Pads titles to `width`, and skips fields that older servers omit. */
 function titled(
   width: number,
   rows: readonly (readonly [string, string | number | undefined])[],

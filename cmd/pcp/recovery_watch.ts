@@ -1,4 +1,4 @@
-/** Shows the progress of online recovery while pcp_recovery_node waits for its end. */
+/** Shows the progress of online recovery for pcp_recovery_node. */
 import { progressIn } from "../../core/cluster/recovery_progress.ts";
 import { overviewOf } from "../../core/pcp/overview.ts";
 import type { PcpClient } from "../../pcp/client.ts";
@@ -7,7 +7,7 @@ import type { Progress } from "../cli/progress.ts";
 
 const ASK_EVERY_MS = 500;
 
-/** Asks the server until `signal` is aborted. Pgpool-II does not know the question, and nothing is shown. */
+/** Polls until `signal` is aborted. Shows nothing for Pgpool-II, which lacks the status request. */
 export async function watchRecovery(
   open: () => Promise<PcpClient>,
   node: number,

@@ -1,4 +1,4 @@
-/** Clients are served by this process or by several workers, as the parameter `workers` says. */
+/** Serves clients in this process or in worker processes, depending on `workers`. */
 
 import { availableParallelism } from "node:os";
 import type { PoolKey } from "../../core/auth/pool_key.ts";

@@ -1,4 +1,4 @@
-/** The port for HTTP, with the dashboard, metrics and health of this process. */
+/** The HTTP listener for the dashboard, metrics and health checks. */
 
 import { X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -24,14 +24,14 @@ type HttpParts = {
   readonly log: Log;
 };
 
-/** Listens from the start, so that a port in use is an error at once, until the process ends. */
+/** Listens for the whole life of the process, so that a port conflict fails startup early. */
 export class HttpService {
   phase: Serving["phase"] = "starting";
   services: PcpServices | undefined;
   readonly #parts: HttpParts;
   #tls: ServerTls | undefined;
   #servers: readonly Bun.Server<undefined>[] = [];
-  /** Those with an earlier certificate, which still answer the requests that they have. */
+  /** Servers with an old certificate that are still finishing requests. */
   readonly #replaced = new Set<Bun.Server<undefined>>();
 
   constructor(parts: HttpParts) {
@@ -39,10 +39,10 @@ export class HttpService {
   }
 
   /**
-   * `tls` is that of clients, whose certificate is used here too. `beside` is for an upgrade, in which the
-   * old process still listens on the port.
+   * `tls` is shared with SQL clients. `sharePort` is for an upgrade, when the old process still
+   * listens on the port.
    *
-   * @throws ConfigError when a port is in use, or http_token_file cannot be read
+   * @throws ConfigError if a port is in use or http_token_file is unreadable
    */
   async open(tls: ServerTls | undefined, beside?: "beside another process"): Promise<void> {
     this.#tls = tls;
@@ -79,7 +79,7 @@ export class HttpService {
       maxRequestBodySize: BODY_SIZE_MAX,
       ...(isOpen && this.#tls !== undefined && { tls: tlsOf(this.#tls) }),
       fetch: (request, server) => {
-        server.timeout(request, 0); // a recovery takes as long as it takes
+        server.timeout(request, 0); // online recovery may take arbitrarily long
         return handle(request, world).finally(() => server.timeout(request, IDLE_SECONDS));
       },
       error: (error) => {
@@ -114,7 +114,7 @@ export class HttpService {
     };
   }
 
-  /** Listens anew after a reload when the certificate has changed. */
+  /** Reopens the listeners if the certificate has changed. */
   renew(tls: ServerTls | undefined): void {
     if (tls?.cert === this.#tls?.cert && tls?.key === this.#tls?.key) return;
     this.#tls = tls;
@@ -182,16 +182,15 @@ function requireFree(host: string, port: number): Promise<void> {
   });
 }
 
-/** A connection is closed when its client neither reads nor asks for so long. */
 const IDLE_SECONDS = 120;
 
-/** Requests to this port have bodies of a few words. */
+/** Valid request bodies are tiny. */
 const BODY_SIZE_MAX = 64 * 1024;
 
 const endOf = (certificate: string): number =>
   new X509Certificate(certificate).validToDate.getTime();
 
-/** `*` becomes `::`, which takes IPv4 too. */
+/** `*` becomes `::`, which also accepts IPv4. */
 async function addressesOf(hosts: readonly string[]): Promise<readonly string[]> {
   if (hosts.includes("*")) return ["::"];
   const found = await Promise.all(hosts.map(resolveHost));

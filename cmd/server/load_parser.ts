@@ -1,6 +1,6 @@
 /**
- * Loads the SQL parser, whose WebAssembly lies in node_modules. The build replaces this file by
- * proxy/parser/parser_embedded.ts, which embeds the WebAssembly by an import that Deno does not support.
+ * Loads the SQL parser's WebAssembly from node_modules. The build substitutes
+ * proxy/parser/parser_embedded.ts, which embeds it with an import that Deno does not support.
  */
 import { StatementParser } from "../../proxy/parser/parser.ts";
 

@@ -1,4 +1,4 @@
-/** Finds the PostgreSQL servers by DNS or in Patroni, as the parameter `cluster_source` says. */
+/** Server discovery through DNS or Patroni (`cluster_source`). */
 import { readFileSync } from "node:fs";
 import { type Places, placesAfter, withoutAllLeft } from "../../core/base/members.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -13,13 +13,13 @@ import { statusStore } from "./process/status_store.ts";
 
 export type MemberFacts = {
   readonly config: () => Config;
-  /** Makes a name of pgpool.conf a path. */
+  /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
   readonly workDir: string;
   readonly log: Log;
 };
 
-/** Undefined when pgpool.conf names the servers. */
+/** Undefined for a static server list. */
 export function membersOf({ config, pathOf, workDir, log }: MemberFacts): Members | undefined {
   const { cluster_source, backends } = config();
   if (cluster_source === "static") return undefined;
@@ -46,7 +46,9 @@ function sourceOf({ config, pathOf }: Pick<MemberFacts, "config" | "pathOf">): S
   return config().cluster_source === "dns" ? dnsSource(config) : patroniSource(config, tls);
 }
 
-/** With the servers that the source names now. Rejects when it does not answer. */
+/**
+ * Returns the configuration with the discovered servers. Rejects if the source does not respond.
+ */
 export async function withServersNow(
   { config, settings }: Pick<Loaded, "config" | "settings">,
   pathOf: MemberFacts["pathOf"],
@@ -61,7 +63,7 @@ export async function withServersNow(
 
 const stops = ["SIGTERM", "SIGINT", "SIGQUIT"] as const;
 
-/** Waits until a server is known. False when the process is told to end before. */
+/** Waits until a server is discovered. False if a shutdown signal arrives first. */
 export async function findServers(
   members: Members | undefined,
   reread: () => void,

@@ -1,4 +1,4 @@
-/** The sockets of PCP, and what its commands do in this server. */
+/** The PCP listeners, and the server's implementation of PCP commands. */
 
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -28,7 +28,7 @@ import { holdingConns, ListenSockets } from "./process/listen_sockets.ts";
 import { whatIsWrong } from "./process/process_control.ts";
 import type { Watchdog } from "./watchdog/watchdog_service.ts";
 
-/** PCP listens as early as the port for clients does, so that a port in use ends the start at once. */
+/** Opened as early as the SQL port, so that a port conflict fails startup at once. */
 export async function openPcpSockets(
   transport: Transport,
   config: Config,
@@ -49,21 +49,19 @@ export type PcpParts = {
   readonly clients: ClientService;
   /** Also acts on the clients of older processes. */
   readonly act: ClientService["act"];
-  /** Carries out an order for a node, unless `pgpool upgrade` replaces this process. */
+  /** Rejects if `pgpool upgrade` is replacing this process. */
   readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
   /** Throws in the old process of an upgrade. */
   readonly requireReloadable: () => void;
   readonly cluster: ControlPlane;
   readonly recovery: OnlineRecovery;
   readonly process: ProcessControl & { readonly stopping: boolean };
-  /** Undefined without a watchdog. A command for the whole cluster is for this pgpool then. */
+  /** Undefined without a watchdog. Cluster-wide commands then apply locally. */
   readonly watchdog: Watchdog | undefined;
-  /** For questions to the PostgreSQL servers. */
   readonly world: ProbeWorld;
   readonly log: Log;
 };
 
-/** Serves the clients of PCP. */
 export function servePcp(
   sockets: ListenSockets,
   services: PcpServices,
@@ -92,14 +90,13 @@ export function servePcp(
   return server;
 }
 
-/** The answer to a wrong password comes after this time. */
 const WRONG_PASSWORD_MS = 1000;
 export const pauseForWrongPassword = (): Promise<void> =>
   new Promise((resolve) => setTimeout(resolve, WRONG_PASSWORD_MS));
 
 /**
- * Reads pcp.conf for each log-in, so that an edit takes effect at once. An asynchronous read would need a
- * thread of the runtime, and look-ups of host names take them all while the name server is silent.
+ * Reads pcp.conf at each login, so that edits apply at once. Synchronous, because DNS lookups
+ * exhaust the thread pool when the name server is unresponsive.
  */
 export async function readPasswords(path: string): Promise<Uint8Array> {
   try {
@@ -131,7 +128,8 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
     changes: () => history.changes,
     probe: (node) => probe(world, node),
     busyWith: () => {
-      // In a smart stop the end of the leader's failover may never be heard, and must not hinder a harder stop.
+      // During a smart shutdown the end of the leader's failover may never be reported. That must
+      // not block a faster shutdown.
       const ongoing = own.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
@@ -224,14 +222,14 @@ export async function carriedOut(
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });
 }
 
-/** A PostgreSQL server that does not answer within this time is shown as down. */
+/** On timeout the server is shown as down. */
 const PROBE_LIMIT_MS = 3_000;
 async function probe(world: ProbeWorld, node: NodeId): Promise<NodeProbe> {
   try {
     const { inRecovery } = await askNode(world, node, AbortSignal.timeout(PROBE_LIMIT_MS));
     return { pgStatus: "up", serverRole: inRecovery ? "standby" : "primary" };
   } catch (error) {
-    // A server that refuses the log-in runs.
+    // A server that rejects the login is still up.
     const pgStatus = failingOf(error) === "alive" ? "up" : "down";
     return { pgStatus, serverRole: "unknown" };
   }

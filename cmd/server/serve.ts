@@ -1,6 +1,6 @@
 /**
- * The server: reads the configuration, makes all parts, and serves until it is stopped. The code is in the
- * order of a start.
+ * The server: loads the configuration, creates all components, and runs until shutdown. The code is
+ * in startup order.
  */
 import { randomBytes } from "node:crypto";
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -116,7 +116,7 @@ class Server {
     });
   }
 
-  /** The configuration in force, with the servers that `cluster_source` has found. */
+  /** The current configuration, including servers discovered through `cluster_source`. */
   get #config(): Config {
     const loaded = this.#loaded;
     const places = this.#members?.places;
@@ -180,7 +180,7 @@ class Server {
     warnOfUnusedCache(config, log);
     this.#worlds.openPasswords(log);
     const transport = await openTransport(config, log, this.#options.predecessor?.sockets);
-    // This comes first, so that a start beside a running server fails before it changes any file.
+    // Bind first, so that a second instance fails before it changes any file.
     const sockets = sqlSocketsOf(transport, config, log);
     // With a watchdog clients are refused until this pgpool has joined the cluster, so that they try another
     // one. In an upgrade the old process still serves them.
@@ -199,7 +199,7 @@ class Server {
         return await this.#serveWith(log, opened);
       } finally {
         await http.close();
-        await pcpSockets.close(); // last, since PCP can ask for a harder stop
+        await pcpSockets.close(); // last, since PCP can escalate the shutdown
       }
     } catch (error) {
       await sockets.close();
@@ -207,7 +207,7 @@ class Server {
     }
   }
 
-  /** Makes all parts and serves until a stop. */
+  /** Creates all components and runs until shutdown. */
   async #serveWith(log: Log, opened: Opened): Promise<number> {
     const { sockets, pcpSockets, http, destination } = opened;
     const { predecessor } = this.#options;
@@ -504,14 +504,14 @@ class Server {
           );
           return true;
         } catch (error) {
-          // A lack of resources on this machine, such as descriptors, says nothing about that pgpool.
+          // Local resource exhaustion does not mean that the peer is down.
           return lackOf(error) !== undefined;
         }
       },
     });
   }
 
-  /** Without a state no server is in use yet. */
+  /** Without `state`, no server is in use yet. */
   #reread(log: Log, state?: ClusterState): void {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
@@ -532,7 +532,7 @@ class Server {
       login = this.#worlds.login(transport, tls, this.#worlds.hbaRules(log));
       backendWorld = this.#worlds.backend(transport, tls, log);
     } catch (error) {
-      this.#loaded = before; // a reload takes effect as a whole or not at all
+      this.#loaded = before; // a reload is atomic
       throw error;
     }
     this.#worlds.renewSecrets(log);
@@ -541,7 +541,7 @@ class Server {
   }
 }
 
-/** What is opened before the other parts are made. */
+/** Opened before the other components are created. */
 type Opened = {
   readonly transport: Transport;
   readonly sockets: SqlSockets;

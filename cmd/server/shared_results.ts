@@ -6,7 +6,7 @@ import { Memcached } from "../../proxy/cache/memcached.ts";
 import { SharedResults } from "../../proxy/cache/shared_results.ts";
 import type { EngineOptions } from "../../proxy/engine/engine.ts";
 
-/** Logs a warning when the query cache is on and the other settings do not allow its use. */
+/** Warns if the query cache is enabled but other settings prevent its use. */
 export function warnOfUnusedCache(config: Config, log: Log): void {
   const { memory_cache_enabled, backend_clustering_mode: mode, read_consistency } = config;
   if (!memory_cache_enabled) return;
@@ -16,7 +16,7 @@ export function warnOfUnusedCache(config: Config, log: Log): void {
     log.write("WARNING", 'the query cache is not used with read_consistency "strict"');
 }
 
-/** With `renew` (--clear-oidmaps) the results in memcached are not used. */
+/** `clear` (--clear-oidmaps) invalidates the results already in memcached. */
 export function sharedResults(
   config: Config,
   renew: boolean,

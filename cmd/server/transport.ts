@@ -1,4 +1,4 @@
-/** Chooses the implementation of sockets by the parameter `transport` and what the machine supports. */
+/** Selects the socket implementation from `transport` and platform support. */
 
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";

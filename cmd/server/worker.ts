@@ -1,6 +1,6 @@
 /**
- * A process that serves some of the clients (parameter `workers`). The main process accepts clients, reads
- * pgpool.conf, knows the status of the PostgreSQL servers, and writes the log.
+ * A worker process (`workers`). The main process accepts clients, reads pgpool.conf, tracks the
+ * backend status and writes the log.
  */
 import { joinedView } from "../../core/admin/joined_view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
@@ -50,14 +50,14 @@ export type WorkerFiles = {
 
 type Main = Calls<MainDuties>;
 
-/** Serves until the main process ends or closes the connection. */
+/** Runs until the main process exits or closes the connection. */
 export async function work(files: WorkerFiles): Promise<void> {
   // A signal for the whole process group is for the main process, which stops its workers.
   for (const signal of ["SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2"] as const) {
     process.on(signal, () => {});
   }
   for (const descriptor of Object.values(descriptors)) closeWhenRunning(descriptor);
-  endWithParent(); // also when this one hangs, and does not notice
+  endWithParent(); // works even if this process hangs
   const conn = await adoptDescriptor(descriptors.calls, { kind: "unix" }, new Uint8Array());
   let worker: Worker | undefined;
   const duties = {
@@ -75,13 +75,13 @@ export async function work(files: WorkerFiles): Promise<void> {
   await new Promise(() => {});
 }
 
-/** After a change is sent to the main process, those of this time are sent together. */
+/** Load changes within this interval after a report are coalesced. */
 const LOAD_TOLD_MS = 5;
 
 /** For messages that the main process logs already. */
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
 
-/** Sends messages to the main process. Those for which that is too far behind are lost, and counted. */
+/** Forwards messages to the main process. If its queue is full, they are dropped and counted. */
 function logWriterOf(main: Main, log: () => Log) {
   let lost = 0;
   return (lines: string, severity: LogSeverity): void => {
@@ -109,7 +109,7 @@ class Worker {
   #lastHold = 0;
   #told: AllReports | undefined;
   #given = 0;
-  /** The timer for the next changes, and whether there have been any. */
+  /** Rate-limits load reports. */
   #loadTimer: ReturnType<typeof setTimeout> | undefined;
   #isLoadOutdated = false;
   #toldActivity = 0;
@@ -149,7 +149,7 @@ class Worker {
     readonly files: WorkerFiles;
     readonly setup: WorkerSetup;
     readonly main: Main;
-    /** As it is now. */
+    /** Updated on reload. */
     readonly settings: { config: Config };
     readonly log: Log;
     readonly transport: ReturnType<typeof withKnownNames>;
@@ -305,7 +305,7 @@ class Worker {
     raw.watch(descriptors.clients, main.betweenMessages);
   }
 
-  /** What is known of all clients. Without an answer only those of this worker are shown. */
+  /** Reports from all workers. Without a response, only local clients are shown. */
   #ask(user: string, detail: Detail): AllReports | undefined {
     this.#told = this.#blockingRequest.ask({
       user,
@@ -319,7 +319,7 @@ class Worker {
     return this.#told;
   }
 
-  /** The counts must outlive this process. An idle one says nothing, so that it wakes nobody. */
+  /** The counters must outlive this process. An idle worker sends nothing, to avoid wakeups. */
   #tellCounts(): void {
     const activity = activityOf(this.#engine);
     if (activity === this.#toldActivity) return;
@@ -350,7 +350,7 @@ class Worker {
   }
 }
 
-/** SHOW commands that each worker can answer alone. The others need the reports of all workers. */
+/** SHOW commands that need no reports from other workers. */
 const aboutOne: readonly string[] = [
   "pool_version",
   "pool_status",
@@ -360,7 +360,7 @@ const aboutOne: readonly string[] = [
 
 const aboutClients: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
 
-/** What the statement needs of the other workers; undefined for nothing. */
+/** The report detail needed from other workers, if any. */
 function detailFor({ statement }: StatementFacts): Detail | undefined {
   if (statement.kind !== "show" || aboutOne.includes(statement.name)) return undefined;
   return aboutClients.includes(statement.name) ? "full" : "brief";

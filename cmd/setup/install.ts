@@ -1,7 +1,6 @@
 /**
- * `pgpool install` makes a directory in which scripts for Pgpool-II find what they expect: bin/ with all
- * its programs, etc/ with samples, and share/pgpool-II/. Run again, it updates the same directory. In etc/
- * it writes only files that end in `.sample`; the others are the operator's.
+ * `pgpool install` creates or updates the layout that scripts for Pgpool-II expect: bin/, etc/ and
+ * share/pgpool-II/. In etc/ it writes only `.sample` files, leaving the operator's files alone.
  */
 import {
   chmodSync,
@@ -61,10 +60,12 @@ export const installCommand: Command<typeof flags> = defineCommand({
   },
 });
 
-/** A file's name and its text. */
+/** File contents by name. */
 type TextFiles = Readonly<Record<string, string>>;
 
-/** Makes the directories, copies `binary` and writes the samples. Safe while the old binary runs. */
+/**
+ * Creates the directories, copies `binary` and writes the samples. Safe while the old binary runs.
+ */
 export function layOut(
   prefix: string,
   binary: string,
@@ -85,7 +86,10 @@ export function layOut(
   replaceText(join(share, "insert_lock.sql"), insertLockSql);
 }
 
-/** For psql, in each database whose INSERTs take turns by rows (core/sql/rewrite/insert_lock.ts). May be run again. */
+/**
+ * Idempotent psql script for each database that serializes INSERTs with row locks
+ * (core/sql/rewrite/insert_lock.ts).
+ */
 const insertLockSql = `-- The rows of this table stand for tables with serial columns. With insert_lock = on, in native
 -- replication and snapshot isolation, INSERTs into one of them take turns by its row. Without this
 -- table they lock their whole table.
@@ -132,7 +136,9 @@ function replaceText(path: string, text: string, mode = 0o644): void {
   });
 }
 
-/** Writes a new file and renames it: nobody reads half a file, and a running program is not overwritten. */
+/**
+ * Replaces atomically, so that readers see no partial file and a running binary is not overwritten.
+ */
 function replace(path: string, write: (temporary: string) => void): void {
   const temporary = `${path}.new.${process.pid}`;
   try {

@@ -1,6 +1,6 @@
 /**
- * `pgpool install-functions` makes the functions that online recovery calls in databases of the primary,
- * without the C library of the extension pgpool_recovery.
+ * `pgpool install-functions` creates the online recovery functions on the primary, without the C
+ * library of the pgpool_recovery extension.
  */
 import {
   recoveryExtensionSql,
@@ -62,7 +62,7 @@ const texts = {
   extension: "has the extension pgpool_recovery, left as it is",
 } as const;
 
-/** Makes the functions in one database, all of them or none. */
+/** Creates the functions in one transaction. */
 async function installFunctions(
   target: SqlTarget,
   login: SqlLogin,

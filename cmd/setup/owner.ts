@@ -8,7 +8,7 @@ import { userInfo } from "node:os";
 import { ownAccount } from "../cli/account.ts";
 import { CommandFailure } from "../cli/failure.ts";
 
-/** `switching` is true for root, who runs the programs as another user. */
+/** `switchesUser` is true for root, which runs the programs as another user. */
 export type Owner = {
   readonly name: string;
   readonly uid: number;
@@ -78,9 +78,9 @@ type RunOptions = {
 };
 
 /**
- * Runs a program as the owner and waits for its end. Output is stdout and stderr together. The program
- * has a process group of its own, which Ctrl-C at the terminal does not end. When `signal` is aborted the
- * group gets SIGTERM, and this rejects when the program has ended.
+ * Runs a program as the owner, and collects stdout and stderr together. It gets a new process
+ * group, so Ctrl-C does not reach it. Aborting `signal` sends SIGTERM to the group, and rejects
+ * after the program exits.
  */
 export function runAs(
   owner: Owner,
@@ -119,11 +119,11 @@ function killGroup(pid: number | undefined, signal: NodeJS.Signals): void {
   try {
     process.kill(-pid, signal);
   } catch {
-    // it has ended
+    // already exited
   }
 }
 
-/** A server looks for key files in $HOME, and another user may not enter the home directory of root. */
+/** Servers look for key files in $HOME, and other users cannot access root's. */
 const homeOf = (owner: Owner): Record<string, string> =>
   owner.switching ? { HOME: ownAccount(owner.uid)?.home ?? "/" } : {};
 

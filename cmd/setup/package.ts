@@ -1,6 +1,6 @@
 /**
- * `npm run package` makes two packages of dist/pgpool in dist/: a tarball with an installation, and a
- * Debian package that installs the same into /opt/pgpool.
+ * `npm run package` packages dist/pgpool as a tarball, and as a Debian package that installs to
+ * /opt/pgpool. Both are written to dist/.
  */
 import { execFileSync } from "node:child_process";
 import {
@@ -28,7 +28,7 @@ const architecture = process.arch === "x64" ? "amd64" : process.arch;
 /** Not "pgpool": Debian's pgpool2 conflicts with that name, so apt would remove Pgpool-II. */
 const debianName = "pgpool-ts";
 
-/** Makes the user who runs the service. The service is not started, as it has no configuration yet. */
+/** Creates the service user. The service is not started, since it has no configuration yet. */
 const afterInstallation = `#!/bin/sh
 set -e
 if [ "$1" = configure ] && ! getent passwd pgpool > /dev/null; then

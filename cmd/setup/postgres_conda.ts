@@ -19,10 +19,7 @@ import { canRun, runAs } from "./owner.ts";
 /** Programs that install packages from conda-forge, the quickest first. */
 const installers = ["micromamba", "mamba", "conda"];
 
-/**
- * The path of that PostgreSQL. For root it is outside of root's home directory, which the user who runs the
- * servers may not enter.
- */
+/** For root this is outside the home directory, which the server user cannot access. */
 export function condaFolder(env: NodeJS.ProcessEnv = process.env): string {
   const { HOME = homedir(), XDG_CACHE_HOME } = env;
   if (userInfo().uid === 0) return "/var/cache/pgpool/postgresql";
@@ -73,9 +70,9 @@ export async function makeCondaPostgres(
   }
 }
 
-/** Makes the link, unless another process was first: then what this one has installed is removed. */
+/** If another process created the link first, discards this installation. */
 function link(folder: string, made: string): void {
-  if (!existsSync(folder)) rmSync(folder, { force: true }); // a link whose target was removed
+  if (!existsSync(folder)) rmSync(folder, { force: true }); // dangling symlink
   try {
     symlinkSync(made, folder);
   } catch (error) {

@@ -15,9 +15,9 @@ export type PostgresInstall = {
   readonly major: number;
 };
 
-/** Folders to look in; tests replace them. */
+/** Replaced in tests. */
 type PostgresPlaces = {
-  /** Holds a directory for each major, as Debian's packages make it. */
+  /** Contains one directory per major version. */
   readonly debianRoot: string;
   /** The link to the PostgreSQL from conda-forge. */
   readonly condaFolder: string;
@@ -26,7 +26,7 @@ type PostgresPlaces = {
 type PostgresSearch = {
   readonly env?: NodeJS.ProcessEnv;
   readonly places?: PostgresPlaces;
-  /** Called with a line of text before an installation, which takes some time. */
+  /** Announces an installation, which is slow. */
   readonly say?: (line: string) => void;
   readonly signal?: AbortSignal;
 };

@@ -1,6 +1,6 @@
 /**
- * `pgpool setup`, or pgpool_setup, makes a test installation in the current directory, which must be empty:
- * PostgreSQL clusters, a pgpool, and scripts that start and stop them. It needs neither ssh nor a C
+ * `pgpool setup`, or pgpool_setup, creates a test installation in the current, empty directory:
+ * PostgreSQL clusters, a pgpool, and start and stop scripts. It needs neither ssh nor a C
  * extension.
  */
 import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
@@ -166,7 +166,7 @@ function portOf(text: string): number {
   throw new CommandFailure(`"${text}" is no port`, { exitCode: 1 });
 }
 
-/** Finds the programs and makes the directories. */
+/** Locates the programs and creates the directories. */
 async function prepare(
   site: cluster.Site,
   choice: SetupChoice,
@@ -215,7 +215,7 @@ async function requireReachable({ dir, owner }: cluster.Site): Promise<void> {
   });
 }
 
-/** Those directories in which the servers can make sockets. @throws CommandFailure when there is none */
+/** The directories where the servers can create sockets. @throws CommandFailure if there is none */
 async function writableDirs(
   site: cluster.Site,
   dirs: readonly string[],
@@ -316,7 +316,7 @@ const startJob = (site: cluster.Site, plan: files.SetupPlan): Job =>
     throw new CommandFailure("pgpool did not start", { detail, exitCode: 1 });
   });
 
-/** For modes in which each cluster is made by initdb. */
+/** For modes that run initdb for each cluster. */
 const standaloneJobs = (site: cluster.Site, plan: files.SetupPlan): readonly Job[] =>
   plan.postgresPorts.map((port, node) =>
     job(`making data${node} on port ${port}`, async () => {
@@ -457,13 +457,13 @@ async function stopPgpool(plan: files.SetupPlan): Promise<void> {
 
 const readyDeadlineMs = 30_000;
 
-/** The time limit for the start of pgpool, which a slow machine can raise by CHECK_TIME_WAIT. */
+/** Slow machines can raise the startup timeout with CHECK_TIME_WAIT. */
 function readyLimitMs({ CHECK_TIME_WAIT }: NodeJS.ProcessEnv): number {
   const seconds = Number(CHECK_TIME_WAIT);
   return Number.isFinite(seconds) && seconds > 0 ? seconds * 1000 : readyDeadlineMs;
 }
 
-/** Resolves when a pgpool answers on the port. The script `startall` calls this. */
+/** Resolves when pgpool responds on the port. Used by the `startall` script. */
 async function waitReady(port: number, whilePid: string | undefined): Promise<number> {
   const user = serverOwner(undefined).name;
   await cluster.waitFor(

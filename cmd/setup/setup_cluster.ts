@@ -1,6 +1,6 @@
 /**
- * The steps of `pgpool setup`: writes files for the user who runs the servers, and makes, copies and starts
- * clusters. The output of all programs goes to pgpool_setup.log.
+ * The steps of `pgpool setup`: writing files, and creating, copying and starting clusters. All
+ * program output goes to pgpool_setup.log.
  */
 import {
   appendFileSync,
@@ -39,7 +39,7 @@ import {
   standbySettingsName,
 } from "./setup_files.ts";
 
-/** The directory of the installation, the user who runs the servers, and the signal that ends the work. */
+/** The installation directory, the user who runs the servers, and the abort signal. */
 export type Site = {
   readonly dir: string;
   readonly owner: Owner;
@@ -48,7 +48,7 @@ export type Site = {
 
 export const logPath = (site: Site): string => join(site.dir, "pgpool_setup.log");
 
-/** Writes a file and gives it to the owner. */
+/** Writes a file owned by the server user. */
 export function put(site: Site, path: string, text: string, mode = 0o644): void {
   writeFileSync(path, text, { mode });
   chmodSync(path, mode);
@@ -81,7 +81,7 @@ export async function attempt(site: Site, argv: readonly [string, ...string[]]) 
   return ran;
 }
 
-/** Waits until `holds` returns true. Rejects at the deadline, with the last error of `holds`. */
+/** Polls until `condition` returns true. Rejects on timeout, with its last error. */
 export async function waitFor(
   what: string,
   holds: () => Promise<boolean>,
@@ -107,7 +107,9 @@ export async function waitFor(
   }
 }
 
-/** A PostgreSQL that the owner can run. `say` gets a line when it must be installed first. */
+/**
+ * Finds a PostgreSQL that the owner can run. `print` announces an installation if one is needed.
+ */
 export async function choosePostgres(
   site: Site,
   say: (line: string) => void,
@@ -122,9 +124,8 @@ export async function choosePostgres(
 }
 
 /**
- * A directory with a `pgpool` that the owner can run, and with the links to it: that of `binary`, else a
- * new one in the installation. The name must be `pgpool`, since scripts look for it. Without a `binary`,
- * one is compiled.
+ * Returns a directory with a `pgpool` that the owner can run, and its symlinks: that of `binary`,
+ * or else a new one. Scripts rely on the name `pgpool`. Compiles one if `binary` is undefined.
  */
 export async function choosePgpool(site: Site, binary: string | undefined): Promise<string> {
   if (binary?.endsWith("/pgpool") && existsSync(join(dirname(binary), "pcp_node_info"))) {
@@ -153,7 +154,7 @@ function linkOrCopy(from: string, to: string): void {
   }
 }
 
-/** Makes a cluster by initdb. Its settings are in a file that postgresql.conf includes. */
+/** Runs initdb. Settings go in a file that postgresql.conf includes. */
 export async function createCluster(site: Site, plan: SetupPlan, node: number): Promise<void> {
   const data = dataDir(plan, node);
   await must(site, [
@@ -189,7 +190,7 @@ function writeClusterFiles(site: Site, plan: SetupPlan, node: number): void {
   put(site, path, postgresSettings(plan, node), 0o600);
 }
 
-/** Starts a cluster and waits until it takes connections. */
+/** Starts a cluster and waits until it accepts connections. */
 export async function startCluster(site: Site, plan: SetupPlan, node: number): Promise<void> {
   const log = join(plan.dir, "log", `data${node}.log`);
   const data = dataDir(plan, node);
@@ -202,7 +203,7 @@ export async function startCluster(site: Site, plan: SetupPlan, node: number): P
   });
 }
 
-/** The last three lines of a log that match, in one; undefined when there are none. */
+/** The last three matching log lines, joined. Undefined if none match. */
 export function lastLines(path: string, pattern: RegExp): string | undefined {
   const text = existsSync(path) ? readFileSync(path, "utf8") : "";
   const found = text.split("\n").filter((line) => pattern.test(line));
@@ -224,8 +225,8 @@ function connectTo(plan: SetupPlan, port: number, database = "postgres") {
 }
 
 /**
- * Makes the database `test`, a password for the user, and the functions of online recovery, by the
- * extension where it is installed.
+ * Creates the `test` database, the user's password and the online recovery functions, using the
+ * extension if available.
  */
 export async function fillCluster(plan: SetupPlan, node: number): Promise<void> {
   const sql = await connectTo(plan, plan.postgresPorts[node] ?? 0);
@@ -266,7 +267,9 @@ export async function subscribe(plan: SetupPlan): Promise<void> {
   }
 }
 
-/** Makes a standby by pcp_recovery_node, whose exit code is 0 even when the server reports an error. */
+/**
+ * Checks the output, because pcp_recovery_node exits with 0 even if the server reports an error.
+ */
 export async function recoverNode(site: Site, plan: SetupPlan, node: number): Promise<void> {
   const call = `${plan.pgpoolBin}/pcp_recovery_node -w -h localhost -p ${plan.pcpPort} -U ${plan.user}`;
   const said = await must(site, ["sh", "-c", `PCPPASSFILE=${plan.dir}/pcppass ${call} -n ${node}`]);

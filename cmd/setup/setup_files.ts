@@ -1,11 +1,11 @@
 /**
- * The texts of the files of a test installation: configuration, scripts and notes. Test scripts written
- * for Pgpool-II's pgpool_setup search and edit these files, so some lines must keep their form.
+ * File templates for a test installation. Scripts written for Pgpool-II's pgpool_setup search and
+ * edit these files, so some lines must keep their format.
  */
 import { md5Hash, pcpMd5 } from "../../core/auth/password.ts";
 import { type ClusteringMode, replicates } from "../../core/base/state.ts";
 
-/** The letters of -m. */
+/** Values of -m. */
 export const setupModes: { readonly [letter: string]: ClusteringMode } = {
   s: "streaming_replication",
   r: "native_replication",
@@ -17,7 +17,7 @@ export const setupModes: { readonly [letter: string]: ClusteringMode } = {
 
 export type SetupMode = ClusteringMode;
 
-/** Decided before any file is made. Paths are absolute and need no quotes. */
+/** Computed before any file is created. Paths are absolute and need no quoting. */
 export type SetupPlan = {
   readonly dir: string;
   readonly mode: SetupMode;
@@ -37,7 +37,7 @@ export type SetupPlan = {
   readonly useRewind: boolean;
   readonly debug: boolean;
   readonly healthCheckTest: boolean;
-  /** The scripts of samples/ for failover and recovery, instead of the short ones made here. */
+  /** Use the failover and recovery scripts in samples/ instead of the short generated ones. */
   readonly useSamples: boolean;
 };
 
@@ -205,9 +205,9 @@ function scriptHead(plan: SetupPlan, purpose: string): string {
 }
 
 /**
- * Starts all servers, and ends when pgpool answers. Test scripts take out the line that starts pgpool, or
- * remove its -D, so that line must stand alone. Servers get none of the caller's descriptors, as a caller
- * may read the output to its end.
+ * Starts all servers and waits until pgpool responds. Test scripts remove the pgpool command or its
+ * -D, so it needs a separate line. Servers inherit no descriptors, since the caller may read the
+ * output until EOF.
  */
 export function startAll(plan: SetupPlan): string {
   const { dir, pgpoolBin, postgresBin, debug } = plan;
@@ -268,7 +268,7 @@ export const failoverScript = (plan: SetupPlan): string =>
     `${plan.postgresBin}/pg_ctl -D "$new_main_dir" promote`,
   )}`;
 
-/** follow_primary_command: lets a running standby replicate from the new primary, and attaches it. */
+/** follow_primary_command: points a running standby to the new primary, and attaches it. */
 export const followPrimaryScript = (plan: SetupPlan): string =>
   `${scriptHead(plan, "Run by pgpool for each standby after a failover: %d %h %p %D %m %H %M %P %r %R")}${lines(
     "node=$1 port=$3 data=$4 new_host=$6 new_port=$9",
@@ -308,14 +308,16 @@ const setPrimary = (plan: SetupPlan, data: string, source: string): readonly str
   "EOF",
 ];
 
-/** The first stage of online recovery. It lies in the data directories and runs on the primary or main node. */
+/**
+ * The first stage of online recovery. Installed in each data directory, and run on the primary or
+ * main node.
+ */
 export const baseBackupScript = (plan: SetupPlan): string =>
   replicates(plan) ? copyForReplay(plan) : copyAsStandby(plan);
 
 /**
- * Stops the old server and removes its data directory. A killed server may remain as a zombie: then nothing
- * waits for its end, and the lock file of its socket is removed, because a new server on that port would
- * not start.
+ * Stops the old server and removes its data directory. If it is a zombie, skips the wait and
+ * removes its socket lock file, which would block a new server on that port.
  */
 const removeOld = ({ postgresBin, socketDirs }: SetupPlan): readonly string[] => [
   'pid=$(head -n 1 "$dest/postmaster.pid" 2> /dev/null)',
@@ -367,7 +369,7 @@ const copyForReplay = (plan: SetupPlan): string =>
     'touch "$dest/recovery.signal"',
   )}`;
 
-/** Starts the recovered server. It lies in the data directories and runs on the primary. */
+/** Starts the recovered server. Installed in each data directory, and run on the primary. */
 export const remoteStartScript = (plan: SetupPlan): string =>
   `${scriptHead(plan, "HOST DATA_DIR: starts the recovered cluster.")}${lines(
     `${plan.postgresBin}/pg_ctl -D "$2" -w -l "${plan.dir}/log/$(basename "$2").log" start >/dev/null 2>&1 </dev/null`,
@@ -384,7 +386,7 @@ export const scriptSettings = (plan: SetupPlan): string =>
     `PCP_PORT=${plan.pcpPort}`,
     `PCP_USER=${plan.user}`,
     `export PCPPASSFILE=${plan.dir}/pcppass`,
-    // $0 lies in the data directory of one server, and $3 is that of the recovered one.
+    // $0 is in the source server's data directory, and $3 is the recovered server's.
     `ARCHIVE_DIR=${plan.dir}/archivedir/$(basename "$(dirname "$0")")`,
     `RECOVERED_ARCHIVE_DIR=${plan.dir}/archivedir/$(basename "\${3:-}")`,
     `SSH=${plan.dir}/etc/ssh_here`,

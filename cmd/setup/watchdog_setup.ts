@@ -1,7 +1,6 @@
 /**
- * `pgpool watchdog setup`, or watchdog_setup, makes a test installation of several pgpools with a watchdog
- * and the same PostgreSQL clusters, in the current directory, which must be empty. It calls pgpool_setup
- * for each pgpool.
+ * `pgpool watchdog setup`, or watchdog_setup, creates a test watchdog cluster in the current, empty
+ * directory. It runs pgpool_setup for each pgpool, and all share the same PostgreSQL clusters.
  */
 import { spawn } from "node:child_process";
 import {
@@ -190,7 +189,7 @@ async function setUp(choice: WatchdogChoice, dir: string, call: Invocation): Pro
   return 0;
 }
 
-/** Runs pgpool_setup in a directory of its own. Only the first pgpool makes clusters. */
+/** Runs pgpool_setup in a subdirectory. Only the first pgpool creates clusters. */
 async function setUpOne(
   choice: WatchdogChoice,
   dir: string,

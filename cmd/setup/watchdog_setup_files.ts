@@ -51,9 +51,9 @@ function delegateSettings(address: string): readonly string[] {
   return [name, ...nothing, "arping_path = '/bin'"];
 }
 
-/** The script of another pgpool than the first, without the lines that start or stop clusters. */
+/** Removes the lines that start or stop clusters, for all pgpools but the first. */
 export function withoutClusters(script: string, dir: string): string {
-  // The path of the installation may also hold a name such as data0.
+  // The installation path may itself contain a name such as data0.
   return script
     .split("\n")
     .filter((line) => !/\bdata\d/.test(line.replaceAll(dir, "")))

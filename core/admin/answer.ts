@@ -1,4 +1,4 @@
-/** SHOW commands that pgpool answers itself, such as SHOW pool_nodes, and PGPOOL SHOW, SET and RESET. */
+/** Executes admin commands: SHOW pool_nodes and the like, and PGPOOL SHOW, SET and RESET. */
 
 import { PgpoolError } from "../base/errors.ts";
 import type { Config } from "../config/schema.ts";
@@ -39,17 +39,17 @@ const SHOWS = {
 
 export type PoolShowName = keyof typeof SHOWS;
 
-/** Whether pgpool itself answers `SHOW name`. The parser has put the name into lower case. */
+/** Whether pgpool handles `SHOW name` itself. The parser has already lowercased the name. */
 export const isPoolShowName = (name: string): name is PoolShowName => Object.hasOwn(SHOWS, name);
 
 export type AdminCommand =
   | { readonly kind: "pool_show"; readonly name: PoolShowName }
-  // Not EXPLAIN ROUTE: only the session knows the answer.
+  // EXPLAIN ROUTE is excluded because it needs session state.
   | Exclude<PgpoolCommand, { kind: "explain_route" }>;
 
 export type AdminAnswer =
   | { readonly kind: "table"; readonly table: Table }
-  /** `config` is the session's new configuration. `notice` is sent if the client wants notices. */
+  /** `config` is the session's new configuration. `notice` is subject to client_min_messages. */
   | {
       readonly kind: "done";
       /** The command tag in CommandComplete: SET or RESET. */
@@ -60,7 +60,7 @@ export type AdminAnswer =
   /** To be logged as FRONTEND_ERROR. */
   | { readonly kind: "error"; readonly error: PgpoolError };
 
-/** Does not throw for a mistake in the command: the answer is an error then. */
+/** Returns an error response for an invalid command instead of throwing. */
 export function answerAdmin(command: AdminCommand, view: AdminView): AdminAnswer {
   try {
     return answer(command, view);
@@ -102,14 +102,14 @@ const done = (tag: "SET" | "RESET", config: Config, notice?: string): AdminAnswe
   notice,
 });
 
-/** The notice of an answer, if the client wants it. */
+/** The NoticeResponse, unless client_min_messages suppresses it. */
 function noticeOf(answer: AdminAnswer): Uint8Array | undefined {
   if (answer.kind !== "done" || answer.notice === undefined) return undefined;
   if (!isToldToClient("NOTICE", answer.config.client_min_messages)) return undefined;
   return noticeResponse({ severity: "NOTICE", code: "00000", message: answer.notice });
 }
 
-/** The answer as messages, all but the ReadyForQuery, which always says `I` here. */
+/** Encodes all messages except ReadyForQuery, whose status is always `I` here. */
 export function encodeAnswer(answer: AdminAnswer): Uint8Array {
   switch (answer.kind) {
     case "table":

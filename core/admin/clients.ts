@@ -1,12 +1,9 @@
-/**
- * Clients and their server connections in one shape, whether a client has a place with connections of
- * its own or shares them with others (`pool_mode`).
- */
+/** A uniform view of clients and their server connections across pool modes. */
 
 import type { AdminView, ProcessView } from "./view.ts";
 
 export type Client = {
-  /** The number by which SHOW pool_processes or SHOW pool_clients lists the client. */
+  /** The client's pool_pid in SHOW pool_processes or SHOW pool_clients. */
   readonly pid: number;
   readonly database: string;
   readonly user: string;
@@ -21,7 +18,7 @@ export type Client = {
   readonly status: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: number; readonly text: string }[];
-  /** The server processes to which it has a connection now. */
+  /** The server processes it is currently connected to. */
   readonly servers: readonly { readonly node: number; readonly pid: number }[];
 };
 
@@ -58,7 +55,7 @@ function placed({ pid, status, pools }: ProcessView): readonly Client[] {
   ];
 }
 
-/** The connections to one server that one user has to one database. */
+/** Connection counts per database, user and node. */
 type Connections = {
   readonly database: string;
   readonly user: string;
@@ -70,7 +67,7 @@ type Connections = {
 export function connectionsOf(view: AdminView): readonly Connections[] {
   const found: { -readonly [K in keyof Connections]: Connections[K] }[] = [];
   const owners = new Map<string, Map<string, typeof found>>();
-  /** By node. Connections that follow each other mostly have the same owner. */
+  /** Indexed by node. Consecutive connections usually have the same database and user. */
   let latest: typeof found = [];
   let database: string | undefined;
   let user: string | undefined;
@@ -113,13 +110,12 @@ export function connectionsOf(view: AdminView): readonly Connections[] {
 type Waiter = {
   readonly database: string;
   readonly user: string;
-  /** How many of them there are. */
   readonly count: number;
-  /** How long the first has waited, in milliseconds. */
+  /** The longest current wait. */
   readonly longestMs: number;
 };
 
-/** Clients that wait for a place, for a shared server connection, or for RESUME. */
+/** Clients waiting for a slot, a pooled server connection, or RESUME. */
 export const waitersOf = (view: AdminView, now: number): readonly Waiter[] => [
   ...view.waiting().map(({ database, user, since }) => {
     return { database, user, count: 1, longestMs: Math.max(0, now - since) };

@@ -1,4 +1,4 @@
-/** The commands of the console, which are those of PgBouncer. */
+/** Parses the PgBouncer-compatible admin console commands. */
 
 import { PgpoolError } from "../base/errors.ts";
 
@@ -12,7 +12,7 @@ export type ConsoleShow = (typeof consoleShows)[number];
 export const databaseActions = [
   ...(["pause", "resume", "disable", "enable", "kill", "reconnect", "wait_close"] as const),
 ] as const;
-/** `withdraw_pause` is no command. It ends the pause of all databases, but not of those that were paused by name. */
+/** `withdraw_pause` is internal. It lifts the global pause but not per-database pauses. */
 export type DatabaseAction = (typeof databaseActions)[number] | "withdraw_pause";
 const needsDatabase: readonly DatabaseAction[] = ["disable", "enable", "kill"];
 
@@ -24,7 +24,7 @@ export type ConsoleCommand =
       /** Undefined for all databases. */
       readonly database: string | undefined;
     }
-  /** `client`: the number that SHOW CLIENTS has in its column `id`. */
+  /** `client` is the `id` column of SHOW CLIENTS. */
   | { readonly kind: "kill_client"; readonly client: number }
   | { readonly kind: "reload" }
   | { readonly kind: "shutdown"; readonly waits: boolean };

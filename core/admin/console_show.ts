@@ -1,4 +1,4 @@
-/** PgBouncer's SHOW commands: its columns and types, filled with what there is here. */
+/** PgBouncer's SHOW commands, with its column names and types. */
 
 import { primaryOrMain } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
@@ -12,10 +12,10 @@ import { pgpoolShowAll } from "./pgpool_show.ts";
 import { INT4, INT8, NUMERIC, type Table, TEXT } from "./table.ts";
 import type { AdminView, DatabaseTraffic } from "./view.ts";
 
-/** The facts for SHOW MEM and SHOW DNS_HOSTS, which are not in the `AdminView`. */
+/** Data for SHOW MEM and SHOW DNS_HOSTS that `AdminView` lacks. */
 export type ConsoleFacts = {
   readonly now: number;
-  /** Bytes in use and reserved, by what they are for. */
+  /** Used and reserved bytes by category. */
   readonly memory: readonly {
     readonly name: string;
     readonly used: number;
@@ -28,7 +28,7 @@ export type ConsoleFacts = {
 type Value = string | number | undefined;
 type Row = readonly Value[];
 
-/** The columns with their types, and what prints one. */
+/** Column names and type OIDs. */
 type Shape = readonly (readonly [name: string, type: number])[];
 
 const table = (shape: Shape, rows: readonly Row[]): Table => ({
@@ -153,12 +153,12 @@ type Server = {
   readonly pid: number;
   readonly openedAt: number;
   readonly isIdle: boolean;
-  /** The client that has this connection now. */
+  /** The client currently using this connection. */
   readonly client?: number;
   readonly applicationName?: string;
 };
 
-/** Each connection to a server, in use or kept. */
+/** All server connections, active or idle. */
 const servers = (view: AdminView): readonly Row[] =>
   [...ownServers(view), ...sharedServers(view)].map((server) => {
     const { user, database, node, pid, client, applicationName = "" } = server;
@@ -201,10 +201,7 @@ function sharedServers(view: AdminView): readonly Server[] {
 
 type Owner = { readonly database: string; readonly user: string };
 
-/**
- * Every pair of user and database that has connections or waits for one. PgBouncer calls such a pair a
- * pool.
- */
+/** Every database/user pair with connections or clients. PgBouncer calls such a pair a pool. */
 function owners(view: AdminView): readonly Owner[] {
   const found = new Map<string, Owner>();
   const all = [...connectionsOf(view), ...clientsOf(view), ...view.waiting()];
@@ -240,7 +237,7 @@ function pools(view: AdminView, { now }: ConsoleFacts): Table {
   return table(shape, rows);
 }
 
-/** Databases that clients have used since the start, or that an operator has paused or disabled. */
+/** Databases used since startup, or paused or disabled by an operator. */
 const databaseNames = (view: AdminView): readonly string[] =>
   distinct([
     ...view.times().databases.keys(),
@@ -280,7 +277,7 @@ function databases(view: AdminView): Table {
     ...int4s("pool_size", "min_pool_size", "reserve_pool"),
     ...texts("pool_mode"),
     ...int4s("max_connections", "current_connections", "paused", "disabled"),
-    // PgBouncer 1.7 and before had this column, and exporters of that time read it.
+    // For old exporters, which read this column of PgBouncer 1.7 and earlier.
     ...int4s("reserve_pool_size"),
   ];
   return table(shape, rows);
@@ -313,7 +310,7 @@ function lists(view: AdminView): Table {
   );
 }
 
-// ---------------------------------------------------------------- numbers
+// ---------------------------------------------------------------- statistics
 
 const microseconds = (ms: number): number => Math.round(ms * 1000);
 
@@ -323,7 +320,7 @@ const totalsOf = (traffic: DatabaseTraffic): readonly number[] => [
   ...[traffic.transactionMs, traffic.queryMs, traffic.waitMs].map(microseconds),
 ];
 
-/** Counts and bytes of a second; times of one transaction, one query and one second. */
+/** Counts, bytes and wait time per second; mean time per transaction and per query. */
 function averagesOf(traffic: DatabaseTraffic | undefined): readonly number[] {
   if (traffic === undefined) return [0, 0, 0, 0, 0, 0, 0];
   const { transactions, queries, received, sent } = traffic;
@@ -413,7 +410,7 @@ function sumOf(all: readonly DatabaseTraffic[]): DatabaseTraffic {
 
 // ---------------------------------------------------------------- settings
 
-/** The settings by their names in pgpool, most of which are the same in PgBouncer. */
+/** Uses pgpool's parameter names, most of which match PgBouncer's. */
 const settings = (view: AdminView): readonly Row[] =>
   pgpoolShowAll(view.config).rows.map(([name = "", value]): Row => {
     const row = rowOf(name.replace(/\d+$/, "")) ?? rowOf(name);

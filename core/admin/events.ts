@@ -1,4 +1,4 @@
-/** The last events of the cluster, found by comparing each snapshot with the one before. */
+/** Recent cluster events, derived by comparing consecutive snapshots. */
 
 import { type BackendNode, type ClusterState, changeOf, type NodeId } from "../base/state.ts";
 
@@ -10,7 +10,7 @@ export type ClusterEvent = {
   readonly text: string;
 };
 
-/** The changes that an operator would ask about: statuses, and who is the primary. */
+/** Node status changes and primary changes. */
 export function eventsBetween(
   before: ClusterState,
   after: ClusterState,
@@ -35,15 +35,15 @@ const nameOf = ({ id, hostname, port }: BackendNode): string => `node ${id} (${h
 
 const EVENTS_MAX = 50;
 
-/** Counted since the start. */
+/** Counters since startup. */
 export type ClusterChanges = {
-  /** Nodes that were in use and are no longer. */
+  /** Nodes that went out of service. */
   readonly lostNodes: number;
-  /** Primaries that have followed another server. */
+  /** Primary changes. */
   readonly primaries: number;
 };
 
-/** The last events, oldest first. */
+/** Recent events, oldest first. */
 export class EventHistory {
   #state: ClusterState;
   #events: readonly ClusterEvent[] = [];
@@ -63,7 +63,7 @@ export class EventHistory {
     return this.#changes;
   }
 
-  /** Compares the new state with the last one and keeps what has changed. */
+  /** Records the differences from the previous state. */
   note(state: ClusterState, at: number): void {
     const events = eventsBetween(this.#state, state, at);
     const { lost } = changeOf(this.#state, state);

@@ -1,8 +1,8 @@
 /**
- * Commands that pgpool answers, such as SHOW pool_nodes, within a query string of several statements. When
- * the string also has statements for the servers, each of these commands is replaced by a SELECT that
- * returns pgpool's answer, and the servers run the whole string. So the client gets all answers in order,
- * and all statements run in one transaction.
+ * Handles admin commands, such as SHOW pool_nodes, in a multi-statement query. If the query also
+ * contains ordinary SQL, each command is replaced by SQL that produces the same response, and the
+ * servers run the whole string. This keeps responses in order and all statements in one
+ * transaction.
  */
 
 import type { StatementFacts } from "../sql/analysis/facts.ts";
@@ -17,25 +17,23 @@ import type { Table } from "./table.ts";
 export type TextPart = {
   readonly sql: string;
   readonly facts: StatementFacts;
-  /** Whether pgpool answers it. */
+  /** Whether pgpool executes it. */
   readonly isOwn: boolean;
 };
 
-/** The longest query string that is searched for such commands. */
+/** Longer query strings are not searched for admin commands. */
 const TEXT_LENGTH_MAX = 1024 * 1024;
 const names = /pgpool|pool_/i;
 
-/** Whether pgpool answers the statement: SHOW pool_nodes and the like, or a PGPOOL command. */
+/** True for SHOW pool_nodes and the like, and for PGPOOL commands. */
 export const isAnsweredByPgpool = ({ statement, multiStatement }: StatementFacts): boolean =>
   statement.kind === "pgpool" || (!multiStatement && isPoolShow(statement));
 
-/** A quick test for every statement, before `partsToAnswer` looks closer. */
+/** Cheap check that runs on every statement before `splitAdminQuery`. */
 export const mayHoldOwn = ({ statement, multiStatement }: StatementFacts): boolean =>
   multiStatement || statement.kind === "unparsable" || statement.kind === "pgpool";
 
-/**
- * The statements of the query string if there are several and pgpool answers one of them; else undefined.
- */
+/** Splits a multi-statement query. Returns undefined unless it contains an admin command. */
 export function partsToAnswer(
   sql: string,
   { statement }: StatementFacts,
@@ -55,8 +53,8 @@ export function partsToAnswer(
 }
 
 /**
- * For a query string without statements for the servers: the answers up to the first error, without
- * ReadyForQuery.
+ * Encodes the responses up to the first error, without ReadyForQuery. Returns undefined if any
+ * statement needs a server.
  */
 export function answersAlone(
   answers: readonly (AdminAnswer | undefined)[],
@@ -77,7 +75,7 @@ export function answersAlone(
   return all;
 }
 
-/** The query string for the servers. `answers` has an answer for each statement that pgpool answers. */
+/** Builds the query string for the servers. `responses` has an entry for each admin command. */
 export function textForServers(
   parts: readonly TextPart[],
   answers: readonly (AdminAnswer | undefined)[],
@@ -90,13 +88,13 @@ export function textForServers(
     .join(";\n");
 }
 
-/** A statement to which a server gives this answer. */
+/** SQL that makes a server produce this response. */
 function sameAnswer(answer: AdminAnswer): string {
   switch (answer.kind) {
     case "table":
       return selectOf(answer.table);
     case "done":
-      // The setting has no effect, and ends with the transaction.
+      // A dummy setting that lasts only for the transaction.
       return answer.tag === "RESET"
         ? "RESET pgpool.command"
         : `SET LOCAL pgpool.command = ${literal(answer.tag)}`;

@@ -1,4 +1,4 @@
-/** Joins the views of several worker processes, each of which serves some of the clients, into one. */
+/** Merges the admin views of the worker processes. */
 import type { NodeId } from "../base/state.ts";
 import type {
   AdminView,
@@ -16,9 +16,9 @@ import type {
   WaitingView,
 } from "./view.ts";
 
-/** The view of one process, as plain values. */
+/** A serializable snapshot of one worker's view. */
 export type WorkerReport = {
-  /** `index` is the number of the place among the places of all processes. */
+  /** `index` is the slot number across all workers. */
   readonly places: readonly { readonly index: number; readonly process: ProcessView }[];
   readonly sharingClients: readonly SharingClientView[];
   readonly serverPools: readonly ServerPoolView[];
@@ -33,7 +33,7 @@ export type WorkerReport = {
   readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
 };
 
-/** The view of one process with the clients of all processes. `reports` includes that process. */
+/** Extends the local view with the clients of all workers. `reports` includes the local process. */
 export function joinedView(own: AdminView, reports: readonly WorkerReport[]): AdminView {
   const all = <T>(of: (report: WorkerReport) => readonly T[]) => reports.flatMap(of);
   return {
@@ -56,7 +56,7 @@ export function joinedView(own: AdminView, reports: readonly WorkerReport[]): Ad
   };
 }
 
-/** The counts of all processes that have ended, as one report. */
+/** Combines the counters of exited workers into one report. */
 export function formerReport(reports: readonly WorkerReport[]): WorkerReport {
   const usage = sumOf<ProcessUsage>(reports.map((report) => report.usage));
   const [most = []] = reports.map(({ nodes }) => nodes).sort((a, b) => b.length - a.length);
@@ -92,7 +92,6 @@ const joinedRefusals = (reports: readonly WorkerReport[]): ReadonlyMap<string, n
 
 type Numbers = { readonly [index: number]: number };
 
-/** Adds up the numbers at each index. */
 function added(lists: readonly Numbers[]): Numbers {
   const sums: number[] = [];
   for (const list of lists) {
@@ -124,7 +123,7 @@ function joinedMaps<V>(
   return joined;
 }
 
-/** Each process has a pool of its own for the same user, database and server. */
+/** Each worker has a separate pool for the same user, database and node. */
 function joinedPools(pools: readonly ServerPoolView[]): readonly ServerPoolView[] {
   const named = pools.map((pool) => {
     return new Map([[JSON.stringify([pool.node, pool.database, pool.user]), pool]]);
@@ -160,7 +159,7 @@ const joinedHistogram = (all: readonly Histogram[]): Histogram => ({
   sum: all.reduce((total, { sum }) => total + sum, 0),
 });
 
-/** Each process knows all failed log-ins, but only its own waiting clients. */
+/** Each worker sees all failed logins, but only its own waiting clients. */
 function joinedDelays(all: readonly LoginDelaysView[]): LoginDelaysView {
   const origins = all.map((view) => {
     return new Map(view.origins.map((each) => [JSON.stringify([each.user, each.address]), each]));

@@ -1,17 +1,17 @@
-/** A metric of Prometheus: a name with one or more values. */
+/** Prometheus metric types. */
 
 export type Labels = { readonly [name: string]: string | number };
 export type Sample = {
   readonly labels: Labels;
   readonly value: number;
-  /** Behind the name of the metric: `_bucket`, `_sum` or `_count` of a histogram. */
+  /** Appended to a histogram's name: `_bucket`, `_sum` or `_count`. */
   readonly suffix?: string;
 };
 
 export type Metric = {
   readonly name: string;
   readonly help: string;
-  /** `untyped`: its name is older than the rules for names of counters and gauges. */
+  /** `untyped` is for names that predate the naming conventions for counters and gauges. */
   readonly type: "counter" | "gauge" | "histogram" | "untyped";
   readonly samples: readonly Sample[];
 };

@@ -1,4 +1,4 @@
-/** The metrics for Prometheus, made from one view of the server. */
+/** Builds Prometheus metrics from an `AdminView`. */
 
 import { isLive, roleOf } from "../base/state.ts";
 import { routeReasons } from "../routing/reasons.ts";
@@ -9,16 +9,12 @@ import { exporterMetrics } from "./metrics_exporter.ts";
 import { type WatchdogFacts, watchdogMetrics } from "./metrics_watchdog.ts";
 import type { AdminView, Histogram } from "./view.ts";
 
-/** Facts about the process. */
 export type ProcessFacts = {
   /** Milliseconds since the epoch. */
   readonly now: number;
   readonly cpuSeconds: number;
   readonly residentBytes: number;
-  /**
-   * When the certificate that clients see expires, in milliseconds since the epoch. Undefined without a
-   * certificate.
-   */
+  /** Expiry of the client-facing certificate, if any, in milliseconds since the epoch. */
   readonly certificateEnds: number | undefined;
   readonly changes: ClusterChanges;
   /** Undefined without a watchdog. */
@@ -108,7 +104,7 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
   ];
 }
 
-/** Why a log-in fails, by SQLSTATE. */
+/** Login failure causes by SQLSTATE. */
 const CAUSES: { readonly [sqlstate: string]: string } = {
   "08006": "server_unreachable",
   "08P01": "protocol_violation",

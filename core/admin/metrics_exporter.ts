@@ -1,6 +1,6 @@
 /**
- * The metrics of pgpool2_exporter, which reads them from SHOW commands. They have the same names, so that
- * dashboards and alerts for that exporter keep working.
+ * Metrics under the names of pgpool2_exporter, which derives them from SHOW commands, so that
+ * existing dashboards and alerts keep working.
  */
 
 import type { Labels, Metric, Sample } from "./metric.ts";
@@ -155,12 +155,12 @@ function frontendMetrics(view: AdminView): readonly Metric[] {
 }
 
 /**
- * With more client places than this there are no metrics for each client. Thousands of lines that change
- * with every client would cost more than all others, here and in Prometheus.
+ * Per-slot metrics are omitted above this many used slots. Their cardinality and churn would
+ * dominate the cost, both here and in Prometheus.
  */
 const SINGLE_PLACES_MAX = 200;
 
-/** Places for server connections: `max_pool` for each client place and each server. */
+/** Server connection usage. Capacity is `max_pool` per client slot and node. */
 function backendMetrics(view: AdminView): readonly Metric[] {
   const nodes = view.cluster.nodes.length;
   const perProcess = view.config.max_pool * nodes;
@@ -192,7 +192,7 @@ function backendMetrics(view: AdminView): readonly Metric[] {
   ];
 }
 
-/** A line for each connection of one client's place. */
+/** One sample per connection of a client slot. */
 const placesOf =
   (nodes: number) =>
   ({ pid, pools }: ProcessView): readonly Sample[] =>

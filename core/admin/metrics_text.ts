@@ -1,6 +1,6 @@
 /**
- * Writes metrics in the text format 0.0.4 of Prometheus. Thousands of clients make thousands of lines every
- * few seconds, so this avoids intermediate values.
+ * Writes the Prometheus text format 0.0.4. Avoids intermediate allocations, since each scrape can
+ * have thousands of lines.
  */
 
 import type { Labels, Metric } from "./metric.ts";
@@ -29,7 +29,7 @@ function labelsText(labels: Labels): string {
 
 const special = /[\\\n"]/;
 
-/** Names of users and databases may have any character. */
+/** User and database names may contain any character. */
 const escaped = (value: string): string =>
   special.test(value)
     ? value.replaceAll("\\", "\\\\").replaceAll("\n", "\\n").replaceAll('"', '\\"')

@@ -1,10 +1,10 @@
-/** The watchdog's cluster, as this member sees it. */
+/** Watchdog cluster metrics, as seen by the local node. */
 
 import type { Metric, Sample } from "./metric.ts";
 
-/** The part of the watchdog's PCP answer that the metrics use. */
+/** The subset of the PCP watchdog response that the metrics use. */
 export type WatchdogFacts = {
-  /** The node that answers is the first. */
+  /** The local node is first. */
   readonly nodes: readonly {
     readonly id: number;
     readonly nodeName: string;

@@ -1,6 +1,4 @@
-/**
- * Reads the value of a parameter from a Config, by the parameter's name and, where it has one, its index.
- */
+/** Reads a parameter value from a Config by name and optional node index. */
 
 import { formatBackendFlag } from "../config/flag.ts";
 import { INDEX_MAX, type IndexKind, type Row, type Value } from "../config/parameters/param.ts";
@@ -54,7 +52,7 @@ export const isNodeParam = (name: string): name is NodeParamName =>
 /** Highest index the parameter may have. */
 export const indexMax = (name: NodeParamName): number => INDEX_MAX[params[name].perNode];
 
-/** The initial value in an unused slot. */
+/** Returns the default for an unused slot. */
 export function nodeValue(config: Config, name: NodeParamName, index: number): Value {
   const row: Row = params[name];
   switch (params[name].perNode) {
@@ -87,7 +85,7 @@ export function usedIndexes(config: Config, kind: IndexKind): readonly number[] 
   }
 }
 
-/** The value of a parameter that has one for the whole program; undefined for other names. */
+/** The value of a global parameter; undefined for other names. */
 export function scalarValue(config: Config, name: string): Value | undefined {
   const row = rowOf(name);
   if (row === undefined || (row.perNode !== undefined && row.indexFree !== true)) return undefined;

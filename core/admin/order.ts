@@ -1,6 +1,6 @@
 /**
- * The order of the rows in SHOW pool_status and PGPOOL SHOW ALL is that of Pgpool-II, on which clients may
- * rely. The text of each row comes from the tables of parameters.
+ * Row order of SHOW pool_status and PGPOOL SHOW ALL. It matches Pgpool-II because clients may rely
+ * on it. Row contents come from the parameter definitions.
  */
 
 const words = (text: string): readonly string[] => text.trim().split(/\s+/);
@@ -48,7 +48,7 @@ memqcache_no_cache_hits memqcache_cache_hits cache_safe_memqcache_table_list
 cache_unsafe_memqcache_table_list backends
 `);
 
-/** PGPOOL SHOW ALL, after the groups; parameters of our own follow. */
+/** PGPOOL SHOW ALL, after the groups. Parameters that Pgpool-II lacks come last. */
 export const SHOW_ALL_ORDER = words(`
 allow_multiple_failover_requests_from_node track_table_mutation_cold_start_duration
 dml_adaptive_object_relationship_list failover_if_affected_tuples_mismatch

@@ -77,7 +77,7 @@ const items = (rows: readonly ItemRow[]): Table => ({
   rows,
 });
 
-/** First the values without index, for names that have one, then index by index. */
+/** Unindexed defaults first, then the values for each index. */
 function groupRows(config: Config, names: readonly NodeParamName[]): readonly ItemRow[] {
   const indexFree = names.flatMap((name): readonly ItemRow[] => {
     const row: Row = params[name];
@@ -113,7 +113,7 @@ function indexedValue(config: Config, name: string): string {
       detail: `allowed index is between 0 and ${indexMax(base)}`,
     });
   }
-  refusing(() => targetOf(name)); // a per-node name with something else than digits after it
+  refusing(() => targetOf(name)); // throws for a per-node name with a non-numeric suffix
   throw new NoSuchParameter(`config variable "${name}" not found`);
 }
 

@@ -1,6 +1,6 @@
 /**
- * Hides what a client may not see of other sessions. As in pg_stat_activity, statements and addresses are
- * visible to superusers, to members of pg_read_all_stats, and to the sessions' own user.
+ * Redacts other users' sessions. As in pg_stat_activity, statements and addresses are visible only
+ * to superusers, members of pg_read_all_stats, and the session's user.
  */
 import type { LoginDelaysView, PoolView, ProcessView, SharingClientView } from "./view.ts";
 
@@ -22,7 +22,7 @@ export const loginDelaysSeenBy = (user: string, delays: LoginDelaysView): LoginD
   origins: delays.origins.filter((origin) => origin.user === user),
 });
 
-/** Keeps the fields that everybody may see, and hides all others. */
+/** Copies only the public fields. */
 const veiled = (pool: PoolView): PoolView => ({
   database: pool.database,
   user: pool.user,

@@ -1,4 +1,4 @@
-/** SHOW pool_login_delays: users whose next log-in from an address has to wait after failed ones. */
+/** SHOW pool_login_delays: user/address pairs that are throttled after failed logins. */
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, LoginDelayView } from "./view.ts";
 

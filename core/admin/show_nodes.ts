@@ -1,6 +1,6 @@
 /**
- * SHOW pool_nodes, pool_backend_stats and pool_health_check_stats with one row for each node, and SHOW
- * pool_route_stats, which Pgpool-II does not have, with one row for each node and reason.
+ * SHOW pool_nodes, pool_backend_stats and pool_health_check_stats (one row per node), and SHOW
+ * pool_route_stats (one row per node and reason; not in Pgpool-II).
  */
 
 import { type BackendNode, isLive, roleOf } from "../base/state.ts";
@@ -9,13 +9,11 @@ import { routeReasons } from "../routing/reasons.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, HealthCheckView, NodeCountersView } from "./view.ts";
 
-/** A node, and the view to which it belongs. */
 type Seen = { readonly node: BackendNode; readonly view: AdminView };
 
 const all = (view: AdminView): readonly Seen[] =>
   view.cluster.nodes.map((node) => ({ node, view }));
 
-/** Node ids that pgpool.conf does not use are left out. */
 const seen = (view: AdminView): readonly Seen[] => all(view).filter(({ node }) => node.port !== 0);
 
 const role = ({ node, view }: Seen): string => roleOf(view.cluster, node.id);
@@ -46,10 +44,7 @@ const nodeColumns: readonly Column<Seen>[] = [
 
 export const showPoolNodes = (view: AdminView): Table => tableOf(nodeColumns, seen(view));
 
-/**
- * The role that the server itself reports. It differs from the one that pgpool shows only in
- * streaming replication.
- */
+/** The role reported by the server. It can differ from pgpool's only in streaming replication. */
 function serverRole(row: Seen): string {
   const { node, view } = row;
   if (view.cluster.mode !== "streaming_replication") return role(row);
@@ -57,8 +52,8 @@ function serverRole(row: Seen): string {
 }
 
 /**
- * The replication delay as a number, which monitoring can read: bytes, or seconds when it is measured by
- * time. NULL while it is unknown, 0 for the primary.
+ * A bare number, for monitoring tools: bytes, or seconds when measured by time. NULL if unknown, 0
+ * for the primary.
  */
 function delay(row: Seen): string | undefined {
   const { node } = row;
@@ -83,9 +78,7 @@ const statsColumns: readonly Column<Seen>[] = [
 
 export const showPoolBackendStats = (view: AdminView): Table => tableOf(statsColumns, seen(view));
 
-/**
- * How often a node was chosen for a reason, and how many milliseconds the statements waited before that.
- */
+/** How often a node was chosen for a reason, and the total routing wait in milliseconds. */
 type Chosen = Seen & {
   readonly reason: string;
   readonly count: number;
@@ -102,7 +95,7 @@ const routeColumns: readonly Column<Chosen>[] = [
   ["waited_ms", ({ waited }) => waited.toFixed(3)],
 ];
 
-/** Reasons that no statement has had yet are left out. */
+/** Omits reasons with a zero count. */
 export function showPoolRouteStats(view: AdminView): Table {
   const rows = seen(view).flatMap((row) => {
     const { reasons, waits } = view.node(row.node.id);
@@ -171,5 +164,5 @@ const healthColumns: readonly Column<Seen>[] = [
 export const showPoolHealthCheckStats = (view: AdminView): Table =>
   tableOf(healthColumns, seen(view));
 
-/** One row for each node id, also for ids that pgpool.conf does not use, as PCP counts them. */
+/** Includes unused node ids, because PCP indexes the rows by id. */
 export const healthCheckStatsById = (view: AdminView): Table => tableOf(healthColumns, all(view));

@@ -1,4 +1,4 @@
-/** SHOW pool_processes and pool_pools: client places and the connections cached in them. */
+/** SHOW pool_processes and pool_pools: client slots and their cached connections. */
 
 import { cutBytes } from "../base/cut.ts";
 import type { NodeId } from "../base/state.ts";
@@ -32,7 +32,7 @@ const processColumns: readonly Column<ProcessRow>[] = [
   ["status", ({ process }) => process.status],
 ];
 
-/** The places come first, and then the clients that hold a shared connection now. */
+/** Lists the slots, then the clients that currently hold a pooled connection. */
 export function showPoolProcesses(view: AdminView): Table {
   const rows = view.processes().map((process) => ({
     process,
@@ -60,7 +60,7 @@ type PoolRow = {
   readonly backend: PooledBackendView | undefined;
 };
 
-/** Bytes of a statement that are shown. */
+/** Statements are truncated to this many bytes. */
 const STATEMENT_SIZE_MAX = 1023;
 
 const poolColumns: readonly Column<PoolRow>[] = [
@@ -87,7 +87,7 @@ const poolColumns: readonly Column<PoolRow>[] = [
   ["statement", ({ backend }) => shownStatement(backend?.statement ?? "")],
 ];
 
-/** Every place, pool and backend has a row, used or not. */
+/** One row per slot, pool and backend, used or not. */
 export function showPoolPools(view: AdminView): Table {
   const poolCount = view.config.max_pool;
   const backendCount = view.cluster.nodes.length;
@@ -107,7 +107,7 @@ const range = (count: number): readonly number[] => Array.from({ length: count }
 
 const timeOf = (ms: number | undefined): string => (ms === undefined ? "" : formatTime(ms));
 
-/** Passwords are removed, because any client can see the statements of others. */
+/** Redacts passwords, since other clients can see the statement. */
 const shownStatement = (sql: string): string => cutBytes(redactPasswords(sql), STATEMENT_SIZE_MAX);
 
 const balancesTo = (pool: PoolView | undefined, id: NodeId): boolean =>

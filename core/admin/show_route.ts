@@ -1,28 +1,28 @@
-/** PGPOOL EXPLAIN ROUTE: where a statement would go and why, a row for each node that would get it. */
+/** PGPOOL EXPLAIN ROUTE: where a statement would be routed and why, one row per target node. */
 
 import { type ProxyReason, REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
 import { type Column, type Table, type TextType, tableOf } from "./table.ts";
 
 /** The explanation of one routing decision. */
 export type RouteExplanation = {
-  /** What kind of statement it is, in SQL's words. */
+  /** The statement class, in SQL terms. */
   readonly class: string;
-  /** Where statements of this kind may go. */
+  /** Where this class of statement may be routed. */
   readonly mayGo: "primary" | "either" | "both" | "pgpool";
   readonly why: RouteReason | ProxyReason;
-  /** The parameter with its value, or the fact, that decided. Empty when the reason says it all. */
+  /** The deciding setting or condition. Empty if the reason is self-explanatory. */
   readonly rule: string;
-  /** The tables and functions that were looked up in the catalogs, and what was found. */
+  /** Catalog lookups of tables and functions, with their results. */
   readonly lookedUp: readonly string[];
 };
 
-/** A server to which the statement would go. Undefined when pgpool itself answers. */
+/** A node that would receive the statement. There is none when pgpool handles it internally. */
 type RouteTarget = {
   readonly node: number;
   readonly role: string;
-  /** The text that is sent to the node instead of the statement. */
+  /** Sent instead of the statement. */
   readonly instead: string | undefined;
-  /** The text that is sent to the node before the statement. */
+  /** Sent before the statement. */
   readonly first: string | undefined;
 };
 
@@ -41,7 +41,7 @@ const columns: readonly Column<Row>[] = [
 
 export const ROUTE_COLUMNS: readonly string[] = columns.map(([name]) => name);
 
-/** The type `text`, because drivers that ask for types use this command too. */
+/** Declared as `text` for drivers that need column types. */
 export const ROUTE_TYPE: TextType = { typeId: 25, formats: [] };
 
 /** A row for each target, or one when there is none. */

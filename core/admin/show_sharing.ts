@@ -1,6 +1,6 @@
 /**
- * SHOW pool_clients and pool_server_pools: clients that share their server connections (`pool_mode`), and
- * those connections.
+ * SHOW pool_clients and pool_server_pools: clients and server connections in transaction or
+ * statement pooling.
  */
 import { formatTime } from "../base/time.ts";
 import { type Column, type Table, tableOf } from "./table.ts";

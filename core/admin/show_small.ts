@@ -36,10 +36,7 @@ const cacheColumns: readonly Column<CacheView>[] = [
 export const showPoolCache = (view: AdminView): Table =>
   tableOf(cacheColumns, [view.cache() ?? EMPTY_CACHE]);
 
-/**
- * SHOW pool_cache_stats, which Pgpool-II does not have: counts since the start of results that were kept
- * and removed.
- */
+/** SHOW pool_cache_stats (not in Pgpool-II): results cached and removed since startup. */
 export function showPoolCacheStats(view: AdminView): Table {
   const cache = view.cache() ?? EMPTY_CACHE;
   const causes = Object.keys(cache.forgotten).map((cause): Column<CacheView> => {

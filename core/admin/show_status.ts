@@ -1,4 +1,7 @@
-/** SHOW pool_status: the configuration in force. Enumerations are shown by Pgpool-II's internal numbers. */
+/**
+ * SHOW pool_status: the current configuration. Enum values are shown as Pgpool-II's internal
+ * numbers.
+ */
 
 import { cutBytes } from "../base/cut.ts";
 import { formatBackendFlag } from "../config/flag.ts";
@@ -15,7 +18,7 @@ import type { AdminView } from "./view.ts";
 
 type Item = readonly [name: string, value: string, description: string];
 
-/** The most bytes of each column, which are the sizes of Pgpool-II's buffers less one. */
+/** Column limits in bytes: Pgpool-II's buffer sizes minus one. */
 const NAME_SIZE_MAX = 63;
 const VALUE_SIZE_MAX = 511;
 const DESCRIPTION_SIZE_MAX = 79;
@@ -62,7 +65,7 @@ const CTIME = "%a %b %e %H:%M:%S %Y";
 
 const brief = (name: string): string => rowOf(name)?.brief ?? "";
 
-/** Lists that print `(null)` while nothing sets them. */
+/** Lists that print `(null)` when unset. */
 const NULL_WHEN_UNSET = [
   "user_redirect_preference_list",
   "database_redirect_preference_list",
@@ -74,7 +77,7 @@ function statusValue(config: Config, name: string): string {
   const row = rowOf(name);
   const value = scalarValue(config, name);
   if (row === undefined || value === undefined) return "";
-  // The value of pool_passwd is the name of a file, and not secret.
+  // The value of pool_passwd is a file name, not a secret.
   if (row.secret === true && name !== "pool_passwd") return formatValue(row, value);
   if (typeof value === "boolean") return value ? "1" : "0";
   if (typeof value === "number") return statusNumber(row, value);

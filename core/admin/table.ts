@@ -1,4 +1,4 @@
-/** Result tables that pgpool makes itself, and their protocol messages. */
+/** Internally generated result sets and their wire encoding. */
 
 import { type RowField, writeBackend } from "../wire/backend.ts";
 import { ByteWriter } from "../wire/bytes.ts";
@@ -12,10 +12,9 @@ export type Table = {
   readonly rows: readonly (readonly (string | undefined)[])[];
 };
 
-/** One column: its name, and how it prints one thing. */
+/** A column name and its formatter. */
 export type Column<T> = readonly [name: string, print: (thing: T) => string | number | undefined];
 
-/** Prints each thing by each column. */
 export function tableOf<T>(columns: readonly Column<T>[], things: readonly T[]): Table {
   return {
     columns: columns.map(([name]) => name),
@@ -41,7 +40,7 @@ export function encodeTable({ columns, rows }: Table, type: TextType = untyped):
   return writer.take();
 }
 
-/** The same messages as in PgBouncer's console, where each column has its type. */
+/** Encodes with column types, as PgBouncer's console does. */
 export function encodeTypedTable({ columns, types = [], rows }: Table): Uint8Array {
   const writer = new ByteWriter();
   const fields = columns.map((name, columnNumber): RowField => {

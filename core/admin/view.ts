@@ -1,45 +1,45 @@
 /**
- * The state of the server at one moment, for SHOW and PGPOOL SHOW. Values that cost something to gather are
- * functions, because only one command needs each of them.
+ * A snapshot of pgpool's state for SHOW and PGPOOL SHOW. Expensive values are computed lazily,
+ * since each command needs only some of them.
  */
 
 import type { ClusterState, NodeId } from "../base/state.ts";
 import type { Config } from "../config/schema.ts";
 
 export type AdminView = {
-  /** The configuration with the settings that the session has changed. */
+  /** Includes the session's overrides. */
   readonly config: Config;
-  /** The configuration without them, to which RESET returns. */
+  /** Without session overrides; RESET restores these values. */
   readonly base: Config;
   readonly cluster: ClusterState;
   /** The load-balance node of the session; undefined before one is chosen. */
   readonly loadBalanceNode: NodeId | undefined;
   /** The version number and code name that SHOW pool_version prints. */
   readonly version: string;
-  /** When this server was started: milliseconds since the epoch. */
+  /** Milliseconds since the epoch. */
   readonly startedAt: number;
   readonly node: (id: NodeId) => NodeView;
-  /** One for each client place, in order. */
+  /** One per client slot, in order. */
   readonly processes: () => readonly ProcessView[];
-  /** Clients that share server connections (`pool_mode`). They have no place of their own. */
+  /** Clients in transaction or statement pooling, which occupy no slot. */
   readonly sharingClients: () => readonly SharingClientView[];
   readonly serverPools: () => readonly ServerPoolView[];
   /** Undefined while the query cache is off. */
   readonly cache: () => CacheView | undefined;
-  /** Clients who wait for a place. */
+  /** Clients waiting for a slot. */
   readonly waiting: () => readonly WaitingView[];
   readonly times: () => TimesView;
-  /** Log-ins that failed since the start, by SQLSTATE. */
+  /** Failed logins since startup, by SQLSTATE. */
   readonly refusals: () => ReadonlyMap<string, number>;
-  /** Log-ins that have to wait after failed ones. */
+  /** Login throttling state. */
   readonly loginDelays: () => LoginDelaysView;
-  /** The resources that worker processes use; undefined without workers. */
+  /** Resource usage of the workers; undefined without workers. */
   readonly workers?: ProcessUsage | undefined;
   /** Databases that operators have paused or disabled. */
   readonly gate: GateView;
   /**
-   * Removes the cached result of a statement, for the user and the database of this session. False when
-   * there was none.
+   * Removes a query's cached result for this session's user and database. Returns false if there
+   * was none.
    */
   readonly deleteCached: (query: string) => boolean;
 };
@@ -59,54 +59,54 @@ export type WaitingView = {
   readonly user: string;
   /** Milliseconds since the epoch. */
   readonly since: number;
-  /** Its statement waits for RESUME, and it is listed among the clients too. */
+  /** The client is waiting for RESUME and also appears in the client list. */
   readonly isLoggedIn?: boolean;
 };
 
 export type LoginDelaysView = {
-  /** The number of log-ins that had to wait since the start. */
+  /** Logins delayed since startup. */
   readonly delayedCount: number;
   readonly waitingCount: number;
   readonly origins: readonly LoginDelayView[];
 };
 
-/** A user and an address whose next log-in has to wait. */
+/** A throttled user/address pair. */
 export type LoginDelayView = {
   readonly user: string;
   readonly address: string;
-  /** Failures in a row. */
+  /** Consecutive failures. */
   readonly count: number;
   /** The time since the last failure. */
   readonly sinceMs: number;
-  /** How long the next log-in waits, counted from the last failure. */
+  /** Delay of the next login, measured from the last failure. */
   readonly delayMs: number;
-  /** Clients that wait now. */
+  /** Clients currently waiting. */
   readonly waiting: number;
 };
 
 /** The distribution of durations in seconds. */
 export type Histogram = {
-  /** The upper bound of each class. The last class, which has no bound, counts all longer ones. */
+  /** Upper bound of each bucket. The last bucket is unbounded. */
   readonly bounds: readonly number[];
-  /** How many are in each class. */
+  /** Count per bucket. */
   readonly counts: { readonly [index: number]: number };
   readonly sum: number;
 };
 
-/** Counted since the start. */
+/** Cumulative since startup. */
 export type TimesView = {
-  /** From a client's request until it is answered. */
+  /** Latency from request to response. */
   readonly requests: Histogram;
-  /** The part of that time in which pgpool itself was working. */
+  /** The part of that latency spent in pgpool. */
   readonly own: Histogram;
-  /** The time that clients waited for a place. */
+  /** Time spent waiting for a client slot. */
   readonly waits: Histogram;
   readonly databases: ReadonlyMap<string, DatabaseTraffic>;
-  /** Averages for one second, taken over the last whole minute, or since the start if that is shorter. */
+  /** Rates over the last full minute, or since startup if that is shorter. */
   readonly perSecond: ReadonlyMap<string, DatabaseTraffic>;
 };
 
-/** Bytes from clients and from servers, and milliseconds. */
+/** `received` is bytes from clients, `sent` is bytes from servers. */
 export type DatabaseTraffic = {
   readonly queries: number;
   readonly transactions: number;
@@ -117,7 +117,7 @@ export type DatabaseTraffic = {
   readonly waitMs: number;
 };
 
-/** Counted since the start, over all sessions. */
+/** Totals over all sessions since startup. */
 export type NodeCountersView = {
   readonly select: number;
   readonly insert: number;
@@ -132,14 +132,11 @@ export type NodeCountersView = {
 
 export type NodeView = {
   readonly counters: NodeCountersView;
-  /** Statements sent to the node since the start, by the index of their reason in `routeReasons`. */
+  /** Statements routed to the node since startup, indexed like `routeReasons`. */
   readonly reasons: { readonly [index: number]: number };
-  /**
-   * How many milliseconds they waited for queries of pgpool's own, such as to the catalogs, by the same
-   * index.
-   */
+  /** Milliseconds they waited for internal queries, such as catalog lookups. Same indexing. */
   readonly waits: { readonly [index: number]: number };
-  /** Whether the server answers health checks; unknown without checks. */
+  /** Health check status; unknown if checks are disabled. */
   readonly pgStatus: "up" | "down" | "unknown";
   /** Undefined while the node is not checked. */
   readonly healthCheck: HealthCheckView | undefined;
@@ -165,9 +162,9 @@ export type HealthCheckView = {
   readonly lastFail: number | undefined;
 };
 
-/** A client place. In Pgpool-II this is a child process. */
+/** A client slot, the equivalent of a Pgpool-II child process. */
 export type ProcessView = {
-  /** 0 for a place that dynamic process management has given up. */
+  /** 0 for a slot retired by dynamic process management. */
   readonly pid: number;
   readonly startedAt: number;
   readonly clientCount: number;
@@ -176,9 +173,9 @@ export type ProcessView = {
    * `Wait for server connection`.
    */
   readonly status: string;
-  /** Undefined unless the place is idle, has served a client and has a life time. */
+  /** Undefined unless the slot is idle, has served a client and has a lifetime limit. */
   readonly secondsToRestart: number | undefined;
-  /** Its sets of server connections by pool id. `connected` is true for the one that its client uses. */
+  /** Connection sets by pool id. `connected` marks the one in use. */
   readonly pools: readonly (PoolView | undefined)[];
 };
 
@@ -215,7 +212,7 @@ export type PooledBackendView = {
   readonly statement: string;
 };
 
-/** A client that shares server connections, and has one only while it needs it (`pool_mode`). */
+/** A client in transaction or statement pooling. */
 export type SharingClientView = {
   readonly pid: number;
   readonly database: string;
@@ -226,10 +223,10 @@ export type SharingClientView = {
   /** Milliseconds since the epoch. */
   readonly connectedAt: number;
   readonly mode: string;
-  /** The status as for a client place, or `Wait for server connection`. */
+  /** A client slot status, or `Wait for server connection`. */
   readonly status: string;
   readonly idleSeconds: number;
-  /** The nodes to which it has a connection now. */
+  /** The nodes it is currently connected to. */
   readonly nodes: readonly NodeId[];
   /** The server processes of these connections. */
   readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
@@ -238,11 +235,11 @@ export type SharingClientView = {
   readonly tls: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: NodeId; readonly text: string }[];
-  /** Why an idle client keeps its server connection. */
+  /** Why the client is pinned to its server connection. */
   readonly bond: string | undefined;
 };
 
-/** The connections to one node that clients of one user and database share. */
+/** The connection pool for one node, database and user. */
 export type ServerPoolView = {
   readonly node: NodeId;
   readonly database: string;
@@ -257,7 +254,7 @@ export type ServerPoolView = {
     readonly openedAt: number;
     readonly isIdle: boolean;
   }[];
-  /** Statements that have waited too long, since the pool was first used. */
+  /** Statements that hit query_wait_timeout since the pool was created. */
   readonly timeouts: number;
 };
 
@@ -271,10 +268,7 @@ export type CacheView = {
   readonly usedSize: number;
   readonly freeSize: number;
   readonly fragmentSize: number;
-  /**
-   * Counts of results since the start: added; removed for lack of room, for their age, or for another
-   * cause.
-   */
+  /** Results added, evicted, expired and invalidated (by cause) since startup. */
   readonly added: number;
   readonly evicted: number;
   readonly expired: number;

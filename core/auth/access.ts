@@ -1,13 +1,12 @@
 /**
- * Decides how pgpool answers when a server asks for a client's password. The steps are `authenticateClient`
- * (server.ts) when pool_hba.conf is in use, then `secretForDemand` for each server that asks for a
- * password, then `concludeLogin` when all servers have accepted the log-in. For a pooled connection
- * `reauthenticate` replaces the last two.
+ * Decides how to respond when a server requests a client's password. The sequence is
+ * `authenticateClient` (server.ts) if pool_hba.conf is enabled, `secretForMethod` for each server
+ * that requests a password, then `finishLogin` once all servers have accepted. For a pooled
+ * connection, `reauthenticate` replaces the last two.
  *
- * The table in tests/core/auth/access.test.ts lists all cases. In two of them pgpool is stricter than
- * Pgpool-II. A password that nobody has checked is never enough, even if the servers use `trust`. And a
- * connection that was opened with one client's password is given to the next client only for the same
- * password, even if pool_hba.conf has `trust` for it.
+ * tests/core/auth/access.test.ts lists all cases. pgpool is stricter than Pgpool-II in two: an
+ * unverified password is never sufficient, even if the servers use `trust`; and a connection opened
+ * with a client's password is reused only with the same password, even under a `trust` rule.
  */
 import { AuthenticationFailed } from "../base/errors.ts";
 import { equalSecrets, sha256 } from "./bytes.ts";
@@ -37,14 +36,14 @@ export type ClientAccess = {
   readonly hbaMethod: HbaMethod | undefined;
   /** The parameter `allow_clear_text_frontend_auth`. */
   readonly allowClearText: boolean;
-  /** Set when there is only one server: then the client can answer that server's request itself. */
+  /** Set when there is only one server, which allows pass-through authentication. */
   readonly client?: ClientVoice | undefined;
 };
 
 /**
- * Finds the answer to a server's authentication request. If something is missing, the dialogue asks the
- * client for it. `proof` is undefined before the client has been asked. Pass the returned proof to the call
- * for the next server, so that the client is asked only once.
+ * Finds the secret for a server's authentication request, prompting the client if necessary.
+ * `proof` is undefined until the client has been prompted. Pass the returned proof to the next
+ * server's call so that the client is prompted only once.
  */
 export function* secretForDemand(
   demand: BackendDemand,
@@ -57,7 +56,8 @@ export function* secretForDemand(
   if (!isUsable(credential, demand, proof)) {
     return passedThrough(demand, access, proof) ?? refuseEntry(credential, demand, access.login);
   }
-  // Only the client's own SCRAM exchange gives the keys of a verifier, also after a rule `trust`.
+  // A verifier's client key is available only from a SCRAM exchange with the client, even under a
+  // `trust` rule.
   const owesKeys = credential.kind === "scram" && proof?.kind === "trusted";
   const shown =
     proof === undefined || owesKeys ? yield* authenticateBy(demand, access.login) : proof;
@@ -66,7 +66,7 @@ export function* secretForDemand(
   return passedThrough(demand, access, shown) ?? refuseEntry(credential, demand, access.login);
 }
 
-/** Without an entry in pool_passwd only the client can tell the password. */
+/** Without a pool_passwd entry, only the client can supply the password. */
 function* secretOfClient(
   demand: PasswordDemand,
   access: ClientAccess,
@@ -80,21 +80,23 @@ function* secretOfClient(
     const claimed = yield* authenticateClear(access.login);
     if (claimed.kind !== "claimed") throw noValidPassword(demand);
     const secret = { kind: "clear", password: claimed.password } as const;
-    // The client has logged in already by its rule. Only the server needs the password.
+    // Keep any proof from the HBA rule; then only the server needs the password.
     return { proof: proof ?? claimed, secret };
   }
   const passed = passedThrough(demand, access, proof);
   if (passed !== undefined) return passed;
-  // With `auth_user` known users are asked for a password also after a rule `trust`. Unknown users must
-  // look the same.
+  // With `auth_user`, existing users are prompted even under a `trust` rule. Unknown users must be
+  // indistinguishable.
   const looksAsked = proof === undefined || access.login.storedAtServer === true;
   if (looksAsked && access.login.unknownUsers === "mock") {
-    yield* authenticateBy(demand, access.login); // fails as a wrong password does
+    yield* authenticateBy(demand, access.login); // fails like a wrong password
   }
   throw noValidPassword(demand, missingEntry(access.login));
 }
 
-/** Lets the client answer the only server itself. Undefined when the client has been asked before. */
+/**
+ * Lets the client authenticate directly with the only server. Undefined if it was already prompted.
+ */
 function passedThrough(
   demand: BackendDemand,
   { client }: ClientAccess,
@@ -138,8 +140,8 @@ function* authenticateBy(
 }
 
 /**
- * Whether a stored password of this kind can answer the server's question. A SCRAM verifier can
- * when the client has given its key or its password.
+ * Whether this credential can satisfy the server's method. A SCRAM verifier also needs the client's
+ * key or password.
  */
 function isUsable(
   credential: Credential,
@@ -176,7 +178,7 @@ function refuseEntry(credential: Credential, demand: PasswordDemand, login: Clie
 const missingEntry = ({ user, passwordProblem }: ClientLogin): string =>
   passwordProblem ?? `pool_passwd file does not contain an entry for "${user}"`;
 
-/** A verifier gives none by itself: it takes what the client has shown. */
+/** A verifier alone yields no secret; the client's proof supplies it. */
 function secretOf(
   credential: Credential,
   proof: ClientProof,
@@ -191,9 +193,8 @@ function secretOf(
 }
 
 /**
- * The proof after every server in `demands` has accepted the log-in. A password that was only claimed is
- * proven by a server that asked for it. If no server asked for it, nobody has checked it, and the client is
- * refused.
+ * The final proof after all servers have accepted the login. A claimed password is verified if any
+ * server requested it. Otherwise it was never checked, and the client is rejected.
  */
 export function concludeLogin(
   demands: readonly (BackendDemand | "trust")[],
@@ -211,13 +212,13 @@ export function concludeLogin(
   throw uncheckedPassword(truth);
 }
 
-/** The client is told that its password is wrong. The log has the real cause. */
+/** Reports a wrong password to the client and the real cause to the log. */
 export const uncheckedPassword = (truth: AuthenticationFailed): AuthenticationFailed =>
   refused("clear text authentication failed", "password does not match", truth);
 
 /**
- * Authenticates a client for a pooled connection. `demand` is the request of its main server when the
- * connection was opened, and `secret` the answer to that.
+ * Authenticates a client for a pooled connection. `authMethod` and `secret` are those used to open
+ * the connection to the main server.
  */
 export function* reauthenticate(
   pooled: {
@@ -232,8 +233,8 @@ export function* reauthenticate(
   if (demand === "trust") return concludeLogin(["trust"], proof, login);
   if (demand === "oauth") return refuseToken();
   if (proof?.kind === "claimed") return confirmClaim(demand, secret, proof.password, login.user);
-  // Nobody has checked a `trusted` client, so it must not get a connection that was opened with another
-  // client's password.
+  // A `trusted` client is unverified, so it must not get a connection opened with another client's
+  // password.
   const { credential } = login;
   const isKnown = credential !== undefined && credential.kind !== "scram";
   if (proof !== undefined && (proof.kind !== "trusted" || isKnown)) return proof;

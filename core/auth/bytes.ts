@@ -4,12 +4,12 @@
  */
 import { createHash, createHmac, timingSafeEqual } from "node:crypto";
 
-/** One character per byte, so that text tools work on bytes of any encoding and nothing is lost. */
+/** Lossless one-character-per-byte decoding, so string functions work on any encoding. */
 export function latin1(bytes: Uint8Array): string {
-  const chunkSize = 4096; // arguments of one call are bounded by the engine's stack
+  const chunkSize = 4096; // the stack size limits the argument count
   let text = "";
   for (let at = 0; at < bytes.length; at += chunkSize) {
-    // Ten times as fast as spreading, which counts for a pool_passwd with thousands of lines.
+    // 10x faster than spreading, which matters for a large pool_passwd.
     text += Reflect.apply(String.fromCharCode, null, bytes.subarray(at, at + chunkSize));
   }
   return text;
@@ -29,7 +29,7 @@ export function concatBytes(...parts: readonly Uint8Array[]): Uint8Array {
   return whole;
 }
 
-/** Both must be of one length. */
+/** The inputs must have equal length. */
 export const xorBytes = (left: Uint8Array, right: Uint8Array): Uint8Array =>
   left.map((byte, at) => byte ^ (right[at] ?? 0));
 
@@ -38,25 +38,19 @@ export const sha256 = (data: Uint8Array): Uint8Array => createHash("sha256").upd
 export const hmacSha256 = (key: Uint8Array, data: Uint8Array): Uint8Array =>
   createHmac("sha256", key).update(data).digest();
 
-/**
- * Compares in a time that depends neither on the position of the first difference nor on the length of the
- * secret.
- */
+/** Constant-time comparison that also hides the secret's length. */
 export const equalSecrets = (left: Uint8Array, right: Uint8Array): boolean =>
   timingSafeEqual(sha256(left), sha256(right));
 
 const base64Shape = /^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$/;
 
-/**
- * Standard base64 and nothing else: no whitespace, padding present, unused bits zero. Undefined
- * when the text is anything else.
- */
+/** Strict Base64: no whitespace, padding required, unused bits zero. Undefined if invalid. */
 export function decodeBase64(text: string): Uint8Array | undefined {
   if (!base64Shape.test(text)) return undefined;
   try {
     return Uint8Array.fromBase64(text, { lastChunkHandling: "strict" });
   } catch {
-    return undefined; // the shape was right, so bits beyond the last byte were set
+    return undefined; // the syntax is valid, so unused bits were set
   }
 }
 

@@ -1,6 +1,7 @@
 /**
- * Logs pgpool in to a PostgreSQL server, from after the start-up packet to AuthenticationOk. The server
- * chooses the method. The caller finds the answer, and may have to authenticate its own client first.
+ * Authenticates pgpool to a PostgreSQL server, from the startup packet to AuthenticationOk. The
+ * server chooses the method. The caller supplies the secret, and may have to authenticate its
+ * client first.
  */
 import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { type BackendMessage, decodeBackend, encodeBackend, errorField } from "../wire/backend.ts";
@@ -34,13 +35,13 @@ import {
 } from "./scram.ts";
 
 type BackendLogin = {
-  /** The authentication that the server asked for; `trust` when it asked for none. */
+  /** The method the server requested; `trust` if none. */
   readonly demand: BackendDemand | "trust";
-  /** Copies of the messages before AuthenticationOk that go to the client, in order. */
+  /** Copies of messages received before AuthenticationOk, to forward to the client in order. */
   readonly relayed: readonly Uint8Array[];
 };
 
-/** The server's own ErrorResponse ended the login. `response` is a copy of it, fit to be relayed. */
+/** The server rejected the login. `response` is a copy of its ErrorResponse, for forwarding. */
 export class BackendRefused extends AuthenticationFailed {
   readonly response: Uint8Array;
 
@@ -55,24 +56,24 @@ export class BackendRefused extends AuthenticationFailed {
     return message.kind === "ErrorResponse" ? errorField(message, "C") : undefined;
   }
 
-  /** Whether a later log-in may succeed: the server is starting or stopping, or has no free connection. */
+  /** Whether a retry may succeed: the server is starting, stopping or out of connections. */
   get isTemporary(): boolean {
     const { code } = this;
     return code !== undefined && temporary.has(code);
   }
 }
 
-/** cannot_connect_now, too_many_connections, and that it was shut down, or crashed, during the log-in. */
+/** cannot_connect_now, too_many_connections, admin_shutdown, crash_shutdown. */
 const temporary = new Set(["57P03", "53300", "57P01", "57P02"]);
 
 /**
- * Receives the server's demand and answers it. NegotiateProtocolVersion and notices on the way are
- * collected. `scramNonce` is fresh random base64 of 18 bytes.
+ * Responds to the server's authentication request, collecting NegotiateProtocolVersion and notices.
+ * `scramNonce` is 18 fresh random bytes in Base64.
  */
 export function* loginToBackend(login: {
   readonly user: string;
   readonly scramNonce: string;
-  /** Hash of the server's certificate, where the connection is encrypted. */
+  /** Hash of the server's certificate, if TLS is in use. */
   readonly endPoint?: Uint8Array | undefined;
 }): AuthDialogue<BackendLogin> {
   const relayed: Uint8Array[] = [];
@@ -104,7 +105,7 @@ export function* loginToBackend(login: {
   return yield* concluded(demand, relayed);
 }
 
-/** A server may ask only once. One that asks for more may be collecting passwords. */
+/** Rejects a second authentication request, which could be an attempt to harvest passwords. */
 function* concluded(demand: BackendDemand, relayed: Uint8Array[]): AuthDialogue<BackendLogin> {
   const last = yield* receiveAuthentication(relayed, demand);
   if (last.kind === "AuthenticationOk") return { demand, relayed };
@@ -169,9 +170,9 @@ function saslText(data: Uint8Array): string {
   throw new ProtocolViolation("malformed SCRAM message", { detail: "message is too long" });
 }
 
-// --- Passed through --------------------------------------------------------------------------
+// --- Pass-through ---
 
-/** Passes messages between the client and the server. Only AuthenticationOk is left to the caller. */
+/** Forwards the exchange between client and server, up to but excluding AuthenticationOk. */
 function* answerByClient(
   first: AuthenticationRequest,
   client: ClientVoice,
@@ -205,8 +206,8 @@ function* answerByClient(
 const tokenMechanism = "OAUTHBEARER";
 
 /**
- * Passes the client's token to the server (RFC 7628). To an invalid token the server answers where a valid
- * one can be obtained; the client acknowledges that, and then the server refuses the log-in.
+ * Forwards the client's token (RFC 7628). If it is invalid, the server sends discovery information,
+ * the client acknowledges it, and the server rejects the login.
  */
 function* loginByToken(client: ClientVoice, relayed: Uint8Array[]): AuthDialogue<BackendLogin> {
   const demand = "oauth";
@@ -222,10 +223,10 @@ function* loginByToken(client: ClientVoice, relayed: Uint8Array[]): AuthDialogue
 const isSameCertificate = (ours: Uint8Array | undefined, theirs: Uint8Array | undefined) =>
   ours !== undefined && theirs !== undefined && equalSecrets(ours, theirs);
 
-/** SCRAM has one round, and one more when the client lets the server begin. */
+/** SCRAM takes one round, plus one if the client sends no initial response. */
 const saslRoundsMax = 2;
 
-/** Passes only answers to the authentication request: the client has no session yet. */
+/** Forwards only authentication responses, since the client has no session yet. */
 function* passAnswer(
   answer: Frame,
   phase: "password" | "sasl_initial" | "sasl",
@@ -243,8 +244,8 @@ function* passAnswer(
 }
 
 /**
- * An encrypted client that could use channel binding, but was not offered it, sends the flag `y`. If the
- * server did offer it, on its own encrypted connection with pgpool, it would take this flag for an attack.
+ * A TLS client that supports channel binding but was not offered it sends the flag `y`. A server
+ * that did offer it to pgpool would treat the flag as a downgrade attack.
  */
 function refuseDowngradeAlarm(opening: Frame): void {
   const message = decodeFrontend(opening, "sasl_initial");
@@ -262,7 +263,7 @@ function* sendPassword(password: Uint8Array): AuthDialogue<void> {
   yield* send(encodeFrontend({ kind: "PasswordMessage", password: decodeText(password) }));
 }
 
-/** The next Authentication message. Messages for the client are added to `relayed`. */
+/** Returns the next Authentication message. Messages for the client are appended to `forwarded`. */
 function* receiveAuthentication(
   relayed: Uint8Array[],
   answered: BackendDemand | undefined,
@@ -285,7 +286,7 @@ function* receiveAuthentication(
   }
 }
 
-/** The most messages that a server may send to the client before AuthenticationOk. */
+/** Limit on messages for the client before AuthenticationOk. */
 const relayedMax = 16;
 
 function decodeAuthentication(frame: Frame): AuthenticationRequest {
@@ -335,8 +336,8 @@ function scramSecretOf(secret: BackendSecret): ScramClientSecret {
 // --- Errors ----------------------------------------------------------------------------------
 
 /**
- * No stored password can answer this request. The texts for MD5, SCRAM and clear text are those of
- * Pgpool-II. `reason` is for the log.
+ * No stored password satisfies this request. The messages match Pgpool-II's. `reason` is for the
+ * log.
  */
 export function noValidPassword(
   demand: PasswordDemand,
@@ -359,8 +360,8 @@ export function noValidPassword(
 }
 
 /**
- * pgpool has an MD5 hash and the server asks for SCRAM, or the other way round. That happens after a change of the
- * password, and PostgreSQL would report a wrong one.
+ * pgpool has an MD5 hash and the server requests SCRAM, or vice versa. This happens after a
+ * password change, and PostgreSQL would report a wrong password.
  */
 export const otherKindOfPassword = (
   demand: PasswordDemand,

@@ -1,7 +1,6 @@
 /**
- * The effects and replies of log-in dialogues. A dialogue is a generator: it yields an effect and
- * is resumed with the reply. In production sockets carry out the effects (`runDialogue`), in tests
- * a list of frames does.
+ * Authentication exchanges as generators, which yield an effect and resume with its result.
+ * `runExchange` executes the effects on sockets; tests use a list of frames.
  */
 import type { Frame } from "../wire/frame.ts";
 import type { ScramDialogue, ScramEffect, ScramReply } from "./scram.ts";
@@ -11,11 +10,11 @@ import type { Derivation, ScramKeys } from "./scram_keys.ts";
 export type BackendDemand = PasswordDemand | "oauth";
 export type PasswordDemand = "password" | "md5" | "scram-sha-256";
 
-/** The answer to a server's authentication request. */
+/** The secret used to authenticate to a server. */
 export type BackendSecret =
   | { readonly kind: "clear"; readonly password: Uint8Array }
   | { readonly kind: "md5"; readonly hash: string }
-  /** Only for a server with the verifier to which these keys belong. */
+  /** Valid only for a server that stores the matching verifier. */
   | {
       readonly kind: "scram";
       readonly clientKey: Uint8Array;
@@ -23,29 +22,29 @@ export type BackendSecret =
       readonly salt: Uint8Array;
       readonly iterations: number;
     }
-  /** pgpool does not know the password, and the client answers the server itself. */
+  /** Pass-through: pgpool does not know the password, so the client responds to the server. */
   | { readonly kind: "client"; readonly client: ClientVoice };
 
-/** A client that answers a server's authentication request through pgpool. */
+/** A client that authenticates to a server through pgpool. */
 export interface ClientVoice {
-  /** Hash of the certificate that the client has received, if its connection is encrypted. */
+  /** Hash of the certificate presented to the client, if TLS is in use. */
   readonly endPoint?: Uint8Array | undefined;
-  /** Sends the server's message to the client and resolves to the client's answer. */
+  /** Forwards the server's message and resolves to the client's response. */
   ask(request: Uint8Array): Promise<Frame>;
-  /** Sends a message to the client, which needs no answer. */
+  /** Sends a message that needs no response. */
   tell(message: Uint8Array): void;
 }
 
 type AuthEffect =
-  /** Send to the peer. `bytes` are one whole message and the receiver's to keep. */
+  /** Send one complete message to the peer. Ownership of `bytes` passes to the receiver. */
   | { readonly kind: "send"; readonly bytes: Uint8Array }
-  /** The peer's next message, whatever its type: the dialogue refuses what it did not expect. */
+  /** Receive the next message of any type; the exchange rejects unexpected ones. */
   | { readonly kind: "receive" }
   /** Compute PBKDF2, or take the result from the cache (`ScramKeyCache.keysOf`). */
   | ({ readonly kind: "derive" } & Derivation)
-  /** Only for servers: find the answer. The caller may first have to ask its client. */
+  /** Server login only: get the secret, which may require prompting the client. */
   | { readonly kind: "secret"; readonly demand: BackendDemand }
-  /** Only for servers: pass the server's message to the client, and wait for its answer. */
+  /** Server login only: forward a message to the client and wait for its response. */
   | { readonly kind: "ask_client"; readonly client: ClientVoice; readonly request: Uint8Array };
 
 export type AuthReply =
@@ -72,14 +71,14 @@ export function* secretFor(demand: BackendDemand): AuthDialogue<BackendSecret> {
   throw new TypeError(`a login dialogue expected a secret and got "${reply.kind}"`);
 }
 
-/** The client's answer to a message of the server. */
+/** Returns the client's response to a server message. */
 export function* askClient(client: ClientVoice, request: Uint8Array): AuthDialogue<Frame> {
   const reply = yield { kind: "ask_client", client, request };
   if (reply.kind === "received") return reply.frame;
   throw new TypeError(`a login dialogue expected a client's answer and got "${reply.kind}"`);
 }
 
-/** Runs SCRAM inside a login: `exchange` puts a text into a message and waits for the peer's. */
+/** Runs SCRAM within a login. `exchange` sends one SCRAM message and returns the peer's next. */
 export function* carryScram<Result>(
   scram: ScramDialogue<Result>,
   exchange: (text: string) => AuthDialogue<string>,
@@ -101,17 +100,17 @@ function* scramReply(
   throw new TypeError(`a login dialogue expected keys and got "${reply.kind}"`);
 }
 
-/** Carries out the effects of a dialogue. An exception in a function ends the dialogue. */
+/** Executes the effects of an exchange. An exception aborts the exchange. */
 export interface AuthActor {
   send(bytes: Uint8Array): void | Promise<void>;
-  /** Rejects when the connection is closed or the time limit is reached. */
+  /** Rejects on close or timeout. */
   receive(): Frame | Promise<Frame>;
   derive(work: Derivation): ScramKeys | Promise<ScramKeys>;
-  /** Dialogues with clients never call it. */
+  /** Never called when authenticating a client. */
   secretFor(demand: BackendDemand): BackendSecret | Promise<BackendSecret>;
 }
 
-/** Runs a dialogue to its end: its result, or the error that it or the actor threw. */
+/** Runs an exchange to completion, propagating errors from it or from `io`. */
 export async function runDialogue<Result>(
   dialogue: AuthDialogue<Result>,
   actor: AuthActor,

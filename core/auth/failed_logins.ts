@@ -1,54 +1,54 @@
 /**
- * How long a log-in has to wait after failed log-ins of the same user from the same address. The wait
- * counts from the last failure, so nobody notices it who needs that time to type the password. A successful
- * log-in ends the wait for all others.
+ * Throttles logins after failures by the same user from the same address. The delay is measured
+ * from the last failure, so a person retyping a password does not notice it. A successful login
+ * resets it.
  */
 import { decodeText, encodeText } from "../wire/text.ts";
 
 export type LoginDelayLimits = {
-  /** The number of failures in a row after which the next log-in waits. */
+  /** Consecutive failures before logins are delayed. */
   readonly after: number;
-  /** The longest wait in milliseconds; 0 for none. */
+  /** Maximum delay; 0 disables throttling. */
   readonly maxMs: number;
 };
 
-/** A user and an address, whose log-ins are counted together. */
+/** The key by which failures are counted. */
 export type LoginOrigin = { readonly user: string; readonly address: string };
 
-/** One user at one address, after log-ins that failed. */
+/** Failure history of one origin. */
 export type LoginFailures = LoginOrigin & {
-  /** Failures in a row. */
+  /** Consecutive failures. */
   readonly count: number;
-  /** In milliseconds of the steady clock. */
+  /** Monotonic time in milliseconds. */
   readonly lastAt: number;
-  /** Log-ins that have begun and not ended, including those that wait. */
+  /** Logins in progress, including delayed ones. */
   readonly underWay: number;
 };
 
-/** A log-in that has begun. `fail`, `succeed` or `leave` must be called once for it. */
+/** A login in progress. Call exactly one of `fail`, `succeed` or `abandon`. */
 export type LoginAttempt = {
   readonly origin: LoginOrigin;
   /** The earlier failures; undefined when there are none. */
   readonly failures: LoginFailures | undefined;
   readonly waitMs: number;
-  /** Too many log-ins have begun: after its wait this one must call `begin` again. */
+  /** Too many concurrent logins: call `begin` again after the delay. */
   readonly isOneTooMany: boolean;
 };
 
 const FIRST_DELAY_MS = 100;
-/** Failures are forgotten after this time without another one. */
+/** Entries expire this long after the last failure. */
 const FORGOTTEN_AFTER_MS = 600_000;
-/** The most entries, of some 300 bytes each. */
+/** Each entry takes about 300 bytes. */
 const REMEMBERED_MAX = 10_000;
 /**
- * The most log-ins of one user from one address at a time, so that many connections do not allow faster
- * guessing. The connection pool of an application opens no more.
+ * Limits concurrent logins per origin, so that parallel connections do not speed up guessing. High
+ * enough for an application's connection pool.
  */
 const UNDER_WAY_MAX = 20;
-/** The most bytes of a user's name in PostgreSQL. */
+/** PostgreSQL's limit on user names. */
 const NAME_BYTES_MAX = 63;
 
-/** The wait doubles with each failure. */
+/** The delay doubles with each failure. */
 export const loginDelayMs = (failures: number, { after, maxMs }: LoginDelayLimits): number =>
   failures < after ? 0 : Math.min(maxMs, FIRST_DELAY_MS * 2 ** (failures - after));
 
@@ -63,7 +63,6 @@ export class FailedLogins {
     this.#sizeMax = sizeMax;
   }
 
-  /** Whether log-ins of this user from this address have to wait. */
   delays(origin: LoginOrigin, now: number, limits: LoginDelayLimits): boolean {
     const failures = this.#find(origin, now);
     return failures !== undefined && loginDelayMs(failures.count, limits) > 0;
@@ -86,7 +85,7 @@ export class FailedLogins {
     return { origin, failures, waitMs, isOneTooMany };
   }
 
-  /** The secret that the client has shown is wrong. */
+  /** Records a wrong password. */
   fail(attempt: LoginAttempt, now: number): LoginFailures {
     this.leave(attempt);
     const { origin } = attempt;
@@ -103,7 +102,7 @@ export class FailedLogins {
     return entry;
   }
 
-  /** The client has shown the right secret. Returns the failures before it, which are forgotten. */
+  /** Records a success. Clears and returns the previous failures. */
   succeed(attempt: LoginAttempt, now: number): LoginFailures | undefined {
     this.leave(attempt);
     const failures = this.#find(attempt.origin, now);
@@ -111,7 +110,7 @@ export class FailedLogins {
     return failures;
   }
 
-  /** The client has left without an answer. psql does that before it asks its user for the password. */
+  /** The client disconnected without responding, as psql does before prompting for a password. */
   leave({ failures, isOneTooMany }: LoginAttempt): void {
     if (failures !== undefined && !isOneTooMany) (failures as Entry).underWay--;
   }
@@ -134,6 +133,6 @@ export class FailedLogins {
 
 const keyOf = ({ user, address }: LoginOrigin): string => `${address}\0${shortened(user)}`;
 
-/** A copy: a slice would keep the whole of a long name in memory. */
+/** Copies, because a slice would retain the full string. */
 const shortened = (user: string): string =>
   decodeText(encodeText(user).subarray(0, NAME_BYTES_MAX));

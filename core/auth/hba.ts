@@ -1,6 +1,6 @@
 /**
- * Reads the rules of pool_hba.conf. A file with a mistake is refused as a whole, and all of its mistakes
- * are reported at once. hba_match.ts finds the rule for a client.
+ * Parses pool_hba.conf. Any error rejects the whole file, and all errors are reported together.
+ * Matching is in hba_match.ts.
  */
 
 import { searchPattern } from "../base/posix_regex.ts";
@@ -35,7 +35,7 @@ export type HbaAddress =
   | { readonly kind: "samehost" }
   | { readonly kind: "samenet" }
   | { readonly kind: "range"; readonly range: IpRange }
-  /** A host name, or with a leading dot the end of one. */
+  /** A host name, or a domain suffix with a leading dot. */
   | { readonly kind: "name"; readonly name: string };
 
 export type HbaRule = {
@@ -69,11 +69,11 @@ export type HbaSource = {
 
 /** Features that rules may need. */
 export type HbaMachine = {
-  /** The parameter `ssl`. Without it a rule `hostssl` gets a warning. */
+  /** The `ssl` parameter. If it is off, `hostssl` rules get a warning. */
   readonly tlsEnabled: boolean;
-  /** False without `auth_user`, as pgpool cannot ask for roles then. */
+  /** False without `auth_user`. */
   readonly knowsRoles?: boolean | undefined;
-  /** Called for a rule `pam`: the reason why PAM cannot be used, if there is one. */
+  /** Called for `pam` rules. Returns the reason if PAM is unavailable. */
   readonly pamProblem?: (() => string | undefined) | undefined;
 };
 
@@ -100,13 +100,13 @@ export function parseHba(text: string, options: HbaSource & HbaMachine): HbaFile
     : { ok: true, rules, messages: messages.map(withoutPassword) };
 }
 
-/** A message may repeat an option that stands where something else should. */
+/** An error message may quote a misplaced option. */
 const withoutPassword = (said: HbaMessage): HbaMessage => ({
   ...said,
   message: said.message.replace(/(ldapbindpasswd=).*/s, '$1…"'),
 });
 
-/** Reads one record's fields from left to right; the first fault ends it. */
+/** Parses one record's fields from left to right, stopping at the first error. */
 class RecordReader {
   readonly #line: HbaLine;
   readonly #messages: HbaMessage[];
@@ -254,7 +254,7 @@ class RecordReader {
     for (const token of this.#line.fields.slice(this.#at).flat()) {
       const option = readHbaOption(token.text);
       if (options.has("ldapbindpasswd") && !isHbaOption(option?.name)) {
-        // The text may be the rest of a password that contains a blank.
+        // Do not quote the token: it may be the rest of a password that contains a space.
         return this.#refuse("what stands behind ldapbindpasswd is no authentication option", quote);
       }
       if (option === undefined) {
@@ -300,8 +300,7 @@ const useTrustForTokens =
   'Tokens are judged by PostgreSQL: with "trust" here a single server asks the client for its token.';
 
 /**
- * `/pattern` matches all names in which the regular expression is found. It may be quoted, as it may
- * contain commas.
+ * `/pattern` is an unanchored regular expression. It may be quoted, since it may contain commas.
  */
 const isBrokenPattern = ({ text }: HbaToken): boolean =>
   text.startsWith("/") && searchPattern(text.slice(1)) === undefined;

@@ -1,7 +1,4 @@
-/**
- * An index over the rules of pool_hba.conf, so that a log-in looks only at rules that may match,
- * however many there are. hba_match.ts uses it.
- */
+/** Indexes pool_hba.conf rules so that hba_match.ts checks only the candidates for a login. */
 
 import type { HbaRule } from "./hba.ts";
 import { databaseTest, type NameTest, userTest } from "./hba_names.ts";
@@ -43,12 +40,12 @@ export class HbaRules {
     }
   }
 
-  /** In the order of the file. */
+  /** In file order. */
   get rules(): readonly HbaRule[] {
     return this.#rules.map(({ rule }) => rule);
   }
 
-  /** All rules that may match this client, in the order of the file. */
+  /** The rules that may match this client, in file order. */
   candidates(client: {
     readonly user: string;
     readonly database: string;

@@ -1,7 +1,7 @@
 /**
- * Finds the rule of pool_hba.conf for a client: the first whose type, TLS state, address, database and user
- * all match. This is a generator, because host names and roles must be looked up: each `yield` is a
- * question to the caller. Answers are remembered for this client.
+ * Finds the first pool_hba.conf rule whose type, TLS state, address, database and user match a
+ * client. The generator yields host name and role lookups to the caller, and caches their results
+ * for this client.
  */
 import { AuthenticationFailed } from "../base/errors.ts";
 import type { HbaAddress, HbaRule } from "./hba.ts";
@@ -9,7 +9,7 @@ import type { HbaRules } from "./hba_index.ts";
 import { isNamed, type Membership } from "./hba_names.ts";
 import { type IpAddress, isInRange, parseIp, sameIp } from "./ip.ts";
 
-/** One address of a local interface, as `os.networkInterfaces()` tells it. */
+/** A local interface address from `os.networkInterfaces()`. */
 export type LocalInterface = { readonly address: string; readonly netmask: string };
 
 export type HbaClient = {
@@ -23,15 +23,15 @@ export type HbaClient = {
   readonly interfaces: readonly LocalInterface[];
 };
 
-/** The answer is the list of names or addresses, which is empty when the look-up fails. */
+/** The result is a list of names or addresses, empty if the lookup fails. */
 export type HostQuestion =
   | { readonly kind: "reverse_lookup"; readonly address: string }
   | { readonly kind: "forward_lookup"; readonly name: string };
 
-/** The answer to `roles` is all roles of which the client's user is a member, including the user itself. */
+/** `roles` returns all roles the user is a member of, including the user itself. */
 export type HbaQuestion = HostQuestion | { readonly kind: "roles" };
 
-/** Only `roles` can be answered with a problem. */
+/** Only a `roles` lookup can return a problem. */
 export type HbaAnswer = readonly string[] | { readonly problem: string };
 
 export type HbaDecision =
@@ -73,10 +73,7 @@ export function* matchHba(rules: HbaRules, client: HbaClient): Asking<HbaDecisio
 const anyRole: Membership = () => true;
 const noRole: Membership = () => false;
 
-/**
- * The error for a client that is refused. The client gets the same text for all causes, and the log has the
- * cause.
- */
+/** The client gets the same message for every cause; only the log has the details. */
 export function hbaRefusal(client: HbaClient, decision: HbaDecision): AuthenticationFailed {
   const host = client.peer.kind === "unix" ? "[local]" : client.peer.address;
   const { user, database, tls } = client;
@@ -102,7 +99,7 @@ function causeOf(decision: HbaDecision): string {
   }
 }
 
-/** The place of a rule, for the log. */
+/** File and line, for the log. */
 export function placeOf({ path, line }: HbaRule): string {
   const file = path.endsWith("/pool_hba.conf") ? "pool_hba.conf" : `"${path}"`;
   return `line ${line} of ${file}`;
@@ -148,8 +145,8 @@ function isLocal(kind: "samehost" | "samenet", address: IpAddress, local: LocalI
 }
 
 /**
- * A client matches a host name when its address resolves to the name and the name resolves to the
- * address. Whoever controls only the reverse zone could claim any name.
+ * Forward-confirmed reverse DNS. A reverse lookup alone would let the owner of the reverse zone
+ * claim any name.
  */
 class HostNames {
   readonly #client: HbaClient;

@@ -1,11 +1,12 @@
 /**
- * The databases or users that a field of pool_hba.conf names: `all`, `+group`, `/pattern`, and plain names.
+ * Matches the database and user fields of pool_hba.conf: `all`, `+group`, `/pattern` and literal
+ * names.
  */
 
 import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaToken } from "./hba_tokens.ts";
 
-/** The meaning of a field of databases or users. */
+/** A compiled database or user field. */
 export type NameTest = {
   readonly all: boolean;
   readonly sameUser: boolean;

@@ -1,4 +1,4 @@
-/** The methods of pool_hba.conf, and the `name=value` options that each of them takes, as rows. */
+/** The authentication methods of pool_hba.conf and their `name=value` options. */
 import { readLdapUrl } from "./ldap_url.ts";
 
 export const hbaMethods = [
@@ -15,7 +15,7 @@ export const hbaMethods = [
 ] as const;
 export type HbaMethod = (typeof hbaMethods)[number];
 
-/** The options by name. The last of equal names counts. */
+/** Options by name. The last duplicate wins. */
 export type HbaOptions = ReadonlyMap<string, string>;
 
 type Row = { readonly methods: readonly HbaMethod[]; readonly values?: RegExp };
@@ -52,7 +52,7 @@ export function readHbaOption(text: string): HbaOption | undefined {
   return at < 0 ? undefined : { name: text.slice(0, at), value: text.slice(at + 1) };
 }
 
-/** Why a rule of this method cannot have the option; undefined when it can. */
+/** Validates an option for a method. Returns undefined if valid. */
 export function hbaOptionProblem(
   option: HbaOption,
   method: HbaMethod,
@@ -64,7 +64,7 @@ export function hbaOptionProblem(
   }
   if (!row.methods.includes(method)) {
     const message = `authentication option "${name}" is only valid for authentication methods ${row.methods.join(", ")}`;
-    // As in Pgpool-II, wrong options of ldap are errors, and those of pam are warnings.
+    // As in Pgpool-II, a misplaced ldap option is an error and a misplaced pam option is a warning.
     return { message, fatal: !row.methods.includes("pam") };
   }
   if (row.values?.test(value) === false) {
@@ -79,7 +79,7 @@ export function hbaOptionProblem(
   return undefined;
 }
 
-/** Why a rule of this type cannot ask for a certificate; undefined when it can. */
+/** Validates `clientcert` and `clientname`. Returns undefined if valid. */
 export function certificateProblem(
   given: HbaOptions,
   { type, method }: { readonly type: string; readonly method: HbaMethod },
@@ -101,7 +101,7 @@ export function certificateProblem(
 
 const searchOptions = ["ldapbinddn", "ldapbindpasswd", "ldapsearchattribute"];
 
-/** Why the `ldapurl` of a rule cannot be used. The file stays valid, and the rule refuses its clients. */
+/** Validates `ldapurl`. On failure the file still loads, but the rule rejects its clients. */
 export function ldapUrlProblem(given: HbaOptions): string | undefined {
   const text = given.get("ldapurl");
   if (text === undefined) return undefined;
@@ -112,7 +112,7 @@ export function ldapUrlProblem(given: HbaOptions): string | undefined {
 
 const twoSearches = "cannot use ldapsearchattribute together with ldapsearchfilter";
 
-/** Why the options of an `ldap` rule do not fit together; undefined when they do. */
+/** Checks an `ldap` rule for missing or conflicting options. Returns undefined if valid. */
 export function ldapProblem(given: HbaOptions): string | undefined {
   const url = readLdapUrl(given.get("ldapurl") ?? "");
   const hasBase = given.has("ldapbasedn") || Boolean(url?.base);

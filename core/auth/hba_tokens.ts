@@ -14,7 +14,7 @@ export type HbaLine = {
   readonly fields: readonly HbaField[];
 };
 
-/** A message for the log. With a `fatal` message the file is refused as a whole. */
+/** A log message. A `fatal` one rejects the whole file. */
 export type HbaMessage = {
   readonly message: string;
   readonly hint?: string | undefined;
@@ -28,12 +28,12 @@ export type FileText =
   | { readonly text: string }
   | { readonly reason: string; readonly hint?: string | undefined };
 export type ReadFile = (path: string) => FileText;
-/** The names in a directory, or why there are none. */
+/** Returns the directory entries, or the reason for failure. */
 export type ListFiles = (path: string) => readonly string[] | { readonly reason: string };
 
 const hbaLineSizeMax = 8191;
 const hbaTokenSizeMax = 255;
-/** The deepest nesting of included files, which ends endless inclusion. */
+/** Stops recursive includes. */
 const hbaIncludeDepthMax = 10;
 
 type Source = {
@@ -45,8 +45,7 @@ type Source = {
 };
 
 /**
- * Splits a file into lines with fields. The lines of an included file replace the line that includes it.
- * Mistakes are added to `source.messages`.
+ * Splits a file into lines of fields, expanding includes. Errors are appended to `source.messages`.
  */
 export function tokenizeHba(text: string, source: Source): readonly HbaLine[] {
   const { path } = source;
@@ -139,7 +138,7 @@ function tokenizeLine(line: string, number: number, source: Source): readonly Hb
   return source.messages.length > complaintsBefore ? [] : fields;
 }
 
-/** Replaces `@name` by the tokens of that file. Other tokens stay. */
+/** Expands `@name` to the tokens of that file. */
 function expand(
   token: HbaToken,
   source: Source,
@@ -177,15 +176,15 @@ class LineScanner {
     this.#line = line;
   }
 
-  /** Whether only blanks or a comment are left. */
+  /** Whether only whitespace or a comment remains. */
   get atEnd(): boolean {
     this.#skipBlanks();
     return this.#at >= this.#line.length || this.#line[this.#at] === "#";
   }
 
   /**
-   * The next token, and whether a comma follows, after which the field continues. A comma between blanks is
-   * ignored, as in PostgreSQL.
+   * Returns the next token and whether a comma continues the field. A comma surrounded by
+   * whitespace is ignored, as in PostgreSQL.
    */
   next(): { readonly token: HbaToken; readonly commaFollows: boolean } | undefined {
     while (!this.atEnd) {

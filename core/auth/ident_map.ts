@@ -1,6 +1,6 @@
 /**
- * pool_ident.conf, which has the format of PostgreSQL's pg_ident.conf: it maps users of the operating
- * system, or names in certificates, to database users.
+ * pool_ident.conf, in the format of pg_ident.conf. Maps OS users or certificate names to database
+ * users.
  */
 import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaSource } from "./hba.ts";
@@ -42,7 +42,7 @@ export function parseIdentMaps(text: string, source: HbaSource): IdentFile {
     : { ok: true, lines, messages };
 }
 
-/** The line, or the error text. */
+/** Returns the parsed line or an error message. */
 function readLine(fields: readonly HbaField[]): IdentLine | string {
   const [map, system, user] = fields.map((field) => field[0]);
   if (map === undefined || system === undefined || user === undefined) {
@@ -61,7 +61,7 @@ function readLine(fields: readonly HbaField[]): IdentLine | string {
   return { map: map.text, systemUser: system.text, pattern, user };
 }
 
-/** `\1` is replaced by the text that the first parentheses of the pattern match. */
+/** `\1` is replaced by the first capture group. */
 const takesGroup = ({ text, quoted }: HbaToken): boolean =>
   text.includes("\\1") && !text.startsWith("/") && (quoted || !text.startsWith("+"));
 
@@ -94,7 +94,7 @@ function meets(
   if (line.pattern === undefined) return line.systemUser === systemUser && isUser(line);
   const found = line.pattern.exec(systemUser);
   if (found === null) return false;
-  // The text comes from the client, so it must not be taken for a keyword or a pattern.
+  // The captured text comes from the client, so never treat it as a keyword or pattern.
   if (takesGroup(line.user)) return line.user.text.replace("\\1", () => found[1] ?? "") === user;
   return isUser(line);
 }

@@ -1,4 +1,4 @@
-/** Numeric IP addresses and masks, as pool_hba.conf compares them. */
+/** IP address and netmask matching for pool_hba.conf. */
 
 /** 4 bytes for IPv4, 16 bytes for IPv6. */
 export type IpAddress = Uint8Array;
@@ -16,8 +16,8 @@ export function parseIp(text: string): IpAddress | undefined {
 }
 
 /**
- * An address or a mask in pool_hba.conf. PostgreSQL reads these with functions of the C library, whose
- * rules this follows. An IPv4-mapped IPv6 address stays as it is.
+ * Parses an address or mask in pool_hba.conf by libc's rules, as PostgreSQL does. IPv4-mapped IPv6
+ * addresses are not converted.
  */
 export const parseIpAsWritten = (text: string): IpAddress | undefined =>
   text.includes(":") ? parseIpv6(text.split("%", 1)[0] ?? "") : parseShortIpv4(text);
@@ -51,7 +51,7 @@ function parseCNumber(text: string): number | undefined {
 
 function parseIpv4(text: string): IpAddress | undefined {
   const parts = text.split(".");
-  // Some programs read numbers with leading zeros as octal and others as decimal, so they are refused.
+  // Leading zeros are rejected as ambiguous between octal and decimal.
   if (parts.length !== 4 || !parts.every((part) => /^(?:0|[1-9][0-9]{0,2})$/.test(part))) {
     return undefined;
   }
@@ -109,8 +109,8 @@ export function maskOfBits(bits: number, size: number): Uint8Array | undefined {
 }
 
 /**
- * Whether the address is in the range. A range of IPv4-mapped IPv6 addresses stands for the IPv4 addresses,
- * since clients have these.
+ * An IPv4-mapped IPv6 range matches the corresponding IPv4 addresses, since client addresses are
+ * normalized to IPv4.
  */
 export function isInRange(address: IpAddress, range: IpRange): boolean {
   const { address: base, mask } = asV4Range(range);

@@ -1,18 +1,18 @@
 /**
- * Caches results of PBKDF2, which is the slowest computation of a log-in (2.3 ms) and the same for each
- * log-in of a user. New results are computed off the event loop.
+ * Caches PBKDF2 results. Derivation is the slowest step of a login (2.3 ms) and is identical for
+ * each login of a user. Misses are computed off the event loop.
  *
- * The cache key is an HMAC under a random secret of this process, so it does not help to guess a password.
- * The values are as good as the password for servers with the same salt, so they can neither be listed nor
- * printed.
+ * The cache key is an HMAC under a per-process random secret, so it does not help password
+ * guessing. The values are password-equivalent for servers with the same salt, so they cannot be
+ * listed or printed.
  */
 import { encodeText } from "../wire/text.ts";
 import { concatBytes, hmacSha256, latin1, sha256 } from "./bytes.ts";
 import { type Derivation, deriveScramKeysAsync, type ScramKeys } from "./scram_keys.ts";
 
 /**
- * The most entries, of 1 to 2 kB each; the least recently used is removed. A user with a known password
- * needs two: one for pgpool's own request and one for the server's.
+ * LRU capacity; each entry takes 1 to 2 kB. A user with a known password needs two: one for client
+ * authentication and one for the server login.
  */
 const scramKeyCacheSize = 8192;
 
@@ -21,12 +21,11 @@ export class ScramKeyCache {
   readonly #sizeMax: number;
   readonly #derive: (work: Derivation) => Promise<ScramKeys>;
   /**
-   * In order of use, oldest first. An entry is added when its computation begins, so that the same result
-   * is not computed twice.
+   * In LRU order, oldest first. Stores promises so that concurrent requests share one derivation.
    */
   readonly #entries = new Map<string, Promise<ScramKeys>>();
 
-  /** `blindingKey`: 32 random bytes drawn at start. */
+  /** `blindingKey`: 32 random bytes generated at startup. */
   constructor(options: {
     readonly blindingKey: Uint8Array;
     readonly sizeMax?: number;
@@ -41,7 +40,7 @@ export class ScramKeyCache {
     return this.#entries.size;
   }
 
-  /** The answer to a `derive` effect. */
+  /** Executes a `derive` effect. */
   keysOf(work: Derivation): Promise<ScramKeys> {
     const name = this.#nameOf(work);
     const known = this.#entries.get(name);
@@ -53,12 +52,12 @@ export class ScramKeyCache {
     const keys = this.#derive(work);
     this.#entries.set(name, keys);
     this.#dropOldest();
-    // Those who wait get the error, and it is not cached.
+    // Waiters get the error, but it is not cached.
     keys.catch(() => this.#entries.delete(name));
     return keys;
   }
 
-  /** Forgets everything, as after a reload that may have changed passwords. */
+  /** For use after a reload, which may have changed passwords. */
   clear(): void {
     this.#entries.clear();
   }
@@ -69,10 +68,7 @@ export class ScramKeyCache {
     if (!oldest.done) this.#entries.delete(oldest.value);
   }
 
-  /**
-   * Each part is hashed first, so that all have the same length and different inputs cannot have the same
-   * key.
-   */
+  /** Hashing gives the parts a fixed length, so the concatenation is unambiguous. */
   #nameOf(work: Derivation): string {
     const parts = concatBytes(
       sha256(work.password),

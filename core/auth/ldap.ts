@@ -1,12 +1,12 @@
 /**
- * Interprets the options of an `ldap` rule as PostgreSQL does: the LDAP servers, how to connect, and how to
- * find the name of a user there.
+ * Interprets the options of an `ldap` rule as PostgreSQL does: servers, connection settings and
+ * user DN lookup.
  */
 import type { HbaOptions } from "./hba_options.ts";
 import { percentDecoded, readLdapUrl } from "./ldap_url.ts";
 
 export type LdapSettings = {
-  /** The servers, which are tried in this order until one answers. */
+  /** Tried in order until one responds. */
   readonly urls: readonly string[];
   /** Set when the rule names no server. Servers found in DNS then replace `urls`. */
   readonly discovery?: { readonly name: string; readonly scheme: string };
@@ -15,14 +15,14 @@ export type LdapSettings = {
 };
 
 export type LdapLookup =
-  /** "simple bind mode": the name is `prefix`, the user's name and `suffix`. */
+  /** Simple bind mode: the DN is `prefix` + user name + `suffix`. */
   | { readonly kind: "bind"; readonly prefix: string; readonly suffix: string }
-  /** "search+bind mode": the name is searched for in the directory first. */
+  /** Search+bind mode: the DN is looked up in the directory first. */
   | {
       readonly kind: "search";
       readonly base: string;
       readonly scope: "base" | "one" | "sub";
-      /** The name for the search; empty for an anonymous search. */
+      /** The bind DN for the search; empty for an anonymous search. */
       readonly bindName: string;
       readonly bindPassword: string;
       readonly attribute: string;
@@ -64,14 +64,14 @@ function domainOf(dn: string): string {
   return labels.slice(labels.lastIndexOf(undefined) + 1).join(".");
 }
 
-/** The name to log in with. Special characters of LDAP names in the user's name are escaped. */
+/** The bind name. Escapes DN special characters in the user name. */
 export function ldapName({ prefix, suffix }: { prefix: string; suffix: string }, user: string) {
   const isDistinguished = prefix.endsWith("=");
   const own = isDistinguished ? user.replace(/[,+"\\<>;=#]|^ | $/g, "\\$&") : user;
   return prefix + own + suffix;
 }
 
-/** Undefined for a user's name with special characters, which could change the search. */
+/** Returns undefined if the user name has special characters, to prevent filter injection. */
 export function ldapFilter(
   { attribute, filter }: { readonly attribute: string; readonly filter: string },
   user: string,
@@ -82,7 +82,9 @@ export function ldapFilter(
   return whole.startsWith("(") ? whole : `(${whole})`;
 }
 
-/** Turns escaped UTF-8, as `\c3\bc`, into letters. The LDAP library would take each byte for a letter. */
+/**
+ * Decodes escaped UTF-8 such as `\c3\bc`. The LDAP library would treat each byte as a character.
+ */
 function withLetters(filter: string): string {
   return filter.replace(/(?:\\[89a-f][0-9a-f])+/gi, (bytes) =>
     percentDecoded(bytes.replaceAll("\\", "%")).replaceAll("%", "\\"),

@@ -1,4 +1,4 @@
-/** Reads the option `ldapurl` of pool_hba.conf. */
+/** Parses the `ldapurl` option of pool_hba.conf. */
 
 type LdapUrl = {
   readonly scheme: string;
@@ -11,8 +11,8 @@ type LdapUrl = {
 };
 
 /**
- * The words that OpenLDAP takes for a scope. Without one the standard says "base". PostgreSQL searches the
- * subtree when another option follows the URL, and pgpool always does.
+ * OpenLDAP's scope keywords. The RFC default is "base", but PostgreSQL searches the subtree when
+ * another option follows the URL, and pgpool always defaults to that.
  */
 const scopes = new Map<string, LdapUrl["scope"]>([
   ["base", "base"],
@@ -26,7 +26,10 @@ const scopes = new Map<string, LdapUrl["scope"]>([
   ["", "sub"],
 ]);
 
-/** `ldap[s]://host[:port]/basedn[?[attribute][?[scope][?[filter]]]]` (RFC 4516); undefined for another text. */
+/**
+ * Parses `ldap[s]://host[:port]/basedn[?[attribute][?[scope][?[filter]]]]` (RFC 4516). Undefined if
+ * invalid.
+ */
 export function readLdapUrl(text: string): LdapUrl | undefined {
   const match =
     /^(ldaps?):\/\/(\[[^\]]*\]|[^/:?]*)(?::(\d+))?(?:\/([^?]*))?(?:\?([^?]*))?(?:\?([^?]*))?(?:\?(.*))?$/i.exec(
@@ -52,6 +55,6 @@ export function percentDecoded(text: string): string {
   try {
     return decodeURIComponent(text);
   } catch {
-    return text; // a percent sign without digits stays as it is
+    return text; // keep a malformed escape as is
   }
 }

@@ -10,7 +10,7 @@ export type LoginFacts = {
   readonly rules: readonly Pick<HbaRule, "method" | "options">[] | undefined;
   /** Whether pool_passwd has a usable entry. */
   readonly hasPasswords: boolean;
-  /** The authentication methods that the servers required of pgpool's own users. */
+  /** The methods that the servers required for pgpool's internal logins. */
   readonly serverMethods: readonly (BackendDemand | "trust")[];
 };
 

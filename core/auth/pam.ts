@@ -1,4 +1,4 @@
-/** The question to PAM for a rule `pam` of pool_hba.conf, and the answer. */
+/** Request and response types for `pam` rules in pool_hba.conf. */
 
 /** The default service of a rule: /etc/pam.d/pgpool. */
 export const defaultPamService = "pgpool";
@@ -17,6 +17,6 @@ export type PamAnswer =
   | {
       readonly ok: false;
       readonly reason: string;
-      /** How long the client has to wait for the answer, as PAM demands. */
+      /** The failure delay requested by PAM. */
       readonly delayMs: number;
     };

@@ -1,6 +1,6 @@
 /**
- * The forms in which passwords are stored, the MD5 hashes of PostgreSQL and PCP, and which form can answer
- * which authentication method.
+ * Stored password formats, the MD5 hashes of PostgreSQL and PCP, and which format supports which
+ * authentication method.
  */
 import { createHash } from "node:crypto";
 import { encodeText } from "../wire/text.ts";
@@ -10,12 +10,12 @@ import { parseVerifier, type ScramVerifier } from "./scram_keys.ts";
 
 /** A password as it is stored in pool_passwd or in a `*_password` parameter. */
 export type StoredPassword =
-  /** `hash` is the text after `md5`. It is not checked, as a wrong one never matches. */
+  /** `hash` is the text after `md5`. It is not validated, since a malformed hash never matches. */
   | { readonly kind: "md5"; readonly hash: string }
   | { readonly kind: "aes"; readonly base64: string }
   | { readonly kind: "scram"; readonly verifier: ScramVerifier }
   | { readonly kind: "clear"; readonly password: Uint8Array }
-  /** Nobody can log in with it: the password is empty, or the verifier is malformed. */
+  /** An empty password or a malformed verifier. */
   | { readonly kind: "unusable" };
 
 /** A stored password after decryption with the key in `.pgpoolkey`. */
@@ -35,13 +35,13 @@ export const pcpMd5 = (password: Uint8Array): string => md5Hex(password);
 export const md5Hash = (password: Uint8Array, user: string): string =>
   md5Hex(concatBytes(password, encodeText(user)));
 
-/** The answer to AuthenticationMD5Password with this 4-byte salt: `md5` and 32 hex digits. */
+/** The response to AuthenticationMD5Password for a 4-byte salt: `md5` and 32 hex digits. */
 export const md5Response = (hash: string, salt: Uint8Array): string =>
   `md5${md5Hex(concatBytes(fromLatin1(hash), salt))}`;
 
 /**
- * Recognises the kind by its prefix, in Pgpool's order. `text` has one character per byte
- * (`latin1`), which for the prefixes and hashes is the text itself.
+ * Detects the format by prefix, in Pgpool-II's order. The input has one character per byte
+ * (`latin1`).
  */
 export function parseStoredPassword(written: string): StoredPassword {
   const text = HASH_BEFORE_BLANKS.exec(written)?.[0] ?? written;
@@ -54,14 +54,14 @@ export function parseStoredPassword(written: string): StoredPassword {
   return clearPassword(fromLatin1(text.startsWith("TEXT") ? text.slice(4) : text));
 }
 
-/** Hashes and encrypted passwords contain no blanks, so blanks after them come from an editor. */
+/** Hashes and encrypted passwords contain no whitespace, so trailing whitespace is accidental. */
 const HASH_BEFORE_BLANKS = /^(?:md5[0-9a-f]{32}|AES\S+|SCRAM-SHA-256\$\S+)(?=[ \t]+$)/;
 
-/** The same for a parameter of pgpool.conf (`sr_check_password`, …), which is ordinary text. */
+/** Parses a password parameter such as `sr_check_password`, which is an ordinary string. */
 export const parseConfiguredPassword = (value: string): StoredPassword =>
   parseStoredPassword(latin1(encodeText(value)));
 
-/** PostgreSQL accepts no empty password, and neither does pgpool. */
+/** Empty passwords are rejected, as in PostgreSQL. */
 function clearPassword(password: Uint8Array): StoredPassword & Credential {
   return password.length === 0 ? { kind: "unusable" } : { kind: "clear", password };
 }
@@ -87,7 +87,7 @@ export function md5HashOf(credential: Credential, user: string): string | undefi
   }
 }
 
-/** Whether `password` is the stored one. The time of the comparison does not depend on either. */
+/** Compares `password` with the credential in constant time. */
 export function matchesClear(
   credential: Extract<Credential, { kind: "md5" | "clear" }>,
   user: string,
@@ -99,9 +99,9 @@ export function matchesClear(
 }
 
 /**
- * Whether a verified client certificate is for this user (rule `cert`). The whole common name is compared,
- * without regard to the case of ASCII letters. A NUL does not end the name, so `alice\0.evil` is not
- * `alice` (CVE-2026-92868).
+ * Whether a verified client certificate names this user (`cert` method). Compares the full common
+ * name, ignoring ASCII case. NUL is not a terminator, so `alice\0.evil` is not `alice`
+ * (CVE-2026-92868).
  */
 export function commonNameMatches(commonName: string | undefined, user: string): boolean {
   if (commonName === undefined || commonName === "" || user.includes("\0")) return false;

@@ -1,19 +1,19 @@
 /**
- * The encryption of AES entries in pool_passwd: AES-256-CBC with a key and IV that OpenSSL's old function
- * EVP_BytesToKey derives from the text in `.pgpoolkey`. It is compatible with pg_enc, and no better than
- * obfuscation: equal passwords give equal texts.
+ * Encrypts AES entries in pool_passwd: AES-256-CBC, with the key and IV derived from `.pgpoolkey`
+ * by OpenSSL's legacy EVP_BytesToKey. Compatible with pg_enc, but only obfuscation: equal passwords
+ * produce equal ciphertexts.
  */
 import { createCipheriv, createDecipheriv, createHash } from "node:crypto";
 import { concatBytes, decodeBase64, encodeBase64 } from "./bytes.ts";
 
 export type PoolKey = { readonly key: Uint8Array; readonly iv: Uint8Array };
 
-/** Bytes of a key file's first line that count; pg_enc reads it with a buffer of this size. */
+/** Significant bytes of a key file's first line, matching pg_enc's buffer. */
 const keyFileSizeMax = 255;
-/** Bytes of `pg_enc -K` that count. */
+/** Significant bytes of `pg_enc -K`. */
 export const keyArgumentSizeMax = 256;
 
-/** SHA-1, one round, no salt. The caller has cut `keyText` to its limit. */
+/** SHA-1, one round, no salt. The caller truncates `keyText`. */
 export function derivePoolKey(keyText: Uint8Array): PoolKey {
   const sha1 = (data: Uint8Array) => new Uint8Array(createHash("sha1").update(data).digest());
   const first = sha1(keyText);
@@ -24,9 +24,9 @@ export function derivePoolKey(keyText: Uint8Array): PoolKey {
 }
 
 /**
- * The key text in a key file: its first line without the newline, cut to 255 bytes. A carriage
- * return, blanks and `#` are part of the key; an empty first line is the empty key. Undefined for
- * an empty file, which holds no key.
+ * The first line of a key file, without the newline, truncated to 255 bytes. Carriage returns,
+ * spaces and `#` are part of the key, and an empty line is the empty key. Undefined for an empty
+ * file.
  */
 export function keyTextOfFile(content: Uint8Array): Uint8Array | undefined {
   if (content.length === 0) return undefined;
@@ -36,8 +36,8 @@ export function keyTextOfFile(content: Uint8Array): Uint8Array | undefined {
 }
 
 /**
- * What an editor or Windows may have added to the key by mistake. It is part of the key, as in pg_enc, so
- * it is right for entries that were made with the same file.
+ * Describes bytes that an editor or Windows may have added by accident. As in pg_enc they remain
+ * part of the key, so entries created with the same file still decrypt.
  */
 export function oddityOfKey(keyText: Uint8Array): string | undefined {
   if (keyText[0] === 0xef && keyText[1] === 0xbb && keyText[2] === 0xbf) {
@@ -73,7 +73,7 @@ export function encryptPassword(password: Uint8Array, pool: PoolKey): string {
   return encodeBase64(concatBytes(cipher.update(password), cipher.final()));
 }
 
-/** Undefined when the text is not base64, or the key does not open it. */
+/** Undefined if the input is not Base64 or decryption fails. */
 export function decryptPassword(base64: string, pool: PoolKey): Uint8Array | undefined {
   const encrypted = decodeBase64(base64);
   if (encrypted === undefined || encrypted.length === 0 || encrypted.length % 16 !== 0) {
@@ -83,6 +83,6 @@ export function decryptPassword(base64: string, pool: PoolKey): Uint8Array | und
     const decipher = createDecipheriv("aes-256-cbc", pool.key, pool.iv);
     return concatBytes(decipher.update(encrypted), decipher.final());
   } catch {
-    return undefined; // the padding is wrong: the key is another one, or the entry is damaged
+    return undefined; // bad padding: wrong key or corrupt entry
   }
 }

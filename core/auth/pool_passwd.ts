@@ -1,27 +1,26 @@
 /**
- * Finds, replaces and appends entries in the text of pool_passwd. The text has one character for each byte,
- * so it may be in any encoding. Fields may be longer than the 128 characters of Pgpool-II, so AES entries
- * of long passwords work.
+ * Reads and updates pool_passwd. The file is decoded as one character per byte, so any encoding
+ * works. Fields may exceed Pgpool-II's 128 characters, which allows AES entries for long passwords.
  */
 import { decodeConfText } from "../wire/conf_text.ts";
 import { decodeText, encodeText } from "../wire/text.ts";
 import { fromLatin1, latin1 } from "./bytes.ts";
 import { parseStoredPassword, type StoredPassword } from "./password.ts";
 
-/** A warning about a line that is probably a mistake. It never contains a password. */
+/** A warning about a suspicious line. Never contains a password. */
 type PasswordRemark = {
   readonly line: number;
   readonly message: string;
   readonly hint?: string | undefined;
 };
 
-/** The most warnings, since a file may have thousands of such lines. */
+/** A file may have thousands of bad lines. */
 const remarksMax = 20;
 
 /**
- * The entries of the file by user, made once when the file has changed. Of several entries for a user the
- * first with a password counts. There are no comments: `# x:y` is an entry for the user `# x`. Like
- * Pgpool-II, pgpool does not use the third and fourth field.
+ * Entries by user, parsed once per file change. A user's first entry with a password wins. There is
+ * no comment syntax: `# x:y` is an entry for the user `# x`. As in Pgpool-II, the third and fourth
+ * fields are ignored.
  */
 export class PasswordEntries {
   readonly remarks: readonly PasswordRemark[];
@@ -73,7 +72,7 @@ function entryFields(line: string): readonly string[] {
   return password?.startsWith("SCRAM-SHA-256$") ? [user, [password, ...others].join(":")] : fields;
 }
 
-/** A carriage return at the end of a line is part of the line end, as in files from Windows. */
+/** Accepts both LF and CRLF. */
 export const linesOf = (file: Uint8Array): readonly string[] =>
   textOf(file)
     .split("\n")
@@ -97,8 +96,8 @@ const anotherEntry: Remark = {
 };
 
 /**
- * A warning when a clear-text password contains a colon, a backslash or a blank, which may change its
- * meaning.
+ * Warns about a colon, backslash or trailing space in a cleartext password, which may not be read
+ * as intended.
  */
 export function remarkOnClearPassword(
   line: string,
@@ -158,10 +157,9 @@ function remarkOn(line: string, fields: readonly string[]): Remark | undefined {
 const makeAnew = "Recreate the entry with pg_enc -m or pg_md5 -m.";
 
 /**
- * Returns the file with the entry of `user` set to `value`, which has its stored form (`md5…`, `AES…`). The
- * first line of that user is replaced, or a line is appended; other lines stay the same. Unlike pg_md5 and
- * pg_enc of Pgpool-II this adds a missing newline at the end of the file first, and escapes `:` and `\` in
- * the user's name.
+ * Returns the file with `user` set to `value`, given in stored form (`md5…`, `AES…`). Replaces the
+ * user's first line or appends one. Unlike Pgpool-II's pg_md5 and pg_enc, this adds a missing final
+ * newline first, and escapes `:` and `\` in the user name.
  */
 export function updatePasswordFile(file: Uint8Array, user: string, value: string): Uint8Array {
   const wanted = latin1(encodeText(user));

@@ -15,7 +15,7 @@ import {
   unassigned,
 } from "./saslprep_tables.ts";
 
-/** The bytes that PBKDF2 gets for this password. */
+/** Returns the PBKDF2 input for this password. */
 export function saslprep(password: Uint8Array): Uint8Array {
   if (password.every((byte) => byte < 0x80)) return password;
   const text = decodeUtf8(password);

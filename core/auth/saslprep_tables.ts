@@ -31,7 +31,7 @@ export function isInTable(table: CodePointTable, codePoint: number): boolean {
   return from !== undefined && codePoint >= from;
 }
 
-/** Table C.1.2: mapped to a blank. */
+/** Table C.1.2: mapped to a space. */
 export const nonAsciiSpaces = unpack("4g 4bk 1vk+b 10 1c 335");
 
 /** Table B.1. */

@@ -1,10 +1,9 @@
 /**
- * SCRAM-SHA-256 (RFC 5802, RFC 7677) for client and server, as generators that exchange the texts of its
- * messages. Each `yield` asks the caller to send a message or to compute PBKDF2. core/auth/server.ts and
- * client.ts put the texts into PostgreSQL's messages.
+ * SCRAM-SHA-256 (RFC 5802, RFC 7677) client and server, as generators that yield to send a message
+ * or run PBKDF2. server.ts and client.ts wrap the messages in the PostgreSQL protocol.
  *
- * Channel binding (RFC 5929, `tls-server-end-point`) makes a proof valid only for the server whose
- * certificate the client has seen.
+ * Channel binding (RFC 5929, `tls-server-end-point`) ties a proof to the server certificate that
+ * the client saw.
  */
 import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeText } from "../wire/text.ts";
@@ -28,7 +27,7 @@ import {
 } from "./scram_keys.ts";
 
 export const scramMechanism = "SCRAM-SHA-256";
-/** The same with channel binding. */
+/** With channel binding. */
 export const boundMechanism = "SCRAM-SHA-256-PLUS";
 
 /**
@@ -38,13 +37,13 @@ export const boundMechanism = "SCRAM-SHA-256-PLUS";
 export const offeredMechanisms = (endPoint: Uint8Array | undefined): readonly string[] =>
   endPoint === undefined ? [scramMechanism] : [boundMechanism, scramMechanism];
 
-/** The most bytes of a SASL message. PostgreSQL's messages have less than 200. */
+/** In bytes. PostgreSQL's messages are under 200. */
 export const saslMessageSizeMax = 2048;
 
 export type ScramEffect =
-  /** Send this text; the reply is the peer's next one. */
+  /** Send this message and resume with the peer's next one. */
   | { readonly kind: "scram_message"; readonly text: string }
-  /** Compute PBKDF2, or take the result from a cache. The reply has the keys. */
+  /** Run PBKDF2, or use a cached result, and resume with the keys. */
   | ({ readonly kind: "derive" } & Derivation);
 
 export type ScramReply =
@@ -59,7 +58,7 @@ function* ask(text: string): ScramDialogue<string> {
   return reply.text;
 }
 
-/** Asks for the keys of a password as typed: SASLprep is applied here. */
+/** Requests key derivation for a raw password. Applies SASLprep. */
 export function* askKeys(
   password: Uint8Array,
   salting: { readonly salt: Uint8Array; readonly iterations: number },
@@ -70,11 +69,11 @@ export function* askKeys(
   return reply.keys;
 }
 
-// --- The server's side -----------------------------------------------------------------------
+// --- Server ---
 
 /**
- * The outcome of the exchange. A valid proof contains `clientKey`, which can log in to all servers with the
- * same verifier, so it is as secret as a password.
+ * A valid proof reveals `clientKey`, which is password-equivalent for all servers with the same
+ * verifier.
  */
 type ScramServerResult =
   | { readonly ok: true; readonly serverFinal: string; readonly clientKey: Uint8Array }
@@ -117,7 +116,7 @@ type ClientFirst = { readonly gs2Header: string; readonly bare: string; readonly
 const bindingOf = (gs2Header: string, endPoint: Uint8Array | undefined): string =>
   encodeBase64(concatBytes(encodeText(gs2Header), endPoint ?? new Uint8Array(0)));
 
-/** `n,,n=user,r=nonce`. The user's name is ignored: the one in the start-up packet counts. */
+/** `n,,n=user,r=nonce`. The user name is ignored in favor of the startup packet's. */
 function readClientFirst(
   text: string,
   { isBound, mayBind }: { readonly isBound: boolean; readonly mayBind: boolean },
@@ -132,8 +131,7 @@ function readClientFirst(
     throw malformed("client has chosen SCRAM channel binding, and does not bind");
   if (flag === "p" && header !== "p=tls-server-end-point")
     throw malformed("unsupported SCRAM channel-binding type");
-  // The client supports channel binding and believes that the server does not: somebody may have changed
-  // the server's offer on the way.
+  // The client supports channel binding but did not see the offer: a possible downgrade attack.
   if (flag === "y" && mayBind)
     throw malformed("client believes that channel binding is not supported, and it is");
   const rest = text.slice(header.length);
@@ -175,9 +173,9 @@ function readClientFinal(
   return { withoutProof: text.slice(0, text.lastIndexOf(",p=")), proof };
 }
 
-// --- The client's side -----------------------------------------------------------------------
+// --- Client ---
 
-/** The secret of a client: the password, or only the keys that belong to one verifier. */
+/** The password, or just the keys for one verifier. */
 export type ScramClientSecret =
   | { readonly kind: "password"; readonly password: Uint8Array }
   | {
@@ -198,9 +196,8 @@ export function chooseMechanism(
 }
 
 /**
- * Proves to a server that the client knows the secret, and verifies the server's signature. `nonce` is
- * random Base64 text. The user's name is empty, as in libpq, since PostgreSQL takes it from the start-up
- * packet.
+ * Sends the client proof and verifies the server signature. `nonce` is random Base64. As in libpq
+ * the user name is empty, since PostgreSQL uses the startup packet's.
  */
 export function* scramClient(options: {
   readonly secret: ScramClientSecret;
@@ -242,7 +239,7 @@ function* clientKeys(
   throw new OtherVerifier();
 }
 
-/** The keys do not belong to the server's verifier, as after a change of the password. */
+/** The keys do not match the server's verifier, for example after a password change. */
 export class OtherVerifier extends AuthenticationFailed {
   constructor(options: { readonly server?: string; readonly user?: string } = {}) {
     const { server = "the backend", user = "user" } = options;
@@ -318,7 +315,7 @@ function expectAttribute(attribute: Attribute | undefined, name: string): string
   throw malformed(`expected attribute "${name}" but found "${attribute?.name ?? ""}"`);
 }
 
-/** RFC 5802: printable ASCII without the comma, which `splitAttributes` has taken out. */
+/** RFC 5802: printable ASCII except the comma, which `splitAttributes` has removed. */
 function checkNonce(nonce: string): void {
   if (!/^[\x21-\x7e]+$/.test(nonce)) throw malformed("non-printable characters in SCRAM nonce");
 }

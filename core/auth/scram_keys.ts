@@ -1,12 +1,9 @@
-/**
- * The computations of SCRAM-SHA-256 (RFC 5802 section 3, RFC 7677): keys, the verifier that PostgreSQL
- * stores, proofs and signatures.
- */
+/** SCRAM-SHA-256 key derivation (RFC 5802 section 3, RFC 7677) and PostgreSQL's verifier format. */
 import { pbkdf2 } from "node:crypto";
 import { encodeText } from "../wire/text.ts";
 import { decodeBase64, equalSecrets, hmacSha256, sha256 } from "./bytes.ts";
 
-/** The keys for a password, a salt and an iteration count. `clientKey` is as good as the password. */
+/** Derived from a password, salt and iteration count. `clientKey` is password-equivalent. */
 export type ScramKeys = {
   readonly clientKey: Uint8Array;
   readonly storedKey: Uint8Array;
@@ -67,7 +64,7 @@ export const sameSalting = (
 
 const verifierShape = /^SCRAM-SHA-256\$([0-9]{1,7}):([^$:]+)\$([^$:]+):([^$:]+)$/;
 
-/** Undefined for a text that PostgreSQL would not accept as a verifier. */
+/** Undefined if PostgreSQL would not accept the verifier. */
 export function parseVerifier(text: string): ScramVerifier | undefined {
   const match = verifierShape.exec(text);
   const iterations = Number(match?.[1]);

@@ -1,9 +1,9 @@
 /**
- * Authenticates clients: a dialogue for each method, and `authenticateClient`, which chooses one by the
- * rule of pool_hba.conf. AuthenticationOk is sent later, when the servers have accepted the log-in.
+ * Client authentication: one exchange per method, selected by `authenticateClient` from the
+ * pool_hba.conf rule. AuthenticationOk is sent later, once the servers have accepted the login.
  *
- * Any other message from the client ends the session (CVE-2026-107350: a second start-up packet during
- * SCRAM). For an unknown user the dialogue is the same as for a wrong password.
+ * Any unexpected message terminates the session (CVE-2026-107350: a second startup packet during
+ * SCRAM). An unknown user is indistinguishable from a wrong password.
  */
 import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeBackend } from "../wire/backend.ts";
@@ -24,25 +24,22 @@ import {
 import { askKeys, offeredMechanisms, saslMessageSizeMax, scramServer } from "./scram.ts";
 import { type ScramVerifier, scramDefaultIterations } from "./scram_keys.ts";
 
-/** How far a client has been authenticated. */
+/** A client's authentication state. */
 export type ClientProof =
-  /** A rule `trust` or `cert` has accepted it. */
+  /** Accepted by a `trust` or `cert` rule. */
   | { readonly kind: "trusted" }
-  /**
-   * It has proved that it knows the secret. `password` is set when pgpool has received it in clear text.
-   */
+  /** Proved knowledge of the secret. `password` is set if pgpool has it in cleartext. */
   | {
       readonly kind: "verified";
       readonly password?: Uint8Array | undefined;
       readonly scram?: ScramProof | undefined;
     }
   /**
-   * It has sent a password that nobody has checked yet. A server must check it before the client can log
-   * in.
+   * Sent a password that is still unverified. A server must verify it before the login completes.
    */
   | { readonly kind: "claimed"; readonly password: Uint8Array };
 
-/** Keys from a client's SCRAM proof. They can log in to all servers that store the same verifier. */
+/** Keys from a client's SCRAM proof, valid for all servers with the same verifier. */
 type ScramProof = {
   readonly clientKey: Uint8Array;
   readonly serverKey: Uint8Array;
@@ -51,33 +48,36 @@ type ScramProof = {
 };
 
 export type ClientLogin = {
-  /** As in the start-up packet. */
+  /** From the startup packet. */
   readonly user: string;
   /** From pool_passwd or from the pooled connection; undefined when there is none. */
   readonly credential: Credential | undefined;
   /** For the log: why there is no credential, unless pool_passwd simply has no entry. */
   readonly passwordProblem?: string | undefined;
-  /** The password was looked up on a server (`auth_user`). Unknown users must look like known ones. */
+  /**
+   * The password was looked up by `auth_user`. Unknown users must be indistinguishable from
+   * existing ones.
+   */
   readonly storedAtServer?: boolean | undefined;
-  /** Random values for this log-in: 4 bytes of salt for md5, and 18 bytes in Base64 for SCRAM. */
+  /** Random per login: a 4-byte MD5 salt and an 18-byte Base64 SCRAM nonce. */
   readonly md5Salt: Uint8Array;
   readonly scramNonce: string;
-  /** Hash of the certificate that the client has received, for channel binding. */
+  /** Hash of the certificate presented to the client, for channel binding. */
   readonly endPoint?: Uint8Array | undefined;
   /**
-   * 32 random bytes, drawn when the process starts. The salt and password for unknown users are derived
-   * from them, so that these users look like known ones, in each log-in the same.
+   * 32 random bytes generated at startup. Mock salts and passwords are derived from them, so
+   * unknown users get stable values just as existing users do.
    */
   readonly processSecret: Uint8Array;
   /**
-   * The iteration count that unknown users get. It must be the same as for known users; the default is
+   * The iteration count for unknown users, which must match that of existing users. Defaults to
    * PostgreSQL's.
    */
   readonly iterationsOfOthers?: number | undefined;
   /**
-   * `mock`: a log-in of an unknown user, or of one whose entry cannot be used, fails like one with a wrong
-   * password, and only the error's `cause` has the reason, for the log. `tell`: the client gets Pgpool-II's
-   * error texts, which reveal whether a user exists.
+   * `mock`: an unknown user or unusable entry fails like a wrong password, with the reason only in
+   * the error's `cause`, for the log. `tell`: the client gets Pgpool-II's messages, which reveal
+   * whether the user exists.
    */
   readonly unknownUsers: "mock" | "tell";
 };
@@ -127,15 +127,15 @@ export function* authenticateClient(
   }
 }
 
-/** As in PostgreSQL, a rule `md5` uses SCRAM when the stored password is a SCRAM verifier. */
+/** As in PostgreSQL, an `md5` rule uses SCRAM if the stored password is a SCRAM verifier. */
 const looksLikeScram = ({ credential, storedAtServer }: ClientLogin): boolean =>
   credential === undefined ? storedAtServer === true : credential.kind === "scram";
 
 // --- Clear text ------------------------------------------------------------------------------
 
 /**
- * Asks for the password in clear text. Without a credential it cannot be checked yet. `from` is the source
- * of the credential, for which Pgpool-II has different error texts.
+ * Requests a cleartext password, which stays unverified if there is no credential. `from` is the
+ * credential's source and selects Pgpool-II's error message.
  */
 export function* authenticateClear(
   login: Pick<ClientLogin, "user" | "credential">,
@@ -248,10 +248,9 @@ function scramMissing(login: ClientLogin): AuthenticationFailed | undefined {
 }
 
 /**
- * The verifier for the client's proof. The salt for a password depends only on the user, as in PostgreSQL,
- * so its keys are computed once and then found in the cache. Unknown users have a salt of their own but
- * share the keys of one computation. So a flood of invented names neither costs PBKDF2 nor removes known
- * users from the cache.
+ * The verifier to check the proof against. As in PostgreSQL the salt is stable per user, so the
+ * keys are derived once and cached. Unknown users get distinct salts but share one derivation, so a
+ * flood of bogus names neither runs PBKDF2 nor evicts real users.
  */
 function* verifierOf(login: ClientLogin): AuthDialogue<ScramVerifier> {
   const { credential } = login;
@@ -278,7 +277,7 @@ function* receiveClientFirst(
   }
   const { mechanism, response } = answer;
   if (response !== undefined) return { mechanism, clientFirst: saslText(response) };
-  // RFC 4422: a client that has sent no initial response gets an empty challenge, and answers that.
+  // RFC 4422: send an empty challenge if the client sent no initial response.
   return { mechanism, clientFirst: yield* exchangeSasl("") };
 }
 
@@ -294,7 +293,7 @@ function saslText(data: Uint8Array): string {
   throw new ProtocolViolation("malformed SCRAM message", { detail: "message is too long" });
 }
 
-// --- What is common to them --------------------------------------------------------------------
+// --- Helpers ---
 
 function* receivePassword(): AuthDialogue<Uint8Array> {
   const frame = yield* receive();
@@ -326,7 +325,7 @@ function decodeAnswer(
   }
 }
 
-/** 32 bytes that are always the same for a user and a purpose, and that nobody can predict. */
+/** 32 unpredictable bytes, stable for a given user and purpose. */
 const mockBytes = (login: ClientLogin, purpose: string): Uint8Array =>
   new Uint8Array(hmacSha256(login.processSecret, encodeText(`${purpose}\0${login.user}`)));
 
@@ -346,8 +345,8 @@ const noEntry = (method: string, login: ClientLogin): AuthenticationFailed =>
   });
 
 /**
- * The key file is missing or wrong, which is a mistake of the operator, so the client gets this error. Only
- * the log names the file.
+ * A missing or wrong key file is a configuration error, so it is reported to the client. Only the
+ * log names the file.
  */
 export function undecryptable(
   method: string,

@@ -1,8 +1,8 @@
-/** Shortens texts to a size in bytes, as Pgpool-II's fixed buffers do. */
+/** Truncates strings to a byte length, like Pgpool-II's fixed buffers. */
 
 const encoder = new TextEncoder();
 
-/** At most `sizeMax` bytes of UTF-8; a character is never cut in two. */
+/** Returns at most `sizeMax` bytes of UTF-8 without splitting a character. */
 export function cutBytes(text: string, sizeMax: number): string {
   if (text.length * 3 <= sizeMax) return text;
   const { read } = encoder.encodeInto(text, new Uint8Array(sizeMax));

@@ -7,8 +7,8 @@ export type ErrorOptions = {
 };
 
 /**
- * The base class of the errors that pgpool raises itself. The subclass says who can mend the cause.
- * `sqlstate` and `severity` are sent to the client.
+ * Base class of errors raised by pgpool. The subclass indicates who can fix the cause. `sqlstate`
+ * and `severity` are sent to the client.
  */
 export class PgpoolError extends Error {
   readonly sqlstate: string = "XX000";
@@ -30,7 +30,7 @@ export class ProtocolViolation extends PgpoolError {
   override readonly severity = "FATAL";
 }
 
-/** A cancel request has hit a statement that no server had received. */
+/** A statement was canceled before it was sent to a server. */
 export class CanceledWhileWaiting extends PgpoolError {
   override readonly sqlstate = "57014";
 
@@ -39,7 +39,7 @@ export class CanceledWhileWaiting extends PgpoolError {
   }
 }
 
-/** The log-in is refused. The messages are those of Pgpool-II. */
+/** Login failed. The messages match Pgpool-II's. */
 export class AuthenticationFailed extends PgpoolError {
   override readonly sqlstate: string;
   override readonly severity: ErrorSeverity;
@@ -76,8 +76,8 @@ export class BackendUnavailable extends PgpoolError {
 }
 
 /**
- * No client can be served at the moment. pg_isready tells this SQLSTATE from other refusals, and
- * drivers know that they may try again, or try another host.
+ * pgpool is not accepting connections. pg_isready recognizes this SQLSTATE, and drivers retry or
+ * try another host.
  */
 export class NotAccepting extends BackendUnavailable {
   override readonly sqlstate = "57P03";
@@ -89,10 +89,7 @@ export class ShuttingDown extends PgpoolError {
   override readonly severity = "FATAL";
 }
 
-/**
- * There is a mistake in a configuration file, or in the use of a command. It prevents a start. In a reload
- * the old values stay.
- */
+/** A configuration or usage error. Fatal at startup; a reload keeps the old values. */
 export class ConfigError extends PgpoolError {
   override readonly sqlstate = "F0000";
   override readonly severity = "FATAL";

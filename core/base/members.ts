@@ -1,10 +1,10 @@
 /**
- * Assigns node ids to the servers that Patroni or the DNS names. A server keeps its id while it is away, so
- * that the number means the same server in `pgpool_status`, PCP and monitoring.
+ * Assigns node ids to servers discovered through Patroni or DNS. An absent server keeps its id, so
+ * ids are stable in `pgpool_status`, PCP and monitoring.
  */
 import { z } from "zod";
 
-/** A server that Patroni or the DNS names. */
+/** A server discovered through Patroni or DNS. */
 export type Member = {
   readonly name: string;
   readonly host: string;
@@ -12,12 +12,9 @@ export type Member = {
 };
 
 export type Place = Member & {
-  /**
-   * `leaving`: the source does not name the server any more, but sessions may still use it. `gone`: no
-   * session uses it.
-   */
+  /** `leaving`: no longer listed, but sessions may still use it. `gone`: no session uses it. */
   readonly state: "member" | "leaving" | "gone";
-  /** When the source named it last, in milliseconds since the epoch. */
+  /** When it was last listed, in epoch milliseconds. */
   readonly seenAt: number;
 };
 
@@ -25,12 +22,11 @@ export type Place = Member & {
 export type Places = readonly (Place | undefined)[];
 
 /**
- * With fewer places than this each new server gets a new id. Then the server that has been gone longest
- * loses its id.
+ * Once this many ids exist, a new server reuses the id of the server that has been gone longest.
  */
 const KEPT_PLACES = 16;
 
-/** Gives an id to each server that the source names now. The others become `leaving`. */
+/** Assigns an id to each listed server and marks the others `leaving`. */
 export function placesAfter(before: Places, members: readonly Member[], now: number): Places {
   const places: (Place | undefined)[] = [...before];
   const told = new Set<number>();
@@ -46,7 +42,7 @@ export function placesAfter(before: Places, members: readonly Member[], now: num
       continue;
     }
     told.add(at);
-    // Sessions must leave the server before it can be used again.
+    // The server must drain before it can be reused.
     if (places[at]?.state !== "leaving") places[at] = { ...member, state: "member", seenAt: now };
   }
   for (const [at, place] of places.entries()) {
@@ -75,7 +71,7 @@ function placeForNew(places: Places, isFree: (at: number) => boolean): number {
   return oldest;
 }
 
-/** The named servers, and all others that are in use. */
+/** `members` plus all other active members. */
 export function withPresent(places: Places, members: readonly Member[]): readonly Member[] {
   const isTold = (place: Place) =>
     members.some((member) => member.name === place.name || isAt(member, place));
@@ -83,13 +79,12 @@ export function withPresent(places: Places, members: readonly Member[]): readonl
   return [...members, ...others.filter((place) => place !== undefined)];
 }
 
-/** No session uses this server any more: its state becomes `gone`. */
+/** Call when no session uses a leaving server any more. */
 export const withoutLeft = (places: Places, id: number): Places =>
   places.map((place, at) =>
     at === id && place?.state === "leaving" ? { ...place, state: "gone" } : place,
   );
 
-/** The same for all servers that are leaving. */
 export const withoutAllLeft = (places: Places): Places =>
   places.reduce((all, _, id) => withoutLeft(all, id), places);
 
@@ -105,7 +100,9 @@ export const isSameUse = (one: Places, other: Places): boolean =>
 // ------------------------------------------------------------------ the file pgpool_members
 
 export type Remembered = {
-  /** The endpoints of Patroni, or the DNS name. With other ones the file belongs to another cluster. */
+  /**
+   * Patroni endpoints or the DNS name. A mismatch means that the file belongs to another cluster.
+   */
   readonly sources: readonly string[];
   readonly places: Places;
 };
@@ -134,7 +131,7 @@ export function formatPlaces({ sources, places }: Remembered): string {
   return `${JSON.stringify({ sources, servers }, undefined, 1)}\n`;
 }
 
-/** @throws Error for a text that `formatPlaces` did not make */
+/** @throws Error if the text is not output of `formatMembersFile` */
 export function parsePlaces(text: string): Remembered {
   const { sources, servers } = placeFile.parse(JSON.parse(text));
   const places = servers.map((server) => {

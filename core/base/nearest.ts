@@ -1,9 +1,6 @@
-/** Finds the word that is probably meant by a misspelled one. */
+/** Suggests a correction for a misspelled word. */
 
-/**
- * The candidate with the fewest differences from `word`: a missing, additional or other letter, or two
- * exchanged letters. Undefined when none is similar. Case does not matter.
- */
+/** The candidate with the smallest case-insensitive edit distance; undefined if none is close. */
 export function nearest(word: string, candidates: Iterable<string>): string | undefined {
   const typed = word.toLowerCase();
   let slipsMax = Math.min(3, Math.floor(typed.length / 3));

@@ -3,7 +3,7 @@
  * system, and tests replace them.
  */
 
-/** Returns milliseconds since the epoch. Tests and simulations have a clock of their own. */
+/** Returns epoch milliseconds. Injected for tests and simulations. */
 export type Clock = () => number;
 
 /** Returns a random number in [0, 1). Tests choose the numbers. */
@@ -56,9 +56,9 @@ export type StopMode = "smart" | "fast" | "immediate";
 
 /** Actions of an operator on the server process. cmd/ implements them, and none of them throws. */
 export interface ProcessControl {
-  /** Begins to stop the server, and does not wait. A second call can make the stop harder. */
+  /** Starts shutdown without waiting. A second call can escalate the mode. */
   stop(mode: StopMode): void;
-  /** Reads the configuration files again. A mistake is logged and returned, and then nothing changes. */
+  /** Reloads the configuration. On error, logs and returns it and changes nothing. */
   reload(): Error | undefined;
   /** Begins a new log file. False when logging_collector is off. */
   rotateLog(): boolean;
@@ -78,7 +78,7 @@ export type MessageLevel =
   | "fatal"
   | "panic";
 
-/** The parameters of the log. A Config has them. */
+/** The logging parameters of Config. */
 export type LogSettings = {
   readonly log_line_prefix: string;
   readonly log_min_messages: MessageLevel;

@@ -32,7 +32,7 @@ export function anchoredPattern(item: string): RegExp | undefined {
   try {
     return new RegExp(start + source + end, "is");
   } catch {
-    // The engine's message is about JavaScript's syntax, so the caller reports the mistake.
+    // The exception describes JavaScript syntax, so the caller reports its own error.
     return undefined;
   }
 }
@@ -49,7 +49,7 @@ export function searchPattern(text: string): RegExp | undefined {
   try {
     return new RegExp(source, options.includes("i") ? "is" : "s");
   } catch {
-    return undefined; // the caller reports the mistake with its line
+    return undefined; // the caller reports the error with its line number
   }
 }
 

@@ -1,7 +1,6 @@
 /**
- * Empty collections for sessions. Most sessions never add anything to most of their collections, and
- * thousands of empty ones take much memory. So a session begins with these, which all sessions share. It
- * calls `ownMap` or `ownSet` before it adds something.
+ * Shared empty collections, which save memory because most per-session collections stay empty. Call
+ * `writableMap` or `writableSet` before inserting.
  */
 
 class SharedEmptyMap extends Map<never, never> {
@@ -19,11 +18,11 @@ class SharedEmptySet extends Set<never> {
 export const emptyMap: Map<never, never> = new SharedEmptyMap();
 export const emptySet: Set<never> = new SharedEmptySet();
 
-/** The map itself, or a new one in the place of the shared one. */
+/** Replaces the shared empty map with a new one. */
 export const ownMap = <K, V>(map: Map<K, V>): Map<K, V> => (map === emptyMap ? new Map() : map);
 export const ownSet = <T>(set: Set<T>): Set<T> => (set === emptySet ? new Set() : set);
 
-/** Adds the item to a list that is undefined until it has one, as an empty array takes 64 bytes. */
+/** Appends to a lazily allocated list; an empty array takes 64 bytes. */
 export function withItem<T>(list: T[] | undefined, item: T): T[] {
   if (list === undefined) return [item];
   list.push(item);

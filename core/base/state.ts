@@ -39,7 +39,7 @@ export type BackendNode = {
   readonly hostname: string;
   readonly port: number;
   readonly status: NodeStatus;
-  /** The last answer of the server to pg_is_in_recovery(). */
+  /** From the last pg_is_in_recovery() result. */
   readonly serverRole: "primary" | "standby" | "unknown";
   /** `backend_weightN` as a fraction of the sum of all configured weights. */
   readonly weight: number;
@@ -59,19 +59,17 @@ export type BackendNode = {
   readonly walPosition?: string;
   /** The server that the last check reached. */
   readonly identity?: ServerIdentity;
-  /** The node is down by an operator's order, and its server may finish what it is doing for clients. */
+  /** Detached by an admin command; the server may finish running client work. */
   readonly isRetired?: boolean;
-  /**
-   * The node is down, and is attached without an order when it streams from the primary (`cluster_source`).
-   */
+  /** Down, and attached automatically once it streams from the primary (`cluster_source`). */
   readonly isAwaited?: boolean;
-  /** The node is about to be detached: no new transaction begins there, and those under way may end. */
+  /** About to be detached: open transactions may finish, but no new ones start. */
   readonly isDraining?: boolean;
   /** Milliseconds since the epoch. */
   readonly lastStatusChange: number;
 };
 
-/** The transition that the control plane is carrying out, in the words of PCP's error messages. */
+/** The transition in progress, as named in PCP error messages. */
 export type Ongoing = "failover" | "failback" | "promote node operation";
 
 export type ClusterState = {
@@ -80,7 +78,10 @@ export type ClusterState = {
   readonly nodes: readonly BackendNode[];
   /** Undefined while no primary is known, and always in raw mode. */
   readonly primary: NodeId | undefined;
-  /** Undefined when no transition is under way. A session without a primary may wait for the end of one. */
+  /**
+   * Undefined if no transition is in progress. A session without a primary may wait for it to
+   * finish.
+   */
   readonly ongoing?: Ongoing | undefined;
   /** The lost primary, until there is a new one or the search for it has ended. */
   readonly lostPrimary?: NodeId | undefined;
@@ -101,7 +102,9 @@ export function mainNode(state: ClusterState): NodeId | undefined {
   return state.nodes.find(isLive)?.id;
 }
 
-/** The node for writes: the live primary, else the main node. So Pgpool-II's PRIMARY_NODE_ID has it. */
+/**
+ * The node for writes: the live primary, else the main node. Matches Pgpool-II's PRIMARY_NODE_ID.
+ */
 export function primaryOrMain(state: ClusterState): NodeId | undefined {
   const primary = state.primary;
   if (primary !== undefined) {
@@ -129,11 +132,11 @@ export function settledPrimaryOrMain(state: ClusterState): NodeId | undefined {
   return state.ongoing === undefined && state.lostPrimary === undefined ? node : undefined;
 }
 
-/** The detached primary, until another node has taken its place or the search for one has ended. */
+/** The detached primary, until it is replaced or the search for a new one ends. */
 export const unreplacedPrimary = ({ nodes, lostPrimary }: ClusterState): BackendNode | undefined =>
   nodes.find(({ id, status }) => id === lostPrimary && status === "down");
 
-/** The same, but only while its failover is under way. */
+/** Like `unreplacedPrimary`, but only during the failover. */
 export const detachedPrimary = (state: ClusterState): BackendNode | undefined =>
   state.ongoing === "failover" ? unreplacedPrimary(state) : undefined;
 

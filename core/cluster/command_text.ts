@@ -10,7 +10,7 @@ export type Roles = {
   readonly oldPrimary: NodeId | undefined;
 };
 
-/** The text of fence_command, which shuts down the lost primary before `heir` is promoted. */
+/** Expands fence_command, which shuts down the lost primary before `successor` is promoted. */
 export const fenceText = (
   rules: Pick<Config, "backends" | "fence_command">,
   lost: NodeId,

@@ -1,7 +1,7 @@
 /** Evaluates the checksums that `pgpool doctor --compare` has read from the nodes. */
 import type { Advice } from "./diagnosis.ts";
 
-/** A text that is equal for equal data, or the reason why the object could not be read. */
+/** A digest of the object's data, or the error that prevented reading it. */
 export type ObjectSummary = string | { readonly error: string };
 /** One database on one node, by names such as `table public.orders`. */
 export type Contents = ReadonlyMap<string, ObjectSummary>;

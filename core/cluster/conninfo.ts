@@ -5,14 +5,14 @@
 
 export type Conninfo = ReadonlyMap<string, string>;
 
-/** Undefined for a text that libpq would refuse. Of equal keywords the last one counts. */
+/** Returns undefined if libpq would reject the string. The last duplicate keyword wins. */
 export function parseConninfo(text: string): Conninfo | undefined {
   return /^postgres(ql)?:\/\//.test(text) ? parseUri(text) : parsePairs(text);
 }
 
 function parsePairs(text: string): Conninfo | undefined {
   const pairs = new Map<string, string>();
-  // A value is quoted, or contains no blanks. A backslash escapes the next character.
+  // A value is quoted or contains no spaces. A backslash escapes the next character.
   const pair =
     /\s*([A-Za-z_]\w*)\s*=\s*(?:'((?:[^'\\]|\\[\s\S])*)'|((?:[^\s'\\]|\\[\s\S])*))(?=\s|$)/y;
   while (pair.lastIndex < text.trimEnd().length) {
@@ -46,7 +46,7 @@ function parseUri(text: string): Conninfo | undefined {
       put(option.slice(0, equals), option.slice(equals + 1));
     }
   } catch {
-    return undefined; // a percent sign without two digits
+    return undefined; // invalid percent-encoding
   }
   return pairs;
 }

@@ -1,14 +1,14 @@
 /**
- * The interface between the control plane (proxy/cluster) and the parts of pgpool that give it orders: PCP,
- * online recovery and the watchdog. The texts of refusals are those of Pgpool-II's PCP server. `OtherPgpools` is
- * the way in which the control plane asks the other pgpools of a watchdog cluster; cmd/ implements it.
+ * The control plane's (proxy/cluster) interface for PCP, online recovery and the watchdog. Error
+ * messages match Pgpool-II's PCP server. The control plane reaches other pgpools through
+ * `WatchdogPeers`, which cmd/ implements.
  */
 
 import type { ClusterState, NodeId } from "../base/state.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import type { NodeHealth } from "./health.ts";
 
-/** The outcome of an order. `why` is for the operator. */
+/** The result of an admin command. `why` is shown to the operator. */
 export type OrderResult =
   | { readonly kind: "done" }
   | { readonly kind: "refused"; readonly why: string; readonly detail?: string | undefined };
@@ -23,16 +23,16 @@ export type PromoteOptions = {
 };
 
 export interface ClusterControl {
-  /** The current snapshot. Its field `ongoing` names the transition that is being carried out. */
+  /** The current snapshot. `ongoing` is the transition in progress. */
   readonly state: ClusterState;
   healthOf(node: NodeId): NodeHealth;
-  /** These functions resolve when the order has been carried out or refused. They never reject. */
+  /** These resolve once the command is executed or refused. They never reject. */
   detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<OrderResult>;
   attachNode(node: NodeId): Promise<OrderResult>;
   promoteNode(node: NodeId, options: PromoteOptions): Promise<OrderResult>;
   /**
-   * Resolves when no transition is under way. Until `release` no other one begins, and requests wait; only
-   * the holder can attach a node.
+   * Resolves once no transition is in progress. Requests are queued until `release`; only the lock
+   * holder can attach a node.
    */
   hold(): Promise<Hold>;
 }
@@ -41,8 +41,7 @@ export interface ClusterControl {
 export type Quiesced = {
   readonly empty: boolean;
   /**
-   * Asks the other pgpools whether they have let clients in meanwhile. Resolves to the reason if that is
-   * possible.
+   * Checks that all peers kept their clients blocked. Resolves to the reason if one may not have.
    */
   doubt(): Promise<string | undefined>;
   release(): void;
@@ -54,42 +53,45 @@ export type Quiesced = {
  */
 export type Drained = { readonly empty: boolean; release(): void };
 
-/** Held by an online recovery, so that no transition begins. */
+/** Held by online recovery to block transitions. */
 export interface Hold {
-  /** Attaches the recovered node before the requests that wait. */
+  /** Attaches the recovered node ahead of queued requests. */
   attach(node: NodeId): Promise<OrderResult>;
-  /** Lets transitions begin again. May be called twice. */
+  /** Idempotent. */
   release(): void;
 }
 
 /** The decision of the watchdog cluster on a request of this pgpool. */
 export type Verdict =
   | "proceed"
-  /** Only this pgpool stops using the node, until the node answers or the other pgpools agree. */
+  /** Only this pgpool stops using the node, until it responds or the peers agree. */
   | "quarantine"
-  /** Another pgpool has carried out the request, and this one knows the result. */
+  /** A peer executed the request, and this pgpool has the result. */
   | "done_elsewhere"
-  /** The votes of other pgpools are missing. */
+  /** Peer votes are still pending. */
   | "open"
   | "cancelled";
 
 export type RequestDetails = {
-  /** An operator has given the order, so no votes are needed. */
+  /** An admin command, which needs no votes. */
   readonly confirmed: boolean;
   /** Sessions that do not use the node stay connected. */
   readonly switchover: boolean;
   /** The request repeats a vote on a node in quarantine. */
   readonly again: boolean;
-  /** The node is drained until the answer comes, and the operator takes that for the end of the transition. */
+  /**
+   * The node stays drained until the response, which the operator treats as the end of the
+   * transition.
+   */
   readonly gracefully?: boolean;
-  /** An operator waits for the answer. */
+  /** An operator is waiting for the response. */
   readonly isAwaited?: boolean;
 };
 
 /**
- * Pgpool-II answers an order when it is queued. This server answers when it is done, but after this time at
- * the latest, since a failover may wait minutes for a primary. With `gracefully` there is no such limit:
- * the operator will stop the PostgreSQL server next, and must know that no client uses it.
+ * Pgpool-II acknowledges an admin command when it is queued. We respond on completion or after this
+ * timeout, since a failover may wait minutes for a primary. `gracefully` disables the timeout: the
+ * operator will stop PostgreSQL next and must know that no client uses it.
  */
 export const ORDER_WAIT_MS = 10_000;
 
@@ -98,11 +100,11 @@ export interface OtherPgpools {
   /** Resolves to the decision. Never rejects. */
   judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict>;
   /**
-   * Tells the other pgpools that follow_primary_command begins or has ended here. They must not look for a
-   * primary meanwhile.
+   * Notifies peers that follow_primary_command started or finished here. They must not search for a
+   * primary while it runs.
    */
   follow(begins: boolean): Promise<void>;
-  /** Resolves when the other pgpools have stopped using the detached primary, or after a short time. */
+  /** Resolves once the peers have stopped using the detached primary, or after a short timeout. */
   awaitOthers(): Promise<void>;
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
@@ -111,8 +113,8 @@ export interface OtherPgpools {
    */
   readonly isLeader: boolean;
   /**
-   * When this pgpool became the leader, by some clock; undefined when it is not. Another leader may have
-   * carried out what was decided before.
+   * When this pgpool became leader (arbitrary clock), or undefined if it is not. Another leader may
+   * have executed earlier decisions.
    */
   readonly leaderSince: number | undefined;
 }

@@ -31,7 +31,7 @@ type DelayOutput = {
   readonly complaints: readonly { readonly severity: LogSeverity; readonly message: string }[];
 };
 
-/** A longer delay, in milliseconds, is used but logged as a probable mistake. */
+/** A longer delay is accepted but logged as a likely error. */
 const PLAUSIBLE_MAX_MS = 3_600_000;
 
 export function parseDelays(output: string, targets: readonly DelayTarget[]): DelayOutput {

@@ -1,7 +1,4 @@
-/**
- * Finds weaknesses of an installation from its settings and the facts about its servers, for `pgpool
- * doctor`. The most serious one comes first.
- */
+/** Finds problems in the configuration and server state for `pgpool doctor`, most severe first. */
 
 import { replicates } from "../base/state.ts";
 import { type Config, isUsed } from "../config/schema.ts";
@@ -22,11 +19,11 @@ export type Harm = (typeof harms)[number];
 export type Advice = {
   readonly harm: Harm;
   readonly message: string;
-  /** What to do. */
+  /** The suggested fix. */
   readonly cure: string;
 };
 
-/** The answers of one server to sr_check_user. */
+/** One server's state, queried as sr_check_user. */
 export type ServerFacts = {
   /** Such as `backend 0 (db0:5432)`. */
   readonly name: string;
@@ -44,7 +41,7 @@ export type ServerFacts = {
   readonly startedAt: string;
   /** How far its clock is ahead of that of this machine, in milliseconds. */
   readonly clockAheadMs: number;
-  /** Milliseconds; 0 is none. */
+  /** In milliseconds; 0 means disabled. */
   readonly idleSessionTimeout: number;
   readonly walLevel: string;
   /** For a standby: false if its WAL receiver is known not to run. */
@@ -104,7 +101,7 @@ function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly 
   return advice;
 }
 
-/** The most connections that pgpool may open to one server. */
+/** Per server. */
 function connectionsWanted(config: Config): number {
   const { num_init_children, max_pool, pool_mode, default_pool_size } = config;
   return pool_mode === "session" ? num_init_children * max_pool : default_pool_size;

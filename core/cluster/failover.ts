@@ -1,8 +1,8 @@
 /**
- * The transitions of the cluster: a node is lost or attached, or becomes the primary. Each request is a
- * generator that yields effects, such as a change of status or a command to run, and receives the state of
- * the cluster after each effect, because that can change while a command runs. proxy/cluster/failover.ts
- * carries out the effects, and a simulation does so with a virtual clock.
+ * Cluster transitions: failover, failback and promotion. Each is a generator that yields effects,
+ * such as a status change or a command. It receives the cluster state after each effect, because
+ * the state can change while a command runs. proxy/cluster/failover.ts executes the effects; the
+ * simulation does so with a virtual clock.
  */
 
 import type { LogSeverity } from "../base/ports.ts";
@@ -27,7 +27,7 @@ import type { FailoverRequest } from "./failover_request.ts";
 import { REFUSALS } from "./outcome.ts";
 import type { Succession } from "./succession.ts";
 
-/** The parameters for transitions. A Config has them. */
+/** The subset of `Config` that transitions use. */
 export type FailoverRules = Pick<
   Config,
   | "backends"
@@ -45,13 +45,13 @@ export type FailoverEffect =
       readonly message: string;
       readonly detail?: string;
     }
-  /** Changes the cluster in one step. Without `primary` the primary stays the same. */
+  /** Updates the cluster state atomically. Omit `primary` to leave it unchanged. */
   | {
       readonly kind: "change";
       readonly statuses?: ReadonlyMap<NodeId, NodeStatus>;
-      /** An operator has asked for the new statuses. */
+      /** The change comes from an admin command. */
       readonly byOperator?: boolean;
-      /** The nodes are expected to return as standbys without an order. */
+      /** The nodes are expected to rejoin automatically as standbys. */
       readonly awaited?: boolean;
       readonly primary?: { readonly is: NodeId | undefined };
       readonly lostPrimary?: NodeId | undefined;
@@ -62,29 +62,33 @@ export type FailoverEffect =
   | { readonly kind: "record" }
   /** Waits until the other pgpools have stopped using the detached primary. */
   | { readonly kind: "await_others" }
-  /** Runs a shell command, and waits for its end. */
+  /** Runs a shell command and waits for it to exit. */
   | { readonly kind: "run"; readonly text: string }
   /**
-   * Asks the servers until one of them is the primary, which `facts.primary` returns. With failover_method
-   * = promote this promotes a successor of `lost` when that is safe.
+   * Polls until a primary is found, returned in `EffectResult.primary`. With failover_method =
+   * promote, promotes a successor to `lost` when safe.
    */
   | { readonly kind: "find_primary"; readonly lost?: LostPrimary }
-  /** Asks once whether others have promoted a successor of `lost`, which `facts.primary` returns. */
+  /**
+   * Checks once for an externally promoted successor to `lost`, returned in `EffectResult.primary`.
+   */
   | { readonly kind: "find_successor"; readonly lost: NodeId }
-  /** Asks once whether this detached node may be a primary again. Then `facts.primary` returns it. */
+  /**
+   * Checks once whether this detached node may be a primary again. If so, it is returned in
+   * `EffectResult.primary`.
+   */
   | { readonly kind: "ask_former"; readonly node: NodeId }
-  /** Runs these commands one after the other, and does not wait for their end. */
+  /** Runs these commands sequentially in the background. */
   | { readonly kind: "follow"; readonly runs: readonly FollowRun[] };
 
 export type FollowRun = { readonly node: NodeId; readonly text: string };
 
 export type LostPrimary = {
   readonly node: NodeId;
-  /** Whether it stays the primary if it answers again before a successor was promoted. */
+  /** Whether it remains primary if it recovers before a successor is promoted. */
   readonly mayReturn: boolean;
 };
 
-/** The reply to each effect. */
 export type FailoverFacts = {
   readonly state: ClusterState;
   /** The result of find_primary, find_successor and ask_former. */
@@ -95,7 +99,6 @@ type Outcome = "done" | keyof typeof REFUSALS;
 
 type Steps<T> = Generator<FailoverEffect, T, FailoverFacts>;
 
-/** Carries out one request. */
 export function* carryOut(
   request: FailoverRequest,
   state: ClusterState,
@@ -131,7 +134,7 @@ export function* carryOut(
   }
 }
 
-// ------------------------------------------------------------------ loss
+// ------------------------------------------------------------------ failover
 
 type Loss = {
   readonly nodes: readonly NodeId[];
@@ -155,7 +158,7 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
   for (const node of lost) {
     yield log(`=== Starting degeneration. shutdown host ${placeOf(node)} ===`, why);
   }
-  // failover_command must learn of a lost primary also when it was in quarantine.
+  // failover_command must see the lost primary even if it was quarantined.
   const oldPrimary = before.primary ?? lost.find(({ id }) => id === before.quarantinedPrimary)?.id;
   const primaryLost = lost.some(({ id }) => id === oldPrimary);
   let { state } = yield {
@@ -204,9 +207,9 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
 }
 
 /**
- * The earlier leader may have promoted a standby, and may still be doing so. An operator's order is not repeated,
- * since it may have named another successor than this pgpool would choose. The votes may be hours old, so
- * failover_command does not run beside a former primary that answers again.
+ * The previous leader may have promoted a standby, or may still be doing so. An admin command is
+ * not repeated, since it may have named a different successor. The votes may be hours old, so
+ * failover_command is skipped if the old primary is responding again.
  */
 function* resume(
   { node, byOperator }: Extract<FailoverRequest, { readonly kind: "resume" }>,
@@ -220,7 +223,7 @@ function* resume(
     yield* conclude(primary);
     return "done";
   }
-  // In logical replication each server calls itself a primary.
+  // In logical replication every server reports itself as primary.
   const streams = state.mode === "streaming_replication";
   if (streams && primary !== undefined) {
     yield* takeOver(primary, node);
@@ -263,7 +266,7 @@ function* quarantine(nodes: readonly NodeId[], before: ClusterState, why: string
   return "done";
 }
 
-// ------------------------------------------------------------------ return
+// ------------------------------------------------------------------ failback
 
 function* failback(
   { node: id, asBefore }: Extract<FailoverRequest, { readonly kind: "attach" }>,
@@ -320,13 +323,12 @@ function isDeposed(
   return isRival(former, primary) && mayBeDetached(former.id, state, rules);
 }
 
-/** Whether the node's server is a primary besides the one in use. */
 const isRival = (node: BackendNode | undefined, primary: NodeId | undefined): boolean =>
   primary !== undefined && node?.id !== primary && node?.serverRole === "primary";
 
 /**
- * Detaches an old primary again that was started without pg_rewind: its data differ from those of the other
- * nodes. With failover_method = promote no operator can have made it a standby before.
+ * Detaches an old primary that was restarted without pg_rewind, since its data has diverged. With
+ * failover_method = promote, no operator can have converted it to a standby first.
  */
 function* turnAway(node: BackendNode, primary: NodeId | undefined): Steps<Outcome> {
   const message = `node ${node.id} is detached again: beside the primary, node ${primary}, it is another`;
@@ -428,7 +430,7 @@ function* find(
   return "done";
 }
 
-// ------------------------------------------------------------------ promotions by others
+// ------------------------------------------------------------------ external promotion
 
 function* succeed(
   { primary, deposed }: Succession,
@@ -452,8 +454,8 @@ function* succeed(
 }
 
 /**
- * Uses the primary that others have promoted. No command is run, since they also make the standbys follow
- * it.
+ * Switches to an externally promoted primary. Runs no command, since the external tool also
+ * repoints the standbys.
  */
 function* takeOver(primary: NodeId, deposed: NodeId | undefined): Steps<void> {
   yield log(`node ${primary} was promoted by others`);
@@ -467,7 +469,8 @@ function* takeOver(primary: NodeId, deposed: NodeId | undefined): Steps<void> {
 }
 
 /**
- * Without a promotion by pgpool, others make the lost primary a standby: it is attached when it streams.
+ * After an external promotion, the lost primary is expected to become a standby. It is attached
+ * once it streams.
  */
 function* awaitStandby(
   lost: NodeId | undefined,
@@ -483,12 +486,9 @@ function* awaitStandby(
   yield { kind: "change", statuses: new Map([[lost, "down"]]), awaited: true };
 }
 
-// ------------------------------------------------------------------ common ends
+// ------------------------------------------------------------------ shared steps
 
-/**
- * Makes the standbys follow a new primary. They are detached, and follow_primary_command is run for each
- * node that is down then, in the order of their ids.
- */
+/** Detaches the standbys, then runs follow_primary_command for every down node in id order. */
 function* follow(
   primary: NodeId | undefined,
   oldPrimary: NodeId | undefined,

@@ -1,4 +1,4 @@
-/** The requests for transitions of the cluster. failover.ts has the steps of each. */
+/** Cluster transition requests, implemented in failover.ts. */
 
 import type { NodeId, Ongoing } from "../base/state.ts";
 import type { Succession } from "./succession.ts";
@@ -9,9 +9,7 @@ export type FailoverRequest =
       readonly kind: "detach";
       readonly nodes: readonly NodeId[];
       readonly why: string;
-      /**
-       * An operator has given the order. Then a primary that answers again is not attached automatically.
-       */
+      /** An admin command: the primary is not reattached automatically when it responds again. */
       readonly byOperator?: boolean;
     }
   /**
@@ -22,7 +20,7 @@ export type FailoverRequest =
   | {
       readonly kind: "attach";
       readonly node: NodeId;
-      /** The node was the primary and had no successor, so its standbys need not follow another one. */
+      /** The node was the primary and was not replaced, so its standbys need no repointing. */
       readonly asBefore?: boolean;
     }
   /** Ends the quarantine of a node. No command is run, and pgpool_status is not written. */
@@ -31,24 +29,24 @@ export type FailoverRequest =
   | { readonly kind: "promote"; readonly node: NodeId }
   /** Detaches the primary. failover_command gets the named node as the new main node. */
   | { readonly kind: "switchover"; readonly node: NodeId }
-  /** Takes over the status of all nodes from the leader of the watchdog cluster. Quarantines end. */
+  /** Syncs all node statuses from the watchdog leader and clears quarantines. */
   | {
       readonly kind: "adopt";
       readonly statuses: ReadonlyMap<NodeId, "unused" | "waiting" | "down">;
       readonly primary: NodeId | undefined;
-      /** The search for the next primary goes on elsewhere, so writes wait. */
+      /** A peer is searching for the next primary, so writes wait. */
       readonly isSearching?: boolean;
-      /** The primary whose successor is searched for. A pgpool that has just started has not seen it go. */
+      /** The primary being replaced. A newly started pgpool did not see it fail. */
       readonly lostPrimary?: NodeId;
-      /** The leader's transition, which counts as under way here until the next request has ended. */
+      /** The leader's transition, treated as in progress here until the next request completes. */
       readonly ongoing?: Ongoing;
     }
-  /** Goes on with the failover of this primary, which an earlier leader has begun. */
+  /** Resumes a failover of this primary that a previous leader started. */
   | { readonly kind: "resume"; readonly node: NodeId; readonly byOperator: boolean }
-  /** Others, such as Patroni, have changed the primary: see `Succession`. */
+  /** An external tool such as Patroni changed the primary; see `PrimaryChange`. */
   | ({ readonly kind: "succeed" } & Succession)
   /**
-   * Searches for the primary at the start, or again after an interrupted search. `lost` is the primary that
-   * was lost.
+   * Searches for the primary at startup, or resumes an interrupted search. `lost` is the previous
+   * primary.
    */
   | { readonly kind: "find"; readonly lost: NodeId | undefined };

@@ -1,7 +1,6 @@
 /**
- * The health check of one node as a state machine: it decides when to try and to retry, when to detach the
- * node, and keeps the numbers for SHOW pool_health_check_stats. It has no timer: `wakeAt` says when the
- * next step is due.
+ * Per-node health check state machine. Decides when to probe, retry and detach, and maintains the
+ * counters for SHOW pool_health_check_stats. The caller schedules the next step at `wakeAt`.
  */
 
 import { NEVER_CHECKED } from "../admin/show_nodes.ts";
@@ -10,10 +9,7 @@ import type { LogSeverity } from "../base/ports.ts";
 import type { NodeId, NodeStatus } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
 
-/**
- * The parameters of one node, which a BackendConfig has. They are read at each step, so a reload takes
- * effect at once.
- */
+/** Read at every step, so a reload takes effect immediately. */
 type HealthSettings = Pick<
   BackendConfig,
   | "health_check_period"
@@ -22,40 +18,39 @@ type HealthSettings = Pick<
   | "health_check_retry_delay"
 >;
 
-/** The facts about the node at this step. */
 export type HealthFacts = {
   readonly node: NodeId;
   readonly settings: HealthSettings;
   readonly status: NodeStatus;
   /** `backend_flagN`. */
   readonly allowToFailover: boolean;
-  /** An answer ends a quarantine. It does not where pgpool replicates, as the node may have missed a write. */
+  /**
+   * Whether a successful check ends a quarantine. False when pgpool replicates, since the node may
+   * have missed a write.
+   */
   readonly mayRestore: boolean;
   /** The node is down but streams from the primary again, and auto_failback is on. */
   readonly streamsAgain: boolean;
   /** `auto_failback_interval` in milliseconds. */
   readonly autoFailbackIntervalMs: number;
-  /** Milliseconds of a clock that does not change when the machine's clock is set. */
+  /** Monotonic time in milliseconds. */
   readonly now: number;
   /** Milliseconds since the epoch, for the statistics. */
   readonly timeOfDay: number;
 };
 
 export type HealthEvent =
-  /** The time of `wakeAt` has come, or the node or its settings have changed. */
+  /** `wakeAt` was reached, or the node or its settings changed. */
   | { readonly kind: "tick" }
   | { readonly kind: "answered" }
-  /**
-   * pgpool lacks a resource for the connection, such as a file descriptor. That says nothing about the
-   * server.
-   */
+  /** Local resource exhaustion, such as no file descriptors. Implies nothing about the server. */
   | { readonly kind: "lacking"; readonly why: string }
   | { readonly kind: "failed"; readonly why: string; readonly timedOut: boolean };
 
 export type HealthEffect =
   /**
-   * Connect once, within this time (0 for no limit). The next event must be `answered`, `failed` or
-   * `lacking`.
+   * Connect once with this timeout (0 disables it). The next event must be "answered", "failed" or
+   * "lacking".
    */
   | { readonly kind: "try"; readonly timeoutMs: number }
   | {
@@ -65,7 +60,8 @@ export type HealthEffect =
       readonly detail?: string;
     }
   /**
-   * With `switchover` sessions that do not use the node stay connected. In Pgpool-II a time-out ends them.
+   * With `switchover`, sessions that do not use the node stay connected. In Pgpool-II a timeout
+   * terminates them.
    */
   | { readonly kind: "detach"; readonly switchover: boolean; readonly why: string }
   /** Attach the node: `restore` ends a quarantine, else it is for auto_failback. */
@@ -77,8 +73,8 @@ type HealthPhase =
   | (Round<"pausing"> & { readonly wakeAt: number });
 
 /**
- * `failback` and `look` are for a node that is down: to attach it because it streams again, or only to show
- * whether it answers.
+ * For a down node, "failback" attaches it because it streams again, and "look" only updates its
+ * reachability.
  */
 type Purpose = "check" | "failback" | "look";
 
@@ -91,11 +87,9 @@ type Round<N extends string> = {
 
 export type HealthState = {
   readonly phase: HealthPhase;
-  /**
-   * Whether the server answered the last try, for the column `pg_status`. Undefined before the first one.
-   */
+  /** Result of the last probe, for the `pg_status` column. Undefined before the first. */
   readonly answers: boolean | undefined;
-  /** The resource that pgpool lacked at the last try; undefined when it lacked none. */
+  /** The local resource error of the last probe, if any. */
   readonly lack: string | undefined;
   /** The earliest time of the next auto_failback. */
   readonly nextFailbackAt: number;
@@ -106,25 +100,24 @@ export type HealthState = {
 export type NodeHealth = {
   /** Undefined while the node is not checked. */
   readonly stats: HealthCheckView | undefined;
-  /** Whether its server answered last; undefined while nothing asks it. */
+  /** Result of the last probe; undefined while the node is not checked. */
   readonly answers: boolean | undefined;
 };
 
 type Step = readonly [HealthState, readonly HealthEffect[]];
 
-/** The interval in milliseconds of looking whether a reload has turned the check on. */
+/** How often to check whether a reload enabled health checks. */
 const OFF_MS = 30_000;
 
-/** The pause in milliseconds between the checks of a node in quarantine when health checks are off. */
+/** Probe interval for a quarantined node when health checks are disabled. */
 const QUARANTINE_MS = 1000;
 
-/** The pause in milliseconds after a check for which pgpool lacked a resource. */
 const LACK_MS = 1000;
 
-/** The time limit in milliseconds for a node that is down when health checks are off. */
+/** Timeout for probing a down node when health_check_timeout is 0. */
 const LOOK_MS = 10_000;
 
-/** The state at the start. The first step begins a check at once. */
+/** The first step starts a check immediately. */
 export const healthAtStart: HealthState = {
   phase: { name: "resting", wakeAt: 0 },
   answers: undefined,
@@ -150,15 +143,15 @@ export function stepHealth(state: HealthState, event: HealthEvent, facts: Health
   }
 }
 
-/** Makes the next check due at once, because the node or its settings have changed. */
+/** Called when the node or its settings change. */
 export const hurried = (state: HealthState): HealthState =>
   state.phase.name === "resting" ? { ...state, phase: { name: "resting", wakeAt: 0 } } : state;
 
-/** Forgets the result of the last check, because a client's connection was refused. */
+/** Overrides the last successful check after a client's connection was refused. */
 export const refuted = (state: HealthState): HealthState =>
   state.answers === true ? { ...state, answers: false } : state;
 
-/** The time of the next event `tick`; undefined while a try is under way. */
+/** Time of the next "tick" event; undefined while a probe is in progress. */
 export const wakeAt = ({ phase }: HealthState): number | undefined =>
   phase.name === "trying" ? undefined : phase.wakeAt;
 
@@ -230,7 +223,8 @@ function failed(
   const { node, now, settings } = facts;
   const ill = { ...state, answers: false };
   if (phase.purpose === "look") return [ended(ill, phase, facts), []];
-  // Without health checks a try can only end a quarantine, also when the node was attached meanwhile.
+  // With health checks disabled, a probe can only end a quarantine, even if the node was attached
+  // meanwhile.
   const isOn = settings.health_check_period > 0;
   if (isOn && phase.retries < settings.health_check_max_retries) {
     const retries = phase.retries + 1;
@@ -250,7 +244,7 @@ function failed(
   return [rest({ ...ill, stats: counted }, facts), isOn ? verdict(event, facts) : []];
 }
 
-/** What happens to a node after its last try has failed. */
+/** Effects after the final retry fails. */
 function verdict(
   { why, timedOut }: HealthEvent & { readonly kind: "failed" },
   { node, status, allowToFailover }: HealthFacts,
@@ -277,8 +271,7 @@ const rest = (state: HealthState, { settings, now }: HealthFacts): HealthState =
 });
 
 /**
- * Begins the next round at once when the status of the node has changed during this one, because it was
- * attached, or streams again.
+ * Starts the next round immediately if the node was attached or resumed streaming during this one.
  */
 function ended(state: HealthState, { purpose }: Round<"trying">, facts: HealthFacts): HealthState {
   const next = purposeOf(state, facts);
@@ -287,13 +280,13 @@ function ended(state: HealthState, { purpose }: Round<"trying">, facts: HealthFa
     : { ...state, phase: { name: "resting", wakeAt: facts.now } };
 }
 
-/** A try without consequences has a short time limit, so that it does not delay the next one. */
+/** An informational probe always has a timeout, so it cannot block the next check. */
 function tryOnce({ settings }: HealthFacts, purpose: Purpose): HealthEffect {
   const timeoutMs = settings.health_check_timeout * 1000;
   return { kind: "try", timeoutMs: purpose === "look" && timeoutMs === 0 ? LOOK_MS : timeoutMs };
 }
 
-/** The duration of a round, its retries and pauses included. */
+/** A round's duration includes its retries and retry delays. */
 function timed(stats: HealthCheckView, { since }: Round<"trying">, now: number): HealthCheckView {
   const ms = now - since;
   const first = stats.success + stats.fail === 0;

@@ -1,9 +1,9 @@
 /**
- * Errors of this machine that keep pgpool from connecting to a server: the host name cannot be resolved, or
- * there is no free file descriptor, port or memory. They never detach a node.
+ * Local errors that prevent connecting to a server: DNS failure, or exhaustion of file descriptors,
+ * ports or memory. They never detach a node.
  */
 
-/** Error codes of the system, and the texts for clients and the log. */
+/** Client and log messages by errno code. */
 const lacks: { readonly [code: string]: string } = {
   EMFILE: "pgpool has no file descriptors left (see ulimit -n)",
   ENFILE: "this machine has no file descriptors left",
@@ -14,7 +14,7 @@ const lacks: { readonly [code: string]: string } = {
 
 const unresolved = "its host name could not be resolved";
 
-/** What this machine lacks, as a text; undefined when the error concerns the server. */
+/** Describes a local error. Returns undefined if the error concerns the server. */
 export function lackOf(error: unknown): string | undefined {
   for (let each = error, depth = 0; each instanceof Error && depth < CAUSES_MAX; depth++) {
     const { code, syscall } = each as { readonly code?: unknown; readonly syscall?: unknown };
@@ -27,5 +27,5 @@ export function lackOf(error: unknown): string | undefined {
   return undefined;
 }
 
-/** Limits the search when errors name each other as their cause. */
+/** Guards against cyclic `cause` chains. */
 const CAUSES_MAX = 8;

@@ -1,12 +1,11 @@
-/** Positions in the WAL, as PostgreSQL writes them. */
+/** Parses and formats LSNs in PostgreSQL's notation. */
 
-/** "X/Y" in bytes; undefined for anything else. */
+/** Converts "X/Y" to a byte position; undefined if invalid. */
 export function lsnOf(text: string | null | undefined): bigint | undefined {
   const match = /^([0-9A-F]+)\/([0-9A-F]+)$/i.exec(text ?? "");
   if (match === null) return undefined;
   return (BigInt(`0x${match[1]}`) << 32n) + BigInt(`0x${match[2]}`);
 }
 
-/** As PostgreSQL writes it. */
 export const lsnText = (lsn: bigint): string =>
   `${(lsn >> 32n).toString(16)}/${(lsn & 0xffff_ffffn).toString(16)}`.toUpperCase();

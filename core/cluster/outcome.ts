@@ -1,6 +1,6 @@
 /** The outcomes of transitions that changed nothing. */
 
-/** The texts for the operator. */
+/** Messages shown to the operator. */
 export const REFUSALS = {
   nothing_to_do: "there was nothing to do",
   rival: "its server is a primary of its own: rewind or rebuild it first",

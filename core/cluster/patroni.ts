@@ -1,4 +1,4 @@
-/** Reads the answer of Patroni's REST API to `GET /cluster`. */
+/** Parses the response of Patroni's `GET /cluster`. */
 import { z } from "zod";
 import type { Member } from "../base/members.ts";
 
@@ -14,7 +14,7 @@ const answer = z.object({
       /** Patroni leaves out host and port while the server has never run. */
       host: z.string().min(1).optional(),
       port: z.coerce.number().int().min(1).max(65535).optional(),
-      /** Bytes behind the leader, or a word. */
+      /** Lag in bytes, or a string such as "unknown". */
       lag: z.union([z.number(), z.string()]).optional(),
     }),
   ),
@@ -38,7 +38,7 @@ function exclusionOf(
   return undefined;
 }
 
-/** The state of the cluster as Patroni or the DNS gives it. */
+/** The cluster as reported by Patroni or DNS. */
 export type Told = {
   readonly members: readonly Member[];
   /**
@@ -49,11 +49,11 @@ export type Told = {
   readonly lags?: ReadonlyMap<string, number>;
   /** The reason for each member that is excluded from load balancing, by name. */
   readonly exclusions?: ReadonlyMap<string, string>;
-  /** Patroni is in maintenance mode: it promotes nobody. */
+  /** Patroni is in maintenance mode, so automatic failover is off. */
   readonly isPaused?: boolean;
 };
 
-/** @throws Error that names the mistake in the text */
+/** @throws Error if the response is invalid */
 export function readPatroni(text: string): Told {
   const { data, error } = answer.safeParse(JSON.parse(text));
   if (data === undefined) {

@@ -1,6 +1,6 @@
 /**
- * Compares addresses of servers. One machine may call a server `localhost` that another calls by its name
- * or IP address. It is the same server if machine and port are the same.
+ * Compares server addresses by machine and port. The same server may be `localhost` to one machine
+ * and a host name or IP address to another.
  */
 
 export type Place = {
@@ -12,6 +12,6 @@ export type Place = {
 export const isSamePlace = (one: Place, other: Place): boolean =>
   one.port === other.port && one.hosts.some((host) => other.hosts.includes(host));
 
-/** Whether the address belongs to the same machine: a socket directory or a loopback address. */
+/** True for a socket directory or a loopback address. */
 export const isOwnMachine = (host: string): boolean =>
   host === "" || /^(\/|@|127\.|::1$|localhost$)/.test(host);

@@ -1,7 +1,7 @@
 /**
- * Replaces `%d`, `%h` and the other placeholders in failover_command, failback_command and
- * follow_primary_command. There is no blank before a number, as in Pgpool-II up to 4.3: later versions add
- * one in some places, which breaks `"%d"`.
+ * Expands `%d`, `%h` and the other placeholders in failover_command, failback_command and
+ * follow_primary_command. Numbers have no leading space, as in Pgpool-II up to 4.3. Later versions
+ * sometimes add one, which breaks `"%d"`.
  */
 
 import type { NodeId } from "../base/state.ts";
@@ -24,7 +24,7 @@ export type CommandValues = {
   readonly oldPrimary: CommandNode | undefined;
 };
 
-/** The value for a host, port or directory that does not exist: an empty word for the shell. */
+/** Substituted for a missing host, port or directory. */
 const NOTHING = '""';
 
 const PLACEHOLDERS: { readonly [letter: string]: (values: CommandValues) => string } = {

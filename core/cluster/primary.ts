@@ -1,15 +1,11 @@
-/** Finds the primary from the servers' answers to pg_is_in_recovery(). */
+/** Selects the primary from the servers' pg_is_in_recovery() results. */
 
 import type { NodeId } from "../base/state.ts";
 
-/** The answer of one server about its role. */
 export type RoleAnswer = {
   readonly node: NodeId;
   readonly inRecovery: boolean;
-  /**
-   * For a standby: the node from which it streams. Undefined when that is unknown or not one of the nodes,
-   * or was not asked for.
-   */
+  /** A standby's upstream node. Undefined if unknown, not a configured node, or not queried. */
   readonly streamsFrom?: NodeId | undefined;
   /** For a primary in streaming replication; undefined when it could not be read. */
   readonly lineage?: Lineage | undefined;
@@ -40,15 +36,18 @@ export function whyIneligible(
 }
 
 export type PrimaryRules = {
-  /** A live node with the flag ALWAYS_PRIMARY, which is the primary whatever its server answers. */
+  /** A live ALWAYS_PRIMARY node, which is the primary regardless of what it reports. */
   readonly alwaysPrimary: NodeId | undefined;
   readonly detachFalsePrimary: boolean;
   /**
-   * The primary in use, which stays when several servers are primaries. Undefined: the lowest id counts, as
-   * in Pgpool-II.
+   * The current primary, preferred when there are several. If undefined, the lowest id wins, as in
+   * Pgpool-II.
    */
   readonly present: NodeId | undefined;
-  /** What the primary in use has said last. While it is silent, none of its predecessors replaces it. */
+  /**
+   * The current primary's last known lineage. Prevents an older primary from replacing it while it
+   * is unreachable.
+   */
   readonly presentLineage?: Lineage | undefined;
 };
 
@@ -82,8 +81,8 @@ export function judgePrimary(answers: readonly RoleAnswer[], rules: PrimaryRules
 }
 
 /**
- * With detach_false_primary the present primary stays, and one that was promoted besides it is the false
- * one.
+ * With detach_false_primary the current primary is retained, and a second promoted server is the
+ * false one.
  */
 const staying = (
   valid: readonly NodeId[],
@@ -91,7 +90,7 @@ const staying = (
   { present, detachFalsePrimary }: PrimaryRules,
 ): NodeId | undefined => (detachFalsePrimary ? valid : newest).find((node) => node === present);
 
-/** The nodes of `among` that no other of them has succeeded. */
+/** The nodes in `among` that no other node in it supersedes. */
 function unsucceeded(answers: readonly RoleAnswer[], among: readonly NodeId[]): readonly NodeId[] {
   const lineageOf = (node: NodeId) => answers.find((answer) => answer.node === node)?.lineage;
   return among.filter(
@@ -100,8 +99,7 @@ function unsucceeded(answers: readonly RoleAnswer[], among: readonly NodeId[]): 
 }
 
 /**
- * The false primaries: all standbys follow one primary, and the others are false. Otherwise none is known
- * to be false.
+ * If all standbys follow one primary, the other primaries are false. Otherwise none is known to be.
  */
 function falseOnes(
   primaries: readonly NodeId[],

@@ -1,7 +1,7 @@
 /**
- * Failover without scripts (`failover_method = promote`, not in Pgpool-II): decides which standby is
- * promoted, and whether that is safe. Unknown facts count as bad ones, since two primaries are worse than
- * none. docs/failover.md describes the limits.
+ * Built-in failover (`failover_method = promote`, not in Pgpool-II): selects the standby to promote
+ * and checks that promotion is safe. Anything unknown counts as unsafe, since two primaries are
+ * worse than none. See docs/failover.md for limitations.
  */
 
 import type { NodeId } from "../base/state.ts";
@@ -28,9 +28,9 @@ type PromotionDecision =
   | { readonly kind: "attach"; readonly node: NodeId; readonly why: string }
   /** Promote this node after fence_command has shut down the old primary. */
   | { readonly kind: "fence"; readonly node: NodeId }
-  /** The lost primary answers again, and stays the primary. */
+  /** The lost primary has recovered and remains primary. */
   | { readonly kind: "return" }
-  /** No promotion now. `soon`: it will probably be possible within moments. */
+  /** No promotion yet. `soon`: a quick retry will probably succeed. */
   | { readonly kind: "wait"; readonly why: string; readonly soon: boolean };
 
 export function decidePromotion(facts: PromotionFacts): PromotionDecision {
@@ -81,14 +81,15 @@ function decideUnfenced(facts: PromotionFacts): PromotionDecision {
     return wait(why, "soon");
   }
   const fit = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
-  // The earlier promotion may still happen, and another one would make two primaries.
+  // The pending promotion may still complete, and a second one would cause split brain.
   const asked = fit.find(({ node }) => node === told?.node);
   const best = asked ?? bestOf(fit);
-  // Somebody else has promoted it or its source, and the lost primary may have gone on long after that.
+  // It or its upstream was promoted externally, and the lost primary may have accepted writes long
+  // after that.
   if (asked === undefined && best !== undefined && best.timeline > timeline) {
     return wait(`node ${best.node} is on timeline ${best.timeline}, which node ${lost} never had`);
   }
-  // When the primary was never asked, more WAL on an older timeline is the sign of such a promotion.
+  // If the primary was never queried, more WAL on an older timeline indicates such a promotion.
   const longer = standbys.find((each) => each.timeline < timeline && best && each.lsn > best.lsn);
   if (memory === undefined && asked === undefined && longer !== undefined) {
     return wait(`node ${longer.node} has more WAL than node ${best?.node}, on an older timeline`);
@@ -152,7 +153,7 @@ function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
   return one.lsn === other.lsn ? one.node < other.node : one.lsn > other.lsn;
 }
 
-/** Refuses standbys that are copies of another cluster. */
+/** Rejects standbys that belong to another cluster. */
 function strangers(
   standbys: readonly StandbyReport[],
   memory: PrimaryMemory | undefined,

@@ -1,25 +1,21 @@
-/** What pgpool knows of the servers when it decides on a promotion. */
+/** The server state that a promotion decision is based on. */
 import type { NodeId } from "../base/state.ts";
 
 /** The state of the server at the address of the lost primary. */
 export type OldPrimary =
   /** The connection was refused: no server listens there. */
   | { readonly kind: "refused" }
-  /** The server answers, as a primary or a standby. */
+  /** The server responds, as a primary or a standby. */
   | { readonly kind: "primary" }
   | { readonly kind: "standby" }
-  /** pgpool could not connect, for lack of a resource such as a file descriptor. */
+  /** pgpool could not connect because of local resource exhaustion. */
   | { readonly kind: "unseen"; readonly why: string }
-  /** There was no useful answer. `lives` is true when a server is there and has refused the log-in. */
+  /** No usable response. `isAlive` is true if a server rejected the login. */
   | { readonly kind: "unclear"; readonly why: string; readonly lives: boolean };
 
-/**
- * The state of `fence_command`, which shuts down the old primary: it is not set, it can be run, or it has
- * succeeded.
- */
+/** Whether `fence_command` is unset, available, or has succeeded. */
 export type Fence = "none" | "possible" | "done";
 
-/** The answers of a standby. */
 export type StandbyReport = {
   readonly node: NodeId;
   readonly systemIdentifier: string;
@@ -31,12 +27,12 @@ export type StandbyReport = {
    * old primary.
    */
   readonly streaming: boolean;
-  /** The user may not see the source of the walreceiver. Then `streaming` is true. */
+  /** The user lacks the privilege to see the upstream. Implies `streaming`. */
   readonly isSourceHidden?: boolean;
   readonly mayPromote: boolean;
   /** It has a recovery target, at which it would drop the rest of its WAL. */
   readonly hasTarget?: boolean;
-  /** It still replays what it had received before its start, so its WAL may go beyond `lsn`. */
+  /** It is still replaying WAL received before its restart, so its WAL may extend past `lsn`. */
   readonly isEndUnknown?: boolean;
 };
 
@@ -52,7 +48,7 @@ export type OtherPrimary = Pick<
   "node" | "systemIdentifier" | "timeline" | "mayAttach"
 >;
 
-/** Facts about the primary, which it gave before it was lost. */
+/** Cached from the primary before it was lost. */
 export type PrimaryMemory = {
   readonly node: NodeId;
   readonly systemIdentifier: string;
@@ -61,7 +57,10 @@ export type PrimaryMemory = {
   readonly syncNames: string;
   /** `sync_state` of each standby in pg_stat_replication, by its application_name. */
   readonly syncStates: ReadonlyMap<string, string>;
-  /** The standbys that have ceased to acknowledge commits, by their names in lower case. Each may have done so up to this position. */
+  /**
+   * Formerly synchronous standbys by lowercase name, with the highest LSN that each may have
+   * acknowledged.
+   */
   readonly former?: ReadonlyMap<string, bigint>;
 };
 
@@ -69,10 +68,10 @@ export type PromotionFacts = {
   readonly lost: NodeId;
   /** The application_name of its walreceiver when it is a standby. */
   readonly lostName: string;
-  /** Whether it may become the primary again when it answers. */
+  /** Whether it may resume as primary if it recovers. */
   readonly mayReturn: boolean;
   readonly oldPrimary: OldPrimary;
-  /** The standby that an earlier attempt has promoted without an answer, and its present state. */
+  /** A standby whose earlier promotion has an unknown result, and its current state. */
   readonly told?: { readonly node: NodeId; readonly found: OldPrimary } | undefined;
   readonly fence: Fence;
   readonly memory: PrimaryMemory | undefined;

@@ -1,6 +1,6 @@
 /**
- * Decides on online recovery: whether a node can be recovered, from which other node, and with which SQL.
- * proxy/cluster/recovery.ts carries it out.
+ * Plans online recovery: validates the target, selects the source and builds the SQL.
+ * proxy/cluster/recovery.ts executes the plan.
  */
 
 import { PgpoolError } from "../base/errors.ts";
@@ -30,8 +30,8 @@ export type RecoveryPlan = {
   /** The node whose data are copied and on whose host the scripts run. */
   readonly source: NodeId;
   /**
-   * Only where pgpool replicates: clients must leave for the second stage, since nothing else replicates
-   * their writes.
+   * When pgpool replicates, clients must disconnect for the second stage, since nothing else
+   * replicates their writes.
    */
   readonly stopsClients: boolean;
 };
@@ -130,7 +130,7 @@ export function programSql(command: HostCommand, dataDirectory: string): string 
   return `COPY (SELECT 1 WHERE false) TO PROGRAM ${literal(words.map(shellWord).join(" "))}`;
 }
 
-/** Needs standard_conforming_strings, which is on for pgpool's own connections. */
+/** Requires standard_conforming_strings, which is on for internal connections. */
 const literal = (text: string): string => `'${text.replaceAll("'", "''")}'`;
 
 const shellWord = (text: string): string => `'${text.replaceAll("'", "'\\''")}'`;

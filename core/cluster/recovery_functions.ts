@@ -1,16 +1,14 @@
 /**
- * The functions of the extension pgpool_recovery 1.4, in PL/pgSQL: online recovery then needs no C
- * library on the database hosts. A script runs through `COPY … TO PROGRAM`, as the server's OS user
- * and in its data directory, with nothing on its standard input.
+ * PL/pgSQL versions of the pgpool_recovery 1.4 functions, so online recovery needs no C library on
+ * the database hosts. Scripts run through `COPY … TO PROGRAM` as the server's OS user, in its data
+ * directory, with empty stdin.
  *
- * Unlike the library, values reach the script as they are (the library leaves `$HOME` and backticks in
- * them to the shell), the failure of a script has its command and exit code in the error's detail, and
- * its SQLSTATE is P0001.
+ * Unlike the C library, which lets the shell expand `$HOME` and backticks, arguments are passed
+ * verbatim. A script failure has SQLSTATE P0001, with the command and exit code in the error
+ * detail.
  */
 
-/**
- * The parameters of pgpool_recovery in order. The function has several forms, each with one parameter more.
- */
+/** The parameters of pgpool_recovery in order. Each overload adds one. */
 const recoveryParameters = [
   "script_name text",
   "remote_host text",
@@ -24,8 +22,8 @@ const recoveryParameters = [
 const dataDirectory = "current_setting('data_directory')";
 
 /**
- * The statements can be run again. They create functions in the schema `public`, and fail with 42P13 or
- * 42501 if the extension has created its own: run `recoveryExtensionSql` first.
+ * Idempotent. Creates the functions in schema `public`, and fails with 42P13 or 42501 if the
+ * extension already did: check with `recoveryExtensionSql` first.
  */
 export const recoveryFunctionsSql: string = [
   ...[3, 4, 5, 6, 7].map((count) => recoveryForm(recoveryParameters.slice(0, count))),
@@ -38,7 +36,7 @@ export const recoveryFunctionsSql: string = [
   switchXlogFunction(),
 ].join("\n");
 
-/** Returns one row if this database has the extension, whose functions serve as well. */
+/** Returns a row if the extension, whose functions are equivalent, is installed. */
 export const recoveryExtensionSql = `SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'pgpool_recovery'`;
 
 function recoveryForm(parameters: readonly string[]): string {
@@ -54,13 +52,13 @@ function recoveryForm(parameters: readonly string[]): string {
 type ScriptFunction = {
   readonly name: string;
   readonly parameters: readonly string[];
-  /** SQL expressions, each of which becomes one word for the shell. */
+  /** SQL expressions, one per shell argument. */
   readonly command: readonly string[];
 };
 
 /**
- * Words are in single quotes, within which the shell changes nothing. The search path is fixed, so that
- * functions of other users with the same names are not called with a superuser's rights.
+ * Arguments are single-quoted to prevent shell expansion. search_path is fixed so that another
+ * user's function cannot run with superuser privileges.
  */
 function scriptFunction({ name, parameters, command }: ScriptFunction): string {
   return `CREATE OR REPLACE FUNCTION public.${name}(${parameters.join(", ")})

@@ -1,12 +1,12 @@
 /**
- * The progress of an online recovery as the text of a cluster event. All programs that list events show it,
- * and newer ones can draw it.
+ * Encodes online recovery progress as cluster event text. Any client can display it, and newer ones
+ * can draw it.
  */
 
 export type RecoveryProgress = {
-  /** The present step, such as `copying the data`. */
+  /** The current step, such as `copying the data`. */
   readonly step: string;
-  /** The finished part of the step, from 0 to 1; undefined when it is unknown. */
+  /** Completed fraction of the step, from 0 to 1; undefined if unknown. */
   readonly share: number | undefined;
 };
 

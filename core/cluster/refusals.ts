@@ -1,11 +1,11 @@
-/** Refuses requests for transitions that cannot be carried out or are already in the queue. */
+/** Validates and deduplicates transition requests. */
 
 import { type ClusterState, isDetachable, type NodeId, STATUS_NUMBERS } from "../base/state.ts";
 import { isFailoverExternal } from "../config/external_failover.ts";
 import type { FailoverRules } from "./failover.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 
-/** Why the request is refused, in Pgpool-II's words; undefined when it is accepted. */
+/** Returns Pgpool-II's error message, or undefined if the request is valid. */
 export function refusalOf(
   request: FailoverRequest,
   state: ClusterState,
@@ -56,7 +56,8 @@ function switchoverRefusal(
 }
 
 /**
- * Refuses to promote a node where Patroni or others do that: the other nodes would be detached for nothing.
+ * With external failover, such as Patroni, a promotion here would needlessly detach the other
+ * nodes.
  */
 function promoterRefusal(rules: FailoverRules): string | undefined {
   if (!isFailoverExternal(rules)) return undefined;
@@ -92,13 +93,13 @@ function detachRefusal(
   return `degenerate backend request for node_id: ${id} from pid [${pid}] is canceled because failover is disallowed on the node`;
 }
 
-/** Whether the second request would change nothing after the first, so that it is not queued. */
+/** Duplicate requests are not queued. */
 export function isSameRequest(one: FailoverRequest, other: FailoverRequest): boolean {
   if (one.kind !== other.kind || one.kind === "adopt") return false;
   return nodesOf(one).join() === nodesOf(other).join();
 }
 
-/** Whether the later request may take back what the earlier one has done. A promotion may detach any node. */
+/** A promotion may detach any node, so it may undo any request. */
 export function mayUndo(later: FailoverRequest, earlier: FailoverRequest): boolean {
   if (later.kind === "promote" || later.kind === "switchover") return true;
   return later.kind !== earlier.kind && nodesOf(later).some((id) => nodesOf(earlier).includes(id));
@@ -111,8 +112,8 @@ export function nodesOf(request: FailoverRequest): readonly NodeId[] {
 }
 
 /**
- * Why an order is refused after its drain, at whose beginning `former` was the primary. It would depose a primary that it
- * was not meant for, or the one that a failover is about to find.
+ * Rejects an admin command if the primary changed from `former` during the drain. It would detach
+ * an unintended primary, or the one a failover is about to find.
  */
 export function whyOutdated(
   request: FailoverRequest,

@@ -1,8 +1,7 @@
 /**
- * Decides which lost nodes are attached again without an operator. Usually a lost node stays detached,
- * because the others may have received writes since, or a standby was promoted. When no node was left, or
- * no standby could be promoted, neither has happened, and clients are waiting. Nodes that an operator has
- * detached stay detached.
+ * Decides which lost nodes are reattached automatically. A lost node normally stays detached,
+ * because it may have missed writes or a promotion. If all nodes were down or no standby could be
+ * promoted, neither happened and clients are waiting. Nodes detached by an operator stay detached.
  */
 
 import {
@@ -21,7 +20,7 @@ type Loss = { readonly node: NodeId; readonly at: number; readonly wasUsed: bool
 export type LostNodes = {
   /** In the order in which they were lost. */
   readonly losses: readonly Loss[];
-  /** Nodes that may be attached automatically when they answer. */
+  /** Nodes that may be reattached automatically when they respond. */
   readonly awaited: ReadonlySet<NodeId>;
   /** The last node that was the primary. */
   readonly lastPrimary: NodeId | undefined;
@@ -37,8 +36,8 @@ export const noneLost: LostNodes = {
 };
 
 /**
- * Nodes lost within this time, in milliseconds, count as lost together, since their health checks need
- * different times.
+ * Nodes lost within this window belong to one outage, since their health checks fail at different
+ * times.
  */
 const TOGETHER_MS = 300_000;
 
@@ -80,23 +79,22 @@ function awaitedNow(
   return hasPrimary(state) || !wasWritten ? ids : ids.slice(-1);
 }
 
-/** The answer of a server: its role, whether it streams from another one, or only that it is there. */
+/** "streaming" is a standby that receives WAL. "there" means reachable, role unknown. */
 export type ServerAnswer = "primary" | "standby" | "streaming" | "there";
 
 export type ReturnFacts = {
   readonly lost: LostNodes;
   readonly state: ClusterState;
-  /** The answers of the nodes. */
+  /** Probe results of the reachable nodes. */
   readonly answers: ReadonlyMap<NodeId, ServerAnswer>;
   /** The last known lineage of each server that was a primary. */
   readonly lineages: ReadonlyMap<NodeId, Lineage>;
   /** Who may be promoting a standby: nobody, failover_command, or pgpool itself. */
   readonly promoter: "nobody" | "command" | "pgpool";
-  /** The first node answered some time ago, so pgpool waits for the others no longer. */
+  /** The wait for the remaining nodes, counted from the first response, has timed out. */
   readonly isLate: boolean;
 };
 
-/** The nodes that pgpool asks whether they are back. */
 export const askedNodes = (lost: LostNodes, state: ClusterState): readonly NodeId[] =>
   state.nodes
     .filter(({ status }) => status !== "unused")
@@ -141,7 +139,7 @@ export function decideReturns(facts: ReturnFacts): readonly NodeId[] {
   return [...back, ...others.map(({ id }) => id)];
 }
 
-/** Whether the node lacks writes: another primary has succeeded it, and it was not promoted again since. */
+/** Whether the node is missing writes: it was superseded and has not been promoted since. */
 function isOutdated(node: NodeId, { lost, lineages, answers, state }: ReturnFacts): boolean {
   // In other modes the timelines of the servers are independent.
   if (answers.get(node) !== "primary" || state.mode !== "streaming_replication") return false;
@@ -158,7 +156,7 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
   if (!hasPrimary(state)) return here;
   const followers = here.filter((node) => answerOf(node, facts) !== "primary");
   if (state.primary !== undefined) return followers;
-  // A subscriber would take the writes, although it may lack the last ones of the publisher.
+  // A subscriber would receive writes although it may be missing the publisher's latest ones.
   const { lastPrimary } = lost;
   const isPublisherMissing =
     lastPrimary !== undefined && lost.awaited.has(lastPrimary) && !here.includes(lastPrimary);
@@ -173,11 +171,11 @@ function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
   return primaries.length === 1 || isLate || here.length === lost.awaited.size ? all : [];
 }
 
-/** In logical replication each server calls itself a primary. */
+/** In logical replication every server reports itself as primary. */
 const answerOf = (node: NodeId, { state, answers }: ReturnFacts): ServerAnswer | undefined =>
   state.mode === "logical_replication" ? "there" : answers.get(node);
 
-/** A node that does not tell its role has the one that it had. */
+/** A node whose role is unknown keeps its previous role. */
 function isPrimary(node: NodeId, facts: ReturnFacts): boolean {
   const answer = answerOf(node, facts);
   return answer === "primary" || (answer === "there" && node === facts.lost.lastPrimary);

@@ -1,10 +1,10 @@
-/** Health checks for load balancers and orchestrators: whether pgpool can serve clients, and which ones. */
+/** Liveness and readiness probes for load balancers and orchestrators. */
 
 import { type ClusterState, isLive, settledPrimaryOrMain } from "../base/state.ts";
 
 /**
- * `live`: the process answers. `ready`: it accepts clients. `write` and `read`: it also has a server for
- * writes or for reads.
+ * `live`: the process responds. `ready`: it accepts clients. `write` and `read`: it also has a
+ * server for writes or reads.
  */
 export const healthQuestions = ["live", "ready", "write", "read"] as const;
 export type HealthQuestion = (typeof healthQuestions)[number];
@@ -15,7 +15,7 @@ export type Serving = {
   readonly cluster: ClusterState | undefined;
 };
 
-/** The reason why the answer is no; undefined when it is yes. */
+/** Returns undefined if the probe passes. */
 export function complaint(question: HealthQuestion, serving: Serving): string | undefined {
   const { phase, cluster } = serving;
   if (question === "live") return undefined;

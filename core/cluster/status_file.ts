@@ -1,6 +1,6 @@
 /**
- * The file pgpool_status, which keeps the status of the nodes over a restart. It has a line for each node:
- * `up`, `down` or `unused`. The old binary format can be read too.
+ * pgpool_status persists node statuses across restarts, one line per node: `up`, `down` or
+ * `unused`. The legacy binary format is also readable.
  */
 
 export type RecordedStatus = "up" | "down" | "unused";
@@ -15,7 +15,6 @@ type StatusFile = {
    * ignored.
    */
   readonly statuses: readonly RecordedStatus[] | undefined;
-  /** The number of lines with none of the three words. */
   readonly invalidLines: number;
 };
 
@@ -48,7 +47,7 @@ function parseBinary(content: Uint8Array): readonly RecordedStatus[] | undefined
   return statuses.some((status) => status !== "unused") ? statuses : undefined;
 }
 
-/** Only the beginning of the line counts, in any case, as in Pgpool-II. */
+/** Case-insensitive prefix match, as in Pgpool-II. */
 function wordOf(line: string): RecordedStatus | undefined {
   const text = line.toLowerCase();
   if (text.startsWith("up")) return "up";

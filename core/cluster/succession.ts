@@ -1,6 +1,6 @@
 /**
- * Notices when others have changed the roles of the servers: Patroni, repmgr or an operator. The servers'
- * own answers decide. Of two primaries the one that was promoted last counts.
+ * Detects external role changes (Patroni, repmgr or an operator) from what the servers report. Of
+ * two primaries, the most recently promoted wins.
  */
 
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../base/state.ts";
@@ -16,10 +16,10 @@ export type Succession = {
 
 export type SuccessionFacts = {
   readonly present: NodeId;
-  /** The primary according to these answers. */
+  /** The primary according to `reports`. */
   readonly found: NodeId | undefined;
   readonly answers: readonly RoleAnswer[];
-  /** What each server said last when it was a primary. */
+  /** Each server's last known lineage as a primary. */
   readonly lineages: ReadonlyMap<NodeId, Lineage>;
 };
 
@@ -38,9 +38,9 @@ export function successionOf(facts: SuccessionFacts): Succession | undefined {
 }
 
 /**
- * The former primary, if it stays attached and may still take writes. The next primary will not get what
- * that server commits. In the other modes a transaction ends where it began. A node with ALWAYS_PRIMARY may
- * be another address of the same server, so it deposes only a primary that is known to be on an older timeline.
+ * Returns the former primary if it is still attached and writable, since its commits will not reach
+ * the new primary. In other modes a transaction finishes where it began. An ALWAYS_PRIMARY node may
+ * be an alias of the same server, so it supersedes only a primary known to be on an older timeline.
  */
 export function deposedNodes(
   before: ClusterState,

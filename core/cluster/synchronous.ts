@@ -14,7 +14,7 @@ const acknowledges = (state: string): boolean => isSync(state) || state === "quo
 /** A connection that only copies files is `async` under any rule. */
 const mayAcknowledge = (state: string): boolean => state !== "async";
 
-/** The standbys that may have acknowledged commits since the answer `before`, and do not now. */
+/** Standbys that may have acknowledged commits since `before` but no longer do. */
 function leftSince(before: PrimaryMemory, now: PrimaryMemory): readonly string[] {
   const left = (meets: (state: string) => boolean) =>
     namesIn(before, meets).filter((name) => !namesIn(now, meets).includes(name));
@@ -23,7 +23,9 @@ function leftSince(before: PrimaryMemory, now: PrimaryMemory): readonly string[]
   return hasSameSync ? [] : [...left(acknowledges), ...left(mayAcknowledge)];
 }
 
-/** The same before the primary's first answer. `configured` are the names of all standbys. */
+/**
+ * Like `removedSince`, for the time before the first sample. `configured` lists all standby names.
+ */
 function leftEarlier(now: PrimaryMemory, configured: readonly string[]): readonly string[] {
   const rule = parseSyncNames(now.syncNames);
   if (typeof rule !== "object" || !rule.names.includes("*") || namesIn(now, isSync).length > 0)
@@ -34,7 +36,7 @@ function leftEarlier(now: PrimaryMemory, configured: readonly string[]): readonl
     .filter((name) => name !== "" && !present.includes(name));
 }
 
-/** Adds the former standbys to the facts that the primary has given at the position `lsn`. */
+/** Adds the formerly synchronous standbys to the primary info sampled at `lsn`. */
 export function withFormerStandbys(
   now: PrimaryMemory,
   lsn: bigint,
@@ -51,9 +53,9 @@ export function withFormerStandbys(
 }
 
 /**
- * Why an acknowledged commit may be missing on `best`; undefined when that is impossible. synchronous_standby_names says
- * how many of its standbys have each commit. One that answers has it if fewer than that number are missing, or if one that
- * answers had the state `sync` and has caught up with those before it.
+ * Returns why `best` may be missing an acknowledged commit, or undefined if it cannot.
+ * synchronous_standby_names guarantees each commit on N standbys. A reachable one has it if fewer
+ * than N are missing, or if a reachable one was `sync` and has caught up with its predecessors.
  */
 export function uncovered(
   facts: PromotionFacts,
@@ -70,7 +72,7 @@ export function uncovered(
     return `node ${node} ${faultOf(unfit)}, and the primary was never asked whether it was synchronous`;
   }
   const rule = parseSyncNames(memory.syncNames);
-  if (rule === undefined) return undefined; // asynchronous: nothing was promised
+  if (rule === undefined) return undefined; // asynchronous: no durability guarantee
   if (rule === "unreadable") {
     return `synchronous_standby_names is not understood: ${memory.syncNames}`;
   }

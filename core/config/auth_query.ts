@@ -1,12 +1,9 @@
-/** The query for passwords on a server: `auth_user`, `auth_query` and related parameters. */
+/** Password lookup settings: `auth_user`, `auth_query` and related parameters. */
 
 import { ConfigError } from "../base/errors.ts";
 import type { Config } from "./schema.ts";
 
-/**
- * The query for the passwords of one database's users: as which user, the SQL, and the database in which it
- * runs.
- */
+/** The role, SQL and database used to look up passwords for one client database. */
 export type AuthQuestion = {
   readonly user: string;
   readonly sql: string;
@@ -14,8 +11,8 @@ export type AuthQuestion = {
 };
 
 /**
- * Returns all roles of which the user `$1` is a member, as a JSON array. A superuser counts as a member
- * only of its own roles.
+ * Returns the role memberships of user `$1` as a JSON array. Superusers are not implicit members of
+ * other roles.
  */
 export const ROLES_QUERY = `
   WITH RECURSIVE own (oid) AS (

@@ -1,4 +1,4 @@
-/** Makes the Config from the settings. The indexed parameters of each node are put together. */
+/** Builds the Config from the settings, grouping indexed parameters by node. */
 
 import type { Places } from "../base/members.ts";
 import { type NodeId, nodeId } from "../base/state.ts";
@@ -19,7 +19,7 @@ import { type Settings, settingValue, targetOf } from "./settings.ts";
 
 /** Values for Config that are not in the file. */
 type Surroundings = {
-  /** Replaces an empty backend_hostnameN, as the default directory does for PostgreSQL's clients. */
+  /** Used for an empty backend_hostnameN, like libpq's default socket directory. */
   readonly socketDirectory: string;
   /** From the file pgpool_node_id, or computed from the configuration of Pgpool-II 4.1. */
   readonly pgpoolNodeId: number | undefined;
@@ -39,8 +39,7 @@ export function buildConfig(settings: Settings, surroundings: Surroundings): Con
   const poolModes = (name: PoolModeList) => parsePoolModes(name, String(scalars[name]));
   const databaseAuth = (name: DatabaseAuthList) => parseDatabaseAuth(name, String(scalars[name]));
   return {
-    // Each value comes from its own row and has its type, which the compiler cannot infer from a loop over
-    // names.
+    // Each value has the type of its parameter, which the compiler cannot infer through the loop.
     ...(scalars as unknown as Config),
     backends: backendsOf(settings, surroundings.socketDirectory),
     watchdogNodes: watchdogNodesOf(settings),
@@ -70,7 +69,7 @@ function reader<K extends IndexKind>(settings: Settings, index: number) {
     settingValue(settings, `${name}${index}`, name) as ParamValue<N>;
 }
 
-/** 0 up to the highest index at which `name` is set to something else than its initial value. */
+/** Indexes from 0 to the highest at which `name` has a non-default value. */
 function slots(settings: Settings, name: ParamName): readonly number[] {
   let count = 0;
   for (const [key, given] of settings) {
@@ -82,14 +81,14 @@ function slots(settings: Settings, name: ParamName): readonly number[] {
   return Array.from({ length: count }, (_, index) => index);
 }
 
-/** Adds the servers that `cluster_source` has found, each with the settings of its node id. */
+/** Adds the servers discovered by `cluster_source`, each with the settings for its node id. */
 export function withPlaces(config: Config, settings: Settings, places: Places): Config {
   const backends = places.map((place, id): BackendConfig => {
     const backend = backendOf(settings, nodeId(id), "");
     if (place === undefined || place.state === "gone") return { ...backend, port: 0 };
     const { name, host: hostname, port } = place;
     const weight = settings.has(`backend_weight${id}`) ? backend.weight : 1;
-    // Patroni gives each walreceiver the name of its member.
+    // Patroni uses the member name as the walreceiver's application_name.
     const told = config.cluster_source === "patroni" ? name : "";
     const application_name = backend.application_name || told;
     return { ...backend, hostname, port, weight, application_name };

@@ -14,7 +14,7 @@ export type Validity = {
 const DAY_MS = 86_400_000;
 const WARNED_WITHIN_MS = 14 * DAY_MS;
 
-/** Warns two weeks before the expiry. For a certificate with a short lifetime the warning comes later. */
+/** Warns two weeks before expiry, or later for short-lived certificates. */
 export function remarksOnEnd(all: readonly Validity[], now: number): readonly ConfigMessage[] {
   return all.flatMap(({ parameter, file, subject, from, to }) => {
     const warnedWithin = Math.min(WARNED_WITHIN_MS, (to - from) / 3);

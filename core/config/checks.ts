@@ -1,13 +1,11 @@
-/**
- * Rules between several parameters. A broken rule prevents a start or a reload.
- */
+/** Cross-parameter validation. A violation prevents startup or reload. */
 
 import { ConfigError } from "../base/errors.ts";
 import { INDEX_MAX } from "./parameters/param.ts";
 import type { ParamName } from "./parameters/params.ts";
 import { type Config, isUsed } from "./schema.ts";
 
-/** `parameter` is one of the parameters in the rule, with its index, whose line is shown. */
+/** `parameter`, including its index, selects the line to report. */
 export type BrokenRule = { readonly error: ConfigError; readonly parameter: string };
 
 /** Reads the number in the file pgpool_node_id. `text` is undefined when there is no such file. */
@@ -31,7 +29,6 @@ export function parseNodeId(path: string, text: string | undefined): number {
   return id;
 }
 
-/** Every rule that is broken. */
 export function brokenRules(config: Config): readonly BrokenRule[] {
   const rules = [
     watchdogRule,
@@ -50,14 +47,14 @@ export function brokenRules(config: Config): readonly BrokenRule[] {
 }
 
 /**
- * Without a server pgpool could serve no client. In a watchdog cluster this is only a warning, since the
- * node still votes and may have the virtual address.
+ * At least one server is required. With the watchdog this is only a warning, since the node still
+ * votes and may hold the virtual IP.
  */
 export function serverRule(config: Config, file: string): ConfigError | undefined {
   return config.use_watchdog ? undefined : noServer(config, file);
 }
 
-/** The same as a warning, for a start that is possible. */
+/** The warning counterpart of `serverRule`. */
 export function serverWarning(config: Config, file: string): ConfigError | undefined {
   return config.use_watchdog ? noServer(config, file) : undefined;
 }
@@ -80,7 +77,7 @@ const broken = (
 
 function watchdogRule(config: Config): BrokenRule | undefined {
   const { pgpoolNodeId: id } = config;
-  if (id === undefined) return undefined; // there is no watchdog, or the file pgpool_node_id is wrong
+  if (id === undefined) return undefined; // no watchdog, or invalid pgpool_node_id
   const local = config.watchdogNodes[id];
   if (local !== undefined && local.wd_port !== 0) return undefined;
   return broken(
@@ -107,7 +104,7 @@ function etcdRule(config: Config): BrokenRule | undefined {
   return broken("wd_etcd_cert", "wd_etcd_cert and wd_etcd_key must be set together");
 }
 
-/** The receivers of heartbeats must be configured, even when the watchdog is off. */
+/** Heartbeat destinations need a host name, even when the watchdog is off. */
 function heartbeatRule(config: Config): BrokenRule | undefined {
   if (config.wd_lifecheck_method !== "heartbeat") return undefined;
   const nameless = config.heartbeats.find(
@@ -155,7 +152,7 @@ function cacheRule(config: Config): BrokenRule | undefined {
   );
 }
 
-/** Whether only this machine can reach the address. Of the host names only `localhost` counts. */
+/** `localhost` is the only host name treated as loopback. */
 export const isLoopback = (host: string): boolean =>
   /^(localhost|127(\.\d{1,3}){3}|::1)$/i.test(host);
 
@@ -189,8 +186,8 @@ function spareRule(config: Config): BrokenRule | undefined {
 }
 
 /**
- * `cluster_source` needs streaming replication, the address of the source, and no watchdog: the pgpools of
- * a watchdog cluster must have the same node ids.
+ * `cluster_source` requires streaming replication and a source address. It excludes the watchdog,
+ * whose members must agree on node ids.
  */
 function sourceRule(config: Config): BrokenRule | undefined {
   const { cluster_source: source, backend_clustering_mode: mode } = config;
@@ -230,7 +227,7 @@ function externalFailoverRule(config: Config): BrokenRule | undefined {
   return broken("failover_command", `${prefix} cannot be combined with failover_command`);
 }
 
-/** Only one program may promote, or there would be two primaries. */
+/** Only one system may promote, to prevent split brain. */
 function promoterRule(config: Config): BrokenRule | undefined {
   const { cluster_source: source, failover_command, follow_primary_command } = config;
   if (source === "static") return undefined;
@@ -248,8 +245,8 @@ function promoterRule(config: Config): BrokenRule | undefined {
 }
 
 /**
- * `pool_mode` cannot be transaction or statement where pgpool replicates, since a session needs its
- * connection to each server until it ends.
+ * Native replication and snapshot isolation require session pooling, since a session needs its
+ * connection to every server throughout.
  */
 function sharingRule(config: Config): BrokenRule | undefined {
   const { pool_mode, poolModes, backend_clustering_mode: mode } = config;

@@ -1,21 +1,24 @@
 /**
- * The syntax of pgpool.conf: lines `name = value`, with or without quotes. Everything that Pgpool-II
- * accepts is accepted. Text that it silently misreads, such as `5 min` or a doubled quote, is read as in
- * PostgreSQL, or refused with its line.
+ * Parses the `name = value` lines of pgpool.conf. Accepts everything Pgpool-II accepts. Input that
+ * it silently misreads, such as `5 min` or a doubled quote, is parsed as in PostgreSQL or rejected
+ * with a line number.
  */
 
 import { ConfigError, type ErrorOptions } from "../base/errors.ts";
 import type { LogFields, LogSeverity } from "../base/ports.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 
-/** A file and a line number from 1. With line 0, `file` describes another origin, such as an option. */
+/**
+ * A file and 1-based line. If `line` is 0, `file` describes another origin, such as a command-line
+ * option.
+ */
 export type Place = { readonly file: string; readonly line: number };
 
 /** The context line of a log message. */
 export const contextOf = ({ file, line }: Place): string =>
   line === 0 ? file : `line ${line} of configuration file "${file}"`;
 
-/** One `name = value` and its place. */
+/** One `name = value` and its location. */
 export type Setting = Place & {
   readonly name: string;
   /** The value without its quotes. An escaped quote (`''` or `\'`) is one quote. */
@@ -31,7 +34,7 @@ export type ConfigMessage = {
 /** The text of a file, or undefined when it cannot be read. */
 export type ReadFile = (path: string) => string | undefined;
 
-/** A line of a configuration file is wrong. `file` and `line` say which; the texts are Pgpool's. */
+/** An error at a line of a configuration file. The messages match Pgpool-II's. */
 export class ConfigFileError extends ConfigError {
   readonly file: string;
   readonly line: number;
@@ -53,11 +56,9 @@ export class ConfigFileError extends ConfigError {
 const INCLUDE_DEPTH_MAX = 10;
 
 type ParsedFile = {
-  /**
-   * In the order in which they apply. The settings of an included file are at the place of the `include`.
-   */
+  /** In order of application, with includes expanded in place. */
   readonly settings: readonly Setting[];
-  /** The lines with mistakes. Reading goes on after a mistake, so that all are reported at once. */
+  /** Parsing continues after an error so that all are reported together. */
   readonly mistakes: readonly ConfigFileError[];
   /** False when the file itself cannot be read. */
   readonly isRead: boolean;
@@ -125,7 +126,6 @@ function includedFile(name: string, from: Place & { readonly depth: number }, re
 /** The values of these parameters are never logged. */
 const NAME_OF_SECRET = /passw|passphrase|authkey/i;
 
-/** Why a line is no setting. */
 class NoSetting extends Error {
   readonly hint: string;
 
@@ -147,10 +147,10 @@ const syntaxError = (
     hint: fault.hint,
   });
 
-// Text copied from web pages may contain other blanks and quotes than the ASCII ones.
+// Text pasted from web pages may contain non-ASCII spaces and quotes.
 const invisible = "\\u180e\\u200b-\\u200d\\u2060\\ufeff";
 const typographic = "\u00ab\u00b4\u00bb\u2018-\u201f\u2039\u203a";
-/** The last character is the end-of-file mark of DOS. */
+/** The last character is the DOS end-of-file marker. */
 const blank = `(?:[^\\S\\n]|[${invisible}\\x1a])`;
 
 const BLANKS = new RegExp(`${blank}*`, "y");
@@ -167,7 +167,7 @@ const NUMBER = /^[-+]?\.?[0-9][\w.]*$/;
 class LineReader {
   readonly #text: string;
   #at = 0;
-  /** The line that is being read, counted from 1. */
+  /** The current line, 1-based. */
   line = 1;
   /** The parameter on this line, as soon as it has been read. */
   parameter: string | undefined;
@@ -176,7 +176,7 @@ class LineReader {
     this.#text = text.replace(/\r\n?/g, "\n");
   }
 
-  /** Skips blanks, comments and line ends. False at the end of the text. */
+  /** Skips whitespace, comments and newlines. Returns false at end of input. */
   toNextSetting(): boolean {
     while (this.#isLineDone()) {
       if (this.#at === this.#text.length) return false;
@@ -191,7 +191,7 @@ class LineReader {
     this.#at = end < 0 ? this.#text.length : end;
   }
 
-  /** @throws NoSetting */
+  /** @throws LineSyntaxError */
   setting(): { readonly name: string; readonly value: string } {
     this.parameter = undefined;
     const name = this.#take(WORD);
@@ -231,7 +231,7 @@ class LineReader {
     if (!this.#isLineDone() && !this.#isAt(NEXT_SETTING)) this.#refuseRest(name);
   }
 
-  /** @throws NoSetting always; `before` is what could be read of the value. */
+  /** Always throws `LineSyntaxError`. `before` is the part of the value parsed so far. */
   #refuseRest(name: string, before = ""): never {
     const rest = this.#text.slice(this.#at).split("\n", 1)[0] ?? "";
     if (NAME_OF_SECRET.test(name)) {
@@ -245,8 +245,8 @@ class LineReader {
   }
 
   /**
-   * A quote within the value is doubled or follows a backslash. In Pgpool-II a backslash is an ordinary
-   * character, so a quote after one ends the value if no other quote on the line does.
+   * An embedded quote is doubled or backslash-escaped. Pgpool-II treats backslashes literally, so
+   * an escaped quote closes the value if no later quote on the line does.
    */
   #quoted(name: string, quote: string): string {
     const start = this.#at + 1;
@@ -264,7 +264,7 @@ class LineReader {
     return this.#text.slice(start, end).replace(escaped, quote);
   }
 
-  /** Skips blanks and a comment. Returns whether the line ends there. */
+  /** Skips whitespace and a comment. Returns true at end of line. */
   #isLineDone(): boolean {
     this.#take(BLANKS);
     this.#take(COMMENT);
@@ -294,7 +294,7 @@ class LineReader {
 
 const SHOWN_MAX = 40;
 
-/** Text from the file for a message: on one line, shortened, and without invisible characters. */
+/** Quotes input for a message, truncated and with invisible characters escaped. */
 function shown(text = ""): string {
   const cut = text.length > SHOWN_MAX ? `${text.slice(0, SHOWN_MAX)}…` : text;
   const hidden = /(?! )[\p{Cc}\p{Cf}\p{Zs}]/gu;

@@ -1,4 +1,4 @@
-/** `backend_flagN`: names joined by `|`, in exactly this spelling. */
+/** `backend_flagN`: case-sensitive flags separated by `|`. */
 
 import { ConfigError } from "../base/errors.ts";
 import type { BackendFlag } from "./schema.ts";

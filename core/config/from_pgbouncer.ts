@@ -13,11 +13,11 @@ type Imported = {
   readonly conf: string;
   /** pool_hba.conf */
   readonly hba: string;
-  /** A sentence for each setting that was not converted. */
+  /** One message per setting that was not converted. */
   readonly remarks: readonly string[];
 };
 
-/** The sections of an ini file by their names in lower case. Their settings are in order. */
+/** INI sections by lowercase name, with settings in file order. */
 export type Sections = ReadonlyMap<string, readonly (readonly [name: string, value: string])[]>;
 
 /** Returns the text of the file that an `%include` names. */
@@ -25,7 +25,7 @@ type ReadIncluded = (name: string) => string;
 
 const INCLUDE_DEPTH_MAX = 10;
 
-/** The lines that are no comments, with those of included files in their place. */
+/** Non-comment lines, with includes expanded in place. */
 function linesOf(
   text: string,
   read: ReadIncluded,
@@ -64,7 +64,7 @@ export function parseIni(text: string, read: ReadIncluded): Sections {
   return sections;
 }
 
-/** Parses `host=db port=5432`. A value with blanks is in single quotes. */
+/** Parses `host=db port=5432`. Values with spaces are single-quoted. */
 function parseConnection(text: string): ReadonlyMap<string, string> {
   const found = text.matchAll(/(\w+)\s*=\s*(?:'((?:[^']|'')*)'|(\S*))/g);
   return new Map(
@@ -75,7 +75,7 @@ function parseConnection(text: string): ReadonlyMap<string, string> {
   );
 }
 
-/** PgBouncer's parameters with another name in pgpool, and the unit when that differs. */
+/** PgBouncer parameters that have a different name in pgpool, with the unit if it differs. */
 const RENAMED: { readonly [name: string]: readonly [name: string, unit?: string] } = {
   listen_addr: ["listen_addresses"],
   listen_port: ["port"],
@@ -106,7 +106,7 @@ const NEEDLESS = new Set([
   ...["tcp_defer_accept", "verbose", "conffile", "job_name", "service_name"],
 ]);
 
-/** What PgBouncer does without a line, where pgpool's default would not serve its clients. */
+/** PgBouncer defaults to set explicitly, because pgpool's would break existing clients. */
 const DEFAULTS = Object.entries({
   listen_addr: "",
   listen_port: "6432",
@@ -121,7 +121,7 @@ const DEFAULTS = Object.entries({
 /** An empty value turns these off instead of selecting the default. */
 const OFF_IF_EMPTY = new Set(["listen_addr", "unix_socket_dir", "server_check_query"]);
 
-/** The methods of pool_hba.conf for the values of auth_type that ask for the client's password. */
+/** pool_hba.conf methods for the password-based values of auth_type. */
 const METHODS: ReadonlyMap<string, string> = new Map([
   ["md5", "md5"],
   ["scram-sha-256", "scram-sha-256"],
@@ -156,7 +156,7 @@ export function fromPgbouncer(sections: Sections): Imported {
   }
   if (sections.get("peers")?.length) remarks.push("[peers] has no counterpart");
   for (const [name, value] of general) setting(name, value, remarks, lines);
-  // With 0 PgBouncer never uses the reserve, and pgpool would use it at once.
+  // 0 disables the reserve pool in PgBouncer, but means no delay in pgpool.
   if (Number(general.get("reserve_pool_timeout")) === 0) lines.delete("reserve_pool_size");
   adjustServerTls(lines, remarks);
   adjustServerCheck(lines, remarks);
@@ -195,7 +195,10 @@ function adjustServerCheck(lines: Map<string, string>, remarks: string[]): void 
   }
 }
 
-/** PgBouncer checks passwords itself. Without these rules a server that trusts pgpool would let everybody in. */
+/**
+ * PgBouncer checks passwords itself. Without these rules, a server that trusts pgpool would admit
+ * any client.
+ */
 function rulesOf(general: General): string {
   const method = METHODS.get(general.get("auth_type")?.toLowerCase() ?? "");
   if (method === undefined) return `${HEAD}\n${RULES_TO_WRITE}`;
@@ -261,14 +264,14 @@ type Entry = { readonly name: string; readonly to: ReadonlyMap<string, string> }
 const entriesOf = (sections: Sections, section: string): readonly Entry[] =>
   (sections.get(section) ?? []).map(([name, text]) => ({ name, to: parseConnection(text) }));
 
-/** The items `name:value` of a list for single databases or users. */
+/** The `name:value` items of a per-database or per-user list. */
 const itemsOf = (entries: readonly Entry[], parameter: string, otherwise?: string) =>
   entries.flatMap(({ name, to }) => {
     const value = to.get(parameter) ?? otherwise;
     return value === undefined ? [] : [`${name}:${value}`];
   });
 
-/** Parameters that a single database may have, and the separators of their lists. */
+/** Per-database parameters and their list separators. */
 const OF_DATABASES = [
   ["pool_mode", ","],
   ["auth_user", ","],
@@ -312,7 +315,10 @@ function serverLines(
   return [`backend_hostname0 = ${quoted(host)}`, `backend_port0 = ${port}`, "backend_weight0 = 1"];
 }
 
-/** A value of `*` becomes the general one, so the named databases get that of [pgbouncer] in the list. */
+/**
+ * A value on the `*` entry becomes the global setting, so named databases must list the [pgbouncer]
+ * value explicitly.
+ */
 function settingsOfDatabases(
   databases: readonly Entry[],
   general: General,
@@ -335,7 +341,7 @@ function usersOf(text: string): readonly (readonly [user: string, password: stri
   return [...found].map(([, user, password]) => [plain(user), plain(password)] as const);
 }
 
-/** Makes pool_passwd of userlist.txt. Of several lines for a user the last one counts. */
+/** Converts userlist.txt to pool_passwd. A user's last line wins. */
 export function passwordFileOf(userlist: string): Uint8Array {
   const lines = [...new Map(usersOf(userlist))]
     .filter(([, password]) => password !== "")
@@ -343,6 +349,6 @@ export function passwordFileOf(userlist: string): Uint8Array {
   return encodeText(lines.join(""));
 }
 
-/** A verifier stays as it is, and anything else is a clear-text password. */
+/** Hashes and verifiers are unchanged; anything else is a cleartext password. */
 const storedForm = (password: string): string =>
   /^(md5[0-9a-f]{32}|SCRAM-SHA-256\$.+)$/.test(password) ? password : `TEXT${password}`;

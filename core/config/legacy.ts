@@ -1,6 +1,6 @@
 /**
- * Translates parameter names of Pgpool-II 4.1 and a few later releases to their present names, before
- * anything else is read. Those of the watchdog are in legacy_watchdog.ts.
+ * Translates obsolete Pgpool-II parameter names (4.1 and some later releases) before validation.
+ * See legacy_watchdog.ts for the watchdog.
  */
 
 import { ConfigError } from "../base/errors.ts";
@@ -38,8 +38,8 @@ export type Translation = {
 };
 
 /**
- * Renames parameters and chooses the clustering mode. If the old and the new name are given, the new one
- * counts. `mistakes` are those in the old switches, which are removed from the settings.
+ * Renames parameters and derives the clustering mode. The new name wins if both are set. The legacy
+ * mode switches are removed, and `errors` reports problems with them.
  */
 export function translateNames(
   settings: readonly Setting[],
@@ -72,7 +72,7 @@ export function translateNames(
   }
 }
 
-/** The present settings for the switches of 4.1. */
+/** The current equivalent of the 4.1 mode switches. */
 function clusteringMode(
   settings: readonly Setting[],
   given: ReadonlySet<string>,
@@ -81,7 +81,7 @@ function clusteringMode(
   const switches = settings.filter((setting) => MODE_SWITCHES.includes(setting.name));
   const last = switches.at(-1);
   if (last === undefined) {
-    // A file of 4.1 without a switch means raw mode; a newer one means the present default.
+    // With no switch, a 4.1 file means raw mode and a newer file uses the current default.
     const sign = settings.find((setting) => RENAMED[setting.name]?.since === "4.2");
     return sign && [{ ...sign, name: "backend_clustering_mode", value: "raw" }];
   }
@@ -94,7 +94,7 @@ function clusteringMode(
       { file: quorum.file, line: quorum.line, parameter: quorum.name },
     );
   }
-  // With the switch replication_mode the default was off.
+  // It defaulted to off under replication_mode.
   return [mode, { ...last, name: "failover_when_quorum_exists", value: "off" }];
 }
 

@@ -1,6 +1,6 @@
 /**
- * Translates the watchdog parameters of Pgpool-II 4.1. There each host had its own file, which described
- * this host first and then the others. Now the parameters are the same on all hosts.
+ * Translates Pgpool-II 4.1 watchdog parameters. In 4.1 each host's file described the local node
+ * and then its peers; now all hosts use the same parameters.
  */
 
 import type { ConfigMessage, Setting } from "./conf_file.ts";
@@ -37,7 +37,7 @@ type Member = {
 };
 
 /**
- * Replaces the parameters of 4.1 by the present ones, if the watchdog is on and the file has none of these.
+ * Translates the 4.1 parameters if the watchdog is on and the file has none of the current ones.
  */
 export function translateWatchdog(
   settings: readonly Setting[],
@@ -101,7 +101,7 @@ function indexes(legacy: readonly Setting[], name: string): readonly number[] {
   return [...new Set(found)].sort((a, b) => a - b);
 }
 
-/** A remote node counts when its other_wd_portX is set. */
+/** A remote node exists if its other_wd_portX is set. */
 function remoteMembers(legacy: readonly Setting[], value: LastValue): readonly Member[] {
   return indexes(legacy, "other_wd_port").map((x) => ({
     hostname: value(`other_pgpool_hostname${x}`) ?? "localhost",
@@ -110,16 +110,15 @@ function remoteMembers(legacy: readonly Setting[], value: LastValue): readonly M
   }));
 }
 
-/** Undefined for a wrong file, which load.ts reports. */
+/** Undefined for an invalid file, which load.ts reports. */
 const nodeIdOf = (text: string | undefined): number | undefined =>
   text !== undefined && /^\s*[0-9]+\s*$/.test(text) ? Number(text) : undefined;
 
 type Ids = { readonly self: number; readonly remotes: readonly number[] };
 
 /**
- * Without a file pgpool_node_id the ids are the ranks of all (host, port) pairs, which are the same on each
- * host. With that file this host has its id, and the others get the remaining ones in the order of the
- * file.
+ * Without pgpool_node_id, ids follow the sort order of (host, port), so all hosts agree. With it,
+ * the local node takes that id and the others take the rest in file order.
  */
 function memberIds(self: Member, remotes: readonly Member[], given: number | undefined): Ids {
   if (given !== undefined) {

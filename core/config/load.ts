@@ -1,6 +1,6 @@
 /**
- * Reads pgpool.conf at a start; reload.ts reads it again later. The caller passes a function to read files,
- * and logs the returned messages.
+ * Loads pgpool.conf at startup; see reload.ts for reloads. The caller supplies file access and logs
+ * the returned messages.
  */
 
 import { ConfigError } from "../base/errors.ts";
@@ -32,14 +32,14 @@ import {
 import { initialValue } from "./value.ts";
 
 export type ConfigSource = {
-  /** Path of pgpool.conf; pgpool_node_id is looked for beside it. */
+  /** Path of pgpool.conf. pgpool_node_id is read from the same directory. */
   readonly file: string;
   readonly readFile: ReadFile;
   /** Replaces the contents of `file`, when pgpool runs without one. */
   readonly builtIn?: readonly Setting[] | undefined;
   /** These take precedence over the file. */
   readonly overrides?: readonly Setting[];
-  /** The name of this host, for files of 4.1 with an empty wd_hostname. */
+  /** The local host name, for 4.1 files with an empty wd_hostname. */
   readonly osHostname: string;
   /** Replaces an empty backend_hostnameN. Default: `/tmp`, as in PostgreSQL. */
   readonly socketDirectory?: string;
@@ -53,14 +53,14 @@ export type Loaded = {
   readonly settings: Settings;
 };
 
-/** The configuration without the lines that are wrong, and the mistakes. */
+/** The configuration built from the valid lines, plus the errors. */
 type Examined = Loaded & { readonly mistakes: readonly ConfigError[] };
 
 /**
- * Reads the configuration at the start. For a file that cannot be read this returns the defaults and a
- * warning, since some programs need only one parameter.
+ * Loads the configuration at startup. An unreadable file yields the defaults and a warning, since
+ * some tools need only one parameter.
  *
- * @throws ConfigError for the first mistake; a ConfigFileError when it is in one line
+ * @throws ConfigError for the first error; a ConfigFileError if it has a line
  */
 export function loadConfig(source: ConfigSource): Loaded {
   const { mistakes, ...loaded } = examineConfig(source);
@@ -68,7 +68,7 @@ export function loadConfig(source: ConfigSource): Loaded {
   return loaded;
 }
 
-/** Reads the configuration and collects all mistakes. */
+/** Loads the configuration and collects all errors. */
 export function examineConfig(source: ConfigSource): Examined {
   const { settings: lines, mistakes, messages, derivedNodeId, isRead } = readLines(source);
   const settings = new Map<string, Given>();
@@ -96,7 +96,7 @@ export function examineConfig(source: ConfigSource): Examined {
   return { config, messages, settings, mistakes: byLine(mistakes) };
 }
 
-/** Sorts by file and line. Mistakes without a line are last. */
+/** Sorts by file and line, with unlocated errors last. */
 function byLine(mistakes: readonly ConfigError[]): readonly ConfigError[] {
   const files = [...new Set(mistakes.map((error) => placeOf(error).file))];
   const rank = (error: ConfigError) => {
@@ -110,7 +110,7 @@ const LINES_MAX = 2 ** 32;
 const placeOf = (error: ConfigError): { readonly file?: string; readonly line: number } =>
   error instanceof ConfigFileError ? error : { line: 0 };
 
-/** The result of `read`. If it throws, the error is added to `mistakes`. */
+/** Calls `read`, appending any ConfigError to `errors`. */
 function attempt<T>(mistakes: ConfigError[], read: () => T): T | undefined {
   try {
     return read();
@@ -133,7 +133,7 @@ type Lines = {
   readonly settings: readonly Setting[];
   readonly mistakes: ConfigError[];
   readonly messages: ConfigMessage[];
-  /** The node id of this host when a file of 4.1 has no pgpool_node_id. */
+  /** The local node id for a 4.1 configuration without pgpool_node_id. */
   readonly derivedNodeId: number | undefined;
   readonly isRead: boolean;
 };
@@ -169,7 +169,7 @@ const cannotOpen = (file: string): ConfigMessage => ({
   detail: "using default configuration parameter values",
 });
 
-/** The id in the file pgpool_node_id. Only a configuration of 4.1 can do without that file. */
+/** Reads pgpool_node_id, which is optional only for 4.1 configurations. */
 function ownNodeId(source: ConfigSource, derived: number | undefined): number {
   const text = source.readFile(nodeIdPath(source));
   return text === undefined && derived !== undefined
@@ -205,7 +205,7 @@ function emptyHostnames(settings: Settings, socketDirectory: string): readonly C
     }));
 }
 
-/** Warns of a host without a port, which is not used. A wrong port is another mistake. */
+/** Warns that a host without a port is unused. An invalid port is reported separately. */
 function missingPorts(
   settings: Settings,
   mistakes: readonly ConfigError[],
@@ -238,7 +238,7 @@ export function notBuilt(keys: readonly string[], settings: Settings): readonly 
   return [...messages.values()];
 }
 
-/** The log message for a mistake, with its line as context. */
+/** Converts an error to a log message, with its line as context. */
 export function toMessage(severity: LogSeverity, error: ConfigError): ConfigMessage {
   const { message, detail, hint } = error;
   if (!(error instanceof ConfigFileError)) return { severity, message, detail, hint };

@@ -1,6 +1,6 @@
 /**
- * Parameters that are accepted but have no effect yet. Setting one, or one in a chapter named here, to
- * another value than its default causes a warning. Remove the line when the feature is built.
+ * Parameters and chapters that are accepted but not implemented. A non-default value causes a
+ * warning. Remove an entry once it is implemented.
  */
 
 import { chapters, type Feature, type ParamName } from "./parameters/params.ts";
@@ -14,7 +14,6 @@ const NOT_BUILT_YET: {
   params: ["log_hostname", "ssl_dh_params_file"],
 };
 
-/** Whether setting this parameter has no effect yet. */
 export function isNotBuilt(name: ParamName): boolean {
   if (NOT_BUILT_YET.params.includes(name)) return true;
   const chapter = chapters.find(({ rows }) => Object.hasOwn(rows, name));

@@ -1,4 +1,4 @@
-/** Numbers in pgpool.conf: C notation with an optional unit, and their output for SHOW. */
+/** Parses and formats numeric parameters: C notation with an optional unit. */
 
 import { INT_MAX, type NumberRow, type Unit } from "./parameters/param.ts";
 
@@ -8,7 +8,7 @@ type ParsedNumber =
   | { readonly ok: false; readonly reason: "malformed" | "unit" | "overflow" }
   | { readonly ok: false; readonly reason: "range"; readonly value: number };
 
-/** In descending order. A fraction of a unit is rounded to whole ones of the next unit. */
+/** Largest first. A fractional value is rounded to a multiple of the next smaller unit. */
 const TIME_UNITS = [
   ["d", 86_400_000_000],
   ["h", 3_600_000_000],
@@ -42,10 +42,10 @@ const C_INTEGER = /^\s*([-+]?)(0[xX][0-9a-fA-F]+|0[0-7]*|[1-9][0-9]*)/;
 const C_FLOAT = /^\s*[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?/;
 const C_REAL = /^[-+]?(?:0[xX][0-9a-fA-F]+|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?)$/;
 
-/** `1_000`, as SQL writes it since PostgreSQL 16. */
+/** Accepts `1_000`, as SQL does since PostgreSQL 16. */
 const withoutUnderscores = (text: string): string => text.replace(/(?<=[0-9])_(?=[0-9])/g, "");
 
-/** Reads an `int` or `long`, converts it to the row's base unit, and rounds half to even. */
+/** Parses an `int` or `long`, converts it to the base unit, and rounds half to even. */
 export function parseInteger(text: string, row: NumberRow): ParsedNumber {
   const number = leadingNumber(withoutUnderscores(text));
   if (number === undefined) return { ok: false, reason: "malformed" };
@@ -73,9 +73,7 @@ export function parseReal(text: string, row: NumberRow): ParsedNumber {
   return inRange(0 + (sign === "-" ? -Number(magnitude) : Number(magnitude)), row);
 }
 
-/**
- * A warning for a number that C reads otherwise than its author may expect, such as one with a leading 0.
- */
+/** Warns about a number that may not parse as intended, such as one with a leading 0. */
 export function doubtfulNumber(
   text: string,
   row: NumberRow,

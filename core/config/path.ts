@@ -7,7 +7,7 @@ export function directoryOf(file: string): string {
   return slash === 0 ? "/" : file.slice(0, slash);
 }
 
-/** An absolute path as it is, else the path below `directory`. */
+/** Resolves `name` against `directory` unless it is absolute. */
 export function resolvePath(directory: string, name: string): string {
   if (name.startsWith("/")) return name;
   return directory.endsWith("/") ? directory + name : `${directory}/${name}`;

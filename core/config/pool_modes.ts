@@ -1,6 +1,6 @@
 /**
- * database_pool_mode_list and user_pool_mode_list: `name:mode`, separated by commas, which replace
- * `pool_mode` for single databases and users.
+ * database_pool_mode_list and user_pool_mode_list: comma-separated `name:mode` overrides of
+ * `pool_mode`.
  */
 
 import { ConfigError } from "../base/errors.ts";
@@ -34,7 +34,7 @@ export function parsePoolModes(name: PoolModeList, text: string): ReadonlyMap<st
   return modes;
 }
 
-/** Whether some clients share server connections. */
+/** Whether any client uses transaction or statement pooling. */
 export const sharesConnections = ({
   pool_mode,
   poolModes,

@@ -21,8 +21,8 @@ export const isRedirectList = (name: string): name is RedirectListName =>
   Object.hasOwn(SUBJECT, name);
 
 /**
- * The first match counts. Pgpool-II ignores an item without a node, and reads an invalid ratio as 1; here
- * both are errors.
+ * The first match wins. Pgpool-II ignores an item without a node and treats an invalid ratio as 1;
+ * here both are errors.
  *
  * @throws ConfigError
  */

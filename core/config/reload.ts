@@ -1,6 +1,4 @@
-/**
- * Reads the configuration again while the server runs. A reload takes effect as a whole or not at all.
- */
+/** Reloads the configuration atomically. */
 
 import { ConfigError } from "../base/errors.ts";
 import { type NodeId, nodeId } from "../base/state.ts";
@@ -34,18 +32,18 @@ import { initialValue } from "./value.ts";
 type Reloaded = Loaded & {
   /** The parameters whose value has changed, with their indexes. */
   readonly changed: readonly string[];
-  /** Backends with new node ids, which are down at first. */
+  /** Newly added backends, which start as down. */
   readonly added: readonly NodeId[];
-  /** Why nothing was changed; `messages` has the other mistakes. */
+  /** The error that rejected the reload. Further errors are in `messages`. */
   readonly refusal?: ConfigError;
 };
 
 /**
- * Reads the configuration again. Never throws for the content of the file: after a syntax error, an
- * invalid value or a broken rule nothing changes. Parameters that need a restart are ignored. A parameter
- * that is no longer in the file gets its default, if it can be changed.
+ * Never throws for bad file contents: a syntax error, invalid value or rule violation leaves the
+ * configuration unchanged. Parameters that need a restart are ignored. A reloadable parameter
+ * removed from the file reverts to its default.
  *
- * `isDown` returns whether a backend is down, since only then its data directory can change.
+ * `isDown` is needed because a backend's data directory can change only while it is down.
  */
 export function reloadConfig(
   old: Loaded,
@@ -62,8 +60,8 @@ export function reloadConfig(
   if (!isRead) {
     return refusedFor(new ConfigError(`could not open configuration file "${source.file}"`));
   }
-  // The file may be incomplete, after an error of an editor or a full disk. Then it may also lack the rules
-  // for access.
+  // The file may have been truncated by an editor or a full disk, and so may also lack the access
+  // control settings.
   if (old.config.backends.some(isUsed) && !lines.some(namesServer)) {
     const message = `no PostgreSQL server is named in configuration file "${source.file}"`;
     return refusedFor(new ConfigError(message));
@@ -101,19 +99,18 @@ export function reloadConfig(
 
 const namesServer = ({ name }: Setting): boolean => /^backend_port[0-9]+$/.test(name);
 
-/** Parameters that were set before and are not set any more. */
 function goneKeys(lines: readonly Setting[], before: Settings): readonly string[] {
   const named = new Set(lines.map(({ name }) => keyOfName(name)));
   return [...before.keys()].filter((key) => !named.has(key));
 }
 
-/** Undefined for an unknown name, about which there is a warning already. */
+/** Undefined for an unknown name, which has already caused a warning. */
 function keyOfName(name: string): string | undefined {
   const target = targetOf(name);
   return target && keyOf(target);
 }
 
-/** Sets parameters to their defaults, where that is allowed, and returns those that have changed. */
+/** Resets parameters to their defaults where allowed, and returns the messages to log. */
 function forget(
   keys: readonly string[],
   settings: Map<string, Given>,
@@ -135,7 +132,7 @@ function forget(
     const given = settings.get(key);
     if (target === undefined || given === undefined) continue;
     const { name, row, index } = target;
-    // The parameters of a node without new lines stay the same.
+    // A node removed from the file keeps its parameters.
     if (row.perNode === "backend" && goneNodes.includes(String(index))) continue;
     const mayChange = takesEffect(row.context, "reload") && mayMove(target, old, isDown);
     if (mayChange) settings.delete(key);
@@ -170,8 +167,7 @@ function reloadLine(
 }
 
 /**
- * Warns of each parameter whose new value needs a restart. Pgpool-II has no such warning. Of several lines
- * for a parameter the last one counts.
+ * Reports each change that needs a restart, which Pgpool-II does not. A parameter's last line wins.
  */
 function waiting(lines: readonly Setting[], settings: Settings): readonly ConfigMessage[] {
   const last = new Map<string, Assignment>();
@@ -191,8 +187,8 @@ function waiting(lines: readonly Setting[], settings: Settings): readonly Config
 }
 
 /**
- * Whether the parameter of a backend may change: the address of one in use may not, and its data directory
- * only while it is down.
+ * An existing backend's address cannot change, and its data directory can change only while it is
+ * down.
  */
 function mayMove(target: Target, old: Config, isDown: (id: NodeId) => boolean): boolean {
   const { name, index } = target;

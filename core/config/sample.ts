@@ -1,4 +1,4 @@
-/** Makes pgpool.conf.sample, with each parameter and its default, from the tables of parameters. */
+/** Generates pgpool.conf.sample from the parameter definitions. */
 
 import { formatWithUnit } from "./number.ts";
 import type { NumberRow, Row } from "./parameters/param.ts";
@@ -38,7 +38,7 @@ const HEADER = `# pgpool.conf
 read_consistency = global
 `;
 
-/** The text of the file. It sets all parameters to their defaults, except `read_consistency`. */
+/** Leaves every parameter at its default except `read_consistency`. */
 export function sampleText(): string {
   const parts = chapters.map(({ title, rows }) => {
     const body = Object.entries(rows).map(([name, row]) => entry(name, row));

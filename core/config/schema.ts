@@ -1,7 +1,4 @@
-/**
- * The type of the configuration: a property for each parameter, and a list of nodes with their indexed
- * parameters.
- */
+/** The Config type: one property per parameter, plus per-node lists for indexed parameters. */
 
 import type { NodeId } from "../base/state.ts";
 import type { ParamValue, ScalarName } from "./parameters/params.ts";
@@ -77,8 +74,8 @@ export type Redirect = {
 type Scalars = { readonly [N in ScalarName]: ParamValue<N> };
 
 /**
- * Immutable; a reload or a PGPOOL SET makes a new one. Numbers are in the base unit of their row
- * (see params_*.ts): times in seconds unless the row says ms or min, sizes in bytes unless kB.
+ * Immutable; a reload or PGPOOL SET creates a new one. Numbers are in the parameter's base unit
+ * (see params_*.ts): seconds unless declared as ms or min, bytes unless declared as kB.
  */
 export type Config = Scalars & {
   /** By node id, up to the highest one in use. */
@@ -92,14 +89,12 @@ export type Config = Scalars & {
     readonly database: readonly Redirect[];
     readonly appName: readonly Redirect[];
   };
-  /** The pool modes of single users and databases, by name, which replace `pool_mode`. */
+  /** Per-user and per-database overrides of `pool_mode`. */
   readonly poolModes: {
     readonly user: ReadonlyMap<string, PoolMode>;
     readonly database: ReadonlyMap<string, PoolMode>;
   };
-  /**
-   * The values for single databases, by name, which replace `auth_user`, `auth_query` and `auth_dbname`.
-   */
+  /** Per-database overrides of `auth_user`, `auth_query` and `auth_dbname`. */
   readonly databaseAuth: {
     readonly user: ReadonlyMap<string, string>;
     readonly query: ReadonlyMap<string, string>;
@@ -109,7 +104,7 @@ export type Config = Scalars & {
   readonly listsAsWritten: { readonly [name: string]: string };
 };
 
-/** The pool mode of a client: the setting for its user comes before the one for its database. */
+/** A per-user setting takes precedence over a per-database one. */
 export function poolModeOf(
   config: Config,
   client: { readonly user: string; readonly database: string },

@@ -1,4 +1,4 @@
-/** PGPOOL SET and RESET change parameters for one session. Each change makes a new Config for it. */
+/** PGPOOL SET and RESET. Each change creates a new Config for the session. */
 
 import { ConfigError, PgpoolError } from "../base/errors.ts";
 import type { Row, Value } from "./parameters/param.ts";
@@ -7,7 +7,7 @@ import type { Config } from "./schema.ts";
 import { targetOf } from "./settings.ts";
 import { parseValue } from "./value.ts";
 
-/** The client cannot change this parameter, or not to this value. ERROR XX000, and the session goes on. */
+/** The parameter cannot be set or the value is invalid. ERROR XX000; the session continues. */
 export class SettingRefused extends PgpoolError {}
 
 /** @throws SettingRefused */
@@ -17,8 +17,8 @@ export function setParameter(config: Config, name: string, text: string): Config
 }
 
 /**
- * Resets a parameter to its value in `base`, the configuration without the session's own settings. In
- * Pgpool-II RESET returns to the value at the server's start, even after a reload.
+ * Restores the value from `base`, the configuration without session overrides. Pgpool-II instead
+ * restores the startup value, even after a reload.
  *
  * @throws SettingRefused
  */
@@ -27,7 +27,7 @@ export function resetParameter(config: Config, base: Config, name: string): Conf
   return withValue(config, known, base[known]);
 }
 
-/** Applies the session's own settings to the new configuration after a reload. */
+/** Reapplies the session's overrides after a reload. */
 export function rebase(config: Config, base: Config, reloaded: Config): Config {
   return sessionNames.reduce(
     (result, name) =>
@@ -56,7 +56,7 @@ function changeable(name: string): { readonly name: SessionName; readonly row: R
   return { name: known, row: target.row };
 }
 
-/** Turns a ConfigError into an error that does not end the session. */
+/** Converts a ConfigError to a non-fatal error. */
 export function refusing<T>(read: () => T): T {
   try {
     return read();

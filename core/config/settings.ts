@@ -1,4 +1,4 @@
-/** The values of all lines by parameter name. Config is made of them, and a reload begins with them. */
+/** Parsed settings by parameter name: the input to Config and the baseline for a reload. */
 
 import { ConfigError } from "../base/errors.ts";
 import { nearest } from "../base/nearest.ts";
@@ -19,7 +19,7 @@ import { initialValue, parseValue, type ValueWarning } from "./value.ts";
 
 export type Given = { readonly value: Value; readonly text: string; readonly place: Place };
 
-/** By parameter name with its index (`backend_port0`). Parameters that no line sets are missing. */
+/** Keyed by indexed name (`backend_port0`). Unset parameters are absent. */
 export type Settings = ReadonlyMap<string, Given>;
 
 /** The parameter, and the index, to which a name refers. */
@@ -67,7 +67,7 @@ function perNodeTarget(base: ParamName, name: string): Target {
   return { name: base, row, index };
 }
 
-/** The parameter that an unknown name was probably meant to be, with its index. */
+/** Suggests the closest parameter name, including its index. */
 export function nearestName(unknown: string): string | undefined {
   const [, base = "", digits = ""] = /^(.*?)([0-9]*)$/s.exec(unknown) ?? [];
   const name = nearest(base, paramNames);
@@ -76,7 +76,7 @@ export function nearestName(unknown: string): string | undefined {
   return digits === "" && row.indexFree === true ? name : `${name}${digits || "0"}`;
 }
 
-/** The normal spelling, so that `backend_port00` and `backend_port0` are the same parameter. */
+/** The canonical name, so that `backend_port00` equals `backend_port0`. */
 export const keyOf = (target: Target): string =>
   target.index === undefined ? target.name : `${target.name}${target.index}`;
 
@@ -85,7 +85,7 @@ export function settingValue(settings: Settings, key: string, name: ParamName): 
   const given = settings.get(key);
   if (given !== undefined) return given.value;
   const row: Row = params[name];
-  // A value without an index is the default of all nodes, wherever it stands in the file.
+  // An unindexed value is the default for all nodes, regardless of its position in the file.
   const indexFree = row.indexFree === true ? settings.get(name) : undefined;
   return indexFree?.value ?? initialValue(name, row);
 }
@@ -98,7 +98,7 @@ export type Assignment = {
 };
 
 /**
- * Reads and checks one line by itself.
+ * Parses and validates one line in isolation.
  *
  * @throws ConfigFileError
  */
@@ -126,8 +126,8 @@ export function readSetting(setting: Setting): Assignment | "unknown" {
 }
 
 /**
- * Warns of characters that no server name or path contains: special blanks in copied text, or characters of
- * an old code page (see conf_text.ts).
+ * Warns about characters unlikely in a host name or path: invisible ones from pasted text, or bytes
+ * in a legacy code page (see conf_text.ts).
  */
 function strangeSigns(name: string, text: string): readonly ValueWarning[] {
   const subject = `the value of parameter "${name}"`;

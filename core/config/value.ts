@@ -1,4 +1,4 @@
-/** Converts the text of a parameter to a value of its type, and a value to the text for SHOW. */
+/** Parses parameter values and formats them for SHOW. */
 
 import { ConfigError } from "../base/errors.ts";
 import { anchoredPattern } from "../base/posix_regex.ts";
@@ -46,8 +46,8 @@ const TRUE_WORDS = ["on", "true", "yes", "1"];
 const FALSE_WORDS = ["off", "false", "no", "0"];
 
 /**
- * The boolean that a word stands for, or undefined. The word may be shortened as long as it stays unique.
- * `enabled` and `disabled` occur in files for Pgpool-II, which reads any unknown word as on.
+ * Accepts any unique prefix of a Boolean keyword; otherwise returns undefined. `enabled` and
+ * `disabled` occur in files written for Pgpool-II, which treats any unknown word as on.
  */
 export function meaningOf(text: string): boolean | undefined {
   const word = text.trim().toLowerCase();
@@ -115,11 +115,13 @@ function parseList(name: string, row: ListRow, text: string): ParsedValue {
   return { value: items.filter((item) => !bad.includes(item)), warnings };
 }
 
-/** The regular expression that is made of an item, for the warning. */
+/** The anchored pattern, for the warning message. */
 const anchored = (item: string): string =>
   `${item.startsWith("^") ? "" : "^"}${item}${item.endsWith("$") ? "" : "$"}`;
 
-/** Checks `log_destination`, the only list with fixed values. It has error texts of its own. */
+/**
+ * Validates `log_destination`, the only list with fixed values, using its specific error messages.
+ */
 function onlyKnown(name: string, known: readonly string[], items: readonly string[]): Value {
   const unknown = items.find((item) => !known.includes(item));
   if (unknown !== undefined) {

@@ -7,7 +7,7 @@ import type { Config } from "./schema.ts";
 /** The index of a worker, and the number of workers. */
 export type Part = { readonly index: number; readonly count: number };
 
-/** Limits that each worker applies by itself, so each gets its share. */
+/** Enforced per worker, so each gets a share. */
 const divided = [
   "max_client_conn",
   "default_pool_size",
@@ -16,7 +16,7 @@ const divided = [
   "max_db_connections",
   "max_user_connections",
 ] as const;
-/** With 0 of these a worker could serve no clients, or would have no limit. */
+/** A share of 0 would mean no clients or no limit. */
 const needed: readonly string[] = [
   "max_client_conn",
   "default_pool_size",
@@ -27,8 +27,8 @@ const needed: readonly string[] = [
 export type Limits = Pick<Config, (typeof divided)[number] | "reserved_connections">;
 
 /**
- * The limits of one worker. The sum for all workers is the configured value, if that is at least their
- * number. 0 stays 0.
+ * One worker's limits. The shares sum to the configured value, provided it is at least the worker
+ * count. 0 stays 0.
  */
 export function limitsOf(
   config: Limits & Pick<Config, "num_init_children">,
@@ -41,7 +41,7 @@ export function limitsOf(
     const part = partOf(whole);
     limits[name] = whole > 0 && needed.includes(name) ? Math.max(1, part) : part;
   }
-  // Only the unreserved places are divided evenly, as clients are.
+  // Divide the unreserved slots evenly, to match the distribution of clients.
   const { num_init_children: places, reserved_connections: reserved } = config;
   limits["reserved_connections"] = partOf(places) - partOf(Math.max(0, places - reserved));
   return limits as Limits;
@@ -49,11 +49,11 @@ export function limitsOf(
 
 export type WorkerCount = {
   readonly count: number;
-  /** Why this is less than the parameter `workers`; undefined when it is not. */
+  /** Set if `count` is lower than the `workers` parameter. */
   readonly why: string | undefined;
 };
 
-/** `hasDescriptors`: whether the system allows passing sockets to another process. */
+/** `canPassDescriptors`: whether sockets can be passed to another process. */
 export function workerCountOf(
   config: Config,
   machine: { readonly cores: number; readonly hasDescriptors: boolean },
@@ -69,8 +69,8 @@ export function workerCountOf(
 }
 
 /**
- * The configuration after a reload with several workers. Parameters that they do not support stay the same
- * until a restart; `remark` is for the operator.
+ * Adjusts a reloaded configuration for multiple workers. Unsupported changes wait for a restart,
+ * with a `warning` for the operator.
  */
 export function reloadedFor(
   count: number,
@@ -89,15 +89,12 @@ export function reloadedFor(
   return { config, remark };
 }
 
-/**
- * The reason for a single worker: some features need to know the writes of all clients, which only one
- * process can.
- */
+/** Some features must see the writes of all clients, which requires a single process. */
 function obstacleIn(config: Config): string | undefined {
   const { backend_clustering_mode: mode } = config;
   if (replicates({ mode })) return `backend_clustering_mode = ${mode}`;
   if (config.memory_cache_enabled) return "memory_cache_enabled = on";
-  if (mode === "raw") return undefined; // one server answers all reads, whatever was written
+  if (mode === "raw") return undefined; // one server handles all reads and writes
   const consistency = consistencyOf(config);
   if (consistency !== "eventual") return `read_consistency = ${consistency}`;
   const { disable_load_balance_on_write: onWrite } = config;

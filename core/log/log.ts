@@ -172,6 +172,6 @@ function jsonLine(
   return `${JSON.stringify(entry, wellFormed)}\n`;
 }
 
-/** Bytes that are not UTF-8 are lone surrogates in a text, and strict parsers of JSON refuse those. */
+/** Invalid UTF-8 bytes are stored as lone surrogates, which strict JSON parsers reject. */
 const wellFormed = (_key: string, value: unknown): unknown =>
   typeof value === "string" ? asShown(value) : value;

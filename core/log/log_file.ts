@@ -35,12 +35,12 @@ export function rotationDue(
   return sizeMax > 0 && file.sizeBytes >= sizeMax ? "size" : undefined;
 }
 
-/** The time in the name of a file that begins by age: the last time when a rotation was due. */
+/** The file name timestamp for age-based rotation: the last scheduled rotation time. */
 export function lastRotationTime(file: OpenFile, rules: RotationRules, now: number): number {
   if (file.rotateAt === undefined || rules.log_rotation_age === 0) return now;
   const local = now + localOffsetMs(now);
   const due = local - (local % (rules.log_rotation_age * 60_000));
-  // Summer time may have begun or ended since then.
+  // Daylight saving time may have changed since then.
   const offsetThen = localOffsetMs(due - localOffsetMs(now));
   return Math.max(file.rotateAt, due - offsetThen);
 }

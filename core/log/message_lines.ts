@@ -82,8 +82,8 @@ function string(body: Uint8Array, index: number): string {
 }
 
 /**
- * log_backend_messages = terse: repeated messages of a node are counted, and logged as one line when
- * another message follows. Pgpool-II loses the last count when the session ends; here `rest` returns it.
+ * With log_backend_messages = terse, repeated messages from a node are counted and logged when the
+ * type changes. Pgpool-II loses the last count at session end; here `flush` returns it.
  */
 export class BackendMessageLines {
   readonly #last: ({ readonly type: number; count: number } | undefined)[] = [];

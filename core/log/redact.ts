@@ -6,19 +6,19 @@ import { tokensOf } from "../sql/syntax/tokens.ts";
 
 const HIDDEN = "*****";
 
-/** What ends so is the name of a secret: a column, an option of a role, of a server or of a connection. */
+/** Suffixes of column names and role, server or connection options that hold secrets. */
 const SECRET_NAME = "passw(?:or)?d|scram_(?:client|server)_key|oauth_client_secret";
 const NAMES_SECRET = new RegExp(`(?:${SECRET_NAME})"?$`, "i");
 
-/** As PostgreSQL stores it: whoever has it can try passwords, or log in by md5. */
+/** A stored verifier allows offline guessing, or login with md5. */
 const VERIFIER = /(SCRAM-SHA-256\$|\bmd5)(?:(?<=\$)[^\s'"]+|[0-9a-f]{32}\b)/g;
 
-/** Whether there can be anything to hide: most statements are done with that. */
+/** Cheap prefilter that rules out most statements. */
 const MAY_TELL = new RegExp(`${SECRET_NAME}|://|SCRAM-SHA-256\\$|md5[0-9a-f]{32}`, "i");
 
 /**
- * `PASSWORD '…'` wherever it stands, as in a text whose quotes do not match; one without end runs to the end.
- * Only short comments are skipped, as each word may have one that runs to the end.
+ * Matches `PASSWORD '…'` anywhere, even with unbalanced quotes or an unterminated literal. Skips
+ * only short comments, to avoid quadratic time.
  */
 const PASSWORD_CLAUSE =
   /(\bpassword(?:\s|\/\*[^*]*\*\/|--[^\n]{0,99}\n)+)(?!'+\*{5}')(?:(?:[eE]|[uU]&)?'(?:[^'\\]|\\.|'')*(?:'|\\?$)|(\$[A-Za-z_0-9]*\$)[\s\S]*?(?:\2|$))/gi;
@@ -38,20 +38,20 @@ export function redactPasswords(sql: string): string {
     .replace(VERIFIER, `$1${HIDDEN}`);
 }
 
-/** What a server says of a statement. It may quote a password that was written without quotes. */
+/** A server message may echo a password that was written without quotes. */
 export function redactAnswer(message: string, sql: string): string {
   const shown = redactPasswords(sql);
   return shown === sql ? message.replace(VERIFIER, `$1${HIDDEN}`) : quotesOnly(message, shown);
 }
 
-/** The message without what stands in quotes, unless it is a part of `known`. */
+/** Masks the quoted part of the message unless it occurs in `allowed`. */
 export function quotesOnly(message: string, known: string): string {
   return message.replace(/"(.*)"/s, (quoted, words: string) =>
     known.includes(words) ? quoted : `"${HIDDEN}"`,
   );
 }
 
-/** Strings behind the name of a secret are hidden, and the other strings are looked through. */
+/** Masks literals that follow a secret's name, and scans the others recursively. */
 function redactStatements(sql: string, depth: number): string {
   let redacted = "";
   let at = 0;
@@ -59,7 +59,7 @@ function redactStatements(sql: string, depth: number): string {
     redacted += sql.slice(at, from) + text;
     at = to;
   };
-  /** The words of the statement so far, as many as tell whether it is about a role. */
+  /** Enough leading tokens to recognize a role statement. */
   let beginning = "";
   let isNamed = false;
   for (const { kind, from, to } of tokensOf(sql)) {
@@ -70,7 +70,7 @@ function redactStatements(sql: string, depth: number): string {
     }
     const token = sql.slice(from, Math.min(to, from + 100));
     if (isNamed && /^[=:>]+$/.test(token)) continue;
-    // A password without quotes. Nobody knows where it ends.
+    // An unquoted password has no known end.
     if (isNamed && ABOUT_ROLE.test(beginning) && !/^null$/i.test(token)) {
       put(`'${HIDDEN}'`, from, sql.length);
       break;
@@ -84,7 +84,7 @@ function redactStatements(sql: string, depth: number): string {
 
 const ABOUT_ROLE = /^(?:create|alter) (?:role|user|group) /i;
 
-/** Strings within strings within strings are hidden as a whole. */
+/** Literals nested deeper than this are masked entirely. */
 const DEPTH_MAX = 3;
 
 /** A string may hold a connection string, an URL, or statements. */

@@ -40,7 +40,7 @@ export function syslogLines(sequence: number, text: string): readonly string[] {
   return pieces.map((piece, at) => `[${sequence}-${at + 1}] ${piece}`);
 }
 
-/** Splits at the last blank that fits, or within a word that is longer than a line. */
+/** Splits at the last space that fits, or inside a word longer than a line. */
 function splitLong(line: string): readonly string[] {
   const pieces: string[] = [];
   let rest = line;

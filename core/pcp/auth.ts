@@ -1,7 +1,4 @@
-/**
- * Authentication in PCP: pcp.conf of the server, the password file of the client, and the MD5 response that
- * is sent.
- */
+/** PCP authentication: pcp.conf, the client's password file and the MD5 challenge response. */
 
 import { createHash } from "node:crypto";
 import { concatBytes, equalSecrets, fromLatin1, latin1 } from "../auth/bytes.ts";
@@ -9,7 +6,7 @@ import { linesOf, remarkOnClearPassword, splitFields } from "../auth/pool_passwd
 import { encodeText } from "../wire/text.ts";
 
 export const SALT_SIZE = 4;
-/** The most bytes of a user's name and of a response. */
+/** Maximum bytes in a user name or response. */
 export const PCP_NAME_SIZE_MAX = 128;
 
 const md5Hex = (...parts: readonly Uint8Array[]): string =>
@@ -26,8 +23,8 @@ export function pcpResponse(hash: string, user: string, salt: Uint8Array): strin
 }
 
 /**
- * The hashes for a user in pcp.conf, which may have several lines for one user. Lines without a colon are
- * ignored. (In Pgpool-II a long one locks out everybody.)
+ * A user may have several lines in pcp.conf. Lines without a colon are ignored (in Pgpool-II a long
+ * one locks out all users).
  */
 function pcpHashes(file: Uint8Array, user: string): readonly string[] {
   const wanted = latin1(encodeText(user));
@@ -38,12 +35,12 @@ function pcpHashes(file: Uint8Array, user: string): readonly string[] {
     .map(({ line, colon }) => line.slice(colon + 1).trimEnd());
 }
 
-/** Shorter than a hash, and so equal to none. */
+/** Too short to equal a real hash. */
 const NOBODY = "0".repeat(31);
 
 /**
- * Whether the response is right for one of the user's passwords. The check takes the same time for an
- * unknown user.
+ * Whether the response matches any of the user's passwords. Takes the same time for an unknown
+ * user.
  */
 export function provesPassword(
   file: Uint8Array,

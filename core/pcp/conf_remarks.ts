@@ -1,9 +1,9 @@
-/** Warns of lines in pcp.conf that are probably meant to be a user but are not valid. */
+/** Warns about malformed entries in pcp.conf. */
 
 import { linesOf } from "../auth/pool_passwd.ts";
 import type { ConfigMessage } from "../config/conf_file.ts";
 
-/** The most warnings, since a file may have thousands of such lines. */
+/** A file may have thousands of bad lines. */
 const REMARKS_MAX = 20;
 
 export function remarksOnPcpConf(path: string, file: Uint8Array): readonly ConfigMessage[] {
@@ -19,7 +19,7 @@ export function remarksOnPcpConf(path: string, file: Uint8Array): readonly Confi
   return remarks;
 }
 
-/** The warning never contains text of the line, which may be a password. */
+/** Never quotes the line, which may contain a password. */
 function remarkOn(line: string): string | undefined {
   if (line === "" || line.startsWith("#")) return undefined;
   const colon = line.indexOf(":");

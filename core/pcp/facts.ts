@@ -10,14 +10,14 @@ import {
 import type { PcpReply } from "./reply.ts";
 import { decodeWatchdogInfo, type WatchdogInfo } from "./watchdog_info.ts";
 
-/** The options of the pcp programs: `verbose` adds titles, `all` adds unused entries. */
+/** Options of the pcp tools: `verbose` adds titles, `all` adds unused entries. */
 export type OutputOptions = { readonly verbose: boolean; readonly all: boolean };
 
 /** Pgpool-II before 4.3 returns a single node in the last frame of the reply. */
 export const nodesOf = ({ texts, records }: PcpReply): readonly NodeRecord[] =>
   (texts.length > 0 ? [texts] : records).map(decodeNodeRecord);
 
-/** Places without a connection are shown only with `-a`, and those without a process never. */
+/** Slots without a connection are shown only with `-a`; slots without a process are never shown. */
 export function shownProcesses(
   { records }: PcpReply,
   { all }: OutputOptions,

@@ -1,13 +1,13 @@
 /**
- * Frames of the PCP protocol: a letter, a length that includes itself, and the body. This splits the
- * received bytes into frames, and checks each length.
+ * PCP framing: a type byte, a length that includes itself, and the body. Splits the input into
+ * frames and validates lengths.
  */
 
 import { type ErrorOptions, type ErrorSeverity, PgpoolError } from "../base/errors.ts";
 import { ByteWriter, int32At } from "../wire/bytes.ts";
 import { type SizeOf, StreamCutter } from "../wire/cutter.ts";
 
-/** An error of PCP. `FATAL` ends the connection, `ERROR` does not. */
+/** `FATAL` closes the connection; `ERROR` does not. */
 export class PcpError extends PgpoolError {
   override readonly severity: ErrorSeverity;
 
@@ -20,9 +20,9 @@ export class PcpError extends PgpoolError {
 export type PcpFrame = { readonly letter: string; readonly body: Uint8Array };
 
 const HEADER_SIZE = 5;
-/** The largest length of a request, which is the size of Pgpool-II's buffer. */
+/** The size of Pgpool-II's request buffer. */
 export const REQUEST_LENGTH_MAX = 259;
-/** The largest length of a reply. Pgpool-II has no limit, but sends only some kilobytes in a frame. */
+/** Pgpool-II has no limit, but its frames are only a few kilobytes. */
 const REPLY_LENGTH_MAX = 16 * 1024 * 1024;
 
 /**
@@ -46,7 +46,7 @@ function frameCutter(lengthMax: number): StreamCutter {
   return new StreamCutter(HEADER_SIZE, sizeOf);
 }
 
-/** Reads one frame. Its body is a view of `piece`. */
+/** The returned body is a view into `frame`. */
 export const frameOf = (piece: Uint8Array): PcpFrame => ({
   letter: String.fromCharCode(piece[0] ?? 0),
   body: piece.subarray(HEADER_SIZE),

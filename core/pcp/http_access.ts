@@ -1,4 +1,4 @@
-/** Access to the HTTP port: users of pcp.conf with their passwords, and tokens. */
+/** HTTP authentication with pcp.conf passwords or bearer tokens. */
 
 import { createHash } from "node:crypto";
 import { equalSecrets } from "../auth/bytes.ts";
@@ -6,7 +6,7 @@ import { linesOf } from "../auth/pool_passwd.ts";
 import { encodeText } from "../wire/text.ts";
 import { pcpResponse, provesPassword } from "./auth.ts";
 
-/** The present content of the files with users and tokens. */
+/** The current contents of the credential files. */
 export type HttpKeys = {
   /** pcp.conf */
   readonly users: Uint8Array;
@@ -14,7 +14,7 @@ export type HttpKeys = {
   readonly tokens: Uint8Array;
 };
 
-/** Checks the `Authorization` header of a request: a user's name, or `token`. */
+/** Verifies the `Authorization` header. Returns the user name, `token`, or undefined on failure. */
 export function visitorOf(authorization: string | null, keys: HttpKeys): string | undefined {
   const [scheme = "", value = ""] = (authorization ?? "").split(/\s+/, 2);
   if (scheme.toLowerCase() === "basic") return userOf(value, keys.users);
@@ -35,7 +35,7 @@ function userOf(encoded: string, file: Uint8Array): string | undefined {
   return provesPassword(file, { user, response, salt }) ? user : undefined;
 }
 
-/** Decodes Base64 of UTF-8; "" when it is not valid. */
+/** Decodes Base64-encoded UTF-8; "" if invalid. */
 function textOf(encoded: string): string {
   try {
     return new TextDecoder().decode(Uint8Array.fromBase64(encoded));
@@ -47,7 +47,7 @@ function textOf(encoded: string): string {
 /** Shorter tokens could be guessed, and are ignored. */
 const TOKEN_LENGTH_MIN = 16;
 
-/** The tokens of a file: its lines without comments. */
+/** One token per non-comment line. */
 const tokensOf = (file: Uint8Array): readonly string[] =>
   linesOf(file)
     .map((line) => line.trim())

@@ -1,4 +1,4 @@
-/** The output of the pcp programs with `--json`. */
+/** `--json` output of the pcp tools. */
 
 import { nodesOf, type OutputOptions, shownProcesses, watchdogOf } from "./facts.ts";
 import {
@@ -20,7 +20,7 @@ export type Json =
 
 export const nodeCountJson = ({ texts }: PcpReply): Json => ({ node_count: Number(texts[0]) });
 
-/** `firstId` is the id of the node in the request, or 0 for a request of all nodes. */
+/** `firstId` is the requested node id, or 0 if all nodes were requested. */
 export function nodeInfoJson(reply: PcpReply, { all }: OutputOptions, firstId: number): Json {
   return nodesOf(reply)
     .map((node, at) => ({ node, id: firstId + at }))
@@ -54,7 +54,7 @@ function delayJson({ delay, delayByTime }: NodeRecord): Json {
 
 const isoTime = (seconds: number): string => new Date(seconds * 1000).toISOString();
 
-/** Columns with text. Times have the server's format. */
+/** String columns. Timestamps keep the server's format. */
 const healthTexts: readonly string[] = ["hostname", "status", "role"];
 
 export function healthCheckJson({ texts }: PcpReply): Json {

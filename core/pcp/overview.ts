@@ -1,19 +1,19 @@
 /**
- * The data of `pgpool pcp status`: nodes, sessions and pooled connections from requests that Pgpool-II
- * answers too, and the last events and other facts from pgpool's own request.
+ * Data for `pgpool pcp status`. Nodes, sessions and pooled connections come from requests that
+ * Pgpool-II also supports; recent events and the rest come from a pgpool-specific request.
  */
 
 import { z } from "zod";
 import { type NodeRecord, type ProcessRecord, roleNames, statusName } from "./records.ts";
 
 export type Overview = {
-  /** Undefined when the server is a Pgpool-II. */
+  /** Undefined for Pgpool-II. */
   readonly server:
     | { readonly version: string; readonly startedAt: number; readonly mode: string }
     | undefined;
   readonly nodes: readonly OverviewNode[];
   readonly sessions: {
-    /** Places for clients: num_init_children. */
+    /** Client slots (num_init_children). */
     readonly places: number;
     readonly busy: number;
     /** The number of clients by their activity, such as `Idle in transaction`. */
@@ -26,7 +26,10 @@ export type Overview = {
   };
   /** The sets of server connections in the pool. */
   readonly pool: { readonly places: number; readonly used: number; readonly inUse: number };
-  /** Undefined when no connections are shared. Those that are count in `nodes`, but not in `sessions` and `pool`. */
+  /**
+   * Undefined without transaction pooling. These connections count in `nodes`, but not in
+   * `sessions` or `pool`.
+   */
   readonly shared?: OverviewShared | undefined;
   /** Undefined when the query cache is off, and for Pgpool-II. */
   readonly cache: OverviewCache | undefined;
@@ -54,9 +57,9 @@ export type OverviewNode = {
   readonly connectionsInUse: number;
 };
 
-/** Marks the cache statistics, in the place of an event's node. */
+/** Sent in an event's node field to tag the cache statistics. */
 export const CACHE_MARK = "cache";
-/** The same for the numbers of shared connections. */
+/** Likewise for the transaction pool statistics. */
 export const SHARED_MARK = "shared";
 
 const count = z.number().catch(0);
@@ -71,8 +74,8 @@ const sharedNumbers = z.object({
 export type OverviewShared = Readonly<z.infer<typeof sharedNumbers>>;
 
 /**
- * The statistics of the query cache. A value that another release does not send is 0. All are counts since
- * the start, except `entries` and `bytes`. `forgotten` has a count for each cause.
+ * Query cache statistics. Values that another release omits default to 0. All but `entries` and
+ * `bytes` are counters since startup. `forgotten` counts invalidations by cause.
  */
 const cacheStatistics = z
   .object({
@@ -92,7 +95,7 @@ type OverviewEvent = {
   readonly text: string;
 };
 
-/** `own` is the reply of a pgpool to a status request; undefined for Pgpool-II. */
+/** `own` is the response to the pgpool-specific status request; undefined for Pgpool-II. */
 export function overviewOf(
   nodes: readonly NodeRecord[],
   processes: readonly ProcessRecord[],
@@ -114,7 +117,7 @@ export function overviewOf(
   };
 }
 
-/** The records of one set, one for each node, have this key in common. */
+/** The key shared by the per-node records of one connection set. */
 const setOf = (row: ProcessRecord): string => `${row.get("pool_pid")} ${row.get("pool_id")}`;
 const isUsed = (row: ProcessRecord): boolean => row.get("database") !== "";
 const isConnected = (row: ProcessRecord): boolean => row.get("pool_connected") === "1";

@@ -1,6 +1,6 @@
 /**
- * Records of nodes and processes. The fields depend on the release. PCP has no version number, so the
- * reader recognises the release by their number.
+ * Node and process records. The layout varies by release and PCP has no version number, so it is
+ * detected from the field count.
  */
 
 import { PcpError } from "./frame.ts";
@@ -11,7 +11,7 @@ export type NodeRecord = {
   /** 0 unused, 1 waiting, 2 up, 3 down. */
   readonly status: number;
   readonly quarantine: boolean;
-  /** Whether the server answered this request: `up`, `down` or `unknown`. Since 4.3. */
+  /** The server's status as probed for this request: `up`, `down` or `unknown`. Since 4.3. */
   readonly pgStatus: string | undefined;
   /** Fraction of all weights. */
   readonly weight: number;
@@ -60,8 +60,8 @@ const columns43 = [
 const columns44 = columns43.toSpliced(columns43.indexOf("delay"), 0, "delayByTime" as "delay");
 
 /**
- * The last field for clients of 4.3. It follows the unit of the delay, which is not in Pgpool-II's record.
- * These clients read twelve fields and ignore the others.
+ * Marks the extended 4.3 layout. It follows the delay unit, which Pgpool-II's record lacks. 4.3
+ * clients read twelve fields and ignore the rest.
  */
 const EXTENSION = "pgpool";
 
@@ -91,7 +91,7 @@ export function encodeNodeRecord(node: NodeRecord, layout: NodeLayout): readonly
   return [...columns43.map(text), text("delayByTime"), EXTENSION];
 }
 
-/** @throws PcpError for a number of fields that no release sends */
+/** @throws PcpError for an unrecognized field count */
 export function decodeNodeRecord(fields: readonly string[]): NodeRecord {
   const columns = layouts[fields.length];
   if (columns === undefined) {
@@ -150,7 +150,7 @@ export function decodeProcessRecord(fields: readonly string[]): ProcessRecord {
   return new Map(columns.map((name, at) => [name, fields[at] ?? ""]));
 }
 
-/** The columns of SHOW pool_health_check_stats, which the reply about a health check has too. */
+/** The columns of SHOW pool_health_check_stats and of the corresponding PCP response. */
 export const healthColumns = [
   ...(["node_id", "hostname", "port", "status", "role", "last_status_change"] as const),
   ...(["total_count", "success_count", "fail_count", "skip_count", "retry_count"] as const),

@@ -1,6 +1,6 @@
 /**
- * Replies in PCP: an acknowledgement, one frame with texts, or an array of frames; or an error. Notices may
- * come before and after.
+ * PCP responses: an acknowledgment, one frame of strings, an array of frames, or an error. Notices
+ * may precede or follow them.
  */
 
 import { ByteReader } from "../wire/bytes.ts";
@@ -19,7 +19,7 @@ export type PcpReport = {
   readonly hint?: string | undefined;
 };
 
-/** A longer field is cut, since the buffers of clients have this size. */
+/** Longer fields are truncated to fit client buffers. */
 const FIELD_SIZE_MAX = 255;
 
 export const encodeSalt = (salt: Uint8Array): Uint8Array =>
@@ -28,7 +28,7 @@ export const encodeSalt = (salt: Uint8Array): Uint8Array =>
 export const encodeAuthenticated = (): Uint8Array =>
   encodeFrame("r", (body) => body.cstring("AuthenticationOK"));
 
-/** `CommandComplete`, and the texts that a command answers in one frame. */
+/** A single-frame response: `CommandComplete` followed by strings. */
 export const encodeTexts = (letter: string, texts: readonly string[] = []): Uint8Array =>
   encodeFrame(letter, (body) => {
     body.cstring(COMPLETE);
@@ -83,8 +83,7 @@ function encodeReport(letter: string, report: PcpReport): Uint8Array {
 }
 
 /**
- * Clients of all releases lose a text that begins with the letter of a field, so that letter becomes a
- * small one.
+ * Clients of all releases drop a value that starts with a field code, so lowercase that character.
  */
 function safeText(text: string): string {
   const whole = text.replaceAll("\0", "");
@@ -95,7 +94,7 @@ function cutField(field: string): Uint8Array {
   const bytes = encodeText(field);
   if (bytes.length <= FIELD_SIZE_MAX) return bytes;
   let end = FIELD_SIZE_MAX;
-  while (((bytes[end] ?? 0) & 0xc0) === 0x80) end--; // not within a character
+  while (((bytes[end] ?? 0) & 0xc0) === 0x80) end--; // do not split a character
   return bytes.subarray(0, end);
 }
 
@@ -119,7 +118,7 @@ export function decodeReport({ body }: PcpFrame): PcpReport {
 
 /** A complete reply in any of the three forms. */
 export type PcpReply = {
-  /** The texts after `CommandComplete` in a reply of one frame; else empty. */
+  /** The strings after `CommandComplete` in a single-frame response; otherwise empty. */
   readonly texts: readonly string[];
   /** The records of an array, without their tags; else empty. */
   readonly records: readonly (readonly string[])[];
@@ -133,7 +132,7 @@ export class ReplyReader {
   readonly #records: string[][] = [];
   #announced = false;
 
-  /** @throws PcpError when the frame is none of an answer */
+  /** @throws PcpError for an unexpected frame */
   add({ letter, body }: PcpFrame): PcpReply | undefined {
     const reader = new ByteReader(body, `PCP reply "${letter}"`);
     const tag = reader.cstring();

@@ -1,9 +1,9 @@
-/** Requests in PCP. Arguments stay texts, since error messages repeat them. */
+/** PCP requests. Arguments remain strings because error messages quote them. */
 
 import { decodeText } from "../wire/text.ts";
 import { encodeFrame, PcpError, type PcpFrame } from "./frame.ts";
 
-/** `cluster` means all pgpools of the watchdog cluster. Any other text means `local`. */
+/** `cluster` means every watchdog member. Any other value means `local`. */
 export type PcpScope = "local" | "cluster";
 
 export type PcpRequest =
@@ -17,7 +17,7 @@ export type PcpRequest =
       readonly kind: "promote_node";
       readonly argument: string;
       readonly gracefully: boolean;
-      /** Detaches the present primary. Else only the status in pgpool changes. */
+      /** Detaches the current primary. Otherwise only pgpool's node status changes. */
       readonly switchover: boolean;
     }
   /** `mode` is one character: s, f or i. */
@@ -30,7 +30,7 @@ const plainLetters = {
   G: "invalidate_cache",
   L: "node_count",
   N: "process_list",
-  /** Not in Pgpool-II, which closes the connection: the data for `pgpool pcp status`. */
+  /** Extension for `pgpool pcp status`. Pgpool-II closes the connection. */
   S: "status",
   X: "disconnect",
 } as const;
@@ -42,7 +42,7 @@ const argumentLetters = {
   I: "node_info",
   O: "recovery_node",
   P: "process_info",
-  /** Not in Pgpool-II: a command of the console, such as `PAUSE appdb`. */
+  /** Extension: a console command such as `PAUSE appdb`. */
   Q: "console",
   W: "watchdog_info",
 } as const;
@@ -50,7 +50,7 @@ type ArgumentKind = (typeof argumentLetters)[keyof typeof argumentLetters];
 
 const scopeLetters = { Z: "reload", V: "rotate_log" } as const;
 
-/** @throws PcpError, FATAL, for a letter that means nothing */
+/** @throws PcpError (FATAL) for an unknown type code */
 export function decodeRequest({ letter, body }: PcpFrame): PcpRequest {
   const plain = lookup(plainLetters, letter);
   if (plain !== undefined) return { kind: plain };
@@ -93,7 +93,7 @@ export function decodeRequest({ letter, body }: PcpFrame): PcpRequest {
   }
 }
 
-/** The format is digits, a blank, a zero and the option. Clients before 4.3 send only the digits. */
+/** Digits, a space, NUL, then the option. Clients before 4.3 send only the digits. */
 function promotion(body: Uint8Array): { readonly argument: string; readonly switchover: boolean } {
   const { text, next } = stringAt(body, 0);
   const argument = text.endsWith(" ") ? text.slice(0, -1) : text;
@@ -104,7 +104,7 @@ function lookup<T extends object>(table: T, letter: string): T[keyof T] | undefi
   return Object.hasOwn(table, letter) ? table[letter as keyof T] : undefined;
 }
 
-/** The text up to the zero byte, or to the end when there is none. */
+/** Reads up to NUL or the end of the body. */
 function stringAt(body: Uint8Array, at: number): { readonly text: string; readonly next: number } {
   const zero = body.indexOf(0, at);
   const end = zero < 0 ? body.length : zero;
@@ -114,7 +114,6 @@ function stringAt(body: Uint8Array, at: number): { readonly text: string; readon
 const characterAt = (body: Uint8Array, at: number): string =>
   at < body.length ? String.fromCharCode(body[at] ?? 0) : "";
 
-/** The letter of a request. */
 export function requestLetter(request: PcpRequest): string {
   switch (request.kind) {
     case "salt":
@@ -163,23 +162,20 @@ export function encodeRequest(request: PcpRequest): Uint8Array {
   });
 }
 
-/**
- * The letter of the reply. That for a recovery is the same as for attaching a node, and that for a
- * promotion the same as for detaching one.
- */
+/** Recovery shares its response code with attach, and promote with detach. */
 export function replyLetter(request: PcpRequest): string {
   if (request.kind === "recovery_node") return "c";
   if (request.kind === "promote_node") return "d";
   return requestLetter(request).toLowerCase();
 }
 
-/** Undefined when the text is not an integer. (Pgpool-II reads it as 0, which is a node.) */
+/** Undefined if not an integer. Pgpool-II would read 0, which is a valid node id. */
 export function integerOf(text: string): number | undefined {
   if (!/^\s*[+-]?\d+\s*$/.test(text)) return undefined;
   return Math.max(-0x8000_0000, Math.min(0x7fff_ffff, Number.parseInt(text, 10)));
 }
 
-/** @throws PcpError for an argument that is no whole number */
+/** @throws PcpError if the argument is not an integer */
 export function numberIn(argument: string): number {
   const number = integerOf(argument);
   if (number !== undefined) return number;

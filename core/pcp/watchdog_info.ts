@@ -1,4 +1,4 @@
-/** The JSON of pcp_watchdog_info, in the form of all releases of Pgpool-II. */
+/** Decodes the pcp_watchdog_info JSON of any Pgpool-II release. */
 
 import { PcpError } from "./frame.ts";
 
@@ -35,7 +35,7 @@ export type WatchdogInfo = {
   readonly nodes: readonly WatchdogNode[];
 };
 
-/** @throws PcpError when the text is not such JSON */
+/** @throws PcpError for malformed input */
 export function decodeWatchdogInfo(json: string): WatchdogInfo {
   const whole = parseObject(json);
   const { WatchdogNodes: nodes } = whole;
@@ -91,7 +91,7 @@ function objectOf(value: unknown): JsonObject {
   return value as JsonObject;
 }
 
-/** Accepts booleans and texts too, as other releases may send them for numbers. */
+/** Also accepts booleans and strings, which other releases may send for numbers. */
 function optional(object: JsonObject, name: string): number | undefined {
   const value = object[name];
   return value === undefined ? undefined : Number(value) || 0;

@@ -1,14 +1,13 @@
-/** Compares the answers of servers in native replication, and finds the servers that differ. */
+/** Compares server responses in native replication and identifies the nodes that differ. */
 import type { NodeId } from "../base/state.ts";
 
-/** The answer of one server. */
 type Answer = {
   readonly node: NodeId;
-  /** Letter of the last message that completed something, or E. */
+  /** Type of the last completion message, or E for an error. */
   readonly kind: string;
-  /** The text of its error, if it is one. */
+  /** The error message, if any. */
   readonly error: string | undefined;
-  /** Rows inserted, updated or deleted, of each statement in the text. */
+  /** Rows inserted, updated or deleted by each statement of the query string. */
   readonly rowCounts: readonly number[];
 };
 
@@ -21,14 +20,12 @@ export type Agreement =
       readonly kind: "kinds";
       readonly wrong: readonly NodeId[];
       readonly right: string;
-      /** Whether `right` is the answer of the majority, and not only that of the main node. */
+      /** Whether `expected` comes from a majority rather than from the main node alone. */
       readonly byMajority: boolean;
       readonly details: string;
     };
 
-/**
- * `answers` begins with that of the main node. `configured` is the number of nodes in the configuration.
- */
+/** The main node's response must be first. `configured` is the number of configured nodes. */
 export function agreementOf(answers: readonly Answer[], configured: number): Agreement {
   const main = answers[0];
   if (main === undefined) return { kind: "same" };
@@ -52,9 +49,7 @@ export function agreementOf(answers: readonly Answer[], configured: number): Agr
   };
 }
 
-/**
- * The value of more than half of the nodes. Without a majority the main node, which is the first, is right.
- */
+/** Returns the majority value. Without a majority the first value, the main node's, wins. */
 function verdict(values: readonly string[], all: number): { value: string; byMajority: boolean } {
   for (const value of values) {
     if (values.filter((each) => each === value).length > all / 2)
@@ -67,8 +62,7 @@ const detailOf = ({ node, kind, error }: Answer): string =>
   error === undefined ? `${node}[${kind}]` : `${node}[${kind}: ${error}]`;
 
 /**
- * SQLSTATEs with which a server ends a transaction because of other transactions: deadlock, serialization
- * failure, active transaction, cancelled query. The other servers may not have the error, so pgpool makes
- * them fail too.
+ * SQLSTATEs caused by concurrent activity: deadlock, serialization failure, active transaction,
+ * query canceled. They may occur on one node only, so pgpool aborts the others too.
  */
 export const ABORTING: ReadonlySet<string> = new Set(["40P01", "40001", "25001", "57014"]);

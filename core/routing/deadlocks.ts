@@ -22,14 +22,14 @@ export type Deadlock<Session> = {
   readonly cycle: readonly LockWait[];
 };
 
-/** A session, or a key for a process of no known session. */
+/** A session, or a key for a process that belongs to no known session. */
 type Owner = WaitingSession | string;
 type Edge = { readonly wait: LockWait; readonly from: Owner; readonly to: Owner };
 
 /**
- * A victim waits on one node, and is waited for on another. Cancelling a session that only stands in the queue of a
- * lock would leave the cycle. Waits on the main node, which has the lowest id, are cancelled first, since no other node
- * has run those statements. On one node the order of `sessions` decides.
+ * A victim waits on one node and blocks someone on another; cancelling a session that is merely
+ * queued for a lock would not break the cycle. Waits on the main node (lowest id) are cancelled
+ * first, since no other node has run those statements. Ties follow the order of `sessions`.
  */
 export function deadlocksOf<Session extends WaitingSession>(
   waits: readonly LockWait[],
@@ -115,7 +115,7 @@ function pathFrom(
   return undefined;
 }
 
-/** The deadlocks whose waits a later look at the servers has shown again. */
+/** Returns the deadlocks whose waits are all still present in a later poll. */
 export function confirmedBy<Found extends Pick<Deadlock<unknown>, "cycle">>(
   waits: readonly LockWait[],
   deadlocks: readonly Found[],

@@ -1,11 +1,11 @@
 /**
- * The reasons of routing decisions: the words in the log, in `SHOW pool_route_stats` and in `PGPOOL EXPLAIN
- * ROUTE`, each with a sentence for operators.
+ * Routing reasons as shown in the log, `SHOW pool_route_stats` and `PGPOOL EXPLAIN ROUTE`, with
+ * descriptions for operators.
  */
 
 import type { KindReason } from "../sql/analysis/facts.ts";
 
-/** Why a statement goes to a node. With one of `KindReason` the kind of statement alone decided. */
+/** Why a statement goes to a node. A `KindReason` depends on the statement type alone. */
 export type RouteReason =
   | KindReason
   | "raw_mode"
@@ -45,10 +45,10 @@ export type RouteReason =
   | "not_begun"
   | "exclusive_lock";
 
-/** Why pgpool answers by itself. */
+/** Why pgpool responds without a server. */
 export type ProxyReason = "show_pool" | "pgpool_command" | "failed_transaction";
 
-/** One sentence for each reason; the order is that of the columns and rows which list them. */
+/** The key order determines the order of output rows and columns. */
 export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string } = {
   load_balanced: "It only reads, so the node for reads gets it.",
   read: "It only reads.",

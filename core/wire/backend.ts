@@ -27,7 +27,7 @@ export type RowField = {
   readonly format: number;
 };
 
-/** What COPY's data will be: 0 text, 1 binary, as a whole and by column. */
+/** Overall and per-column formats: 0 is text, 1 binary. */
 type CopyFormats = { readonly format: number; readonly columnFormats: readonly number[] };
 
 export type BackendMessage =
@@ -156,7 +156,6 @@ function decodeFields(type: number, reader: ByteReader): BackendMessage {
   }
 }
 
-/** Messages that are a type and nothing else. */
 function bodiless(type: number): BackendMessage {
   switch (type) {
     case BACKEND.BindComplete:
@@ -443,7 +442,7 @@ export function toErrorResponse(error: PgpoolError, severity = error.severity): 
   return errorResponse({ severity, code, message, detail, hint });
 }
 
-/** Returns an ErrorResponse of a statement as one that ends the connection. Any other message stays as it is. */
+/** Raises an ErrorResponse from ERROR to FATAL. Other messages are unchanged. */
 export function asFatal(response: Uint8Array): Uint8Array {
   const message = decodeBackend(frameOf(response));
   if (message.kind !== "ErrorResponse" || errorField(message, "V") !== "ERROR") return response;

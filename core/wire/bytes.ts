@@ -9,8 +9,8 @@ import { decodeText, encodeText } from "./text.ts";
 const EMPTY = new Uint8Array(0);
 const INT32_MAX = 0x7fff_ffff;
 /**
- * Longer texts are encoded separately. `TextEncoder.encodeInto` could write them in place, but after Bun's a Xeon
- * of the Skylake kind runs a quarter slower for a while, probably because it has used AVX-512.
+ * Longer strings are encoded separately. `TextEncoder.encodeInto` is avoided: in Bun it slows a
+ * Skylake Xeon by 25% for a while, probably through AVX-512 throttling.
  */
 const ASCII_LOOP_MAX = 512;
 const TAKE_BY_COPY_MAX = 512;
@@ -44,7 +44,7 @@ export class ByteWriter {
     return this.#length;
   }
 
-  /** Opens a message. Without a type it is one of the start-up packets, which have none. */
+  /** Starts a message. Omit the type for startup packets. */
   begin(type?: number): this {
     if (this.#lengthAt >= 0) throw new Error("begin() inside a message that was not ended");
     if (type !== undefined) this.int8(type);
@@ -89,7 +89,7 @@ export class ByteWriter {
     return this;
   }
 
-  /** Text and the zero byte that ends it. A zero inside would end it early: a `ProtocolViolation`. */
+  /** Writes a NUL-terminated string. Throws `ProtocolViolation` on an embedded NUL. */
   cstring(text: string): this {
     if (text.length <= ASCII_LOOP_MAX && this.#asciiCstring(text)) return this;
     if (text.includes("\0")) throw new ProtocolViolation("zero byte inside a string");
@@ -108,7 +108,7 @@ export class ByteWriter {
     return value === null ? this.int32(-1) : this.int32(value.length).bytes(value);
   }
 
-  /** Everything written so far. The memory is the caller's; the writer starts afresh. */
+  /** Returns the written bytes, which the caller then owns, and resets the writer. */
   take(): Uint8Array {
     if (this.#lengthAt >= 0) throw new Error("take() inside a message that was not ended");
     const length = this.#length;
@@ -166,7 +166,7 @@ export class ByteReader {
   readonly #name: string;
   #at = 0;
 
-  /** `name` is the message's, for the error's detail. */
+  /** `name` identifies the message in error details. */
   constructor(body: Uint8Array, name = "message") {
     this.#bytes = body;
     this.#name = name;
@@ -226,14 +226,13 @@ export class ByteReader {
     return length === -1 ? null : this.bytes(length);
   }
 
-  /** Reads an Int16 count and that number of items. No memory is allocated for the count itself. */
+  /** Reads an Int16 count and that many items, without preallocating from the count. */
   list<T>(item: (reader: this) => T): T[] {
     const items: T[] = [];
     for (let count = this.uint16(); count > 0; count--) items.push(item(this));
     return items;
   }
 
-  /** All that is left. */
   rest(): Uint8Array {
     return this.bytes(this.remaining);
   }

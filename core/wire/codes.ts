@@ -1,6 +1,6 @@
 /** The type bytes and codes of the protocol's messages (manual, "Message Formats"). */
 
-/** Type bytes of the client's messages. Start-up packets have none. */
+/** Frontend message types. Startup packets have none. */
 export const FRONTEND = {
   Bind: 0x42, // B
   Close: 0x43, // C
@@ -12,14 +12,17 @@ export const FRONTEND = {
   Flush: 0x48, // H
   FunctionCall: 0x46, // F
   Parse: 0x50, // P
-  /** `p`: PasswordMessage, SASLInitialResponse, SASLResponse or GSSResponse, as was asked for. */
+  /**
+   * `p`: PasswordMessage, SASLInitialResponse, SASLResponse or GSSResponse, depending on the
+   * request.
+   */
   Authentication: 0x70,
   Query: 0x51, // Q
   Sync: 0x53, // S
   Terminate: 0x58, // X
 } as const;
 
-/** Type bytes of what servers send. */
+/** Backend message types. */
 export const BACKEND = {
   /** `R`. The kind is an Int32: see `AUTHENTICATION`. */
   Authentication: 0x52,
@@ -48,7 +51,7 @@ export const BACKEND = {
   RowDescription: 0x54, // T
 } as const;
 
-/** The Int32 that tells the Authentication messages apart, by the messages' names. */
+/** Authentication message subtypes. */
 export const AUTHENTICATION = {
   AuthenticationOk: 0,
   AuthenticationKerberosV5: 2,
@@ -62,7 +65,7 @@ export const AUTHENTICATION = {
   AuthenticationSASLFinal: 12,
 } as const;
 
-/** The codes of special start-up packets, in the place of the protocol version of a StartupMessage. */
+/** Request codes that replace the protocol version in special startup packets. */
 export const REQUEST = {
   Cancel: 80_877_102, // 1234.5678
   SSL: 80_877_103, // 1234.5679

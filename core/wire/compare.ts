@@ -3,7 +3,7 @@
 export const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
   left.length === right.length && areEqualAt(left, 0, right, 0, left.length);
 
-/** Whether `part` stands in `bytes` at this position. */
+/** Whether `bytes` contains `part` at this offset. */
 export const hasAt = (bytes: Uint8Array, at: number, part: Uint8Array): boolean =>
   areEqualAt(bytes, at, part, 0, part.length);
 
@@ -19,7 +19,7 @@ export function areEqualAt(
   if (end > left.length || rightAt + count > right.length) return false;
   let l = leftAt;
   let r = rightAt;
-  // Eight bytes in a step take half the time, as the compiler checks their bounds together.
+  // Unrolling halves the time, as the compiler merges bounds checks.
   for (; l + 8 <= end; l += 8, r += 8) {
     const differences =
       ((left[l] as number) ^ (right[r] as number)) |

@@ -1,8 +1,7 @@
 /**
- * Splits a stream of bytes into messages ("pieces"), whose size is in their header. A message that is
- * completely in one chunk is a view of it; one that is spread over several chunks is collected in a buffer
- * of its own. So no byte is copied more than a few times, and at most about twice the received bytes are
- * allocated.
+ * Splits a byte stream into length-prefixed messages. A message within one chunk is returned as a
+ * view; one spanning chunks is buffered. Each byte is copied only a few times, and allocation stays
+ * within about twice the bytes received.
  */
 
 const EMPTY = new Uint8Array(0);
@@ -43,7 +42,7 @@ export class StreamCutter {
     this.#at = 0;
   }
 
-  /** The next whole piece, or undefined when more bytes are needed. */
+  /** The next complete message, or undefined if more bytes are needed. */
   next(): Uint8Array | undefined {
     for (;;) {
       const available = this.#chunk.length - this.#at;
@@ -84,7 +83,7 @@ export class StreamCutter {
     return size - this.#partialLength;
   }
 
-  /** Bytes allocated here: at most `TRUSTED_SIZE`, or twice what has arrived of the piece. */
+  /** At most `PREALLOCATE_MAX`, or twice the received part of the message. */
   get allocated(): number {
     return this.#partial.length;
   }

@@ -1,7 +1,7 @@
 /**
- * pgpool does not convert a text in another encoding than UTF-8. It escapes (text.ts) all bytes of the characters that are
- * not ASCII: also those that happen to be valid UTF-8, and second bytes that equal a letter, a bracket or a backslash.
- * A mark in front of each run of such bytes tells the encoding, so a name keeps its meaning wherever it is stored.
+ * Non-UTF-8 text is escaped (text.ts), not converted. All bytes of non-ASCII characters are
+ * escaped, including those that happen to be valid UTF-8 and trail bytes in the ASCII range. A
+ * marker before each run records the encoding, so that stored names stay unambiguous.
  */
 import { decodeText, encodeText, escapedByte, mayBeSecondByte } from "./text.ts";
 
@@ -26,7 +26,10 @@ const isHigh = (byte: number): boolean => byte >= 0x80;
 /** The bytes from A1 to DF are katakana of one byte. */
 const beginsSjisPair = (byte: number): boolean => isHigh(byte) && (byte < 0xa1 || byte > 0xdf);
 
-/** By the names that a server reports. A character of four bytes in GB18030 counts as two pairs. */
+/**
+ * Keyed by the encoding name that the server reports. A four-byte GB18030 character counts as two
+ * pairs.
+ */
 const firstBytes: ReadonlyMap<string, (byte: number) => boolean> = new Map([
   ["SJIS", beginsSjisPair],
   ["SHIFT_JIS_2004", beginsSjisPair],
@@ -72,6 +75,9 @@ export const asShown = (text: string): string => asDecoded(text).toWellFormed();
 /** For positions in errors. Each escaped byte counts as a character. */
 export const characterCount = (text: string): number => [...text.replace(marks, "")].length;
 
-/** The length is that before `escapeFor`, which makes at most three bytes and a mark of one code unit. */
+/**
+ * Compares the length before `escapeFor`, which expands a code unit to at most three bytes and a
+ * marker.
+ */
 export const isLongerThan = (text: string, length: number): boolean =>
   text.length > length && (text.length > 4 * length || asDecoded(text).length > length);

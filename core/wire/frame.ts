@@ -1,7 +1,6 @@
 /**
- * Splits received bytes into messages. The caller pushes chunks of any size and takes complete messages.
- * Start-up packets, which have no type byte, have a decoder of their own. Each announced size is checked
- * against a limit at once.
+ * Message framing: callers push chunks of any size and get complete messages. Startup packets have
+ * no type byte and use a separate decoder. Lengths are validated as soon as the header arrives.
  */
 
 import { ProtocolViolation } from "../base/errors.ts";
@@ -12,8 +11,8 @@ import { StreamCutter } from "./cutter.ts";
 export { ByteReader, ByteWriter } from "./bytes.ts";
 
 /**
- * A message with a type byte. `raw` is the whole message, `body` the part after type and length. Both are
- * views of the received chunk: copy them to use them after the present call.
+ * A typed message. `raw` includes the header and `body` does not. Both are views of the received
+ * chunk: copy them to retain them.
  */
 export type Frame = {
   readonly type: number;
@@ -21,7 +20,7 @@ export type Frame = {
   readonly raw: Uint8Array;
 };
 
-/** A start-up packet without its length word: PostgreSQL's MAX_STARTUP_PACKET_LENGTH. */
+/** Startup packet size without the length word; see PostgreSQL's MAX_STARTUP_PACKET_LENGTH. */
 const STARTUP_BODY_SIZE_MIN = 4;
 const STARTUP_BODY_SIZE_MAX = 10_000;
 /** Keys in BackendKeyData and CancelRequest (manual, protocol 3.2; 4 bytes exactly under 3.0). */
@@ -29,16 +28,16 @@ export const CANCEL_KEY_SIZE_MIN = 4;
 export const CANCEL_KEY_SIZE_MAX = 256;
 /** PostgreSQL counts a length word's own four bytes in its limits; ours are of the body alone. */
 const LENGTH_SIZE = 4;
-/** Any answer to an authentication request: PG_MAX_AUTH_TOKEN_LENGTH. */
+/** Authentication responses: PG_MAX_AUTH_TOKEN_LENGTH. */
 export const AUTHENTICATION_BODY_SIZE_MAX = 65_535 - LENGTH_SIZE;
 /** Frontend messages that hold no statement and no data: PQ_SMALL_MESSAGE_LIMIT. */
 export const SMALL_BODY_SIZE_MAX = 10_000 - LENGTH_SIZE;
 /** The others, once logged in: PQ_LARGE_MESSAGE_LIMIT, one gigabyte less two bytes. */
 export const LARGE_BODY_SIZE_MAX = 0x3fff_fffe - LENGTH_SIZE;
-/** Messages of a server during the log-in, and later its short messages: libpq's limit of 30000. */
+/** libpq's limit for backend messages during login, and for short message types afterwards. */
 export const BACKEND_SMALL_BODY_SIZE_MAX = 30_000 - LENGTH_SIZE;
 
-/** The most bytes a body may have: one number, or one for each type. A function may throw. */
+/** A fixed or per-type body size limit. The function may throw. */
 export type BodySizeMax = number | ((type: number) => number);
 
 /** A client's messages after login, as PostgreSQL limits them. Refuses types that do not exist. */
@@ -66,7 +65,7 @@ export function frontendBodySizeMax(type: number): number {
   }
 }
 
-/** A client's messages during authentication, which can only be answers. */
+/** Only authentication responses are valid during login. */
 export function loginBodySizeMax(type: number): number {
   if (type === FRONTEND.Authentication) return AUTHENTICATION_BODY_SIZE_MAX;
   throw new ProtocolViolation(`expected authentication response, got message type ${type}`);
@@ -92,7 +91,7 @@ export function backendBodySizeMax(type: number): number {
 /** Type and length. */
 export const HEADER_SIZE = 5;
 
-/** Only `raw` is made for each message, as most messages are passed on without reading their body. */
+/** `body` is lazy, since most messages are forwarded unread. */
 class FrameView implements Frame {
   readonly type: number;
   readonly raw: Uint8Array;
@@ -107,7 +106,7 @@ class FrameView implements Frame {
   }
 }
 
-/** The frame that one whole encoded message is. */
+/** Wraps one complete encoded message. */
 export function frameOf(raw: Uint8Array): Frame {
   if (raw.length < HEADER_SIZE || int32At(raw, 1) !== raw.length - 1) {
     throw new ProtocolViolation("invalid message length");
@@ -171,7 +170,7 @@ export class FrameDecoder {
   }
 }
 
-/** The whole size of the frame whose header begins at `at`. Throws ProtocolViolation when it may not be. */
+/** Total size of the frame at `at`. Throws ProtocolViolation for an invalid length. */
 export function frameSize(bytes: Uint8Array, at: number, bodySizeMax: BodySizeMax): number {
   const length = int32At(bytes, at + 1);
   const limit = typeof bodySizeMax === "number" ? bodySizeMax : bodySizeMax(bytes[at] as number);
@@ -210,10 +209,9 @@ export type StartupPacket =
 const TLS_HANDSHAKE = 0x16;
 
 /**
- * Decodes the packets before the first message with a type byte. After a StartupMessage, a CancelRequest or
- * the beginning of TLS it stops, and `rest` has the following bytes. After SSLRequest and GSSENCRequest it
- * can go on. Before these are granted `buffered` must be 0, since unencrypted bytes could come from
- * anybody.
+ * Decodes startup packets. Stops after StartupMessage, CancelRequest or a TLS handshake, leaving
+ * later bytes in `rest`; continues after SSLRequest and GSSENCRequest. Check that `buffered` is 0
+ * before accepting those, to prevent plaintext injection.
  */
 export class StartupDecoder {
   readonly #cutter = new StreamCutter(LENGTH_SIZE, startupPacketSize);
@@ -267,7 +265,7 @@ export class StartupDecoder {
   }
 }
 
-/** The length is impossible: the peer uses another protocol, and gets no answer. */
+/** An invalid length means that the peer speaks another protocol. It gets no response. */
 export class ForeignPacket extends ProtocolViolation {}
 
 function startupPacketSize(bytes: Uint8Array, at: number): number {
@@ -309,8 +307,8 @@ function decodeCancelRequest(reader: ByteReader): StartupPacket {
 }
 
 /**
- * Reads names and values up to an empty name. Repeated parameters are refused: PostgreSQL uses the last
- * one, and if pgpool used another one, a client could pass for two users.
+ * Rejects duplicate parameters: PostgreSQL uses the last, and any disagreement would let a client
+ * act as two users.
  */
 function decodeParameters(reader: ByteReader): Map<string, string> {
   const parameters = new Map<string, string>();

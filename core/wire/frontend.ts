@@ -55,7 +55,7 @@ export type AuthenticationAnswer =
   | {
       readonly kind: "SASLInitialResponse";
       readonly mechanism: string;
-      /** Undefined when the client sends no initial response, which an empty one is not. */
+      /** Undefined if absent, which differs from an empty response. */
       readonly response: Uint8Array | undefined;
     }
   | { readonly kind: "SASLResponse"; readonly data: Uint8Array }
@@ -73,7 +73,7 @@ export type StartupRequest =
   | { readonly kind: "GSSENCRequest" }
   | { readonly kind: "CancelRequest"; readonly processId: number; readonly secretKey: Uint8Array };
 
-/** `query` after the log-in. The others are the expected answer to an authentication request. */
+/** `query` after login; otherwise the expected authentication response. */
 export type FrontendPhase = "query" | "password" | "sasl_initial" | "sasl" | "gss";
 
 /** During authentication any other message is a protocol violation. */
@@ -223,7 +223,7 @@ function readTarget(reader: ByteReader, message: "DESCRIBE" | "CLOSE"): NameTarg
   throw new ProtocolViolation(`invalid ${message} message subtype ${code}`);
 }
 
-/** The name of the expected answer in PostgreSQL's error message. */
+/** As worded in PostgreSQL's error message. */
 const ANSWER_NAMES = {
   password: "password",
   sasl_initial: "SASL",

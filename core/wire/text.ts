@@ -1,8 +1,7 @@
 /**
- * Text of the protocol, without loss. Nearly all of it is UTF-8, but a client_encoding such as LATIN1
- * or SJIS puts other bytes into strings, start-up parameters and statements included. Each byte that
- * is not part of valid UTF-8 becomes one lone surrogate U+DC80…U+DCFF and turns back into that byte
- * (the scheme Python calls surrogateescape), so that whatever was decoded encodes to the same bytes.
+ * Lossless decoding of protocol strings. They are usually UTF-8, but encodings such as LATIN1 or
+ * SJIS put other bytes in startup parameters and statements. Each invalid byte maps to a lone
+ * surrogate in U+DC80…U+DCFF and back, like Python's surrogateescape.
  */
 
 // A byte order mark is data here: a decoder that strips it would change the message.
@@ -16,7 +15,7 @@ export const escapedByte = (byte: number): number => ESCAPE_BASE + byte;
 /** Whether this byte may be escaped although it is ASCII: see encodings.ts. */
 export const mayBeSecondByte = (byte: number): boolean => byte >= 0x40;
 
-/** Any bytes as text; `encodeText` gives the same bytes back. */
+/** Decodes any bytes; round-trips through `encodeText`. */
 export function decodeText(bytes: Uint8Array): string {
   const text = decoder.decode(bytes);
   return text.includes(REPLACEMENT) ? decodeEscaping(bytes) : text;

@@ -109,12 +109,12 @@ async function act(name: string, request: Request, services: PcpServices): Promi
   return json({ command: name, successful: true });
 }
 
-/** The delay of actions that stop pgpool, so that the response is sent first. */
+/** Lets the response be sent before pgpool stops. */
 const ANSWERED_WITHIN_MS = 100;
 
 /**
- * Protects against requests from other web pages (CSRF), to which the browser would add the password.
- * Browsers send the origin of the page, and send JSON to another site only after asking it.
+ * CSRF protection, since browsers add credentials to cross-site requests. They also send
+ * Sec-Fetch-Site, and require a CORS preflight for JSON.
  */
 function isOfOurOwnPage({ headers }: Request): boolean {
   const site = headers.get("sec-fetch-site") ?? "none";

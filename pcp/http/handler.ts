@@ -1,4 +1,4 @@
-/** Handles an HTTP request: checks the access, and calls the function for the path. */
+/** Authenticates and routes HTTP requests. */
 
 import type { ProcessFacts } from "../../core/admin/metrics.ts";
 import { metricsOf } from "../../core/admin/metrics.ts";
@@ -30,7 +30,7 @@ export type HttpWorld = {
   readonly keys: () => Promise<HttpKeys>;
   /** The dashboard. */
   readonly page: () => Promise<Page>;
-  /** Resolves after a while, to slow down the guessing of passwords. */
+  /** Slows down password guessing. */
   readonly pause: () => Promise<void>;
 };
 
@@ -87,7 +87,7 @@ function health(word: string, world: HttpWorld): Response {
   return wrong === undefined ? plain(200, "ok") : plain(503, wrong);
 }
 
-/** Undefined when the access is allowed. */
+/** Returns an error response, or undefined on success. */
 async function refusalOf(request: Request, world: HttpWorld): Promise<Response | undefined> {
   const authorization = request.headers.get("authorization");
   if (authorization !== null) {

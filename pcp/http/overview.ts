@@ -1,4 +1,4 @@
-/** Makes the overview and the list of sessions for the dashboard, as defined in schema.ts. */
+/** Builds the dashboard's overview and session list, as defined in schema.ts. */
 
 import {
   type Client,
@@ -123,7 +123,7 @@ async function watchdogOf(services: PcpServices): Promise<Overview["watchdog"]> 
   };
 }
 
-/** The most characters of a statement. */
+/** Statements are truncated to this many bytes. */
 const STATEMENT_SIZE_MAX = 500;
 /** The order of sessions by activity: busy ones first. */
 const RANKS = [WAITS_FOR_SERVER, "Execute command", "Idle in transaction", "Connecting", "Idle"];
@@ -137,7 +137,7 @@ export function sessionsOf(
   const isWanted = (client: Client): boolean => {
     const { pid, database, user, applicationName, host, status, statements } = client;
     const texts = [String(pid), database, user, applicationName, host, status];
-    // Passwords are removed only from the statements that match, as that takes time.
+    // Redaction is slow, so apply it only to statements that match.
     return (
       texts.some(matches) ||
       statements.some(({ text }) => matches(text) && matches(redactPasswords(text)))

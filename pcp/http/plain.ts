@@ -10,7 +10,7 @@ export const plain = (
     headers: { "content-type": "text/plain; charset=utf-8", ...securely, ...headers },
   });
 
-/** Browsers must not store responses, nor show them inside other pages. */
+/** Prevents caching and framing by browsers. */
 export const securely = {
   "cache-control": "no-store",
   "x-content-type-options": "nosniff",

@@ -1,7 +1,4 @@
-/**
- * The schemas of the JSON API: the input, the output and a description of each request. The types, the
- * checks, `GET /api` and the manual are made from them.
- */
+/** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 import { z } from "zod";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 
@@ -12,7 +9,7 @@ const some = z.strictObject({ database: database.optional().describe("all, where
 const named = z.strictObject({ database });
 const nothing = z.strictObject({});
 
-/** A document, which is the output of `pgpool pcp NAME --json`. */
+/** Returns the same document as `pgpool pcp NAME --json`. */
 export type Reading = {
   readonly brief: string;
   readonly input: z.ZodType<{ readonly node_id?: number | undefined }>;
@@ -58,7 +55,7 @@ export const readings = {
   })),
 } as const satisfies { readonly [name: string]: Reading };
 
-/** An action, which does the same as the pcp program of that name. */
+/** A POST endpoint, equivalent to the pcp program of the same name. */
 export type Action<Input = unknown> = {
   readonly brief: string;
   readonly input: z.ZodType<Input>;
@@ -139,7 +136,7 @@ export const actions = {
 export type ActionName = keyof typeof actions;
 export type ActionInput<N extends ActionName> = z.input<(typeof actions)[N]["input"]>;
 
-// ---------------------------------------------------------------- the screen
+// --- Dashboard ---
 
 const time = z.number().describe("milliseconds since the epoch");
 const count = z.number();

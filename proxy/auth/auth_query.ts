@@ -1,10 +1,10 @@
 /**
- * Reads the passwords of users without an entry in pool_passwd from a server. As in PgBouncer `auth_user`
- * runs `auth_query` there. The result is usually a verifier, with which the client proves its password. The
- * client's proof contains the key that logs in to all servers with the same verifier.
+ * Looks up passwords missing from pool_passwd by running `auth_query` as `auth_user`, as PgBouncer
+ * does. The result is usually a SCRAM verifier. The client's proof then reveals the key for logging
+ * in to every server with that verifier.
  *
- * The queries use separate connections, on which clients have no influence. A result is used only for
- * log-ins that began before its query was sent, so that no log-in fails because of an old password.
+ * Lookups use dedicated connections that clients cannot influence. A lookup is shared only by
+ * logins that began before it was sent, so that none fails on a stale password.
  */
 import { equalSecrets } from "../../core/auth/bytes.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -23,18 +23,18 @@ import { queryRows } from "../backend/backend_query.ts";
 import { BackendTlsFailed } from "../backend/backend_tls.ts";
 import { openAs, type ProbeWorld, reasonOf } from "../backend/connection.ts";
 
-/** The password of a user on the server. */
+/** A user's password as stored on the server. */
 export type StoredAtServer = {
   readonly credential: Credential | undefined;
-  /** For the log: why there is none. */
+  /** Why there is no credential, for the log. */
   readonly problem?: string | undefined;
-  /** The error for the client when the query has failed and may succeed later. */
+  /** The error to send to the client after a transient failure. */
   readonly outage?: PasswordUnchecked | BackendTlsFailed | undefined;
 };
 
-/** The server with the passwords is down, starting or full, or does not answer in time. */
+/** The auth_query server is down, starting, out of connections or timing out. */
 export class PasswordUnchecked extends NotAccepting {
-  /** The node to which no connection could be opened, if that is the reason. */
+  /** The node that could not be reached, if that is the cause. */
   readonly unreachable: NodeId | undefined;
 
   constructor(unreachable: NodeId | undefined) {
@@ -43,7 +43,7 @@ export class PasswordUnchecked extends NotAccepting {
   }
 }
 
-/** The functions for log-ins of clients. */
+/** Password and role lookups for client logins. */
 export interface ServerPasswords {
   /** Undefined when `auth_user` is not set for this database. Never rejects. */
   find(client: {
@@ -59,20 +59,20 @@ export interface ServerPasswords {
     readonly database: string;
   }): Promise<HbaAnswer> | undefined;
   /**
-   * Returns a function that asks whether the server still stores the password of this secret. Undefined when the
-   * secret is not from `auth_query`. The function never rejects.
+   * Returns a function that checks whether the secret still matches the server's password, and
+   * never rejects. Undefined if the secret is not from `auth_query`.
    */
   checkOf(
     client: { readonly user: string; readonly database: string },
     secret: BackendSecret | undefined,
   ): (() => Promise<boolean>) | undefined;
-  /** Removes cached results after a failed log-in or a change of roles, since they may be outdated. */
+  /** Drops possibly stale results after a failed login or a role change. */
   forget(user?: string): void;
 }
 
 type AuthQueryWorld = ProbeWorld & {
   readonly primary: () => NodeId | undefined;
-  /** A clock that does not change when the machine's clock is set. */
+  /** A monotonic clock. */
   readonly steadyClock: Clock;
 };
 
@@ -137,7 +137,7 @@ export class AuthQuery implements ServerPasswords {
     if (secret?.kind !== "scram" && secret?.kind !== "md5") return undefined;
     const question = authQuestionOf(this.#world.config(), database);
     if (question === undefined || this.#world.credentialOf(user) !== undefined) return undefined;
-    // One answer is enough, as `KeptAccess` notices later changes.
+    // One check is enough, since `KeptAccess` detects later changes.
     let isStored: boolean | undefined;
     let retryAt = Number.NEGATIVE_INFINITY;
     return async () => {
@@ -148,13 +148,13 @@ export class AuthQuery implements ServerPasswords {
         retryAt = this.#world.steadyClock() + CHECK_RETRY_MS;
         this.#tell(error, question, `the password of "${user}"`);
       }
-      return isStored ?? true; // the connection may be the only way to a server that is full
+      return isStored ?? true; // the pooled connection may be the only way into a full server
     };
   }
 
   #tell(error: unknown, question: AuthQuestion, wanted: string): string {
     const { sql, user, database } = question;
-    // A query of somebody's own may fail of a password, which PostgreSQL then quotes.
+    // An error from a custom auth_query may quote a password.
     const said = reasonOf(error);
     const reason =
       error instanceof BackendRefused ? quotesOnly(said, `${sql} ${user} ${database}`) : said;
@@ -215,7 +215,10 @@ function outageOf(error: unknown, node: NodeId | undefined): StoredAtServer["out
   return new PasswordUnchecked(error instanceof BackendUnavailable ? node : undefined);
 }
 
-/** A failed check of a kept connection is repeated after this time, so that a full server is not asked at each log-in. */
+/**
+ * Retry interval for validating a pooled connection, so that a full server is not queried on every
+ * login.
+ */
 const CHECK_RETRY_MS = 10_000;
 const REMEMBERED_MAX = 10_000;
 
@@ -255,25 +258,20 @@ class Memory<Answer> {
   }
 }
 
-/**
- * The search path of these queries. With another one the owner of a database could replace functions or
- * tables of PostgreSQL.
- */
+/** Fixed so that a database owner cannot shadow built-in functions or catalogs. */
 const SEARCH_PATH = "pg_catalog, public";
 const LIMIT_MS = 10_000;
-/**
- * An idle connection is closed after this time. DROP DATABASE waits longer than that for other sessions.
- */
+/** Shorter than the time DROP DATABASE waits for other sessions. */
 const IDLE_MS = 2000;
 
 type Row = readonly (string | undefined)[];
 
-/** A connection for these queries, with the users whose passwords are wanted. */
+/** An auth_query connection and its queue of lookups. */
 class Line {
   readonly #open: () => Promise<Backend>;
   readonly #sql: string;
   readonly #onIdle: () => void;
-  /** Users without a result yet. */
+  /** Queued lookups by user. */
   readonly #waiting = new Map<string, PromiseWithResolvers<Row | undefined>>();
   #backend: Backend | undefined;
   #isAsking = false;
@@ -312,7 +310,7 @@ class Line {
     this.#idle.unref();
   }
 
-  /** If an idle connection was closed by the server, this opens a new one. */
+  /** Reconnects if the server has closed the idle connection. */
   async #answerFor(user: string): Promise<Row | undefined> {
     const known = this.#backend;
     if (known?.closed === false) {
@@ -350,7 +348,7 @@ class Line {
   }
 }
 
-/** The first two columns, which are the name and the password. */
+/** The first two columns are the user name and password. */
 function answerOf(row: Row | undefined, user: string): StoredAtServer {
   if (row === undefined) {
     return none(`auth_query finds no user "${user}" who may log in`);
@@ -367,10 +365,7 @@ function answerOf(row: Row | undefined, user: string): StoredAtServer {
 
 const none = (problem: string): StoredAtServer => ({ credential: undefined, problem });
 
-/**
- * Reads the password in the form in which PostgreSQL stores it. A user's own table may have it in clear
- * text.
- */
+/** Parses PostgreSQL's stored password formats. A custom table may hold cleartext. */
 function credentialOf(password: string): Credential {
   if (/^md5[0-9a-f]{32}$/.test(password)) return { kind: "md5", hash: password.slice(3) };
   if (!password.startsWith("SCRAM-SHA-256$")) {

@@ -1,14 +1,11 @@
-/**
- * Asks a client's machine which user has opened the connection (RFC 1413), for rules `ident` of
- * pool_hba.conf.
- */
+/** Ident client (RFC 1413) for `ident` rules in pool_hba.conf. */
 import type { Conn, Transport } from "../transport/conn.ts";
 
 const IDENT_PORT = 113;
 const WITHIN_MS = 5000;
 const ANSWER_SIZE_MAX = 1000;
 
-/** Rejects with the reason when there is no answer. */
+/** Resolves to the remote OS user, or rejects with the reason. */
 export async function askIdent(
   transport: Transport,
   peer: { readonly host: string; readonly port: number },
@@ -56,6 +53,6 @@ function lineFrom(conn: Conn): Promise<string> {
   });
 }
 
-/** The user's name in `ports : USERID : system : name`, read as in PostgreSQL. */
+/** Parses `ports : USERID : system : name` as PostgreSQL does. */
 export const userIn = (answer: string): string | undefined =>
   /^[\d\s,]+:[ \t]*USERID[ \t]*:[^:\r\n]*:[ \t]*([^\r\n]+)\r\n/.exec(answer)?.[1];

@@ -1,6 +1,6 @@
 /**
- * Computes the keys of SCRAM also while no thread of the runtime is free. Look-ups of host names take all threads while
- * the name server is silent. Log-ins would wait then, and health checks would take running servers for dead.
+ * Derives SCRAM keys synchronously if the runtime's thread pool is exhausted, as happens when DNS
+ * lookups hang. Otherwise logins would stall and health checks would mark live servers as down.
  */
 import { pbkdf2Sync } from "node:crypto";
 import {
@@ -12,12 +12,15 @@ import {
 } from "../../core/auth/scram_keys.ts";
 import { inTimeOr } from "../util/in_time.ts";
 
-/** The threads count as taken after two such times, in milliseconds, without any result. One may be a pause of this process. */
+/**
+ * The pool counts as exhausted after two such intervals with no result. One alone could be a
+ * process pause.
+ */
 const QUIET_MS = 100;
-/** More iterations would stop all sessions for too long: these take some 50 ms. */
+/** About 50 ms. More would block all sessions for too long. */
 const ITERATIONS_HERE_MAX = 100_000;
 
-/** Tests replace `byThread`. */
+/** Tests replace `deriveAsync`. */
 export function keyDerivation(
   byThread = deriveScramKeysAsync,
 ): (work: Derivation) => Promise<ScramKeys> {

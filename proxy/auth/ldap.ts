@@ -1,4 +1,4 @@
-/** Asks an LDAP server whether a user knows a password, for rules `ldap` of pool_hba.conf. */
+/** Verifies passwords for `ldap` rules in pool_hba.conf. */
 import dns from "node:dns/promises";
 import { readFile } from "node:fs/promises";
 import type { Client } from "ldapts";
@@ -23,7 +23,7 @@ type LdapQuestion = {
 const CONNECT_WITHIN_MS = 5000;
 const ANSWER_WITHIN_MS = 10_000;
 
-/** Rejects with the reason, which is for the log, when the user is not let in. */
+/** Rejects on failure, with a reason meant for the log. */
 export async function askLdap({ options, user, password, ca }: LdapQuestion): Promise<void> {
   // A bind without a password always succeeds (RFC 4513).
   if (password === "") throw new Error("the client gave an empty password");
@@ -84,7 +84,7 @@ type Server = { readonly url: string; readonly startTls: boolean; readonly ca: s
 async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> {
   const isLdaps = url.startsWith("ldaps:");
   const ca = isLdaps || startTls ? ((await caFromEnvironment()) ?? defaultCa) : undefined;
-  // The library is loaded when it is first needed.
+  // Loaded lazily.
   const { Client } = await import("ldapts");
   const host = new URL(url).hostname.replace(/^\[|\]$/g, "");
   const tlsOptions = { host, servername: /^[\d.]+$|:/.test(host) ? "" : host, ...(ca && { ca }) };
@@ -96,12 +96,12 @@ async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> 
   });
   try {
     if (startTls) {
-      // The library has no time limit for the handshake.
+      // The library has no handshake timeout.
       const secured = client.startTLS(tlsOptions).then(() => true);
       if (!(await inTimeOr(secured, ANSWER_WITHIN_MS, false)))
         throw new Error("StartTLS timed out");
     } else {
-      // This search needs no rights, and shows whether the server answers.
+      // An unprivileged search to check that the server responds.
       await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreRefusal);
     }
     return client;
@@ -111,7 +111,7 @@ async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> 
   }
 }
 
-/** Ignores a refusal, which is an answer. */
+/** An LDAP error result still shows that the server is up. */
 function ignoreRefusal(error: unknown): void {
   if (!isAnswer(error)) throw error;
 }
@@ -147,11 +147,11 @@ async function leave(client: Client): Promise<void> {
   try {
     await client.unbind();
   } catch {
-    // It is gone already.
+    // Already disconnected.
   }
 }
 
-/** The library names a server's refusal by its class, such as InvalidCredentialsError. */
+/** The library reports the LDAP result as an error class, such as InvalidCredentialsError. */
 function reasonOf(error: unknown): string {
   if (!(error instanceof Error)) return String(error);
   const words = error.name

@@ -15,14 +15,11 @@ import {
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Conn } from "../transport/conn.ts";
 
-/** Checks by other programs. They reject with a reason for the log. */
+/** External authentication. The methods reject with a reason for the log. */
 export interface LoginChecks {
-  /**
-   * The system user at the other end of a Unix socket (`peer`), or the answer of the client's machine
-   * (`ident`).
-   */
+  /** The client's OS user, from Unix socket credentials (`peer`) or its ident server (`ident`). */
   systemUserOf(conn: Conn): Promise<string>;
-  /** Resolves when the password is right by the rule's method, `ldap` or `pam`. */
+  /** Resolves if the rule's method, `ldap` or `pam`, accepts the password. */
   checkPassword(rule: HbaRule, conn: Conn, login: PasswordLogin): Promise<void>;
 }
 
@@ -39,7 +36,7 @@ export type RuleMeeting = {
   readonly converse: <Result>(dialogue: AuthDialogue<Result>) => Promise<Result>;
 };
 
-/** Throws a general refusal for the client. The log has the rule and the reason. */
+/** Throws a generic error for the client. The rule and reason go to the log. */
 export async function meetRule(meeting: RuleMeeting): Promise<ClientProof> {
   const { rule } = meeting;
   try {
@@ -77,12 +74,12 @@ async function proofByPassword(meeting: RuleMeeting): Promise<ClientProof> {
   const claimed = await converse(authenticateClear({ user, credential: undefined }));
   const password = claimed.kind === "claimed" ? claimed.password : new Uint8Array(0);
   await vouched(meeting, (by) => by.checkPassword(rule, conn, { user, password }));
-  // The servers may need another password, unless the rule says that it is the same.
+  // The server password may differ unless backend_use_passwd is set.
   const isSame = rule.options.get("backend_use_passwd") === "1";
   return isSame ? { kind: "verified", password } : { kind: "trusted" };
 }
 
-/** Checks the option `clientcert`, which every method may have. */
+/** Enforces `clientcert`, which is valid with any method. */
 function checkCertificate(meeting: RuleMeeting): void {
   const { rule, login, conn } = meeting;
   const wanted = rule.options.get("clientcert");
@@ -108,7 +105,7 @@ async function checkMap(meeting: RuleMeeting, systemUser: string): Promise<void>
   const map = rule.options.get("map") ?? "";
   const claim = { map, systemUser, user };
   if (systemUser !== "" && mayBe(rules.identMaps, claim)) return;
-  // A line of the map may contain the name of a group.
+  // The map may name a group.
   if (systemUser !== "" && mayBe(rules.identMaps, claim, () => true)) {
     const roles = await meeting.rolesOf();
     if ("problem" in roles) {

@@ -1,20 +1,20 @@
 /**
- * Finds the rule of pool_hba.conf for a client where nobody must be asked, such as a name server. The rule is
- * remembered, because most clients come from the same addresses with the same names as earlier ones.
+ * Caches pool_hba.conf matches that need no DNS or role lookup, since most clients repeat the same
+ * address, user and database.
  */
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { type HbaClient, type LocalInterface, matchHba } from "../../core/auth/hba_match.ts";
 import type { Conn } from "../transport/conn.ts";
 
-/** A reload makes another object. */
+/** A reload creates a new object, which invalidates the cache. */
 type RuleWorld = {
   /** Undefined when enable_pool_hba is off. */
   readonly hba: HbaRules | "broken" | undefined;
   readonly interfaces: readonly LocalInterface[];
 };
 
-/** The facts by which a client's rule is chosen. */
+/** The client attributes used for rule matching. */
 export function hbaClientOf(
   { interfaces }: RuleWorld,
   {
@@ -31,7 +31,7 @@ export function hbaClientOf(
 const remembered = new WeakMap<RuleWorld, Map<string, HbaRule | undefined>>();
 const REMEMBERED_MAX = 1000;
 
-/** Undefined when no rule matches, or when that depends on an answer. */
+/** Undefined if no rule matches or matching needs a lookup. */
 export function settledRule(world: RuleWorld, client: HbaClient): HbaRule | undefined {
   const { hba } = world;
   if (hba === undefined || hba === "broken") return undefined;

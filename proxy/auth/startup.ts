@@ -1,5 +1,5 @@
 /**
- * Handles a client from its first byte until connections to the servers are needed: encryption, the startup
+ * Client startup, up to the point where server connections are needed: TLS negotiation, the startup
  * packet and authentication.
  */
 
@@ -46,7 +46,6 @@ import type { ServerPasswords, StoredAtServer } from "./auth_query.ts";
 import { type LoginChecks, meetRule } from "./rule.ts";
 import { hbaClientOf, settledRule } from "./settled_rule.ts";
 
-/** The facts that a log-in needs. */
 export type LoginWorld = {
   /** Undefined when `ssl` is off or its files cannot be used. */
   readonly tls: ServerTls | undefined;
@@ -57,20 +56,20 @@ export type LoginWorld = {
   readonly allowClearText: boolean;
   readonly interfaces: readonly LocalInterface[];
   resolve(question: HostQuestion): Promise<readonly string[]>;
-  /** The user's entry of pool_passwd. */
+  /** The user's pool_passwd entry. */
   credentialOf(user: string): Credential | undefined;
   /** The reason for a missing entry, other than that the file lacks it. */
   passwordProblem?(): string | undefined;
-  /** Passwords that a server has and pool_passwd lacks. */
+  /** auth_query lookups for users missing from pool_passwd. */
   readonly serverPasswords?: ServerPasswords | undefined;
-  /** Other programs that check clients, for some rules of pool_hba.conf. */
+  /** External authentication: peer, ident, LDAP and PAM. */
   readonly loginChecks?: LoginChecks | undefined;
   readonly scramKeys: ScramKeyCache;
-  /** 32 random bytes of this process. */
+  /** 32 random bytes, per process. */
   readonly processSecret: Uint8Array;
   /**
-   * The iterations of the last SCRAM verifier with which a client has logged in. Unknown users get the same
-   * number, so that they cannot be told from others.
+   * The iteration count of the last successful SCRAM verifier. Unknown users get the same count, to
+   * prevent user enumeration.
    */
   readonly lastVerifier: { iterations?: number };
 };
@@ -83,9 +82,9 @@ export type StartupRequest = {
   readonly major: number;
   readonly minor: number;
   readonly parameters: ReadonlyMap<string, string>;
-  /** The packet for the servers, with parameters in the order of their names. */
+  /** The startup packet for the servers, with parameters sorted by name. */
   readonly packet: Uint8Array;
-  /** The packet as text. Connections are shared only between equal packets. */
+  /** The packet as a string. Connections are reused only for identical packets. */
   readonly key: string;
   /** A replication connection, which is neither pooled nor parsed. */
   readonly replication: boolean;
@@ -96,18 +95,18 @@ export type StartupRequest = {
 export type FirstRequest =
   | { readonly kind: "session"; readonly request: StartupRequest }
   | { readonly kind: "cancel"; readonly processId: number; readonly secretKey: Uint8Array }
-  /** An unknown protocol. The connection is closed without an answer, as by Pgpool-II. */
+  /** Unknown protocol. The connection is closed without a response, as in Pgpool-II. */
   | { readonly kind: "foreign" };
 
 const sslAccepted = Uint8Array.of(0x53);
-/** The answer to a request for encryption that is not granted. */
+/** The `N` response to SSLRequest or GSSENCRequest. */
 export const refusal = Uint8Array.of(0x4e);
 const sslRequest = encodeFrontend({ kind: "SSLRequest" });
 
 /** Whether these bytes are an SSLRequest and nothing more. */
 export const isSslRequest = (packet: Uint8Array): boolean => areEqual(sslRequest, packet);
 
-/** `wasRefusedTls`: the client has asked for encryption already, in vain. */
+/** `wasRefusedTls`: an SSLRequest from this client has already been refused. */
 export async function firstRequest(
   channel: Channel,
   tls: ServerTls | undefined,
@@ -149,7 +148,7 @@ async function grantTls(channel: Channel, tls: ServerTls | undefined): Promise<v
     channel.conn.send(refusal);
     return;
   }
-  // Bytes before the encryption may come from an attacker (CVE-2021-23214).
+  // Bytes received before the handshake may be injected (CVE-2021-23214).
   if (channel.hasUnread) throw new ProtocolViolation("received unencrypted data after SSL request");
   channel.conn.send(sslAccepted);
   await channel.secure(channel.conn.startServerTls(tls));
@@ -157,16 +156,16 @@ async function grantTls(channel: Channel, tls: ServerTls | undefined): Promise<v
 
 type StartupMessage = Extract<StartupPacket, { kind: "StartupMessage" }>;
 
-/** An application sends the same packet for each of its connections, so the results are remembered. */
+/** Caches parsed packets, since an application sends the same one on every connection. */
 const recentRequests = new Map<string, StartupRequest>();
 const RECENT_REQUESTS_MAX = 256;
-/** Longer packets are not looked up before they have been read. */
+/** Longer packets skip the cache lookup before decoding. */
 const RECENT_SIZE_MAX = 1024;
 
-/** The last result of `knownRequest`, as the next client mostly sends the same packet. */
+/** The last hit of `cachedRequest`; the next client usually sends the same packet. */
 let latest: { readonly packet: Uint8Array; readonly request: StartupRequest } | undefined;
 
-/** The request of a client that has sent exactly these bytes, if an earlier client has sent them too. */
+/** Looks up a previously parsed startup packet by its exact bytes. */
 export function knownRequest(packet: Uint8Array): StartupRequest | undefined {
   if (latest !== undefined && areEqual(latest.packet, packet)) return latest.request;
   const request = packet.length > RECENT_SIZE_MAX ? undefined : recentRequests.get(keyOf(packet));
@@ -213,8 +212,8 @@ function newRequest({ parameters, major, minor }: StartupMessage): StartupReques
 }
 
 /**
- * A client's log-in, from its rule in pool_hba.conf until all servers have accepted it. Several servers may
- * ask for a password or another proof. The client is asked only once.
+ * Drives a client's login from HBA matching until all servers have accepted it. The client is
+ * prompted only once, even if several servers request authentication.
  */
 export class LogIn {
   readonly #world: LoginWorld;
@@ -224,10 +223,7 @@ export class LogIn {
   #isLookedUp = false;
   #outage: StoredAtServer["outage"];
   #proof: ClientProof | undefined;
-  /**
-   * Answers the servers' requests one after the other, as each answer leaves a proof that the next one can
-   * use.
-   */
+  /** Serializes the servers' requests so that each can reuse the previous proof. */
   #turn: Promise<unknown> = Promise.resolve();
   readonly #secrets = new Map<BackendDemand, Promise<BackendSecret>>();
   #failure: { readonly error: unknown } | undefined;
@@ -253,7 +249,7 @@ export class LogIn {
     const { rule, rules } = await ruleFor(hba, world, channel, request);
     const logIn = new LogIn(world, channel, request, rule.method);
     if (provesPassword(rule.method)) await logIn.#lookUp();
-    // A password in clear text can still be checked by the servers.
+    // The servers can still verify a cleartext password.
     if (logIn.#outage !== undefined && rule.method !== "password") throw logIn.#outage;
     logIn.#proof = await meetRule({
       ...{ rule, rules, loginChecks: world.loginChecks },
@@ -265,7 +261,7 @@ export class LogIn {
     return logIn;
   }
 
-  /** Asks a server for a password that pool_passwd lacks, once, before the client is asked. */
+  /** Runs auth_query once, before prompting the client, if pool_passwd has no entry. */
   async #lookUp(): Promise<void> {
     if (this.#isLookedUp) return;
     this.#isLookedUp = true;
@@ -278,10 +274,7 @@ export class LogIn {
     this.#outage = stored.outage;
   }
 
-  /**
-   * Authenticates the client when no server asks for a proof: by pool_hba.conf, or by the entry in
-   * pool_passwd.
-   */
+  /** Authenticates by pool_hba.conf or pool_passwd when no server will verify the client. */
   async proveAlone(): Promise<void> {
     await this.#lookUp();
     if (this.#outage !== undefined && this.#proof === undefined) throw this.#outage;
@@ -291,8 +284,8 @@ export class LogIn {
   }
 
   /**
-   * Must be called when there is only one server to log in to. That server may ask the client for a
-   * password that pgpool does not know.
+   * Call when logging in to a single server, so that it can authenticate a client whose password
+   * pgpool does not know.
    */
   letServerAsk(): void {
     this.#access = { ...this.#access, client: this.#voice() };
@@ -310,13 +303,13 @@ export class LogIn {
     };
   }
 
-  /** Whether the client is being asked for a proof, so that the log-in must not stop. */
+  /** Whether an exchange with the client is in progress, so the login must not be interrupted. */
   get isAsking(): boolean {
     return this.#asking > 0;
   }
   #asking = 0;
 
-  /** The secret for the request of a server. */
+  /** The secret for a server's authentication request. */
   secretFor(demand: BackendDemand): Promise<BackendSecret> {
     let secret = this.#secrets.get(demand);
     if (secret === undefined) {
@@ -342,8 +335,8 @@ export class LogIn {
   }
 
   /**
-   * The secret for `demand` after a successful log-in, which is kept with the connections. Undefined when
-   * only the client knows it: other clients cannot use such connections.
+   * The secret used in a successful login, to be stored with the connections. Undefined after
+   * pass-through authentication, so other clients cannot reuse them.
    */
   async secretGiven(demand: BackendDemand | "trust"): Promise<BackendSecret | undefined> {
     const secret = demand === "trust" ? undefined : await this.#secrets.get(demand);
@@ -351,8 +344,8 @@ export class LogIn {
   }
 
   /**
-   * Ends the log-in when the required nodes have accepted the client. Throws when the client has not proved
-   * anything, or has failed on a node: another node that trusts every client does not change that.
+   * Completes the login once the required nodes have accepted it. Throws if the client is
+   * unverified or failed on any node, even if another node uses `trust`.
    */
   conclude(demands: readonly (BackendDemand | "trust")[]): void {
     if (this.#failure !== undefined) throw this.#failure.error;
@@ -361,8 +354,8 @@ export class LogIn {
   }
 
   /**
-   * The error for a client that a server has refused. Before its password was checked it learns no more
-   * than for a wrong password, not even that the role does not exist.
+   * The error to send after a server rejects the login. An unverified client sees only a
+   * wrong-password error, so it cannot tell whether the role exists.
    */
   toldOf(error: unknown): unknown {
     const lacksPassword = error === this.#failure?.error && error instanceof AuthenticationFailed;
@@ -372,7 +365,7 @@ export class LogIn {
     return error.code?.startsWith("28") === true ? uncheckedPassword(error) : error;
   }
 
-  /** The client takes over open connections. It must give the same proof as their first user. */
+  /** Authenticates the client for pooled connections, requiring the same proof that opened them. */
   async reuse(pooled: {
     readonly demand: BackendDemand | "trust";
     readonly secret: BackendSecret | undefined;
@@ -382,8 +375,7 @@ export class LogIn {
   }
 
   /**
-   * Only called after a successful log-in. Otherwise anybody could compare two users and find out which of
-   * them exists.
+   * Call only after a successful login; otherwise the iteration count would allow user enumeration.
    */
   #noteVerifier(): void {
     if (this.#proof?.kind !== "verified") return;
@@ -439,10 +431,7 @@ const rolesOf = async (world: LoginWorld, request: StartupRequest): Promise<HbaA
 const provesPassword = (method: HbaMethod): boolean =>
   method === "scram-sha-256" || method === "md5" || method === "password";
 
-/**
- * Values for the dialogue, which are created when it needs them. Most log-ins from a trusted network need
- * none.
- */
+/** Values are computed lazily, since most `trust` logins need none. */
 function loginOf(
   world: LoginWorld,
   { tls }: Conn,

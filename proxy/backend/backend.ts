@@ -1,4 +1,4 @@
-/** A connection to a PostgreSQL server after its log-in: use by sessions, idle time, cancel requests, end. */
+/** An authenticated connection to a PostgreSQL server. */
 import type { BackendDemand, BackendSecret } from "../../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -22,7 +22,7 @@ import { type BackendTls, negotiateTls } from "./backend_tls.ts";
 
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
 
-/** The facts for all connections to servers. */
+/** Dependencies of all server connections. */
 export type BackendWorld = {
   readonly transport: Transport;
   /** Undefined when TLS to servers is disabled. */
@@ -43,7 +43,7 @@ export type BackendAddress = {
 };
 
 export type BackendLogin = {
-  /** The whole start-up packet, length included. */
+  /** The whole startup packet, including its length. */
   readonly startup: Uint8Array;
   readonly user: string;
   readonly isReplication?: boolean;
@@ -52,8 +52,8 @@ export type BackendLogin = {
 };
 
 /**
- * The authentication for which the server asked when the connection was opened. The next client of the
- * connection must authenticate in the same way.
+ * The authentication method that the server requested. A client that reuses the connection must use
+ * the same one.
  */
 export type SetDemand = BackendDemand | "trust";
 
@@ -71,27 +71,29 @@ export class Backend implements ConnHandler {
   readonly #openedAt = performance.now();
   readonly secretKey: Uint8Array;
   readonly #parameters: Map<string, Uint8Array>;
-  /** The ParameterStatus of the session's user at the log-in. */
+  /** The session_authorization ParameterStatus at login. */
   readonly #firstUser: Uint8Array | undefined;
-  /** How often `rememberParameter` has been called. */
+  /** Counts calls of `recordParameter`. */
   parameterChanges = 0;
   #parameterStatuses: Uint8Array | undefined;
   /** The server's NegotiateProtocolVersion, which each client of the connection gets. */
   readonly negotiated: Uint8Array | undefined;
-  /** A standby has refused a query of pgpool, as the default of this connection's transactions is SERIALIZABLE. */
+  /** A standby rejected an internal query because the default isolation level is SERIALIZABLE. */
   refusesReads = false;
   /** Undefined if the server could not be identified. */
   server: EndpointServer | undefined;
   onIdleLost: IdleListener | undefined;
-  /** A query of pgpool's own that waits for its answer. */
+  /** The internal query in progress, if any. */
   ownQuery: { abandon(): void } | undefined;
   /**
-   * While pgpool runs statements of its own on a client's connection: the bytes that answer none of them, such as
-   * notifications. They may end within a message. Undefined at other times.
+   * Buffers asynchronous messages while internal statements run on a client's connection; otherwise
+   * undefined. May end mid-message.
    */
   unasked: Uint8Array[] | undefined;
   #notices: readonly Uint8Array[];
-  /** `ending`: the server has announced the end with an error that no session has received. The socket is still open. */
+  /**
+   * `ending`: the server sent a shutdown error that no session received. The socket is still open.
+   */
   #phase: "open" | "ending" | "closed" = "open";
   /** The number of cancel requests that the server may still be processing. */
   #cancels = 0;
@@ -115,19 +117,18 @@ export class Backend implements ConnHandler {
     this.#firstUser = this.#parameters.get(SESSION_USER);
   }
 
-  /** The process id of the server process at the other end. */
   get processId(): number {
     return this.#processId;
   }
 
-  /** When it was opened, as a time of `performance.now()`. */
+  /** A `performance.now()` timestamp. */
   get openedAt(): number {
     return this.#openedAt;
   }
 
   /**
-   * Identifies the connection. Where connections are shared it is the youngest that the client may
-   * be given, which tells whether the server may have been restarted.
+   * Identity token for detecting server restarts. In transaction pooling, the newest connection
+   * that the client may acquire.
    */
   get youngest(): object {
     return this;
@@ -163,15 +164,15 @@ export class Backend implements ConnHandler {
   #standardStrings: boolean | undefined;
 
   /**
-   * Whether the session has another user than at its log-in. An extension can change the user so that no reset
-   * brings the first one back, as set_session_auth() does.
+   * Whether the session user changed since login. Extensions can make this irreversible, as
+   * set_session_auth() does.
    */
   get hasOtherUser(): boolean {
     const [first, now] = [this.#firstUser, this.#parameters.get(SESSION_USER)];
     return first !== now && (!first || !now || Buffer.compare(first, now) !== 0);
   }
 
-  /** The major version of the server; 0 when it has not told it. */
+  /** The server's major version; 0 if not reported. */
   get major(): number {
     this.#major ??= majorIn(this.parameters);
     return this.#major;
@@ -188,12 +189,12 @@ export class Backend implements ConnHandler {
     return this.#phase !== "open";
   }
 
-  /** The server has sent these bytes although nobody has asked it anything. */
+  /** An unsolicited ErrorResponse means that the server is closing the connection. */
   noteUnasked(bytes: Uint8Array | undefined): void {
     if (bytes?.[0] === BACKEND.ErrorResponse && this.#phase === "open") this.#phase = "ending";
   }
 
-  /** A cancel request may end whatever runs here next. */
+  /** An in-flight cancel request may hit the next statement. */
   get mayBeCancelled(): boolean {
     return this.#cancels > 0;
   }
@@ -212,7 +213,10 @@ export class Backend implements ConnHandler {
     this.conn.resume();
   }
 
-  /** Tells the server to end behind what it is running. Its answers are ignored, and `onEnded` is called when it has ended. */
+  /**
+   * Sends Terminate and discards pending responses. Calls `onEnded` when the server closes the
+   * connection.
+   */
   leave(onEnded: IdleListener): void {
     this.onIdleLost = onEnded;
     this.conn.handler = { ...deaf, onClose: () => this.onClose() };
@@ -248,7 +252,7 @@ export class Backend implements ConnHandler {
     this.#parameters.set(Buffer.from(frame.subarray(5, nameEnd)).toString(), frame.slice());
   }
 
-  /** The server has become the primary, which it reports only with its next answer. */
+  /** A server reports its promotion only with its next response. */
   notePromoted(): void {
     if (this.#parameters.has(HOT_STANDBY)) this.rememberParameter(notInHotStandby);
   }
@@ -263,7 +267,7 @@ export class Backend implements ConnHandler {
     this.conn.end();
   }
 
-  /** Notices that the server sent during the log-in, for the first client of the connection. */
+  /** Login notices go to the connection's first client only. */
   takeNotices(): readonly Uint8Array[] {
     const notices = this.#notices;
     this.#notices = noNotices;
@@ -294,7 +298,10 @@ function majorIn(parameters: ReadonlyMap<string, Uint8Array>): number {
   return Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
 }
 
-/** The messages for a client that goes over to another server, such as in_hot_standby and server_version. */
+/**
+ * The ParameterStatus messages for a client that switches servers, such as in_hot_standby and
+ * server_version.
+ */
 export function changedParameters(
   before: Backend["parameters"] | undefined,
   now: Backend["parameters"] | undefined,
@@ -312,7 +319,7 @@ const SESSION_USER = "session_authorization";
 const HOT_STANDBY = "in_hot_standby";
 const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STANDBY, value: "off" });
 
-/** The parameters of a connection whose server is the primary now. It reports its promotion only with its next answer. */
+/** The parameters after a promotion, which the server reports only with its next response. */
 export const asPromoted = (reported: Backend["parameters"]): Backend["parameters"] =>
   reported.has(HOT_STANDBY) ? new Map(reported).set(HOT_STANDBY, notInHotStandby) : reported;
 

@@ -1,4 +1,4 @@
-/** Opens connections to PostgreSQL servers: the socket, TLS, and the log-in. */
+/** Opens server connections: socket, TLS and login. */
 import { BackendRefused, loginToBackend } from "../../core/auth/client.ts";
 import { runDialogue } from "../../core/auth/dialogue.ts";
 import { OtherVerifier } from "../../core/auth/scram.ts";
@@ -26,7 +26,7 @@ import {
   negotiateTls,
 } from "./backend_tls.ts";
 
-/** The most notices that a server may send during a log-in. */
+/** Limit on notices during login. */
 const noticeCountMax = 64;
 
 /**
@@ -88,7 +88,7 @@ async function attemptLogin(
     const greeting = await readGreeting(channel, address.id, relayed);
     const backend = new Backend({ node: address.id, conn, target, demand, greeting });
     backend.noteUnasked(channel.takeRest()[0]);
-    // the log-in at other nodes may take longer, and this connection can be lost meanwhile
+    // detect a disconnect while logins to other nodes are still in progress
     channel.handOver(backend);
     return backend;
   } catch (error) {
@@ -215,8 +215,8 @@ const unexpectedAtLogin = (node: NodeId, kind: string): BackendUnavailable =>
   });
 
 /**
- * Whether a server accepts connections. It does if it asks for a password or refuses the log-in for its own
- * reasons, and does not if it cannot be reached, starts or shuts down. No log-in is completed.
+ * Probes a server without completing a login. A password request or login rejection counts as up;
+ * unreachable, starting or shutting down counts as down.
  */
 export async function takesConnections(
   world: BackendWorld,
@@ -236,7 +236,7 @@ export async function takesConnections(
       if (tls !== undefined && !isTlsOptional(tls)) await negotiateTls(channel, tls, address);
       conn.send(startup);
       let message = decodeBackend(await channel.frame());
-      // These messages may come before the result of the log-in.
+      // These may precede the login result.
       while (message.kind === "NegotiateProtocolVersion" || message.kind === "NoticeResponse") {
         message = decodeBackend(await channel.frame());
       }
@@ -249,7 +249,7 @@ export async function takesConnections(
     }
   } catch (error) {
     if (error instanceof BackendTlsFailed) return true;
-    return lackOf(error) !== undefined; // a lack of resources on this machine says nothing about the server
+    return lackOf(error) !== undefined; // local resource exhaustion says nothing about the server
   } finally {
     clearTimeout(timer);
   }

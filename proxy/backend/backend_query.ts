@@ -1,4 +1,4 @@
-/** Runs statements of pgpool itself on a server connection without a session. */
+/** Runs internal queries on a server connection, bypassing the session. */
 import type { BackendRefused } from "../../core/auth/client.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { decodeBackend } from "../../core/wire/backend.ts";
@@ -15,10 +15,9 @@ import { refused } from "./backend_login.ts";
 type Row = readonly (string | undefined)[];
 
 /**
- * Runs a statement on a connection without a session, and resolves to its rows as texts (undefined for
- * NULL). `values` are the parameters $1, $2 and so on. An ErrorResponse rejects with `BackendRefused`, and
- * the connection can still be used. Without an answer within `timeoutMs` it rejects too, and the connection
- * cannot be used any more.
+ * Returns rows in text format (undefined for NULL). `values` bind to $1, $2 and so on. An
+ * ErrorResponse rejects with `BackendRefused` and leaves the connection usable; a timeout rejects
+ * and leaves it unusable.
  */
 export function queryRows(
   backend: Backend,
@@ -58,12 +57,15 @@ function withValues(sql: string, values: readonly string[]): Uint8Array {
   return Buffer.concat(messages.map(encodeFrontend));
 }
 
-/** Receives one answer, and then gives the connection back to its `Backend`. Log-ins wait for this, so it is lean. */
+/**
+ * Reads one response, then restores the `Backend` as handler. Minimal because it is on the login
+ * path.
+ */
 class RowReader implements ConnHandler {
   readonly #backend: Backend;
   readonly #resolve: (rows: readonly Row[]) => void;
   readonly #reject: (error: Error) => void;
-  /** The type of the message with which the answer ends. */
+  /** The message type that ends the response. */
   readonly #lastType: number;
   readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
   readonly #rows: Row[] = [];
@@ -84,7 +86,7 @@ class RowReader implements ConnHandler {
 
   ask(messages: Uint8Array, timeoutMs: number | undefined): void {
     const { conn, closed, unasked } = this.#backend;
-    // The connection reports its end only once, which may have happened already.
+    // The close event fires only once and may have fired already.
     if (closed) {
       this.onClose(undefined);
       return;
@@ -93,7 +95,7 @@ class RowReader implements ConnHandler {
     if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, clampDelay(timeoutMs));
     for (const bytes of unasked?.splice(0) ?? []) this.#decoder.add(bytes);
     conn.handler = this.#backend.ownQuery = this;
-    conn.resume(); // a client that read slowly may have left it paused
+    conn.resume(); // backpressure from a slow client may have paused it
     conn.send(messages);
   }
 
@@ -134,7 +136,7 @@ class RowReader implements ConnHandler {
     this.#backend.onClose();
   }
 
-  /** pgpool closes the connection. */
+  /** Called when pgpool closes the connection. */
   abandon(): void {
     this.#end(new ChannelClosed("connection closed"));
   }

@@ -1,7 +1,6 @@
 /**
- * The keys with which clients can cancel their statements, and the cancel requests to servers. A server
- * connection keeps its key while it serves several clients, so pgpool gives each client a key of its own,
- * which is invalid after the session, unless that has left a statement running.
+ * Cancel keys and cancel requests. A server connection's key outlives its clients, so each client
+ * gets a separate key. It is revoked at session end, or later if a statement is still running.
  */
 import { timingSafeEqual } from "node:crypto";
 import type { Log } from "../../core/base/ports.ts";
@@ -10,7 +9,7 @@ import type { Backend, BackendWorld } from "./backend.ts";
 /** The key in BackendKeyData and CancelRequest. */
 export type CancelKey = { readonly processId: number; readonly secretKey: Uint8Array };
 
-/** The key of a client. Processes of different servers may have the same id, and then form a list. */
+/** A linked list, because processes on different servers may have the same pid. */
 type Issued<Holder> = {
   readonly key: CancelKey;
   /** It is unset when the key is revoked, since a Map may keep deleted entries in memory (see changing_set.ts). */
@@ -23,7 +22,7 @@ export interface Cancellable {
   cancel(log: Log): Promise<void>;
 }
 
-/** How long a key stays valid for a client that has left during a statement. */
+/** How long a key stays valid after its client disconnects mid-statement. */
 const OUTLASTS_MS = 10_000;
 
 export class CancelKeys<Holder> {
@@ -35,8 +34,8 @@ export class CancelKeys<Holder> {
   }
 
   /**
-   * Makes a key with the process id of the server connection, and a random secret of the length for the
-   * client's protocol version.
+   * Creates a key with the given pid and a random secret of the length that the protocol version
+   * requires.
    */
   issue({ processId, secretKey }: Pick<Backend, "processId" | "secretKey">, to: Holder): CancelKey {
     const next = this.#issued.get(processId);
@@ -87,10 +86,7 @@ const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
 
 export const CANCEL_TIMEOUT_MS = 10_000;
 
-/**
- * Passes a client's cancel request on to a server that is answering the client. Resolves when the server has
- * received it, or could not be reached.
- */
+/** Forwards a cancel request. Resolves when the server has received it or is unreachable. */
 export async function cancelOn(
   backend: Backend | undefined,
   world: BackendWorld,
@@ -109,7 +105,7 @@ export async function cancelOn(
   }
 }
 
-/** The statements that a client has left running on these connections, which no other client will get. */
+/** Statements still running after their client disconnected. These connections are never reused. */
 export const leftRunning = (backends: readonly Backend[], world: BackendWorld): Cancellable => ({
   async cancel(log) {
     await Promise.all(backends.map((backend) => cancelOn(backend, world, log)));

@@ -1,6 +1,6 @@
 /**
- * pgpool's own connections to a node, for health checks, queries and promotions. Each has one time limit
- * for everything, in case the server accepts the connection and then does not answer.
+ * Internal connections for health checks, queries and promotion. One timeout covers the whole
+ * operation, because a server may accept a connection and then hang.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
@@ -36,7 +36,7 @@ export type ProbeWorld = {
   readonly log: Log;
 };
 
-/** The user of such a connection. */
+/** Credentials for an internal connection. */
 export type Asker = {
   readonly user: string;
   /** The value in pgpool.conf. If it is empty the password is in pool_passwd. */
@@ -49,7 +49,7 @@ export type Asker = {
 
 type Limit = { readonly limitMs: number; readonly signal: AbortSignal };
 
-/** Opens a connection, has `ask` use it, and closes it, all before `signal` and within `limitMs` (0 is no limit). */
+/** Calls `run` on a temporary connection, subject to `signal` and `timeoutMs` (0 disables it). */
 export async function withBackend<T>(
   world: ProbeWorld,
   node: NodeId,
@@ -76,7 +76,7 @@ export function isSerializableStandby(error: unknown): boolean {
   return routine === "GetSerializableTransactionSnapshot";
 }
 
-/** The same for any server, also for another pgpool. */
+/** Like `withBackend`, for any address, including another pgpool. */
 export async function withServer<T>(
   world: ProbeWorld,
   address: BackendAddress,
@@ -101,7 +101,7 @@ export async function withServer<T>(
     signal.addEventListener("abort", giveUp, { once: true });
     if (signal.aborted) giveUp();
     try {
-      // The time limit is for all of `ask`, not only for answers of the server.
+      // The timeout covers all of `run`, not only server responses.
       return await Promise.race([ask(backend), timeUp]);
     } catch (error) {
       throw signal.aborted ? signal.reason : error;
@@ -116,7 +116,6 @@ export async function withServer<T>(
   }
 }
 
-/** The node did not answer in time. */
 export class TooSlow extends Error {
   override name = "TooSlow";
 
@@ -166,13 +165,13 @@ function secretOf(world: ProbeWorld, { user, password, parameter }: Asker): Back
 export type Failing =
   /** The connection was refused: no server listens there. */
   | "refused"
-  /** The server works, and has refused the log-in for another reason. */
+  /** The server is healthy but rejected the login. */
   | "alive"
-  /** Nothing, because pgpool lacks a resource for the connection. */
+  /** Unknown, because of local resource exhaustion. */
   | "unseen"
   /**
-   * The server is starting, stopping or recovering, does not answer in time, cannot be reached, or violates
-   * the protocol.
+   * The server is starting, stopping, recovering or unreachable, timed out, or violated the
+   * protocol.
    */
   | "failing";
 
@@ -187,12 +186,12 @@ export function failingOf(error: unknown): Failing {
 }
 
 /**
- * The codes of a server that does not work: a broken connection, a lack of resources other than a configured limit, a
- * shutdown or start, and errors of the system, of the configuration file and of PostgreSQL itself.
+ * SQLSTATEs of an unhealthy server: connection failure, insufficient resources (except configured
+ * limits), shutdown or startup, and system, configuration file or internal errors.
  */
 const failingCodes = /^(?:08|53[0-2]|57P|58|F0|XX)/;
 
-/** Whether the error comes from a server that works, such as a wrong password or any error of a login trigger's code. */
+/** True for errors such as a wrong password or a failing login trigger. */
 const isWellEnough = ({ code }: BackendRefused): boolean =>
   code !== undefined && !failingCodes.test(code);
 
@@ -208,7 +207,7 @@ export function reasonOf(error: unknown): string {
   return detail ?? message ?? String(error);
 }
 
-/** Resolves after that time, or when `signal` is aborted. */
+/** Resolves early if `signal` is aborted. */
 export function pause(ms: number, signal: AbortSignal): Promise<void> {
   if (signal.aborted) return Promise.resolve();
   return new Promise((resolve) => {

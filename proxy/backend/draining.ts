@@ -1,6 +1,6 @@
 /**
- * Lets clients finish before nodes are taken away from them. Sessions see a node as detached at once, so no
- * new transaction begins there, but running statements and transactions can end.
+ * Drains nodes before they are detached. Sessions see the node as down at once, so no new
+ * transaction starts there, but running ones can finish.
  */
 
 import {
@@ -32,10 +32,9 @@ export function drainedView(state: ClusterState, draining: ReadonlySet<NodeId>):
 export const isDraining = ({ nodes }: ClusterState): boolean =>
   nodes.some((node) => node.isDraining === true && node.status === "down");
 
-/** The engine whose clients are to finish. */
 interface ServingEngine {
   readonly clients: {
-    /** `leave` returns false while the client still has something on this node. */
+    /** `leave` returns false while the client still uses the node. */
     readonly inSession: Iterable<{ leave(node: NodeId): boolean }>;
   };
   readonly slots: { shut(): void; open(): void };
@@ -65,7 +64,7 @@ export class Draining {
     return this.#told;
   }
 
-  /** What sessions see of this state, which is the latest. */
+  /** Stores the latest state and returns the sessions' view of it. */
   seen(told: ClusterState): ClusterState {
     this.#told = told;
     return drainedView(told, new Set([...this.#drains].flat()));
@@ -76,21 +75,20 @@ export class Draining {
     return this.#told.nodes.some((each) => each.id === node && isLive(each));
   }
 
-  /** Whether `quiesce` waits. */
   get mustAllLeave(): boolean {
     return this.#quietings > 0;
   }
 
   /**
-   * No new transaction begins on these nodes until `release`. Resolves when none runs there any more, after
-   * `timeoutMs`, or when one of them has become the primary, for which all writes would wait.
+   * Blocks new transactions on these nodes until `release`. Resolves when they are idle, on
+   * timeout, or when one is promoted, which would block all writes.
    */
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
     const engine = this.#engine;
     const primary = primaryOrMain(this.#told);
     const knowsWhoWrites = hasPrimary(this.#told) || replicates(this.#told);
     if (primary !== undefined && nodes.includes(primary) && !knowsWhoWrites) {
-      // Otherwise the next server would take writes while this one still does.
+      // Otherwise two servers would accept writes at once.
       return await this.quiesce(timeoutMs);
     }
     const own = [...nodes];
@@ -109,8 +107,8 @@ export class Draining {
   }
 
   /**
-   * Lets new clients wait until `release`. Resolves when all others have left, after `timeoutMs`, at a stop, or when
-   * `signal` aborts. Clients that are idle for longer than client_idle_limit_in_recovery are ended.
+   * Blocks new clients until `release`. Resolves when all others have disconnected, or on timeout,
+   * shutdown or abort. Terminates clients idle beyond client_idle_limit_in_recovery.
    */
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     const engine = this.#engine;
@@ -127,7 +125,7 @@ export class Draining {
     return { empty, doubt: () => Promise.resolve(undefined), release };
   }
 
-  /** Resolves to true as soon as `isEmpty`, and to false after `timeoutMs`, at a stop, or when `isInVain`. */
+  /** Resolves to true once `isEmpty`, or to false on timeout, shutdown or `shouldStop`. */
   async #until(
     isEmpty: () => boolean,
     timeoutMs: number,
@@ -135,7 +133,7 @@ export class Draining {
   ): Promise<boolean> {
     const engine = this.#engine;
     const until = engine.steadyClock() + timeoutMs;
-    // The old process of an upgrade has been closing all along, and waits.
+    // During an upgrade the old process is already closing, and must still wait.
     const wasClosing = engine.isClosing;
     while (!isEmpty()) {
       if (engine.isClosing !== wasClosing || engine.steadyClock() >= until || isInVain())

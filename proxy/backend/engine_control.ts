@@ -1,4 +1,4 @@
-/** What sessions tell the control plane about the servers, and ask of it. */
+/** The interface from sessions to the control plane. */
 
 import type { NodeId } from "../../core/base/state.ts";
 import type { OrderResult } from "../../core/cluster/control.ts";
@@ -6,20 +6,19 @@ import type { NodeHealth } from "../../core/cluster/health.ts";
 
 /** Implemented by the control plane (proxy/cluster/control_plane.ts). */
 export interface EngineControl {
-  /** The first connection of a node that was only configured so far. */
+  /** Reports the first connection to a configured node. */
   connected(node: NodeId): void;
-  /** A node did not answer: it should be detached. */
+  /** Requests detaching an unresponsive node. */
   suspect(node: NodeId, why: string): void;
-  /** A connection to a node has ended, and not by our doing. */
+  /** Reports an unexpected disconnect. */
   lost(node: NodeId, sign: LossSign, why: string): void;
   /**
-   * Nodes that gave other answers than the rest to a statement that all of them ran: what they hold
-   * is not what the others hold. Resolves when they are detached, or when that is refused, as for a
-   * node with DISALLOW_TO_FAILOVER; never rejects.
+   * Reports nodes whose response to a replicated statement differed, so their data has diverged.
+   * Resolves when they are detached or that is refused (DISALLOW_TO_FAILOVER). Never rejects.
    */
   disagreed(nodes: readonly NodeId[], why: string): Promise<OrderResult>;
   healthOf(node: NodeId): NodeHealth;
 }
 
-/** How a connection was lost: the server sent a FATAL error, closed without a word, or the network failed. */
+/** A FATAL error from the server, EOF, or a network error. */
 export type LossSign = "shutdown" | "eof" | "error";

@@ -1,4 +1,4 @@
-/** The messages with which a server ends a log-in, for a client that gets an open connection. */
+/** Encodes the messages that complete a client's login on an already open connection. */
 import { authenticationOk, backendKeyData, readyForQuery } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import type { Backend } from "./backend.ts";
@@ -9,7 +9,7 @@ const ready = readyForQuery("I");
 /** The type, the length and the process id of BackendKeyData, before the secret. */
 const KEY_HEADER_SIZE = 9;
 
-/** All messages after a log-in, in PostgreSQL's order, for one write. */
+/** In PostgreSQL's order, as one buffer. */
 export function greetingOf(main: Backend, key: CancelKey): Uint8Array {
   const { negotiated, parameterStatuses } = main;
   const notices = main.takeNotices();
@@ -22,7 +22,7 @@ export function greetingOf(main: Backend, key: CancelKey): Uint8Array {
   return Buffer.concat(parts);
 }
 
-/** The same without rare parts. Each log-in needs it, so it is written directly. */
+/** Fast path without notices or protocol negotiation. */
 function usualGreeting(statuses: Uint8Array, { processId, secretKey }: CancelKey): Uint8Array {
   const keyAt = welcome.length + statuses.length;
   const readyAt = keyAt + KEY_HEADER_SIZE + secretKey.length;

@@ -1,4 +1,4 @@
-/** Asks the nodes which of their processes wait, on connections of its own, since those of the sessions are busy. */
+/** Queries lock waits on separate connections, because the sessions' connections are busy. */
 import type { NodeId } from "../../core/base/state.ts";
 import type { LockWait } from "../../core/routing/deadlocks.ts";
 import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
@@ -9,13 +9,17 @@ import { within } from "./server_questions.ts";
 const ANSWER_WITHIN_MS = 5000;
 
 /**
- * Every user may ask this. All blockers of a queue of 1,000 processes would be half a million rows, so only the first
- * ones are read. When those are in no deadlock, they finish, and a later search reads the next ones.
+ * Needs no privilege. Reads only the first blockers, since a queue of 1,000 processes would yield
+ * half a million rows. If those are not deadlocked they finish, and a later search sees the next
+ * ones.
  */
 const lockWaitsSql = `SELECT pid, pg_catalog.unnest((pg_catalog.pg_blocking_pids(pid))[1:16])
   FROM pg_catalog.pg_locks WHERE NOT granted`;
 
-/** A user sees the waits of its own processes. pg_safe_snapshot_blocking_pids() may overlook them behind an earlier transaction. */
+/**
+ * A user can see the waits of its own processes. pg_safe_snapshot_blocking_pids() may miss them
+ * after an earlier transaction.
+ */
 const safeSnapshotWaitsSql = `SELECT pid FROM pg_catalog.pg_stat_activity
   WHERE wait_event OPERATOR(pg_catalog.=) 'SafeSnapshot'`;
 

@@ -1,4 +1,4 @@
-/** The statements of `reset_query_list`, which make a connection fit for its next client. */
+/** The statements of `reset_query_list`, run before a connection is reused. */
 import type { Config } from "../../core/config/schema.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 
@@ -6,7 +6,6 @@ export class ResetQueries {
   readonly texts: readonly string[];
   /** One Query for each. */
   readonly messages: Uint8Array;
-  /** Whether they remove temporary tables. */
   readonly dropsTemporaries: boolean;
 
   constructor(texts: readonly string[]) {
@@ -17,7 +16,7 @@ export class ResetQueries {
 }
 
 type Resets = { readonly idle: ResetQueries; readonly inTransaction: ResetQueries };
-/** By configuration, since nearly every client needs them when it leaves. */
+/** Cached because nearly every disconnect needs them. */
 const known = new WeakMap<Config, Resets>();
 
 /** ABORT is for connections with an open transaction. */

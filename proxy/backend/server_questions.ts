@@ -1,9 +1,9 @@
 /**
- * Asks servers whether they take connections, and since when they run. Many sessions may want to know the
- * same at once, for example when a server has closed all its connections. They get the same answer.
+ * Probes whether servers accept connections and when they started. Concurrent callers share one
+ * probe, as when a server has closed all its connections.
  *
- * A server says the same when it shuts down as when an administrator terminates one session. If it takes
- * connections again before pgpool asks, only its start tells which it was.
+ * A shutdown and pg_terminate_backend() send the same error. After a quick restart only the start
+ * time distinguishes them.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
@@ -13,9 +13,8 @@ import { takesConnections } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
 
 const PROBE_TIMEOUT_MS = 5000;
-/** How long a server may take to say when it was started. */
 const START_WITHIN_MS = 5000;
-/** A startup packet to find out whether a server answers. Any answer will do. */
+/** Any response to this packet shows that the server is reachable. */
 const anyStartup = encodeFrontend({
   kind: "StartupMessage",
   major: 3,
@@ -23,7 +22,7 @@ const anyStartup = encodeFrontend({
   parameters: new Map([["user", "pgpool"]]),
 });
 
-/** Asks a question on a connection to this node, which the function provides. */
+/** Provides a connection to the node and runs `query` on it. */
 export type AskOn = (
   signal: AbortSignal,
   question: (backend: Backend) => Promise<number>,
@@ -50,7 +49,7 @@ export class ServerQuestions {
     );
   }
 
-  /** Whether the server was started after this time. False when it does not say. */
+  /** False if the start time is unavailable. */
   async isStartedSince(time: number, node: NodeId, askOn: AskOn): Promise<boolean> {
     const ask = () => within(START_WITHIN_MS, (signal) => askOn(signal, startOf));
     try {
@@ -61,7 +60,7 @@ export class ServerQuestions {
   }
 }
 
-/** The answer to the question that is under way for this node, or else to a new one. */
+/** Joins the node's in-flight probe, or starts one. */
 function askedOnce<T>(
   underWay: Map<NodeId, Promise<T>>,
   node: NodeId,
@@ -78,10 +77,7 @@ function askedOnce<T>(
 const hasRunForSeconds = `SELECT extract(epoch FROM
   pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.pg_postmaster_start_time())`;
 
-/**
- * When the server of this connection was started, as a time of `performance.now()`. A slow answer makes it
- * earlier, but never later than it was.
- */
+/** The server's start time as a `performance.now()` timestamp. Latency can only make it earlier. */
 export async function startOf(backend: Backend): Promise<number> {
   const askedAt = performance.now();
   const [row] = await queryRows(backend, hasRunForSeconds, START_WITHIN_MS);
@@ -93,7 +89,7 @@ export async function takesWrites(backend: Backend, limitMs?: number): Promise<b
   return row?.[0] === "f";
 }
 
-/** Limits the time of some work, which must end when its signal is aborted. */
+/** `work` must stop when its signal is aborted. */
 export async function within<T>(
   limitMs: number,
   work: (signal: AbortSignal) => Promise<T>,

@@ -1,7 +1,7 @@
 /**
- * The queries of the query cache to the servers' catalogs, and the meaning of their results. All are sent
- * together as one SELECT with one row, on the session's own connection. As in relcache.ts all names and
- * operators have their schema, and no name causes an error.
+ * Catalog lookups of the query cache and their result parsers. Lookups are batched in a one-row
+ * SELECT on the session's connection. As in relcache.ts, names and operators are schema-qualified,
+ * and no name causes an error.
  */
 
 import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
@@ -28,11 +28,11 @@ import { ddlNamesSql } from "./ddl_functions.ts";
 export type CacheQuestion =
   /** The user and the settings of the session, on the node for the read. */
   | { readonly kind: "settings" }
-  /** Facts about the whole database. */
+  /** Database-wide metadata. */
   | { readonly kind: "database" }
   | { readonly kind: "relation"; readonly relation: RelationName }
   | { readonly kind: "function"; readonly function: FunctionName }
-  /** Whether the session may read pg_proc, as the questions about the database and its functions do. */
+  /** Whether the session can read pg_proc, which database and function lookups need. */
   | { readonly kind: "catalog_access" }
   /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
   | { readonly kind: "position" }
@@ -64,7 +64,7 @@ export type FunctionNature =
    * The result depends only on the arguments, and the function runs no user's code that could read tables.
    */
   | "plain"
-  /** The result may change, but it is a function of PostgreSQL that changes nothing. */
+  /** A read-only built-in function whose result may change. */
   | "reads"
   /** A user's function that is not volatile, but may change settings. */
   | "runs"
@@ -88,13 +88,13 @@ export type DatabaseAnswer = {
   readonly ddlNames?: readonly string[];
 };
 
-// ---------------------------------------------------------------- answers
+// ---------------------------------------------------------------- results
 
 /** Must be applied to each column first: see `inAnyEncoding`. */
 export const decodedAnswer = (column: string | null | undefined): string | null | undefined =>
   fromHex(column) ?? column;
 
-/** Those of `pids` that the answer to the question for processes lacks. */
+/** The `pids` missing from the result of a `processes` lookup. */
 export function endedProcesses(
   pids: readonly number[],
   answer: string | null | undefined,
@@ -104,7 +104,7 @@ export function endedProcesses(
   return pids.filter((pid) => !running.includes(pid));
 }
 
-/** Undefined when the answer is invalid. Then nothing is cached. */
+/** Undefined for an invalid result, in which case nothing is cached. */
 export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
   const value = parsed(json);
   if (typeof value !== "object" || value === null) return undefined;
@@ -121,7 +121,7 @@ export function databaseAnswer(json: string | null | undefined): DatabaseAnswer 
     ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
   };
   for (const [code, tables] of codesOf(triggers)) {
-    // An operator or a cast in the code may be a user's.
+    // The code may use a user-defined operator or cast.
     const written = odd ? undefined : tablesWrittenBy(code);
     if (written === undefined) answer.wild.push(...tables);
     else for (const name of written) for (const table of tables) answer.follows.push([table, name]);
@@ -149,7 +149,7 @@ function pairsOf(value: unknown): readonly (readonly [string, string])[] {
   });
 }
 
-/** The code of triggers, each with the tables that it is for. */
+/** Each trigger source with its tables. */
 function codesOf(value: unknown): readonly (readonly [string, readonly string[]])[] {
   if (!Array.isArray(value)) return [];
   return value.flatMap((item): [string, readonly string[]][] => {
@@ -159,8 +159,8 @@ function codesOf(value: unknown): readonly (readonly [string, readonly string[]]
 }
 
 /**
- * Reads the answer: letters, a blank, and the names as JSON. Without an answer, or with names that cannot be
- * compared, no result is kept.
+ * Parses flags, a space, and a JSON array of names. A missing result or incomparable names make the
+ * relation uncacheable.
  */
 export function relationNature(answer: string | null | undefined): RelationNature {
   const [letters = "", ...rest] = (answer ?? "").split(" ");
@@ -176,7 +176,7 @@ export function relationNature(answer: string | null | undefined): RelationNatur
   };
 }
 
-/** `factsOf` returns the facts about the body of an immutable SQL function, to find out what it reads. */
+/** `analyze` determines what the body of an immutable SQL function reads. */
 export function functionNature(
   answer: string | null | undefined,
   factsOf: (sql: string) => StatementFacts,
@@ -190,7 +190,7 @@ export function functionNature(
   return answer === "r" ? "reads" : "writes";
 }
 
-/** For a body in SQL-standard form the answer has the function's whole definition. */
+/** For an SQL-standard body the lookup returns the whole definition. */
 function bodyOf(source: string): string {
   const [, returned, block] =
     /^CREATE OR REPLACE FUNCTION .*?\n(?:RETURN (.*)|BEGIN ATOMIC\n(.*)\nEND)\s*$/s.exec(source) ??
@@ -208,13 +208,13 @@ export function settingsKey(answer: string | null | undefined): string | undefin
   return encoding === "UTF8" && key !== undefined && key.length > 0 ? key : undefined;
 }
 
-/** Whether the question about the database is likely to succeed with these settings. */
+/** Whether the database lookup is likely to succeed with these settings. */
 export const mayReadDatabase = (answer: string | null | undefined): boolean =>
   answer?.split(" ")[2] !== "f";
 
 // ---------------------------------------------------------------- SQL
 
-/** The SELECT with a column for each question, in order. */
+/** A SELECT with one column per lookup, in order. */
 export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): string {
   const columns = questions.map(expressionOf);
   const answers = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
@@ -225,7 +225,10 @@ export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): 
   return withNamesFor(encoding, sql);
 }
 
-/** The client's encoding may lack a letter of the answer, which other clients use too. So it comes as UTF-8 in hex digits. */
+/**
+ * Returns hex-encoded UTF-8, since results are shared and the client encoding may lack some
+ * characters.
+ */
 const inAnyEncoding = (expression: string): string =>
   inHexIf("OPERATOR(pg_catalog.<>) ALL ('{SQL_ASCII,MULE_INTERNAL}')", expression);
 
@@ -259,7 +262,7 @@ function expressionOf(question: CacheQuestion): string {
   }
 }
 
-/** Settings that have no influence on results, such as time limits. */
+/** Settings that do not affect results, such as timeouts. */
 const unheeded = [
   ...["application_name", "client_min_messages", "statement_timeout", "lock_timeout"],
   ...["idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"],
@@ -273,7 +276,7 @@ const databaseCatalogs =
     " ",
   );
 
-/** The session has the rights for `databaseSql`, and whole seconds of time. */
+/** The session has the privileges for `databaseSql`, and statement_timeout is in whole seconds. */
 const mayReadDatabaseSql = [
   ...databaseCatalogs.map(
     (name) => `pg_catalog.has_table_privilege('pg_catalog.pg_${name}', 'SELECT')`,
@@ -292,7 +295,7 @@ const settingsSql =
   `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${unheeded.join()}}'::pg_catalog.text[]))`;
 
 const FIRST_USER_OID = "16384";
-/** The length of a trigger's code in characters. The effects of a longer one are unknown. */
+/** In characters. Longer trigger sources are not analyzed. */
 const CODE_MAX = "10000";
 const ofUser = (alias: string): string =>
   `${alias}.oid OPERATOR(pg_catalog.>=) ${FIRST_USER_OID}::pg_catalog.oid`;
@@ -300,7 +303,7 @@ const ofUser = (alias: string): string =>
 const compiled = (alias: string): string =>
   `${alias}.prolang ${EQUALS} ANY ('{12,13}'::pg_catalog.oid[])`;
 
-/** Whether it is an aggregate with such functions. */
+/** Whether it is an aggregate with a support function that matches the condition. */
 const runs = (alias: string, what = ""): string =>
   "EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS f WHERE f.oid OPERATOR(pg_catalog.=) ANY ((SELECT " +
   "ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[] " +
@@ -323,13 +326,13 @@ const relationsOfUsers =
   `n.oid ${EQUALS} c.relnamespace AND n.nspname OPERATOR(pg_catalog.<>) ALL ` +
   "('{pg_catalog,information_schema,pg_toast}'::pg_catalog.name[])";
 
-/** pg_depend has only users' functions, and not those of PostgreSQL. */
+/** pg_depend omits built-in functions. */
 const callsFunction = (catalog: string, owner: string): string =>
   `EXISTS (SELECT 1 FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_depend AS d ` +
   `ON d.classid ${EQUALS} ${catalogOid(catalog)} AND d.objid ${EQUALS} x.oid ` +
   `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid)`;
 
-/** Triggers whose code can be read: functions in PL/pgSQL, with no other of a user's in the condition. */
+/** Analyzable triggers: PL/pgSQL, with no user function in the WHEN condition. */
 const readableTrigger =
   `(EXISTS (SELECT 1 FROM pg_catalog.pg_language AS l WHERE l.oid ${EQUALS} p.prolang ` +
   `AND l.lanname ${EQUALS} 'plpgsql') ` +
@@ -338,7 +341,7 @@ const readableTrigger =
   `AND d.objid ${EQUALS} t.oid AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} ` +
   "AND d.refobjid OPERATOR(pg_catalog.<>) t.tgfoid))";
 
-/** One function may be the trigger of all tables, so its code comes once. */
+/** Grouped by source, since one function may serve all tables. */
 const triggersSql =
   "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(known.code, known.tables)) FROM (SELECT " +
   "p.prosrc AS code, pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) AS tables " +
@@ -357,8 +360,8 @@ const wildSql =
   `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
 
 /**
- * The numbers are the OIDs of record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. With an OR in the
- * place of the UNION the server would compare each function with each relation when these do not fit in work_mem.
+ * The OIDs are record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. OR
+ * instead of UNION would be quadratic once the relations exceed work_mem.
  */
 const rowFunctionsSql =
   "SELECT pg_catalog.json_agg(DISTINCT p.proname::pg_catalog.text) FROM pg_catalog.pg_proc AS p " +
@@ -401,7 +404,7 @@ function relationSql({ schema, name }: RelationName): string {
   return (
     `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${belowSql(name, schema)}, ` +
     "whole AS (SELECT b.relkind, b.relpersistence, c.relname, n.nspname, " +
-    // pg_settings does not have the application's own settings, such as the user of a web application.
+    // pg_settings omits custom settings, such as a web application's user id.
     `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
     `(c.relkind ${EQUALS} 'v' AND ${callsFunction("pg_rewrite", "ev_class")}) AS calls ` +
     `FROM below AS b, ${indexLookup("pg_class", "oid", "b.oid")} AS c, ` +

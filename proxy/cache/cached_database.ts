@@ -1,4 +1,4 @@
-/** The facts about one database for the query cache: its catalogs, and the versions of its tables. */
+/** Per-database query cache state: catalog metadata and table versions. */
 
 import type { CacheFacts, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
@@ -9,7 +9,7 @@ import { Dependency, type ResultSpace } from "./result_store.ts";
 /** The tables on which a statement's result depends, or "never" if it cannot be cached. */
 export type Verdict = Reads | "never";
 
-/** By the facts of a statement, which are the same for all of its shape. */
+/** Keyed by analysis, which is shared per normalized query. */
 type Verdicts = {
   readonly [H in CacheHint]: WeakMap<StatementFacts, Verdict>;
 };
@@ -20,13 +20,13 @@ const newVerdicts = (): Verdicts => ({
   no: new WeakMap(),
 });
 
-/** The known facts about the catalogs of a database since the last change of definitions. */
+/** Catalog metadata cached since the last DDL. */
 export class DatabaseCatalog {
-  /** Whether users have replaced operators, casts or functions of PostgreSQL, which could do anything. */
+  /** User-defined operators, casts or overloads of built-in functions may do anything. */
   readonly isOdd: boolean;
-  /** Then the catalogs are to be asked anew, by the clock of the query cache. */
+  /** On the query cache's clock. */
   renewAt = Number.POSITIVE_INFINITY;
-  /** It tells whether a later answer says the same. */
+  /** Detects whether a refresh changed anything. */
   readonly #answer: string;
   /** Functions that run DDL, and tables with such a trigger. */
   readonly ddlNames: ReadonlySet<string>;
@@ -59,7 +59,7 @@ export class DatabaseCatalog {
     return fieldNames.some((name) => this.#rowFunctions.has(name));
   }
 
-  /** The results for statements of which all facts are known. */
+  /** Decisions for statements whose metadata is fully cached. */
   get verdicts(): Verdicts {
     return this.#verdicts;
   }
@@ -69,8 +69,8 @@ export class DatabaseCatalog {
   }
 
   /**
-   * All tables whose rows may change with a write to these: partitions and parents, and tables with foreign
-   * keys that act. "unknown" when users' code runs, or rows are stored elsewhere.
+   * Tables that a write to these may change: partitions, parents and targets of referential
+   * actions. "unknown" if user code runs or rows are stored elsewhere.
    */
   writtenWith(names: readonly string[]): readonly string[] | "unknown" {
     const [only] = names;
@@ -87,7 +87,7 @@ export class DatabaseCatalog {
   }
 }
 
-/** A server may return the same facts in another order. */
+/** Sorted, since the server's row order varies. */
 const sortedText = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: DatabaseAnswer): string =>
   JSON.stringify([
     odd,
@@ -133,9 +133,9 @@ export class CachedDatabase extends Versioned {
   readonly name: string;
   readonly tables = new Map<string, Versioned>();
   readonly spaces = new Map<string, ResultSpace>();
-  /** The facts about its catalogs. They are removed after each change of definitions. */
+  /** Cleared after DDL. */
   catalog: DatabaseCatalog | undefined;
-  /** The number of changes of definitions. Answers from before the last one are ignored. */
+  /** Incremented on DDL. Lookup results from earlier generations are ignored. */
   generation = 0;
   /** Functions called and tables written while `catalog` was missing. A running catalog query may predate their DDL. */
   readonly uncheckedNames = new Set<string>();
@@ -157,7 +157,7 @@ export class CachedDatabase extends Versioned {
   }
 }
 
-/** The dependencies of a read, which are the same for all statements of one shape. */
+/** The dependencies of a read, shared per normalized query. */
 export type Reads = {
   readonly database: CachedDatabase;
   readonly tables: readonly Versioned[];

@@ -1,13 +1,16 @@
 /**
- * Whether a session may read pg_proc and the catalogs of relations. A query that names a catalog fails without that privilege,
- * whichever branch it takes, and so does the client's transaction. So the privileges are asked first, once for a database in which
- * all users have them.
+ * Tracks whether a session can read pg_proc and the relation catalogs. Without the privilege, any
+ * query that names a catalog fails and aborts the client's transaction. So privileges are checked
+ * first, once per database if PUBLIC has them.
  */
 import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import type { DatabaseFacts } from "./database_facts.ts";
 
-/** All users have the privileges; the present role has them; it lacks only pg_proc or pg_get_functiondef(); it lacks one of `relationCatalogs`. */
+/**
+ * In order: PUBLIC has access; the current role has; it lacks only pg_proc or pg_get_functiondef();
+ * it lacks one of `relationCatalogs`.
+ */
 export const accessAnswers = {
   all: "@a",
   own: "@o",
@@ -15,7 +18,7 @@ export const accessAnswers = {
   withoutRelations: "@n",
 } as const;
 
-/** Questions about functions need these too. */
+/** Function lookups need these too. */
 const relationCatalogs = ["pg_class", "pg_namespace", "pg_depend", "pg_rewrite", "pg_inherits"];
 
 const areGranted = (role: string, catalogs: readonly string[]): string =>
@@ -33,7 +36,7 @@ export const catalogAccessSql =
 
 export class CatalogAccess {
   readonly #database: DatabaseFacts;
-  /** One of `accessAnswers`, for the session's present role. */
+  /** One of `accessCodes`, for the current role. */
   #own: string | undefined;
   /** The transaction has changed the role, which its end may undo. */
   #hasChangedRole = false;
@@ -44,20 +47,20 @@ export class CatalogAccess {
     this.#database = database;
   }
 
-  /** Undefined when `catalogAccessSql` must be asked. */
+  /** Undefined if `catalogAccessSql` must run first. */
   get isGranted(): boolean | undefined {
     if (this.isSuspended) return false;
     if (this.#database.allReadCatalogs) return true;
     return this.#own === undefined ? undefined : this.#own === accessAnswers.own;
   }
 
-  /** Whether it is known that the session cannot ask about relations. */
+  /** Whether relation lookups are known to be unavailable. */
   get lacksRelations(): boolean {
     if (this.isSuspended) return true;
     return this.#own === accessAnswers.withoutRelations && !this.#database.allReadCatalogs;
   }
 
-  /** Returns false when the code is no value of `catalogAccessSql`. */
+  /** Returns false if the code is not a `catalogAccessSql` result. */
   note(code: string | null | undefined): boolean {
     if (!code?.startsWith("@")) return false;
     this.#database.allReadCatalogs = code === accessAnswers.all;
@@ -65,7 +68,7 @@ export class CatalogAccess {
     return true;
   }
 
-  /** A statement has changed these settings. Another role may have other privileges. */
+  /** A new role may have different privileges. */
   noteChanges(changes: readonly SettingChange[]): void {
     if (!changes.some(mayBeRole)) return;
     this.#own = undefined;
@@ -77,7 +80,7 @@ export class CatalogAccess {
     this.#hasChangedRole = false;
   }
 
-  /** A question has failed, perhaps because the privilege was revoked or the role has changed. */
+  /** Call after a failed lookup: the privilege may have been revoked or the role changed. */
   doubt(): void {
     this.#database.allReadCatalogs = false;
     this.#own = undefined;

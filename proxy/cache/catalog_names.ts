@@ -1,6 +1,6 @@
 /**
- * Parts of SQL queries that find relations and functions by name. All names and operators have their
- * schema, so that users' objects cannot replace them.
+ * SQL fragments that find relations and functions by name. Schema-qualified, so that user objects
+ * cannot shadow anything.
  */
 import type { FunctionName } from "../../core/sql/syntax/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/syntax/quoting.ts";

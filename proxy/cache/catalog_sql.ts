@@ -17,24 +17,24 @@ const VOLATILE = "v";
 const SEQUENCE = "q";
 export const PRESENT = "e";
 export const ABSENT = "-";
-/** These answer the quick question about a temporary table: the session has no temporary objects, or has some. */
+/** Results of the quick check for any temporary objects. */
 export const NO_TEMPORARIES = "n";
 export const SOME_TEMPORARIES = "?";
-/** The quick question for an earlier name in the same row has the answer. */
+/** Same result as the earlier quick check in this row. */
 export const AS_BEFORE = "=";
-/** The answer to the question for a version begins with this. */
+/** Prefix of a version lookup result. */
 export const ONLY_VERSION = "!";
 
 /**
- * The question for a table's version may take the place of the one for its columns, and that for a privilege the place of
- * any that reads pg_proc. Without the privilege a relation is asked without its functions.
+ * A version lookup may replace a columns lookup, and a privilege check any lookup that reads
+ * pg_proc. Without the privilege, relations are looked up without their functions.
  */
 export type SentQuestion =
   | CatalogQuestion
   | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
   | { readonly kind: "catalog_access" };
 
-/** The answer for a relation is a code with a letter for each property. */
+/** The code has one flag character per property. */
 export function relationAnswer(code: string): RelationAnswer {
   return {
     systemCatalog: code.includes(SYSTEM),
@@ -44,17 +44,17 @@ export function relationAnswer(code: string): RelationAnswer {
   };
 }
 
-/** What pgpool assumes of a relation when the user may not read the catalogs. */
+/** Assumed when the user cannot read the catalogs. */
 export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isUnreadable: true };
 
 /**
- * The SQL that answers these questions in one row. All names and operators have their schema, so that
- * users' objects cannot replace them. It works with PostgreSQL 9.6 and later, and no name causes an error.
+ * Runs these lookups in one row. Schema-qualified, so that user objects cannot shadow anything.
+ * Works on PostgreSQL 9.6 and later, and no name causes an error.
  *
- * The SELECT takes the transaction's snapshot, and SET TRANSACTION can only come before that. The client's
- * statement, for which this query is needed, takes the snapshot too. `mayLook` says whether it does.
+ * A SELECT takes the snapshot, after which SET TRANSACTION fails. `mayTakeSnapshot`: the client's
+ * statement would take it anyway.
  *
- * `isQuick`: in place of each temporary table the query asks once for any, which takes a tenth of the time.
+ * `isQuick`: check once for any temporary object instead of per name, which is ten times faster.
  */
 export function catalogSql(
   questions: readonly SentQuestion[],
@@ -114,8 +114,8 @@ function expressionOf(question: SentQuestion, encoding: string): string {
 }
 
 /**
- * Whether a row of `below` is a user's view that reads one of PostgreSQL's, such as those of the statistics. pg_depend lacks
- * the uses of its tables, whose rows a standby has too.
+ * Matches a user view over a system view, such as the statistics views. pg_depend omits system
+ * tables, but standbys have their rows too.
  */
 const readsSystemView =
   `below.relkind ${EQUALS} 'v' AND below.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid AND EXISTS (SELECT 1 ` +
@@ -155,8 +155,8 @@ export function belowSql(name: string, schema: string | undefined): string {
 }
 
 /**
- * The functions in a view are found in its stored parse tree, which has their OIDs, because pg_depend does
- * not have PostgreSQL's own functions.
+ * Extracts function OIDs from the view's stored parse tree, because pg_depend omits built-in
+ * functions.
  */
 const volatileBelow =
   "FROM (SELECT pg_catalog.regexp_matches(r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') " +

@@ -1,15 +1,15 @@
-/** What the relation cache holds about one database. */
+/** Per-database entries of the relation cache. */
 
 import type { ColumnsAnswer, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
 import { TwoGenerations } from "../util/two_generations.ts";
 
-/** Limits the names of prepared transactions, which stay when the transactions end on another engine. */
+/** Bounds the GIDs left over when prepared transactions end on another engine. */
 const HARMLESS_MAX = 4096;
 
 export type Entry<T> = { readonly value: T; readonly expiresAt: number };
 
-/** The facts about one database. `generation` counts how often they were removed. */
+/** `generation` is incremented on each invalidation. */
 export class DatabaseFacts {
   readonly relations: TwoGenerations<Entry<RelationAnswer>>;
   readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
@@ -23,13 +23,13 @@ export class DatabaseFacts {
   readonly uncheckedCalls: TwoGenerations<true>;
   readonly name: string;
   generation = 0;
-  /** PUBLIC may read the catalogs of catalog_access.ts. This stays when the other facts are removed. */
+  /** PUBLIC can read the catalogs in catalog_access.ts. Survives invalidation. */
   allReadCatalogs = false;
-  /** Whether the main node checks deferred keys in front of a commit (deferred_keys.ts). */
+  /** Whether the main node checks deferred keys before commit (deferred_keys.ts). */
   hasDeferredKeys: Entry<boolean> | undefined;
   /**
-   * The names of prepared transactions that are known to have changed no definitions. They are removed with
-   * the facts, since a transaction that does change some may have got such a name on another engine.
+   * Prepared transactions that ran no DDL. Cleared on invalidation, since a DDL transaction on
+   * another engine may have reused a GID.
    */
   #harmless: Set<string> | undefined;
 
@@ -47,26 +47,25 @@ export class DatabaseFacts {
     this.#clear();
   }
 
-  /** For the facts of one session: removes them when the common ones were removed. */
+  /** Clears a session's private entries if the shared ones were invalidated. */
   follow(generation: number): void {
     if (this.generation === generation) return;
     this.generation = generation;
     this.#clear();
   }
 
-  /** A transaction that has changed no definitions was prepared under this name. */
   noteHarmless(gid: string): void {
     this.#harmless ??= new Set();
     if (this.#harmless.size >= HARMLESS_MAX) this.#harmless.clear();
     this.#harmless.add(gid);
   }
 
-  /** The prepared transaction has ended. Returns whether it is known to have changed no definitions. */
+  /** Call when the prepared transaction ends. Returns whether it is known to be free of DDL. */
   takeHarmless(gid: string): boolean {
     return this.#harmless?.delete(gid) === true;
   }
 
-  /** Runs a task that removes the facts for a reason that tells nothing about other prepared transactions. */
+  /** Runs an invalidation that is unrelated to other prepared transactions. */
   keepingHarmless(task: () => void): void {
     const harmless = this.#harmless;
     task();

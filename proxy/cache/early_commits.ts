@@ -1,18 +1,14 @@
 /**
- * A standby may show a commit before the primary, because the primary waits for its synchronous standbys
- * before the commit becomes visible. What a session has read on a standby must also be visible to it on the
- * primary. So its next statement for the primary waits until the writers of those tables have got their
- * answers.
+ * A commit can be visible on a synchronous standby before it is on the primary, which waits for
+ * that standby. To keep reads monotonic, a session's next statement on the primary waits for
+ * pending commits to the tables that it read.
  */
 
 import type { Clock } from "../../core/base/ports.ts";
 import type { Reads } from "./cached_database.ts";
 import type { Flux, TableVersions } from "./table_versions.ts";
 
-/**
- * The longest wait in milliseconds. A writer without an answer after that probably waits for a lock, and
- * not for its commit.
- */
+/** A writer still pending after this is probably waiting for a lock, not committing. */
 const WAIT_MS = 200;
 const LOOK_AGAIN_MS = 1;
 
@@ -34,7 +30,7 @@ export class EarlyCommits {
     if (this.#reading.at(-1) !== reads) this.#reading.push(reads);
   }
 
-  /** The session has the answers to all its statements. */
+  /** Called when no responses are pending. */
   answered(): void {
     if (this.#reading.length === 0) return;
     if (!this.#versions.isQuiet) {
@@ -46,12 +42,12 @@ export class EarlyCommits {
     this.#reading.length = 0;
   }
 
-  /** Whether the primary may not show yet what the session has read. */
+  /** Whether data that the session has read may not be visible on the primary yet. */
   get arePending(): boolean {
     return this.#writers.length > 0 && this.#writers.some(({ isOver }) => !isOver);
   }
 
-  /** Calls `then` when the primary shows it, or after the longest wait. */
+  /** Calls `callback` once it is visible, or on timeout. */
   whenShown(then: () => void): void {
     const end = this.#clock() + WAIT_MS;
     const look = () => {

@@ -1,7 +1,7 @@
 /**
- * `read_consistency`: decides whether a standby has all changes that a read must see. The last change of
- * each table is known as in the query cache (table_versions.ts), and the replay position of a standby by
- * WAL positions (standby_progress.ts). If something is unknown, the read goes to the primary.
+ * `read_consistency`: decides whether a standby has replayed all changes that a read must see, from
+ * table versions (table_versions.ts) and WAL positions (standby_progress.ts). If either is unknown,
+ * the read goes to the primary.
  */
 
 import type { NodeId } from "../../core/base/state.ts";
@@ -25,13 +25,13 @@ export class FreshReads implements Freshness {
   readonly #scope: "session" | "global";
   readonly #session: ReadingSession;
   readonly #early: EarlyCommits;
-  /** Whether a query of pgpool has taken the transaction's snapshot on a standby. */
+  /** An internal query has taken the transaction's snapshot on a standby. */
   #hasSnapshot = false;
-  /** The number of rounds of queries for the present decision. */
+  /** Lookup rounds for the current routing decision. */
   #rounds = 0;
-  /** The tables whose changes were missing on the last node in `of`. Another standby may have them. */
+  /** Tables that were stale on the last node checked. Another standby may be current. */
   #lacking: Dependencies | undefined;
-  /** The number of the last change that this session may have seen. */
+  /** The latest version that this session may have seen. */
   #seen = 0;
   /** The standby of the last read, and its time as a serial number of `StandbyProgress`. */
   #reader: ServerKey | undefined;
@@ -61,9 +61,9 @@ export class FreshReads implements Freshness {
 
   #look(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
     const own = this.#session.uncommitted();
-    // The transaction has changed definitions, which may be undone.
+    // The transaction has uncommitted DDL.
     if (own.kind === "database" || own.kind === "all") return "missing";
-    // The snapshot that the transaction takes now is for all of its reads.
+    // The snapshot taken now serves all reads of the transaction.
     const reads = this.#session.keepsSnapshot() ? "anything" : this.#dependenciesOf(facts);
     if (isQuestions(reads)) return { questions: reads, node: undefined };
     if (reads !== "anything" && reads.tables.length === 0 && facts?.reachesUnnamed === "nothing")
@@ -139,7 +139,7 @@ export class FreshReads implements Freshness {
     this.#hasSnapshot = false;
   }
 
-  /** The session has the answers to all its statements. */
+  /** Called when no responses are pending. */
   answered(): void {
     this.#early.answered();
   }
@@ -152,7 +152,6 @@ export class FreshReads implements Freshness {
     this.#early.whenShown(then);
   }
 
-  /** The session has got an answer from the primary. */
   sawPrimary(): void {
     this.#seen = this.#latest;
   }
@@ -172,7 +171,7 @@ export class FreshReads implements Freshness {
     return this.#reader === undefined || isSame ? this.#seen : this.#latest;
   }
 
-  /** The last change that the node must have; undefined while one is being committed. */
+  /** The version that the node must have replayed; undefined during a pending commit. */
   #needed(reads: Dependencies, node: NodeId): number | undefined {
     const { versions } = this.#cache;
     // The standby may show the change before the primary does.
@@ -182,7 +181,7 @@ export class FreshReads implements Freshness {
     return this.#scope === "session" ? Math.min(changedAt, this.#seenBefore(node)) : changedAt;
   }
 
-  /** The tables that a statement reads, or the questions that must be asked first. */
+  /** The statement's read set, or the lookups needed to determine it. */
   #dependenciesOf(facts: StatementFacts | undefined): Dependencies | readonly CacheQuestion[] {
     const { catalog } = this.#database;
     const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
@@ -225,12 +224,12 @@ const isQuestions = (
 ): reads is readonly CacheQuestion[] => Array.isArray(reads);
 
 /**
- * The most rounds of queries. Then the read goes to the primary: definitions may change faster than they
- * are read, or a statement has more names than the cache.
+ * After this many rounds the read goes to the primary: DDL may outpace the lookups, or the
+ * statement has more names than the cache holds.
  */
 const ROUNDS_MAX = 10;
 
-/** The most facts in one query, in which each is a column. */
+/** Per query; each lookup is a column. */
 const QUESTIONS_MAX = 500;
 
 /**
@@ -254,7 +253,7 @@ function namesRead(facts: StatementFacts, catalog: DatabaseCatalog): readonly st
   return [...names];
 }
 
-/** PostgreSQL's functions that run a query, or return facts about tables and sequences. */
+/** Built-in functions that run a query or inspect tables and sequences. */
 const looksAtTables = ({ name }: FunctionName): boolean =>
   /^(?:pg_|lo_|has_|ts_stat|ts_rewrite|txid_|query_to_|cursor_to_|table_to_|schema_to_|database_to_|currval|lastval)/.test(
     name,

@@ -1,8 +1,7 @@
 /**
- * The query about a function in the catalogs: whether it may write, and whether it changes the session.
- * PostgreSQL has its volatility, but a stable function may call volatile ones, open cursors and change
- * settings. So the code of users' functions is searched for the names that it calls, and so is theirs.
- * A text that the code puts together for EXECUTE is seen only in its parts.
+ * Catalog lookup of whether a function may write or change session state. Volatility is not enough,
+ * since a stable function can call volatile ones, open cursors and change settings. So user
+ * function sources are searched for calls, recursively. Dynamic SQL is seen only in fragments.
  */
 import { LOCKING_WORDS } from "../../core/sql/analysis/exclusive_locks.ts";
 import {
@@ -18,7 +17,7 @@ import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.
 import { catalogOid, EQUALS, functionFrom, indexLookup } from "./catalog_names.ts";
 import { runsDdlSql } from "./ddl_functions.ts";
 
-/** The answer has a letter for each property that is true, or "-" when there is no such function. */
+/** The result has one flag per true property, or "-" if the function does not exist. */
 const letters = {
   exists: "e",
   volatile: "v",
@@ -45,10 +44,10 @@ export function functionAnswer(code: string): FunctionAnswer {
   };
 }
 
-/** What pgpool assumes of a function when the user may not read pg_proc. */
+/** Assumed when the user cannot read pg_proc. */
 export const unreadFunction: FunctionAnswer = functionAnswer(letters.volatile + letters.hidden);
 
-/** Whether a user has made a function of this name, and may replace it. */
+/** A user-defined function may be replaced later. */
 export const isOfUser = (code: string): boolean => code.includes(letters.ofUser);
 
 function leavesIn(code: string): FunctionLeaves {
@@ -59,13 +58,13 @@ function leavesIn(code: string): FunctionLeaves {
 
 const MATCHES = "OPERATOR(pg_catalog.~*)";
 
-/** Whether the function has source code in the catalogs, and is neither PostgreSQL's own nor compiled. */
+/** Neither built-in nor compiled. */
 const isCode =
   "p.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid " +
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
 /** The functions of the extension set_user are compiled, and count as code that sets the role. */
 const isOfSetUser = `p.probin ${EQUALS} '$libdir/set_user'`;
-/** A body in SQL-standard form has no source text. The server prints it by quote_all_identifiers. */
+/** An SQL-standard body has no prosrc. Its deparsed form depends on quote_all_identifiers. */
 const definition = `pg_catalog.replace(pg_catalog.ltrim(pg_catalog.pg_get_functiondef(p.oid), 'CREATE'), '"set_config"', 'set_config')`;
 const source = `CASE WHEN p.prosrc ${EQUALS} '' THEN ${definition} ELSE p.prosrc END`;
 /**
@@ -89,11 +88,14 @@ const argumentsWithStrings = [0, 1].reduce(
   (inner) => String.raw`(?:${plainPart}|\(${inner}\))*`,
   `(?:${plainPart})*`,
 );
-/** What changes a setting until the end of the transaction only. Parentheses alone tell the last argument where the strings cannot be told. */
+/**
+ * Matches transaction-local setting changes. If strings cannot be delimited, parentheses alone
+ * locate the last argument.
+ */
 const LOCAL_SETTING = String.raw`set_config\s*\((?:${argumentsWithStrings}|(?!${argumentsWithStrings}\))${callArguments}),\s*true\s*(?:::\s*\w+\s*)?\)|${LOCAL_SET}`;
 const localSetting = literal(LOCAL_SETTING);
 const notLasting = literal(`${LOCAL_SETTING}|${SET_CLAUSE}`);
-/** Blanks and comments. They are not removed first, as an odd quote would then hide code. */
+/** Whitespace and comments. Not stripped first, since an unbalanced quote could then hide code. */
 const gap = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
 const statementStart = String.raw`(?:^|;|\m(?:begin|then|else|loop)\M)${gap}`;
 /** EXECUTE up to the first word of its text. */
@@ -118,7 +120,7 @@ const lockingText = String.raw`['$]\s*${LOCKING_WORDS}\s`;
 const locking = literal(
   String.raw`${statementStart}${LOCKING_WORDS}\s|\mexecute\M.*${lockingText}|${lockingText}.*\mexecute\M`,
 );
-/** Behind INTO the word may also be the name of a variable or a table. */
+/** After INTO, "temp" may also be a variable or table name. */
 const creatingTemporary = literal(
   String.raw`\m(?:create|replace|global|local)\s+temp(?:orary)?\M|\minto\s+temp(?:orary)?\s+(?!(?:from|values|select|default)\M)[\w"]|\mpg_temp"?\s*\.`,
 );

@@ -1,7 +1,7 @@
 /**
- * Finds results by the bytes of whole requests. So a request that comes again needs no string for its texts
- * and names, and one look-up. A result may be found in this way by several requests, such as by two names of
- * the same statement. Requests for which there is no room here are answered by the text of their statement.
+ * Indexes cached results by raw request bytes, so that a repeated request needs one lookup and no
+ * decoding. Several requests may map to one result. Requests that do not fit fall back to lookup by
+ * query string.
  */
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../core/wire/compare.ts";
@@ -14,18 +14,18 @@ export type KeptRequest = {
   readonly facts: StatementFacts;
   /** The name in the Bind; undefined for a Query. */
   readonly name: string | undefined;
-  /** What that name stood for (`Prepared.identity`). */
+  /** The statement that the name referred to (`Prepared.identity`). */
   readonly identity: string;
   readonly result: KeptResult;
 };
 
-/** In bytes. Requests that are longer take their time anyway. */
+/** In bytes. Longer requests gain little. */
 const SIZE_MAX = 512;
 /** A power of 2. */
 const PLACES = 8192;
 
 export class KeptRequests {
-  /** Each request has one place, which it may have to leave for another one. */
+  /** Direct-mapped: a collision evicts the previous entry. */
   #places: (KeptRequest | undefined)[] | undefined;
 
   find(bytes: Uint8Array): KeptRequest | undefined {
@@ -34,7 +34,7 @@ export class KeptRequests {
     return kept !== undefined && areEqual(kept.bytes, bytes) ? kept : undefined;
   }
 
-  /** `bytes` may be changed afterwards. */
+  /** Copies `bytes`. */
   add(request: KeptRequest): void {
     const { bytes } = request;
     if (bytes.length > SIZE_MAX) return;
@@ -42,7 +42,7 @@ export class KeptRequests {
     this.#places[placeOf(bytes)] = { ...request, bytes: new Uint8Array(bytes) };
   }
 
-  /** Frees the texts of removed results, which can be much longer than their requests. */
+  /** Frees the query strings of removed results, which can be much longer than their requests. */
   dropRemoved(): void {
     const places = this.#places;
     if (places === undefined) return;

@@ -1,7 +1,7 @@
 /**
- * A client for memcached. It uses the text protocol, which all releases and proxies support. Commands are
- * sent at once and answered in order. Each has a time limit. After an error the connection is closed, so
- * that the rest of an answer is not read as the next one.
+ * A pipelining memcached client. Uses the text protocol, which all releases and proxies support.
+ * Each command has a timeout. Errors close the connection, so that responses cannot get out of
+ * sync.
  */
 import { connect, type Socket } from "node:net";
 import type { SharedMemory } from "./shared_memory.ts";
@@ -9,7 +9,7 @@ import type { SharedMemory } from "./shared_memory.ts";
 const TIMEOUT_MS = 1000;
 /** memcached reads larger numbers as absolute times. */
 const LIFE_MAX_SECONDS = 30 * 24 * 3600;
-/** The longest line in an answer of memcached. */
+/** Maximum length of a response line. */
 const LINE_LENGTH_MAX = 2048;
 /** The largest item in memcached. By default it is 1 MB. */
 const VALUE_SIZE_MAX = 1024 ** 3;
@@ -17,7 +17,7 @@ const VALUE_SIZE_MAX = 1024 ** 3;
 const newline = Buffer.from("\r\n");
 const storedOrTooLarge = /^(?:STORED|SERVER_ERROR (?:object too large|out of memory).*)$/;
 
-/** The answer: the line, and for `get` the value if there is one. */
+/** The status line, and the value for a `get` hit. */
 type Reply = { readonly line: string; readonly value: Buffer | undefined };
 
 type Asked = {
@@ -70,7 +70,7 @@ export class Memcached implements SharedMemory {
     this.#line = undefined;
   }
 
-  /** After an unexpected answer the following ones cannot be trusted, so the connection is closed. */
+  /** An unexpected response closes the connection, since later ones cannot be trusted. */
   async #say(expected: RegExp, command: string, value?: Uint8Array): Promise<Reply> {
     if (this.#line?.isOver !== false) this.#line = new Line(this.#host, this.#port);
     const line = this.#line;
@@ -84,7 +84,6 @@ export class Memcached implements SharedMemory {
 
 const lifeOf = (seconds: number): number => Math.min(seconds, LIFE_MAX_SECONDS);
 
-/** One connection. */
 class Line {
   readonly #socket: Socket;
   readonly #asked: Asked[] = [];
@@ -117,7 +116,7 @@ class Line {
     return promise;
   }
 
-  /** Closes the connection. Commands without an answer reject with `why`. */
+  /** Closes the connection and rejects pending commands. */
   end(why: Error): void {
     if (this.isOver) return;
     this.isOver = true;

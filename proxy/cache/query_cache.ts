@@ -37,8 +37,7 @@ export type QueryCacheParams = Pick<
 >;
 
 /**
- * A writer whose connection was lost before the answer to its COMMIT. It may still commit as long as its
- * server process exists.
+ * A writer whose connection was lost with COMMIT pending. It may commit until its backend exits.
  */
 type Orphan = {
   readonly database: CachedDatabase;
@@ -49,16 +48,15 @@ type Orphan = {
   readonly counted: readonly Versioned[];
 };
 
-/** The least number of tables and functions of a database whose properties are cached. */
+/** Minimum per-database cache capacity for table and function metadata. */
 const NATURES_MIN = 1000;
-/** How long it is believed what the catalogs say of a database. */
 const BELIEVED_MS = 60_000;
-/** So long the answer may take when they are asked anew; then another session asks. */
+/** After this, another session retries the refresh. */
 const RENEWAL_MS = 5000;
 /** A trigger may run DDL on every write, so reloading the catalog after that is rate-limited. */
 const RELOAD_DELAY_MS = 1000;
 const UNCHECKED_NAMES_MAX = 10_000;
-/** How often to check whether the processes of such writers still exist. */
+/** Poll interval for the backends of orphaned writers. */
 const ORPHANS_ASKED_MS = 1000;
 
 export class QueryCache {
@@ -83,10 +81,7 @@ export class QueryCache {
   readonly keepsResults: boolean;
   #safe: readonly RegExp[] = [];
   #unsafe: readonly RegExp[] = [];
-  /**
-   * Whether changed rows invalidate results (memqcache_auto_cache_invalidation). Changed
-   * definitions and rights always do.
-   */
+  /** memqcache_auto_cache_invalidation. DDL and privilege changes always invalidate. */
   heedsWrites = true;
   hits = 0;
   /** SELECTs that were not answered from the cache. */
@@ -94,7 +89,7 @@ export class QueryCache {
   #orphans: readonly Orphan[] = [];
   #orphansAskedAt = Number.NEGATIVE_INFINITY;
 
-  /** `clock` returns milliseconds, and must not change when the machine's clock is set. */
+  /** `clock` must be monotonic, in milliseconds. */
   constructor(options: {
     readonly params: QueryCacheParams;
     readonly clock: Clock;
@@ -122,7 +117,7 @@ export class QueryCache {
     this.configure(params);
   }
 
-  /** The configuration was read again. */
+  /** Called on reload. */
   configure(params: QueryCacheParams): void {
     this.#mindsFreshness = params.read_consistency !== "eventual";
     this.heedsWrites = params.memqcache_auto_cache_invalidation || this.#mindsFreshness;
@@ -137,7 +132,7 @@ export class QueryCache {
     this.requests.dropRemoved();
   }
 
-  // ---------------------------------------------------------------- what may be kept
+  // ---------------------------------------------------------------- cacheability
 
   /** Whether the lists and the properties of this table allow caching its results. */
   mayKeep(relation: RelationName, nature: RelationNature): boolean {
@@ -149,18 +144,19 @@ export class QueryCache {
     return this.#unsafe.length > 0 && matches(this.#unsafe, relation);
   }
 
-  /** Stores what the catalogs said of a database, unless definitions have changed since it was asked. */
+  /** Stores a database lookup result, unless DDL ran since the lookup was sent. */
   learn(database: CachedDatabase, answer: DatabaseAnswer, generation: number): void {
     if (database.generation !== generation) return;
     const before = database.catalog;
     if (before !== undefined && this.coarseNow < before.renewAt - RENEWAL_MS) return;
     const isSame = before?.says(answer);
-    // A new catalog knows no functions, so their calls would remove results. read_consistency needs one to find changed views.
+    // A new catalog has no function entries, so calls would invalidate results. read_consistency
+    // needs a new one to detect changed views.
     const kept = isSame === true && !this.#mindsFreshness ? before : undefined;
     database.catalog = kept ?? new DatabaseCatalog(answer, this.#naturesMax);
     database.catalog.renewAt = this.coarseNow + BELIEVED_MS;
     this.versions.extendFluxes(database);
-    // What was written meanwhile may have changed more than was thought.
+    // Recent writes may have affected more tables than the old catalog showed.
     if (isSame === false) this.versions.forget(database, wholeDatabase, "definition");
     this.invalidateIfDdl(database, database.uncheckedNames);
     database.uncheckedNames.clear();
@@ -185,8 +181,8 @@ export class QueryCache {
   }
 
   /**
-   * Whether the catalogs are to be asked anew: others may have defined something on the servers themselves.
-   * True for one session alone; the others go on with what is known.
+   * Periodic refreshes detect DDL that bypassed pgpool. Returns true for one session; the others
+   * keep using the cached catalog.
    */
   mustRenew(catalog: DatabaseCatalog): boolean {
     if (this.coarseNow < catalog.renewAt) return false;
@@ -194,7 +190,7 @@ export class QueryCache {
     return true;
   }
 
-  /** Whether the next read has something to ask first, of the catalogs or about lost writers. */
+  /** Whether the next read must first refresh the catalog or check orphaned writers. */
   mustAsk({ renewAt }: DatabaseCatalog): boolean {
     return this.coarseNow >= renewAt || this.#orphans.length > 0;
   }
@@ -212,18 +208,18 @@ export class QueryCache {
     return space;
   }
 
-  /** The cached answer to this text, if there is a valid one. */
+  /** The cached result, if still valid. */
   find(space: ResultSpace, key: string): KeptResult | undefined {
     return this.store.find(space, key, this.clock);
   }
 
-  /** Caches an answer, if its dependencies have not changed since the query was sent. */
+  /** Caches a result unless a dependency changed after the query was sent. */
   keep(space: ResultSpace, key: string, bytes: Uint8Array, mark: ReadMark): boolean {
     if (!this.versions.holds(mark)) return false;
     const expiresAt =
       this.#expireMs === 0 ? Number.POSITIVE_INFINITY : this.clock() + this.#expireMs;
     const { tables: dependencies, database } = mark.reads;
-    // A session may know a space that was removed when it was empty.
+    // The session may reference a space that was swept while empty.
     const listed = database.spaces.get(space.settings) ?? space;
     if (listed === space) database.spaces.set(space.settings, space);
     return this.store.add(new KeptResult({ space: listed, key, bytes, dependencies, expiresAt }));
@@ -259,8 +255,8 @@ export class QueryCache {
   }
 
   /**
-   * Clients of another process may write until the returned function is called. Meanwhile no result is cached, and no standby
-   * counts as up to date. Undefined when memcached tells all that matters of their writes.
+   * Another process may write until the returned function is called. Meanwhile nothing is cached
+   * and no standby is current. Undefined if memcached already tracks those writes.
    */
   doubtWrites(): (() => void) | undefined {
     if (this.shared !== undefined && !this.#mindsFreshness) return undefined;
@@ -293,14 +289,14 @@ export class QueryCache {
     pid: number,
     names?: ReadonlySet<string>,
   ): void {
-    // Strict reads ask the servers for commits, so only other pgpools may have to wait for this writer.
+    // Strict reads query WAL positions, so only other pgpools may have to wait for this writer.
     if (this.#isStrict && counted.length === 0) this.versions.endFlux(database, flux);
     else this.#orphans = [...this.#orphans, { database, flux, pid, counted, names }];
   }
 
   /**
-   * The server processes of such writers, if they should be checked now. Any session can do this, in any
-   * database.
+   * Backend pids of orphaned writers, if it is time to check them. Any session in any database can
+   * do so.
    */
   orphans(): readonly number[] | undefined {
     if (this.#orphans.length === 0) return undefined;
@@ -321,7 +317,7 @@ export class QueryCache {
     }
   }
 
-  // ---------------------------------------------------------------- shown
+  // ---------------------------------------------------------------- statistics
 
   /** The values for SHOW pool_cache, whose columns are about Pgpool-II's blocks of shared memory. */
   view(): CacheView {

@@ -52,7 +52,7 @@ export class RecentWrites {
     this.#coldSince = options.clock();
   }
 
-  /** The configuration was read again. */
+  /** Called on reload. */
   configure(params: TrackingParams): void {
     this.#params = params;
     this.#setTtl();

@@ -1,12 +1,10 @@
 /**
- * The relation cache: facts from the catalogs about tables and functions.
+ * The relation cache: catalog metadata about tables and functions.
  *
- * They do not depend on the session, since no query uses the search path or privileges. A name without a
- * schema means any relation or function of that name, which can only send more statements to the primary.
- * So the facts are the same for all users, search paths and roles of a database. Two things belong to a
- * session: its temporary tables, and what it sees in a transaction that has changed definitions or has a
- * snapshot from before such a change. Only the columns of a table may depend on the search path. A server must then
- * confirm their version.
+ * Entries are shared by all users of a database, since lookups ignore search_path and privileges.
+ * An unqualified name matches any schema, which can only route more to the primary. Only temporary
+ * tables, and what a transaction sees after its own DDL or with an older snapshot, are per session.
+ * Columns may depend on search_path; the server must then confirm their version.
  */
 
 import type { Clock } from "../../core/base/ports.ts";
@@ -24,16 +22,16 @@ export class RelationCache {
   readonly #onRedefined: ((database: string | undefined) => void) | undefined;
 
   /**
-   * `sizeMax` is relcache_size, the number of tables and also of functions. `expireMs`: 0 for never.
-   * `shared` is enable_shared_relcache: when it is off each session has facts of its own, like a child
-   * process of Pgpool-II. Invalid facts are always removed for all.
+   * `sizeMax` is relcache_size, for tables and functions each. `expireMs`: 0 for never. `shared` is
+   * enable_shared_relcache; when off, each session has private entries, like a Pgpool-II child.
+   * Invalidation always applies to all sessions.
    */
   constructor(options: {
     readonly sizeMax: number;
     readonly expireMs: number;
     readonly clock: Clock;
     readonly shared?: boolean;
-    /** Is told when a session has changed definitions in a database; undefined stands for all databases. */
+    /** Called after DDL in a database; undefined means all databases. */
     readonly onRedefined?: (database: string | undefined) => void;
   }) {
     this.sizeMax = options.sizeMax;
@@ -43,20 +41,20 @@ export class RelationCache {
     this.#onRedefined = options.onRedefined;
   }
 
-  /** The facts for a session in this database. */
+  /** Creates a session's view of the cache. */
   session(database: string, client: Client = { encoding: UTF8 }): SessionCatalog {
     const facts = this.#facts(database);
     const lasting = this.#shared ? facts : new DatabaseFacts(database, this.sizeMax);
     return new SessionCatalog(this, facts, lasting, client);
   }
 
-  /** A session of this engine has changed definitions in a database, or in all. */
+  /** A session of this engine ran DDL; undefined means all databases. */
   noteRedefined(database: string | undefined): void {
     this.invalidate(database);
     this.#onRedefined?.(database);
   }
 
-  /** Removes the facts about a database, or about all. */
+  /** Undefined means all databases. */
   invalidate(database: string | undefined): void {
     if (database !== undefined) this.#databases.get(database)?.invalidate();
     else for (const facts of this.#databases.values()) facts.invalidate();

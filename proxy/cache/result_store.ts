@@ -1,9 +1,7 @@
 /**
- * Stores results in memory, with limits for their size and number. Other modules (table_versions.ts) decide
- * which are still valid, and remove the others.
+ * In-memory result store, bounded by size and count. table_versions.ts handles invalidation.
  *
- * When there is no room, results are removed by the clock algorithm: one that was used since the last round
- * stays. So many results that are used only once replace only each other.
+ * Eviction uses clock sweep, so results that are used only once evict only each other.
  */
 
 import type { Clock } from "../../core/base/ports.ts";
@@ -61,10 +59,7 @@ export class KeptResult {
     this.expiresAt = options.expiresAt;
   }
 
-  /**
-   * Approximate size in memory: the result, two bytes for each character of its key, and a flat
-   * rate for the rest.
-   */
+  /** Approximate memory use: the result, the UTF-16 key and a fixed overhead. */
   get size(): number {
     return this.bytes.length + 2 * this.key.length + OVERHEAD;
   }
@@ -108,7 +103,7 @@ export class ResultStore {
     return this.#count;
   }
 
-  /** `clock`: milliseconds; never jumps. */
+  /** `clock` must be monotonic, in milliseconds. */
   find(space: ResultSpace, key: string, clock: Clock): KeptResult | undefined {
     const result = space.results.get(key);
     return result !== undefined && this.use(result, clock) ? result : undefined;

@@ -1,4 +1,7 @@
-/** One session's view of the relation cache (relcache.ts): its own facts, and which answers it may share. */
+/**
+ * A session's view of the relation cache (relcache.ts): its private entries, and which lookup
+ * results it may share.
+ */
 
 import type { Clock } from "../../core/base/ports.ts";
 import { emptyMap, ownMap } from "../../core/base/shared_empty.ts";
@@ -37,8 +40,8 @@ import type { DatabaseFacts, Entry } from "./database_facts.ts";
 import { functionAnswer, isOfUser, unreadFunction } from "./function_question.ts";
 
 /**
- * How long doubtful facts are cached: those from a standby or an old snapshot, and that a name does not exist. Changes that
- * were not made through pgpool are noticed soon, and names of WITH queries are not looked up again and again.
+ * TTL of negative entries and of those from a standby or an old snapshot. Short enough to notice
+ * DDL that bypasses pgpool, while avoiding repeated lookups of CTE names.
  */
 const DOUBTFUL_EXPIRE_MS = 10_000;
 
@@ -52,17 +55,17 @@ interface CommonCache {
   noteRedefined(database: string | undefined): void;
 }
 
-/** Facts that are valid only for a decision or a transaction. */
+/** Entries scoped to one routing decision or transaction. */
 class Answers {
   readonly relations = new Map<string, RelationAnswer>();
   readonly functions = new Map<string, FunctionAnswer>();
   readonly temporaries = new Map<string, boolean>();
   readonly columns = new Map<string, TableColumns>();
-  /** `needed`: some of the columns are valid only with the settings that the session had when it asked. */
+  /** `needed`: some columns are valid only with the settings at lookup time. */
   settings: "unused" | "needed" | "changed" = "unused";
 }
 
-/** Where a fact is stored, and for how many milliseconds; 0 for relcache_expire. */
+/** Where to store a result. A TTL of 0 means relcache_expire. */
 type Stores = {
   readonly decision: Answers;
   transaction: Answers | undefined;
@@ -71,37 +74,44 @@ type Stores = {
   readonly doubtsFunctions: boolean;
 };
 
-/** The source of a fact. */
 type AnswerSource = {
-  /** An old snapshot may miss changes of other sessions, so the fact is shared only when pgpool knows of none. */
+  /** An old snapshot may miss concurrent DDL, so the result is shared only if none is known. */
   readonly oldSnapshot: boolean;
-  /** A standby may not have all definitions yet, so the fact is valid only for a short time. */
+  /** A standby may lag, so the result gets a short TTL. */
   readonly standby: boolean;
-  /** Whether it matters that a function may have begun to write since the snapshot. Its call would fail on a standby, or reach only one replica. */
+  /**
+   * Set if it matters that a function was changed to write after the snapshot: the call would fail
+   * on a standby or reach only one replica.
+   */
   readonly doubtsFunctions?: boolean;
 };
 
-/** The facts for one session. Look-ups never wait: for an unknown fact the session must run a query. */
+/** Getters never block. On a miss, the session must run a catalog query. */
 export class SessionCatalog implements CatalogLookups {
   readonly #cache: CommonCache;
   readonly #client: Client;
-  /** The common facts of the database, which tell when facts are invalid. */
+  /** Shared entries, whose generation signals invalidation. */
   readonly #shared: DatabaseFacts;
-  /** The facts that are valid beyond the transaction: the common ones, or those of this session. */
+  /** Entries that outlive the transaction, either shared or private. */
   readonly #lasting: DatabaseFacts;
   #temporaries: Map<string, boolean> = emptyMap;
-  /** The facts for the present decision, which needs all of them even with a small cache. */
+  /** Holds all entries for the current routing decision, even if the cache is small. */
   #decision: Answers | undefined;
   #transaction: Answers | undefined;
-  /** The present transaction has changed definitions, so the common facts are not valid for it. */
+  /** The current transaction ran DDL, so shared entries do not apply to it. */
   #redefined = false;
-  /** The same since the last PREPARE TRANSACTION, whose success may be noted after its transaction's end. */
+  /**
+   * Separate because the success of PREPARE TRANSACTION may be recorded after the transaction ends.
+   */
   #redefinedSincePrepare = false;
   #temporariesChanged = false;
   #askedGeneration = 0;
   #isUnanswered = false;
   readonly catalogAccess: CatalogAccess;
-  /** The generation at the last answer. Statements behind a question wait for it, so later transactions have newer snapshots. */
+  /**
+   * The generation at the last lookup result. Statements wait for a lookup, so later transactions
+   * have newer snapshots.
+   */
   #answeredGeneration: number;
   /** A generation from before the transaction's snapshot; undefined when that may be imported. */
   #snapshotGeneration: number | undefined;
@@ -134,12 +144,12 @@ export class SessionCatalog implements CatalogLookups {
     return known ?? (this.catalogAccess.isGranted === false ? unreadFunction : undefined);
   }
 
-  /** Undefined when the main node must be asked. */
+  /** Undefined if the main node must be queried. */
   get hasDeferredKeys(): boolean | undefined {
     return this.#redefined ? undefined : this.#fresh(this.#shared.hasDeferredKeys);
   }
 
-  /** The main node has told this. `generation` is that from before the question. */
+  /** Records the main node's result. `generation` is from before the query. */
   noteDeferredKeys(hasKeys: boolean, generation: number, oldSnapshot: boolean): void {
     this.#answeredGeneration = generation;
     if (!this.mayHaveChanged(generation) && !(oldSnapshot && this.othersMayHaveRedefined))
@@ -151,33 +161,33 @@ export class SessionCatalog implements CatalogLookups {
     return this.#shared;
   }
 
-  /** How often the common facts were removed. */
+  /** Incremented on each invalidation of the shared entries. */
   get generation(): number {
     return this.#shared.generation;
   }
 
-  /** Whether definitions may have changed since the common facts had been removed this often. */
+  /** Whether DDL may have run since this generation. */
   mayHaveChanged(generation: number): boolean {
     return this.#redefined || this.#shared.generation !== generation;
   }
 
-  /** Whether the present transaction has changed definitions. */
+  /** Whether the current transaction ran DDL. */
   get hasRedefined(): boolean {
     return this.#redefined;
   }
 
-  /** Whether other sessions may have changed definitions since the transaction's snapshot. */
+  /** Whether other sessions may have run DDL since the transaction's snapshot. */
   get othersMayHaveRedefined(): boolean {
     return this.#snapshotGeneration !== this.#shared.generation;
   }
 
   /** False as long as this session cannot have created a temporary table. Then no query is needed. */
   temporariesPossible = true;
-  /** Whether the last statement that concerns temporary tables is a DISCARD ALL, which may not be answered yet. */
+  /** The last statement affecting temporary tables was DISCARD ALL, which may still be pending. */
   #discardsTemporaries = false;
   /**
-   * `none`: a server has found no temporary objects, and no statement can have made one since. `some`: the session
-   * probably has some, so the server is asked for each name.
+   * `none`: the server found no temporary objects, and none can have been created since. `some`:
+   * each name must be looked up.
    */
   #found: "unknown" | "none" | "some" = "unknown";
 
@@ -189,7 +199,7 @@ export class SessionCatalog implements CatalogLookups {
     else this.doubtTemporaries();
   }
 
-  /** There may be temporary objects now that a server has not found. A rollback brings dropped ones back. */
+  /** Temporary objects may exist again, for example after a DROP is rolled back. */
   doubtTemporaries(): void {
     if (this.#found === "none") this.#found = "unknown";
   }
@@ -202,7 +212,7 @@ export class SessionCatalog implements CatalogLookups {
     return false;
   }
 
-  /** A session that cannot ask for temporary objects may have any. */
+  /** Without catalog access, assume that any name may be temporary. */
   get #unaskedTemporary(): true | undefined {
     return this.catalogAccess.lacksRelations || undefined;
   }
@@ -213,7 +223,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporaries.set(name, exists);
   }
 
-  /** The form of names and defaults depends on the encoding of the session that has asked. */
+  /** Names and defaults depend on the querying session's encoding. */
   #columnsKey({ key }: RelationName): string {
     const { encoding } = this.#client;
     return encoding === UTF8 ? key : `${key}\0\0${encoding}`;
@@ -238,12 +248,12 @@ export class SessionCatalog implements CatalogLookups {
   /** A statement is rewritten after its decision, and needs these shared columns even if they have expired meanwhile. */
   #usedColumns: Map<string, TableColumns> = emptyMap;
 
-  /** A decision begins, or begins again with more answers. */
+  /** Called when a routing decision starts, or restarts after a lookup. */
   deciding(): void {
     this.#usedColumns = emptyMap;
   }
 
-  /** Whether some facts are valid only for the present transaction. */
+  /** Whether some entries are valid only in the current transaction. */
   get hasFactsOfTransaction(): boolean {
     return this.#transaction !== undefined || this.#redefined;
   }
@@ -252,7 +262,10 @@ export class SessionCatalog implements CatalogLookups {
     return this.#transaction?.settings === "needed";
   }
 
-  /** A statement is sent that may change the search path. It may need the known columns itself, so `decided` removes them. */
+  /**
+   * A statement may change search_path. It may still need the cached columns, so `endDecision`
+   * clears them.
+   */
   doubtSettings(): void {
     if (this.#transaction !== undefined) this.#transaction.settings = "changed";
   }
@@ -281,7 +294,7 @@ export class SessionCatalog implements CatalogLookups {
     return entry.value;
   }
 
-  /** The time at which the first of the facts expires that were looked up since the last call. */
+  /** The earliest expiry of the entries used since the last call. */
   takeExpiry(): number {
     const first = this.#firstExpiry;
     this.#firstExpiry = Number.POSITIVE_INFINITY;
@@ -289,12 +302,12 @@ export class SessionCatalog implements CatalogLookups {
   }
   #firstExpiry = Number.POSITIVE_INFINITY;
 
-  /** Whether a standby can run the query. It cannot after this transaction has changed definitions. */
+  /** A standby cannot see this transaction's DDL. */
   get standbyKnows(): boolean {
     return !this.#redefined;
   }
 
-  /** The SELECT with one row and a column for each question, in order. Call this when it is sent. */
+  /** Returns a one-row SELECT with a column per lookup. Call when sending it. */
   ask(questions: readonly CatalogQuestion[], mayLook = false): string {
     this.#askedGeneration = this.#shared.generation;
     this.#isUnanswered = true;
@@ -344,7 +357,7 @@ export class SessionCatalog implements CatalogLookups {
       stores.transaction = this.#transaction;
     }
     this.#answeredGeneration = this.#askedGeneration;
-    // An answer is shared only when it is newer than the last change of definitions.
+    // Share a result only if it is newer than the last DDL.
     const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#askedGeneration;
     if (seen === this.#shared.generation && !this.#redefined) {
       this.#lasting.follow(this.#shared.generation);
@@ -377,7 +390,7 @@ export class SessionCatalog implements CatalogLookups {
         stores.decision.functions.set(key, answer);
         stores.transaction?.functions.set(key, answer);
         const doubtful = code === ABSENT && schema !== "pg_catalog";
-        // A function that writes may have been made since the snapshot, or have replaced this one.
+        // A writing function may have been created or substituted since the snapshot.
         const mayWrite = doubtful || (stores.doubtsFunctions && isOfUser(code) && !answer.volatile);
         if (mayWrite && stores.transaction !== undefined) return;
         const lifeMs = doubtful ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
@@ -398,7 +411,7 @@ export class SessionCatalog implements CatalogLookups {
     }
   }
 
-  /** When the session has some temporary objects, the name stays unknown and is asked again. */
+  /** If the quick check finds temporary objects, the name needs a second lookup. */
   #storeTemporary(name: string, code: string, stores: Stores): void {
     if (code === NO_TEMPORARIES) this.#found = "none";
     if (code === SOME_TEMPORARIES) this.#found = "some";
@@ -430,7 +443,7 @@ export class SessionCatalog implements CatalogLookups {
     stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
   }
 
-  /** When the version is unknown, the next question is for the columns themselves. */
+  /** An unknown version makes the next lookup fetch the columns. */
   #confirmed(key: string, version: string): ColumnsAnswer | undefined {
     const known = version === "" ? undefined : this.#versioned(`${key}\0${version}`);
     if (known !== undefined) return known;
@@ -449,20 +462,20 @@ export class SessionCatalog implements CatalogLookups {
     return answer;
   }
 
-  /** `lifeMs`: 0 for relcache_expire. */
+  /** `ttlMs`: 0 for relcache_expire. */
   #entry<T>(value: T, lifeMs: number): Entry<T> {
     const { expireMs, clock } = this.#cache;
     const life = lifeMs === 0 || expireMs === 0 ? lifeMs + expireMs : Math.min(lifeMs, expireMs);
     return { value, expiresAt: life === 0 ? Number.POSITIVE_INFINITY : clock() + life };
   }
 
-  /** The decision has been made, and its facts are not needed any more. */
+  /** Releases the entries of the routing decision. */
   decided(): void {
     this.#decision = undefined;
     if (this.#transaction?.settings === "changed") this.#transaction = undefined;
   }
 
-  /** A statement has succeeded; it may have changed definitions, or ended the transaction. */
+  /** The statement may have run DDL or ended the transaction. */
   noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
     if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
@@ -476,7 +489,7 @@ export class SessionCatalog implements CatalogLookups {
 
   noteRedefinitions(facts: StatementFacts, inTransaction: boolean): void {
     if (this.#temporariesChanged && (facts.multiStatement || undoesPart(facts.statement))) {
-      // A ROLLBACK TO may have undone definitions.
+      // ROLLBACK TO may have undone DDL.
       this.#transaction = undefined;
       this.forgetTemporaries();
     }
@@ -487,8 +500,8 @@ export class SessionCatalog implements CatalogLookups {
     this.#temporariesChanged = true;
     if (facts.redefines === "temporary" && !runsDdl) return;
     if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
-    // Other sessions may read the catalogs between this statement and its commit, which in a pipeline is
-    // the Sync. So the facts are removed now, and once more at the end.
+    // Other sessions may read the catalogs before the commit, which in a pipeline is at Sync. So
+    // invalidate now and again at transaction end.
     this.#redefined = true;
     this.#redefinedSincePrepare = true;
     this.#transaction = undefined;
@@ -518,7 +531,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#cache.noteRedefined(this.#shared.name);
   }
 
-  /** The definitions of a prepared transaction become visible with COMMIT PREPARED, which any session may run. */
+  /** A prepared transaction's DDL becomes visible at COMMIT PREPARED, which any session may run. */
   #noteTwoPhase({ statement, multiStatement }: StatementFacts): void {
     if (statement.kind !== "transaction" || statement.control.kind !== "two_phase") return;
     const { step, gid } = statement.control;
@@ -548,7 +561,7 @@ export class SessionCatalog implements CatalogLookups {
 const mayImportSnapshot = ({ reason, multiStatement }: StatementFacts): boolean =>
   multiStatement || reason === "snapshot_setting";
 
-/** The questions whose answers are valid beyond this session and transaction. */
+/** Lookups whose results are valid beyond this session and transaction. */
 const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([
   ...(["relation", "function", "columns"] as const),
 ]);

@@ -1,7 +1,4 @@
-/**
- * The operations of memcached that are used. All of them reject when memcached is out of reach or
- * too slow.
- */
+/** The memcached operations in use. All reject on connection failure or timeout. */
 export interface SharedMemory {
   get(key: string): Promise<Uint8Array | undefined>;
   /** Stores a value. False when it is too large. `seconds`: 0 for no expiry. */

@@ -1,17 +1,16 @@
 /**
- * Results in memcached, which several pgpools share, and which survive a restart. (Pgpool-II stores the
- * tables on which results depend in files in memqcache_oiddir.)
+ * Results in memcached, shared between pgpools and across restarts. (Pgpool-II stores dependencies
+ * in files under memqcache_oiddir.)
  *
- * Each dependency has a *stamp* in memcached, which is sixteen random bytes. A result contains the stamps
- * from when its read was sent, and is valid while they are the same. If memcached has lost a stamp a new
- * one is made, so a lost stamp makes results invalid. A writer increments a counter before it sends a
- * statement that may commit, and decrements it afterwards, and changes the stamp both times. While there
- * are writers, results with this dependency are neither used nor stored.
+ * Each dependency has a random 16-byte stamp. A result records the stamps from when its query was
+ * sent and is valid while they match. An evicted stamp is regenerated, which invalidates its
+ * results. A writer increments a counter before a statement that may commit and decrements it
+ * afterwards, changing the stamp both times. While the counter is nonzero, dependent results are
+ * neither used nor stored.
  *
- * All keys contain the *generation*, and a new one makes all results invalid. A pgpool that has lost
- * memcached for a moment may have missed telling a change. Then it begins a new generation, and uses no
- * results until the other pgpools have had the time to do the same. Values are only used if their HMAC is
- * right.
+ * Keys include a generation; changing it invalidates everything. After a memcached outage pgpool
+ * may have missed publishing a change, so it starts a new generation and bypasses the cache until
+ * the others have had time to do the same. Values are authenticated by HMAC.
  */
 import { createHash, createHmac } from "node:crypto";
 import type { Clock } from "../../core/base/ports.ts";
@@ -23,7 +22,7 @@ export type Fetched =
   | { readonly kind: "hit"; readonly bytes: Uint8Array }
   /** There is no result. A new one can be stored with these stamps. */
   | { readonly kind: "miss"; readonly stamps: readonly Uint8Array[] }
-  /** A dependency is being changed, or memcached cannot be reached. */
+  /** A dependency has a pending commit, or memcached is unreachable. */
   | { readonly kind: "none" };
 
 type SharedOptions = {
@@ -37,7 +36,7 @@ type SharedOptions = {
   readonly onLost: (why: string) => void;
   readonly onFound: () => void;
   readonly after: (ms: number, task: () => void) => void;
-  /** The time of day, which must be similar on all hosts. */
+  /** Wall clock, which must be roughly synchronized across hosts. */
   readonly clock: Clock;
 };
 
@@ -45,7 +44,7 @@ const STAMP_SIZE = 16;
 const MAC_SIZE = 32;
 const MAGIC = Buffer.from("PGQC\x01");
 const RETRY_MS = 500;
-/** Longer than the time limit of a command and the pause before the next attempt. */
+/** Exceeds the command timeout plus the retry delay. */
 const SETTLE_MS = 3000;
 const GENERATION_KEY = "pgpool:generation";
 
@@ -59,7 +58,7 @@ export class SharedResults {
   /** Changes may be missing in memcached, so its results must not be used. */
   #mustRenew = false;
   #isClosed = false;
-  /** The number of losses of memcached from which other pgpools may not have recovered yet. */
+  /** Outages from which other pgpools may not have recovered yet. */
   #unsettled = 0;
   #wasLost = false;
 
@@ -149,7 +148,7 @@ export class SharedResults {
     });
   }
 
-  /** Looks up a result. If there is none, the answer has the stamps with which one can be stored. */
+  /** On a miss, returns the stamps needed to store a result. */
   fetch(key: string, dependencies: readonly Versioned[]): Promise<Fetched> {
     if (this.#unsettled > 0) return Promise.resolve({ kind: "none" });
     return this.#guarded<Fetched>({ kind: "none" }, async () => {
@@ -186,8 +185,8 @@ export class SharedResults {
   }
 
   /**
-   * Increments the counters for a writer. `common` is read first, and `onChanged` gets changes by other
-   * pgpools; then the dependencies of the writer are determined. Resolves to these.
+   * Increments the writer counters and resolves to the targets. Reads `common` first, so that
+   * `onChanged` applies remote changes before `targets` is evaluated.
    */
   countIn(
     common: readonly Versioned[],
@@ -225,7 +224,7 @@ export class SharedResults {
     });
   }
 
-  /** The present stamps; undefined while there are writers, or after a new generation has begun. */
+  /** Current stamps; undefined if there are writers or the generation changed. */
   async #stampsOf(dependencies: readonly Versioned[]): Promise<readonly Uint8Array[] | undefined> {
     const generation = this.#checkGeneration();
     const read = dependencies.map(async (each) => {
@@ -264,7 +263,7 @@ export class SharedResults {
     this.#options.onChanged(dependency);
   }
 
-  /** Makes a key for any name, with at most 250 bytes and without blanks. */
+  /** memcached keys are limited to 250 bytes without whitespace. */
   #keyOf(kind: "r" | "s" | "w", name: string): string {
     const sum = createHash("sha256").update(`${this.#generation}\0${name}`).digest("base64url");
     return `pgpool:${kind}:${sum}`;
@@ -275,7 +274,7 @@ export class SharedResults {
     return Buffer.concat([MAGIC, this.#macOf(key, body), body]);
   }
 
-  /** The result, if its HMAC and its stamps are right. */
+  /** Returns the result if its HMAC and stamps match. */
   #opened(key: string, value: Uint8Array, stamps: readonly Uint8Array[]): Uint8Array | undefined {
     const bodyAt = MAGIC.length + MAC_SIZE;
     if (value.length <= bodyAt || !isEqual(value.subarray(0, MAGIC.length), MAGIC))

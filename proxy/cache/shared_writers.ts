@@ -1,8 +1,6 @@
 /**
- * Counts the writers of each dependency in memcached, for all pgpools that share results. The counter has
- * the number of pgpools with writers. A killed pgpool never decrements it, so each counter belongs to a
- * period of time, and pgpools that go on writing increment the one for the next period. The count of a
- * killed pgpool ends with its period.
+ * Counts, per dependency in memcached, the pgpools with active writers. A killed pgpool never
+ * decrements, so each counter covers one time period, and active writers also increment the next.
  */
 import type { Clock } from "../../core/base/ports.ts";
 import type { Versioned } from "./cached_database.ts";
@@ -21,14 +19,14 @@ export class SharedWriters {
   readonly #keyOf: (name: string) => string;
   readonly #writing = new Map<Versioned, Writing>();
 
-  /** `clock` is the time of day. Those of all pgpools must differ by less than half a period. */
+  /** `clock` is the wall clock. Skew between pgpools must be under half a period. */
   constructor(memory: SharedMemory, clock: Clock, keyOf: (name: string) => string) {
     this.#memory = memory;
     this.#clock = clock;
     this.#keyOf = keyOf;
   }
 
-  /** The key of the present counter. */
+  /** The counter key for the current period. */
   key({ path }: Versioned): string {
     return this.#keyOf(`${Math.floor(this.#clock() / PERIOD_MS)} ${path}`);
   }
@@ -52,7 +50,7 @@ export class SharedWriters {
     }
   }
 
-  /** Ends the writers for this process. For the others `release` must be called with the returned keys. */
+  /** Unregisters locally. Pass the returned keys to `release` to update memcached. */
   leave(targets: readonly Versioned[]): readonly string[] {
     return targets.flatMap((target) => {
       const writing = this.#writing.get(target);

@@ -23,9 +23,9 @@ type Standby = {
 
 /** Restarts and closed connections leave entries behind. Evicting a live one only costs a query. */
 const STANDBYS_MAX = 4096;
-/** The least time between two queries of the same kind, in milliseconds. */
+/** Minimum interval between queries of the same kind. */
 const ASK_AGAIN_MS = 50;
-/** The most stored positions. Older ones are further apart, for standbys that lag far behind. */
+/** Older positions are retained more sparsely, for standbys with high lag. */
 const POSITIONS_MAX = 256;
 /** A position is removed when its neighbours are closer to each other than this fraction of its age. */
 const SPACING = 1 / 8;
@@ -45,10 +45,7 @@ export class StandbyProgress {
     this.#clock = clock;
   }
 
-  /**
-   * Since when this connection has been open, as a serial number. Call this first when the connection is
-   * new.
-   */
+  /** The serial number at which the connection opened. Call first when it is new. */
   since(connection: object): number {
     const known = this.#connections.get(connection);
     if (known !== undefined) return known;
@@ -57,7 +54,7 @@ export class StandbyProgress {
   }
   readonly #connections = new WeakMap<object, number>();
 
-  /** The present serial number. As long as a connection stays open, its server was not restarted. */
+  /** The current serial number. An open connection proves that its server has not restarted. */
   get serial(): number {
     return this.#serial;
   }
@@ -77,8 +74,8 @@ export class StandbyProgress {
   }
 
   /**
-   * The next query that is needed for that; "nothing" when it is too early for another one. `isAsked`: the
-   * query is sent now, else it has to wait and is decided on again.
+   * The next query needed; "nothing" if rate-limited. Without `willSend` the query is deferred and
+   * decided again later.
    */
   next(server: ServerKey, version: number, isAsked = true): "position" | "replayed" | "nothing" {
     const now = this.#clock();
@@ -107,15 +104,15 @@ export class StandbyProgress {
   #commitAskedAt = Number.NEGATIVE_INFINITY;
 
   /**
-   * Stores the end of the primary's WAL after all changes up to `version`; undefined when it did not
-   * answer. The interval counts from the answer, so that a slow server does not get too many queries.
+   * Records the primary's WAL position covering `version`; undefined if there was no response. The
+   * interval starts at the response, to avoid overloading a slow server.
    */
   notePosition(version: number, position: WalPosition | undefined): void {
     this.#positionAskedAt = this.#clock();
     this.noteCommitted(version, position);
   }
 
-  /** The same for a query with a commit, after which a read may send another one at once. */
+  /** For a position queried with a commit, which does not rate-limit reads. */
   noteCommitted(version: number, position: WalPosition | undefined): void {
     const at = this.#clock();
     if (position === undefined) return;

@@ -1,7 +1,7 @@
 /**
- * `read_consistency = strict`: a standby runs a read only if it has replayed everything that was committed
- * before the read arrived, by any client. pgpool may not know of all writes, so both servers are asked for
- * their positions. Reads at the same time share the answers.
+ * `read_consistency = strict`: a standby serves a read only if it has replayed every commit from
+ * before the read arrived. Writes may bypass pgpool, so both servers are queried for WAL positions.
+ * Concurrent reads share the results.
  */
 
 import type { NodeId } from "../../core/base/state.ts";
@@ -20,24 +20,23 @@ export type ReadingSession = {
   readonly tellsPosition: (node: NodeId) => boolean;
   /** Whether a query can be sent now; else the read waits and is decided on again. */
   readonly mayAsk: () => boolean;
-  /** Whether the session may read pg_proc and the catalogs of relations; undefined when that must be asked. */
+  /**
+   * Whether the session can read pg_proc and the relation catalogs; undefined if not checked yet.
+   */
   readonly mayReadCatalogs: () => boolean | undefined;
-  /** The changes by the present transaction. */
+  /** Changes made by the current transaction. */
   readonly uncommitted: () => Changes;
   /** Whether the transaction uses one snapshot for all statements. */
   readonly keepsSnapshot: () => boolean;
 };
 
-/**
- * The most rounds of queries: the position, the replay position, and both once more when an answer was too
- * old.
- */
+/** Primary position and replay position, each retried once if stale. */
 const ROUNDS_MAX = 4;
 
 export class StrictReads implements Freshness {
   readonly #cache: QueryCache;
   readonly #session: ReadingSession;
-  /** The last change that the present read must see. */
+  /** The version that the current read must see. */
   #wanted: number | undefined;
   #rounds = 0;
 
@@ -65,7 +64,8 @@ export class StrictReads implements Freshness {
     this.#lacking = this.#wanted;
     if (!tellsPosition(node)) return "missing";
     if (!standbys.knows(this.#wanted)) {
-      // Other pgpools on the same memcached store no results of a lost writer's tables until its process has ended.
+      // Other pgpools sharing memcached cannot cache an orphaned writer's tables until its backend
+      // exits.
       const pids = this.#cache.orphans();
       const aboutWriters = pids === undefined ? [] : [{ kind: "processes", pids } as const];
       return { questions: [{ kind: "position" }, ...aboutWriters], node: undefined };
@@ -74,7 +74,7 @@ export class StrictReads implements Freshness {
     if (this.#session.mayAsk()) this.#hasAsked = this.#wanted;
     return { questions: [{ kind: "replayed" }], node };
   }
-  /** The change up to which the standby was last asked. */
+  /** The version for which the standby was last queried. */
   #hasAsked: number | undefined;
 
   /** The next read must also see later commits. */
@@ -83,12 +83,12 @@ export class StrictReads implements Freshness {
     this.#rounds = 0;
   }
 
-  /** Each read asks anew. */
+  /** Every read needs a new query. */
   shows(): boolean {
     return false;
   }
 
-  /** Another session may have asked another standby at the same time. */
+  /** A concurrent session may have queried another standby. */
   showsInstead(node: NodeId): boolean {
     const { serverOf, openSince } = this.#session;
     const wanted = this.#lacking;

@@ -1,12 +1,11 @@
 /**
- * Knows which cached results are valid. Each dependency (a table by its name without the schema, a
- * database, or all databases) has a version: the number of its last change. A read that may be cached
- * stores the present number when it is sent, and is cached only if no dependency has changed since.
+ * Tracks the validity of cached results. Each dependency (an unqualified table name, a database, or
+ * all databases) has the version of its last change. A read records the current version when sent,
+ * and is cached only if no dependency has changed since.
  *
- * While a change is being committed, from sending the statement to its answer, the server may or may not
- * show it: the dependencies are *in flux*. Meanwhile no results with them are used or cached. So no client
- * gets old rows after it has seen the new ones, and when the writer gets its answer the old results are
- * gone.
+ * While a commit is pending, its changes may or may not be visible, so dependent results are
+ * neither used nor cached. Thus no client sees old rows after new ones, and stale results are gone
+ * before the writer gets its response.
  */
 
 import type { Changes } from "../../core/sql/analysis/cache_facts.ts";
@@ -14,10 +13,7 @@ import { ChangingSet, type Member } from "../util/changing_set.ts";
 import { CachedDatabase, type DatabaseCatalog, type Reads, Versioned } from "./cached_database.ts";
 import type { ResultStore } from "./result_store.ts";
 
-/**
- * The most tables of a database. With more of them all its results are removed, as clients could invent
- * names.
- */
+/** Exceeding this resets the database's cache, since clients can invent table names. */
 const TABLES_MAX = 100_000;
 
 /** Why results were removed, for the counters. */
@@ -27,16 +23,16 @@ export type InvalidationCause = "write" | "definition" | "command" | "failover";
 export type ReadMark = {
   readonly reads: Reads;
   readonly sentAt: number;
-  /** The number of the last change of a dependency. */
+  /** The latest version among its dependencies. */
   readonly changedAt: number;
 };
 
-/** A writer that is committing. It must be ended when the result is known. */
+/** Must be ended or canceled once the outcome is known. */
 export type Flux = Member & {
   readonly database: CachedDatabase;
   targets: readonly Versioned[];
   readonly changes: Changes;
-  /** What the catalogs had said when the targets were found. */
+  /** The catalog used to compute `targets`. */
   readonly catalog: DatabaseCatalog | undefined;
   isOver: boolean;
 };
@@ -71,12 +67,12 @@ export class TableVersions {
     return ++this.#now;
   }
 
-  /** The number of the last change of anything. */
+  /** The latest version overall. */
   get now(): number {
     return this.#now;
   }
 
-  /** The number of the last change that was committed or may have been. */
+  /** The latest version that was or may have been committed. */
   get committed(): number {
     return this.#committed;
   }
@@ -90,7 +86,7 @@ export class TableVersions {
     return { database, tables, dependencies: [...this.commonOf(database), ...tables] };
   }
 
-  /** Call this before a read is sent. Undefined while a dependency is in flux. */
+  /** Call before sending a read. Undefined if a dependency has a pending commit. */
   begin(reads: Reads): ReadMark | undefined {
     let changedAt = 0;
     for (const { writers, version } of reads.dependencies) {
@@ -100,19 +96,18 @@ export class TableVersions {
     return { reads, sentAt: this.#now, changedAt };
   }
 
-  /** The number of the last change of a dependency. */
+  /** The latest version among the dependencies. */
   changedAt({ dependencies }: Reads): number {
     let changedAt = 0;
     for (const { version } of dependencies) if (version > changedAt) changedAt = version;
     return changedAt;
   }
 
-  /** Whether a change of a dependency is being committed. */
   isInFlux({ dependencies }: Reads): boolean {
     return dependencies.some(({ writers }) => writers > 0);
   }
 
-  /** Whether no change is being committed. */
+  /** Whether no commit is pending. */
   get isQuiet(): boolean {
     return this.#fluxes.size === 0;
   }
@@ -131,7 +126,6 @@ export class TableVersions {
     return reads.dependencies.every(({ version, writers }) => writers === 0 && version <= sentAt);
   }
 
-  /** Removes the decisions on which statements can be cached. */
   forgetVerdicts(): void {
     for (const { catalog } of this.#databases.values()) catalog?.forgetVerdicts();
   }
@@ -213,10 +207,7 @@ export class TableVersions {
     this.forgotten[cause] += this.#removeAllOf(target);
   }
 
-  /**
-   * Removes all results. They are only in the lists of their tables, since those of a whole database are
-   * rarely removed.
-   */
+  /** Results are indexed only by table, since database-wide invalidation is rare. */
   #removeAllOf(target: Versioned): number {
     if (target instanceof CachedDatabase) return this.#store.removeSpaces(target.spaces.values());
     if (target !== this.#everything) return this.#store.removeAllOf(target);
@@ -237,7 +228,7 @@ export class TableVersions {
       case "database":
         return [database];
       case "tables": {
-        // The catalogs tell which other tables are affected, and were not read yet.
+        // Without the catalog, any table may be affected.
         if (database.catalog === undefined) return [database];
         const names = database.catalog.writtenWith(changes.names);
         return names === "unknown" ? [database] : names.map((name) => database.table(name));

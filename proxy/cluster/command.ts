@@ -9,19 +9,18 @@ import type { Log } from "../../core/base/ports.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
 import { pause } from "../backend/connection.ts";
 
-/** The most bytes of one command's output that are logged. The rest is ignored. */
+/** Maximum bytes logged per command. The rest is discarded. */
 const OUTPUT_MAX = 64 * 1024;
-/** The most characters of a line. */
+/** Maximum characters per line. */
 const LINE_MAX = 1024;
-/** After this time in milliseconds the log says that the command is still running. */
 const LONG_MS = 30_000;
-/** How often a command is tried while pgpool lacks the resources to start it, and the pause in milliseconds. */
+/** Retry policy for a spawn that fails from resource exhaustion. */
 const START_TRIES = 30;
 const START_PAUSE_MS = 1000;
 
 /**
- * Runs `text`. Resolves at its end, to true when its exit status was 0; another status is logged. Never
- * rejects. When `signal` is aborted the command keeps running, but its pipes close when this process ends.
+ * Resolves to true on exit status 0, and logs any other status. Never rejects. After an abort the
+ * command keeps running, but its pipes close when this process exits.
  */
 export async function runCommand(
   text: string,
@@ -33,7 +32,7 @@ export async function runCommand(
   for (let tries = 1; !signal.aborted; tries++) {
     try {
       const child = spawn("/bin/sh", ["-c", text], { stdio: ["ignore", "pipe", "pipe"] });
-      // A process that was not started has no pipes, and its error follows as an event.
+      // A failed spawn has no pipes and reports its error as an event.
       if (child.pid === undefined) await once(child, "spawn");
       return await untilEnded(child, text, log, signal);
     } catch (error) {

@@ -1,7 +1,7 @@
 /**
- * The control plane of a pgpool: the state of the cluster, the health checks, the streaming replication
- * check and the transitions. Sessions report failures to it (`EngineControl`), and PCP and online recovery
- * give it orders (`ClusterControl`).
+ * The control plane: cluster state, health checks, the streaming replication check and transitions.
+ * Sessions report failures through `EngineControl`; PCP and online recovery send commands through
+ * `ClusterControl`.
  */
 
 import type { Clock, Log } from "../../core/base/ports.ts";
@@ -51,9 +51,9 @@ export type ControlPlaneOptions = {
   readonly world: ProbeWorld;
   readonly store: StatusStore;
   readonly log: Log;
-  /** The time of day, which is only shown. */
+  /** Wall clock, for display only. */
   readonly clock: Clock;
-  /** A clock in milliseconds that does not change when the machine's clock is set. */
+  /** In milliseconds. */
   readonly steadyClock: Clock;
   readonly pid: number;
   /**
@@ -61,18 +61,19 @@ export type ControlPlaneOptions = {
    * is none.
    */
   readonly downRequests: () => string | undefined;
-  /** For graceful orders: waits until no transaction runs on these nodes, or until the time limit. */
+  /**
+   * For graceful commands: waits until these nodes have no open transaction, or until the timeout.
+   */
   readonly drain: (nodes: readonly NodeId[], timeoutMs: number) => Promise<Drained>;
-  /** The other pgpools. May be set without a watchdog too. */
+  /** May be set even without a watchdog. */
   readonly otherPgpools?: OtherPgpools | undefined;
 };
 
-/** The shortest time between two health checks after lost connections, in milliseconds. */
+/** Minimum interval between health checks triggered by lost connections. */
 const HURRY_MS = 250;
 const STATS_READERS_MS = 5000;
 /** How often to check whether a primary that leaves the cluster has a successor, in milliseconds. */
 const LEAVE_MS = 500;
-/** The pause after a check for which pgpool lacked a resource, in milliseconds. */
 const LACK_MS = 1000;
 const SWITCHOVER_PROBE_MS = 3000;
 const SWITCHOVER_CONFIRM_MS = 3000;
@@ -131,7 +132,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
         const request = { kind: "attach", node, asBefore } as const;
         void this.#failover.request(request, { confirmed: true });
       },
-      // It is tried once, since the old primary must be asked again before a later try.
+      // No retries, since the old primary must be probed again before another attempt.
       fence: (lost, heir) =>
         runCommand(fenceText(world.config(), lost, heir), log, this.#stop.signal, 1),
     });
@@ -210,7 +211,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return this.#failover.isUnderWay;
   }
 
-  /** Called with each new snapshot, after the one current now. */
+  /** Called with every subsequent snapshot. */
   subscribe(subscriber: (state: ClusterState) => void): void {
     this.#controller.subscribe(subscriber);
   }
@@ -241,7 +242,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
       this.#promotion.joined(joined);
       if (primary !== undefined) this.#promotion.primaryChanged();
     });
-    // The leader of a watchdog cluster may have told the primary, or its failover, which a search would end here.
+    // The watchdog leader may have reported the primary, or a failover that a local search would
+    // end.
     const isLed =
       detachedPrimary(this.state) && this.#options.otherPgpools?.leaderSince === undefined;
     if (this.state.primary === undefined && !isLed) await this.#failover.search();
@@ -261,7 +263,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#failover.stop();
   }
 
-  /** Called after a reload, when `world.config()` returns the new configuration. */
+  /** Called after a reload, once `deps.config()` returns the new configuration. */
   reconfigured(): void {
     this.#controller.reconfigure(this.#options.world.config().backends);
     this.#streaming.clusterChanged();
@@ -269,8 +271,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /**
-   * The server has left the cluster. Resolves when no session uses it any more. A primary that still works
-   * is used until there is a new one, as the source may have lost only the contact to it.
+   * Drains a server that left the cluster, and resolves once no session uses it. A working primary
+   * stays in use until it is replaced, as the source may merely have lost contact with it.
    */
   async leave(node: NodeId): Promise<void> {
     const isUsed = () => {
@@ -287,7 +289,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     else await this.detachNode(node, { gracefully: false });
   }
 
-  /** Handles the primary and the replication lags that Patroni gives. */
+  /** Applies the leader and replication lags reported by Patroni. */
   heard(leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>): void {
     if (leader !== undefined && leader !== this.state.primary) this.#streaming.look();
     if (this.#options.world.config().sr_check_period > 0) return;
@@ -302,12 +304,12 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return { stats: this.#health.statsOf(node), answers: this.#health.answers(node) };
   }
 
-  /** Whether PostgreSQL shows this user the statements of all others, without being a superuser. */
+  /** Whether this user can see other users' queries without being a superuser. */
   readsAllStats(user: string): boolean {
     return this.#statsReaders.includes(user);
   }
 
-  // ---------------------------------------------------------------- what sessions notice
+  // ---------------------------------------------------------------- session events
 
   connected(node: NodeId): void {
     this.#controller.connected(node);
@@ -319,14 +321,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#detach(node, why);
   }
 
-  /** No vote is needed, since only this pgpool knows the different answers of the nodes. */
+  /** No vote is needed, since only this pgpool saw the mismatched responses. */
   async disagreed(nodes: readonly NodeId[], why: string): Promise<OrderResult> {
     return await this.#failover.request({ kind: "detach", nodes, why }, { confirmed: true });
   }
 
   /**
-   * A connection has ended. It may have been a shutdown of the server, pg_terminate_backend or the crash of
-   * one process. The messages are the same, so the server is asked.
+   * A connection was lost. A shutdown, pg_terminate_backend and a single process crash look the
+   * same, so the server is probed.
    */
   lost(node: NodeId, sign: LossSign, why: string): void {
     const state = this.state.nodes[node];
@@ -343,7 +345,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     if (grave && allowed) void this.#lookInto(node, why);
   }
 
-  /** Checks the node at once, but only once when many connections end at the same time. */
+  /** Checks the node immediately, rate-limited because many connections may close together. */
   #checkSoon(node: NodeId): void {
     const now = this.#options.steadyClock();
     if (now - (this.#hurriedAt.get(node) ?? Number.NEGATIVE_INFINITY) < HURRY_MS) return;
@@ -375,16 +377,16 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /**
-   * Whether this pgpool runs follow_primary_command and detaches false primaries: it is alone, or the
-   * leader of the watchdog cluster.
+   * True if standalone or the watchdog leader. Only then does this pgpool run
+   * follow_primary_command and detach false primaries.
    */
   get #leads(): boolean {
     return this.#options.otherPgpools?.isLeader ?? true;
   }
 
-  // ---------------------------------------------------------------- what the watchdog's cluster says
+  // ---------------------------------------------------------------- watchdog requests
 
-  /** Carries out a request that needs no vote. */
+  /** Executes a request without a vote. */
   async carryOut(request: FailoverRequest): Promise<OrderResult> {
     return await this.#failover.request(request, { decided: true });
   }
@@ -401,7 +403,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     }
   }
 
-  // ---------------------------------------------------------------- orders
+  // ---------------------------------------------------------------- admin commands
 
   async detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<OrderResult> {
     const why = "by order of an operator";
@@ -484,7 +486,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       if (first !== false) return first;
       const why = whyOutdated(request, primary, this.state.primary);
       if (why !== undefined) return { kind: "refused", why };
-      // A stop ends the wait too, and the request is then refused for that reason.
+      // Shutdown also ends the wait, and the request is then refused with that reason.
       if (drained.empty || this.#stop.signal.aborted)
         return await this.#failover.request(request, details);
       const detail = `after recovery_timeout (${seconds} seconds) the node was still in use`;
@@ -515,7 +517,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     };
   }
 
-  /** For health_check_test: whether the file says that the server is down. */
+  /** For health_check_test: whether backend_down_request marks the node down. */
   #isSaidDown(node: NodeId): boolean {
     const { world, downRequests } = this.#options;
     return world.config().health_check_test && isDownInFile(downRequests(), node);
@@ -528,7 +530,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
     if (this.#isSaidDown(node)) {
       return { kind: "failed", why: "backend_down_request says so", timedOut: false };
     }
-    // A starting server refuses a log-in without a user as a running one does, and that answer would end a quarantine.
+    // A starting server rejects a login without a user just as a running one does, which would
+    // wrongly end a quarantine.
     const anyUser = this.state.nodes[node]?.status === "quarantine" ? "pgpool" : "";
     const asker = {
       user: backend?.health_check_user || anyUser,

@@ -1,6 +1,6 @@
 /**
- * Owns the present `ClusterState`. It applies the results of checks and reports of sessions, publishes each
- * new snapshot to its subscribers, and writes pgpool_status.
+ * Owns the current `ClusterState`: applies check results and session reports, publishes snapshots
+ * to subscribers, and writes pgpool_status.
  */
 
 import type { Clock, Log } from "../../core/base/ports.ts";
@@ -47,7 +47,7 @@ export type NodeReport = Pick<
   | "walPosition"
 >;
 
-/** The pause before a failed write of pgpool_status is repeated, in milliseconds. */
+/** Retry delay after a failed write of pgpool_status. */
 const RETRY_MS = 1000;
 
 export class Controller {
@@ -81,7 +81,7 @@ export class Controller {
     return this.#state;
   }
 
-  /** Called with each new snapshot, after the one current now. */
+  /** Called with every subsequent snapshot. */
   subscribe(subscriber: (state: ClusterState) => void): void {
     this.#subscribers.push(subscriber);
   }
@@ -109,10 +109,7 @@ export class Controller {
     this.record();
   }
 
-  /**
-   * Runs an operation on the file. An error is logged once for each reason, and pgpool goes on. Undefined
-   * after an error.
-   */
+  /** Errors are not fatal: each distinct one is logged once, and undefined is returned. */
   #attempt<T>(verb: string, deed: () => T): T | undefined {
     try {
       return deed();
@@ -141,12 +138,12 @@ export class Controller {
     this.#publish(withNode(this.#state, id, change, this.#clock()));
   }
 
-  /** The first connection to a node, whose status becomes `up`. */
+  /** Marks a node `up` on its first connection. */
   connected(id: NodeId): void {
     if (this.#state.nodes[id]?.status === "waiting") this.#setStatus(id, "up");
   }
 
-  /** Makes several changes in one snapshot, for a transition. */
+  /** Applies a transition's changes atomically. */
   change({
     statuses,
     byOperator,
@@ -159,7 +156,7 @@ export class Controller {
     const now = this.#clock();
     let nodes = this.#state.nodes;
     for (const [id, status] of statuses ?? []) {
-      // The last answers about the node are not valid any more.
+      // A status change invalidates earlier check results.
       const flags = { isRetired: byOperator === true, isAwaited: awaited === true };
       const change = { status, ...flags, ...this.#forgotten };
       nodes = withNode({ ...this.#state, nodes }, id, change, now).nodes;
@@ -176,7 +173,7 @@ export class Controller {
     });
   }
 
-  /** The search for a new primary has ended. Now the main node takes its place. */
+  /** Called when the primary search ends. The main node is then used instead. */
   forgetLostPrimary(): void {
     if (this.#state.lostPrimary === undefined) return;
     const version = this.#state.version + 1;
@@ -217,7 +214,7 @@ export class Controller {
     this.record();
   }
 
-  /** The facts about a node before its first check. Only streaming replication has a delay. */
+  /** A node's values before its first check. Only streaming replication has a delay. */
   get #forgotten() {
     const delay = this.#state.mode === "streaming_replication" ? Number.POSITIVE_INFINITY : 0;
     return {

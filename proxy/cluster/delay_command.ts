@@ -14,12 +14,12 @@ import {
 } from "../../core/cluster/delay_output.ts";
 import type { Config } from "../../core/config/schema.ts";
 
-/** The most bytes of the output, which is enough for all nodes. */
+/** In bytes; enough for the maximum number of nodes. */
 const OUTPUT_MAX = 4095;
 
 /**
- * Microseconds by node; undefined without a command or without standbys. The command is ended when `signal`
- * is aborted or its time limit is reached.
+ * Returns microseconds by node, or undefined without a command or standbys. The command is killed
+ * on abort or timeout.
  */
 export async function delaysByCommand(
   config: Config,
@@ -46,18 +46,17 @@ export async function delaysByCommand(
 
 type Ended =
   | { readonly kind: "done"; readonly output: string }
-  /** `words` is its output on standard error. */
   | { readonly kind: "failed"; readonly how: string; readonly words: string };
 
 function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Promise<Ended> {
   return new Promise((resolve) => {
-    // It has its own process group, so that processes that it has started end too.
+    // Use a separate process group so that its children are killed too.
     const child = spawn("/bin/sh", ["-c", line], {
       stdio: ["ignore", "pipe", "pipe"],
       detached: true,
     });
     if (child.pid === undefined) {
-      // A process that was not started may have no pipes.
+      // A failed spawn may have no pipes.
       child.once("error", ({ message }) =>
         resolve({ kind: "failed", how: `failed (${message})`, words: "" }),
       );
@@ -106,6 +105,6 @@ function killGroup(pid: number | undefined): void {
   try {
     process.kill(-pid, "SIGKILL");
   } catch {
-    // It has ended meanwhile.
+    // Already exited.
   }
 }

@@ -1,7 +1,6 @@
 /**
- * Carries out transitions one after the other. It has the queue of requests, and carries out the effects
- * that core/cluster/failover.ts yields. The caller passes all functions for that, so a simulation uses the
- * same code.
+ * Queues transition requests and serially executes the effects that core/cluster/failover.ts
+ * yields. All I/O is injected, so the simulation runs the same code.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -31,26 +30,26 @@ export type FailoverPorts = {
   readonly rules: () => FailoverRules & { readonly search_primary_node_timeout: number };
   readonly log: Log;
   readonly pid: number;
-  /** Asks the live nodes once which of them is the primary. */
+  /** Probes the live nodes once for the primary. */
   readonly findPrimary: () => Promise<NodeId | undefined>;
-  /** Asks the live nodes once whether one of them was promoted in the place of this primary. */
+  /** Probes the live nodes once for one that was promoted to replace `lost`. */
   readonly findSuccessor: (lost: NodeId) => Promise<NodeId | undefined>;
-  /** Asks a detached node once whether its server runs, and not as a standby. */
+  /** Probes a detached node once: true if it is running and not a standby. */
   readonly isBack: (node: NodeId) => Promise<boolean>;
   /** Tries once to promote a successor; undefined when that is not safe or has failed. */
   readonly elect: (lost: LostPrimary) => Promise<NodeId | undefined>;
-  /** Runs a command of the configuration; never rejects. */
+  /** Runs a configured shell command. Never rejects. */
   readonly run: (text: string) => Promise<void>;
   /** Resolves after that time, or when `signal` is aborted. */
   readonly pause: (ms: number, signal: AbortSignal) => Promise<void>;
   readonly clock: () => number;
-  /** Asks the watchdog cluster for its decision. Without one it is always "proceed". */
+  /** Requests the watchdog cluster's decision. Always "proceed" without a watchdog. */
   readonly judge: (request: FailoverRequest, details: RequestDetails) => Promise<Verdict>;
-  /** See OtherPgpools. */
+  /** See `WatchdogPeers`. */
   readonly leaderSince: () => number | undefined;
   /** Reports the beginning and the end of follow_primary_command. Never rejects. */
   readonly follow: (begins: boolean) => Promise<void>;
-  /** See OtherPgpools. */
+  /** See `WatchdogPeers`. */
   readonly awaitOthers: () => Promise<void>;
 };
 
@@ -59,16 +58,16 @@ export type RequestOptions = Partial<RequestDetails> & {
   readonly decided?: boolean;
 };
 
-/** The most waiting requests, as in Pgpool-II. */
+/** Same limit as in Pgpool-II. */
 const QUEUE_MAX = 10;
 const SEARCH_PAUSE_MS = 1000;
-/** For this time after a failure the servers are asked more often, because a promotion is likely. */
+/** Poll faster for this long after a failure, because a promotion is likely. */
 const SOON_MS = 15_000;
 const SOON_PAUSE_MS = 200;
 /** How long a transition waits for the primary. Then it ends without one, so that reads can continue. */
 const SEARCH_PATIENCE_MS = 5000;
 
-/** Whether the watchdog cluster decides on it, and the leader carries it out. */
+/** Whether the watchdog cluster decides on the request and the leader executes it. */
 const IS_COMMON: { readonly [K in FailoverRequest["kind"]]: boolean } = {
   detach: true,
   attach: true,
@@ -84,7 +83,7 @@ const IS_COMMON: { readonly [K in FailoverRequest["kind"]]: boolean } = {
 
 type Item = {
   readonly request: FailoverRequest;
-  /** When this pgpool had become the leader that was to carry it out. */
+  /** Identifies the leader term in which the request was accepted. */
   readonly leaderSince: number | undefined;
   readonly done: Promise<OrderResult>;
   readonly settle: (result: OrderResult) => void;
@@ -98,9 +97,9 @@ export class Failover {
   readonly #stop = new AbortController();
   /** The lost primary, while it has no successor. */
   #lost: LostPrimary | undefined;
-  /** Whether a search for the primary was interrupted and must go on. */
+  /** An interrupted primary search must be resumed. */
   #unfinished = false;
-  /** When the search began, in milliseconds; undefined when none is under way. */
+  /** Start of the current search in milliseconds, if any. */
   #searchingSince: number | undefined;
   #holders = 0;
   #following: Promise<void> | undefined;
@@ -118,14 +117,14 @@ export class Failover {
     return this.#working !== undefined || this.#queue.length > 0;
   }
 
-  /** Whether a step of a transition remains: the search for a lost primary's successor and follow_primary_command count too. */
+  /** Includes the search for a lost primary's successor, and follow_primary_command. */
   get isUnderWay(): boolean {
     const isSearching = this.#lost !== undefined && this.busy;
     const { ongoing } = this.#ports.controller.state;
     return ongoing !== undefined || this.#queue.length > 0 || isSearching || this.following;
   }
 
-  /** Resolves when it is carried out or refused; never rejects. */
+  /** Resolves once the request is executed or refused. Never rejects. */
   async request(request: FailoverRequest, options: RequestOptions = {}): Promise<OrderResult> {
     const refusal = this.refusalOf(request);
     if (refusal !== undefined) return refused(refusal);
@@ -143,7 +142,7 @@ export class Failover {
   }
 
   /**
-   * Searches for the primary at the start. Resolves after the first round; the search continues in the
+   * Searches for the primary at startup. Resolves after the first round and continues in the
    * background.
    */
   async search(): Promise<void> {
@@ -160,7 +159,7 @@ export class Failover {
     await this.#perform({ kind: "find", lost: this.#lost?.node });
   }
 
-  /** See ClusterControl.hold. */
+  /** See `ClusterControl.lockTransitions`. */
   async hold(): Promise<{ attach(node: NodeId): Promise<OrderResult>; release(): void }> {
     this.#holders++;
     this.#interrupt.abort();
@@ -183,7 +182,10 @@ export class Failover {
     };
   }
 
-  /** Afterwards only the status from the watchdog's leader is applied, which the remaining clients need. */
+  /**
+   * After this, only status syncs from the watchdog leader are applied, since the remaining clients
+   * need them.
+   */
   stop(): void {
     this.#stop.abort(new Error("stopping"));
     this.#interrupt.abort();
@@ -193,7 +195,7 @@ export class Failover {
     }
   }
 
-  /** Why the request is refused at present, which is also logged; undefined when it is accepted. */
+  /** Logs and returns the reason to refuse the request, if any. */
   refusalOf(request: FailoverRequest): string | undefined {
     if (this.#stop.signal.aborted && request.kind !== "adopt") return STOPPING;
     const { controller, rules, log, pid } = this.#ports;
@@ -234,12 +236,12 @@ export class Failover {
     const { promise: done, resolve: settle } = Promise.withResolvers<OrderResult>();
     const item = { request, leaderSince: this.#ports.leaderSince(), done, settle };
     this.#queue.push(item);
-    this.#interrupt.abort(); // a search for the primary can go on after this request
+    this.#interrupt.abort(); // the primary search resumes after this request
     this.#kick();
     return done;
   }
 
-  // ---------------------------------------------------------------- one after the other
+  // ---------------------------------------------------------------- queue
 
   #kick(): void {
     if (this.#working !== undefined) return;
@@ -252,7 +254,7 @@ export class Failover {
     }
   }
 
-  /** The next request. The status from the watchdog's leader is applied even during a `hold`. */
+  /** Status syncs from the watchdog leader bypass the transition lock. */
   #nextItem(): Item | undefined {
     if (this.#holders === 0) return this.#queue.shift();
     const at = this.#queue.findIndex(({ request }) => request.kind === "adopt");
@@ -278,7 +280,9 @@ export class Failover {
     return refused(NOT_LEADER);
   }
 
-  /** A request may have waited for so long that another leader has carried it out, or has to decide. */
+  /**
+   * While a request was queued, another leader may have executed it or become responsible for it.
+   */
   #isValid({ request, leaderSince }: Item): boolean {
     return !IS_COMMON[request.kind] || leaderSince === this.#ports.leaderSince();
   }
@@ -346,11 +350,11 @@ export class Failover {
     return { state: controller.state, primary };
   }
 
-  // ---------------------------------------------------------------- the primary
+  // ---------------------------------------------------------------- primary search
 
   /**
-   * Searches for the primary until search_primary_node_timeout, or until there is another request. If it
-   * takes long, the transition ends without a primary, and the search goes on by itself.
+   * Searches until search_primary_node_timeout or the next request. A slow search continues in the
+   * background, and the transition ends without a primary.
    */
   async #untilFound(): Promise<NodeId | undefined> {
     const { controller, log, clock, pause } = this.#ports;
@@ -418,7 +422,7 @@ export class Failover {
     return await elect(this.#lost);
   }
 
-  // ---------------------------------------------------------------- standbys follow
+  // ---------------------------------------------------------------- follow_primary_command
 
   #follow(runs: readonly FollowRun[]): void {
     const { controller, log } = this.#ports;
@@ -457,7 +461,7 @@ function whyNotFollowed(primary: NodeId | undefined, state: ClusterState): strin
   return isReplaced || isDown ? `node ${primary} is not the primary any more` : undefined;
 }
 
-/** For the log, in Pgpool-II's words. */
+/** Matches Pgpool-II's log wording. */
 function nameOf(request: FailoverRequest, pid: number): string {
   const nodes = nodesOf(request).join(", ");
   return `${WORDS[request.kind]} request for node_id: ${nodes} from pid [${pid}]`;

@@ -17,20 +17,19 @@ import {
   wakeAt,
 } from "../../core/cluster/health.ts";
 
-/** How one try ended. */
 export type TryResult =
   | { readonly kind: "answered"; readonly complaint?: string }
   | { readonly kind: "lacking"; readonly why: string }
   | { readonly kind: "failed"; readonly why: string; readonly timedOut: boolean };
 
 export type HealthPorts = {
-  /** Returns the facts about a node without the time; undefined for an unknown node. */
+  /** Returns undefined for an unknown node. */
   readonly factsOf: (node: NodeId) => Omit<HealthFacts, "now"> | undefined;
   readonly clock: () => number;
-  /** Calls `wake` once after that time. The returned function cancels that. */
+  /** Starts a one-shot timer and returns its cancel function. */
   readonly after: (ms: number, wake: () => void) => () => void;
   readonly log: Log;
-  /** Connects once, with the time limit `timeoutMs` (0 for none), or until `signal` is aborted. */
+  /** Makes one connection attempt. A `timeoutMs` of 0 disables the timeout. */
   readonly attempt: (node: NodeId, timeoutMs: number, signal: AbortSignal) => Promise<TryResult>;
   readonly detach: (node: NodeId, why: string, switchover: boolean) => void;
   readonly attach: (node: NodeId, restore: boolean) => void;
@@ -46,8 +45,8 @@ export class HealthChecks {
   }
 
   /**
-   * Begins to check these nodes. Nodes with health checks are checked at once. For a reload or after a node
-   * was attached.
+   * Starts checking these nodes, immediately where health checks are enabled. Called after a reload
+   * or an attach.
    */
   check(nodes: readonly NodeId[]): void {
     if (this.#stop.signal.aborted) return;
@@ -71,7 +70,7 @@ export class HealthChecks {
     return this.#checks.get(node)?.state.stats;
   }
 
-  /** Whether the server answered the last check; undefined without checks. */
+  /** Result of the last check; undefined if checks are disabled. */
   answers(node: NodeId): boolean | undefined {
     return this.#checks.get(node)?.state.answers;
   }
@@ -148,7 +147,7 @@ class NodeCheck {
     this.#step(result);
   }
 
-  /** Logs once that the server works but refuses the log-in. */
+  /** Logs once that the server is up but rejects the login. */
   #noteComplaint(complaint: string | undefined): void {
     if (complaint !== undefined && complaint !== this.#complaint) {
       const message = `health check of node ${this.#node} could not log in, but the server answers`;

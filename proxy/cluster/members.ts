@@ -1,6 +1,6 @@
 /**
- * Follows `cluster_source`: new servers are used, and those that have left are drained. Nothing changes
- * when the source does not answer or names no server.
+ * Polls `cluster_source`, adding new servers and draining removed ones. Nothing changes if the
+ * source is unreachable or returns no servers.
  */
 import {
   formatPlaces,
@@ -33,7 +33,7 @@ export type MemberPorts = {
 
 /** Called after changes in the source. */
 export type MemberOrders = {
-  /** There are other servers or addresses to use. */
+  /** The set of servers or their addresses changed. */
   readonly changed: () => void;
   /** Drains a node. Resolves when no session uses it any more. */
   readonly leave: (node: NodeId) => Promise<void>;
@@ -43,7 +43,6 @@ export type MemberOrders = {
   readonly exclude: (node: NodeId, isExcluded: boolean) => void;
 };
 
-/** How often the source is asked, in milliseconds. */
 const ASK_MS = 1000;
 
 export class Members {
@@ -56,7 +55,7 @@ export class Members {
   #orders: MemberOrders | undefined;
   #complaint = "";
   #isPaused = false;
-  /** The sources that the file has. */
+  /** The sources last written to the file. */
   #recorded = "";
   #isUnwritten = false;
 
@@ -82,7 +81,7 @@ export class Members {
     }
   }
 
-  /** Asks again and again until `stop`. */
+  /** Polls until `stop`. */
   follow(orders: MemberOrders): void {
     this.#orders = orders;
     for (const node of this.#exclusions.keys()) orders.exclude(node, true);
@@ -155,7 +154,7 @@ export class Members {
 
   #use(told: Places): void {
     const before = this.#places;
-    // Before the start no session can use a server that has left.
+    // Before startup there are no sessions to drain.
     const isServing = this.#orders !== undefined;
     const places = isServing ? told : withoutAllLeft(told);
     this.#places = places;
@@ -191,7 +190,7 @@ export class Members {
     if (!this.#stop.signal.aborted) this.#use(withoutLeft(this.#places, id));
   }
 
-  // ---------------------------------------------------------------- the file
+  // ---------------------------------------------------------------- persistence
 
   /** Reads the file. Servers in pgpool.conf take precedence. */
   #recall(): void {
@@ -235,7 +234,7 @@ export class Members {
   }
 }
 
-/** Rejects as soon as `signal` is aborted, since the look-up of a name cannot be cancelled. */
+/** Rejects as soon as `signal` aborts, since a DNS lookup cannot be canceled. */
 function unlessAborted<T>(work: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
     const giveUp = () => reject(signal.reason);

@@ -1,6 +1,6 @@
 /**
- * Finds the backend for a host and port that a server uses for the source of its replication. pgpool.conf
- * may have another name for the same machine.
+ * Maps a standby's upstream host and port to a backend. pgpool.conf may use a different name for
+ * the same machine.
  */
 import { networkInterfaces } from "node:os";
 import type { NodeId } from "../../core/base/state.ts";
@@ -10,7 +10,7 @@ import { resolveHost } from "../transport/address.ts";
 export type Address = { readonly host: string; readonly port: number };
 type Located = { readonly id: NodeId; readonly hostname: string; readonly port: number };
 
-/** The time limit of the resolver in milliseconds. Without an answer only the names are compared. */
+/** On timeout, only host names are compared. */
 const RESOLVED_MS = 1000;
 
 /** Undefined when it is not one of the backends. */
@@ -25,7 +25,7 @@ export async function backendAt(
   return backends.find((_, at) => isSamePlace(places[at] ?? meant, meant))?.id;
 }
 
-/** `saidBy` is the server that uses the host name; undefined for pgpool.conf. */
+/** `reportedBy` is the server that uses the host name; undefined for pgpool.conf. */
 async function placeOf(host: string, port: number, saidBy?: Place): Promise<Place> {
   const addresses = isOwnMachine(host) ? [] : await addressesOf(host);
   // In Debian a machine's own name has a loopback address.

@@ -1,6 +1,6 @@
 /**
- * Asks the servers for their roles and positions: which one is the primary, and how far the others lag.
- * Each query uses a short connection as `sr_check_user`.
+ * The streaming replication check: probes roles and WAL positions to find the primary and the
+ * replication lag. Each probe uses a short-lived connection as `sr_check_user`.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import {
@@ -42,14 +42,14 @@ import { delaysByCommand } from "./delay_command.ts";
 import { type Address, backendAt } from "./places.ts";
 import { askStatsReaders } from "./stats_readers.ts";
 
-/** The answers of one node in one round. */
+/** One node's results in one round. */
 export type NodeAnswer = Omit<RoleAnswer, "streamsFrom"> & {
   /** For a standby: the server from which it streams. Only read with detach_false_primary. */
   readonly source?: Address | undefined;
   readonly identity?: ServerIdentity | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
-  /** For a standby: the server that answered, and a lower bound of its timeline. */
+  /** For a standby: the server that responded, and a lower bound on its timeline. */
   readonly replay?: { readonly serverId: string; readonly timeline: number } | undefined;
   /** The first error of a query that the role does not depend on. */
   readonly error?: BackendRefused | undefined;
@@ -80,7 +80,10 @@ const standbySql = `SELECT application_name, state, sync_state,
 const receiverSql = `SELECT status, conninfo, pg_catalog.to_json(receiver)->>'sender_host',
   pg_catalog.to_json(receiver)->>'sender_port' FROM pg_catalog.pg_stat_wal_receiver AS receiver`;
 
-/** The primary has no lag for a standby that has all its WAL, but neither for one that has not begun to stream. */
+/**
+ * replay_lag is NULL both for a standby that has caught up and for one that has not started
+ * streaming.
+ */
 export function lagOf(row: StandbyRow | undefined): number | undefined {
   if (row?.state === undefined) return undefined;
   const { state, replayLagMicroseconds: lag } = row;
@@ -95,9 +98,9 @@ export const srChecker = (config: Config): Asker => ({
   parameter: "sr_check_user",
 });
 
-/** The time limit of a query when connect_timeout is longer. */
+/** Caps connect_timeout, which is otherwise the probe timeout. */
 const QUESTION_MS_MAX = 10_000;
-/** The time limit during a search for the primary, so that a standby that hangs does not delay it. */
+/** Shorter, so that a hung standby does not delay the primary search. */
 const SEARCH_MS_MAX = 3000;
 
 export async function askNode(
@@ -107,7 +110,7 @@ export async function askNode(
   limitMsMax = QUESTION_MS_MAX,
 ): Promise<NodeAnswer> {
   const config = world.config();
-  // A server that accepts a connection and does not answer must not delay the check or the start.
+  // A server that accepts the connection and then hangs must not block the check or startup.
   const limitMs = Math.min(world.addressOf(node).connectTimeoutMs || limitMsMax, limitMsMax);
   const startedAt = Date.now();
   return await withBackend(world, node, srChecker(config), { limitMs, signal }, async (backend) => {
@@ -169,13 +172,13 @@ export async function isInRecovery(backend: Backend): Promise<boolean> {
   return row?.[0] === "t";
 }
 
-/** Without the right to see all statistics, a user only sees that there is a walreceiver. */
+/** Without pg_read_all_stats, a user sees only that a walreceiver exists. */
 const streamingSql = `SELECT EXISTS (SELECT
   FROM pg_catalog.pg_stat_wal_receiver WHERE pid IS NOT NULL AND COALESCE(status, 'streaming') = 'streaming')`;
 
 type Role = { readonly answer: ServerAnswer; readonly lineage?: Lineage | undefined };
 
-/** Undefined when the server does not answer. */
+/** Returns undefined if the server is unreachable. */
 async function askRole(
   world: ProbeWorld,
   node: NodeId,
@@ -204,7 +207,7 @@ function sourceOf(row: readonly (string | undefined)[] | undefined): Address | u
   return conninfo && serversOf(conninfo)[0];
 }
 
-/** Asks all live nodes at the same time. `failed` gets the errors. */
+/** Probes all live nodes concurrently. Errors go to `failed`. */
 async function askNodes(
   world: ProbeWorld,
   state: ClusterState,
@@ -227,7 +230,7 @@ async function askNodes(
 /** In other modes the WAL positions of the servers are independent, and several may accept writes. */
 const streams = ({ mode }: ClusterState): boolean => mode === "streaming_replication";
 
-/** Finds the primary from these answers. A node with ALWAYS_PRIMARY is the primary without them. */
+/** Selects the primary from the probe results. An ALWAYS_PRIMARY node overrides them. */
 async function judge(
   world: ProbeWorld,
   state: ClusterState,
@@ -250,27 +253,25 @@ async function judge(
   });
 }
 
-/** The functions that the streaming replication check needs. */
 export type StreamingCheckPorts = {
   readonly world: ProbeWorld;
   readonly controller: Controller;
   /** False during follow_primary_command and other transitions. */
   readonly mayJudge: () => boolean;
   readonly learnStatsReaders: (users: ReadonlySet<string>) => void;
-  /** Called when others have changed the primary. */
+  /** Called when the primary was changed externally. */
   readonly succeed: (succession: Succession) => void;
   /** Detaches a false primary, with detach_false_primary. */
   readonly detachFalse: (node: NodeId) => void;
   readonly detachIneligible: (node: NodeId, why: string) => void;
 };
 
-/** The interval of looking whether a reload has turned the check on, in milliseconds. */
+/** How often to check whether a reload enabled the check. */
 const OFF_MS = 30_000;
-/** The shortest time between two additional rounds, in milliseconds. */
+/** Minimum interval between on-demand rounds. */
 const LOOK_MS = 250;
-/** The interval while there is no primary, in milliseconds. */
 const LEADERLESS_MS = 500;
-/** The interval while a node is expected to become a standby that can be used again, in milliseconds. */
+/** Interval while a node is expected to rejoin as a standby. */
 const AWAITED_MS = 2000;
 
 const noDelays: ReadonlyMap<NodeId, number> = new Map();
@@ -350,7 +351,10 @@ export class StreamingCheck {
     clearTimeout(this.#timer);
   }
 
-  /** Asks all live nodes once and applies their answers, except a new primary, which is returned. */
+  /**
+   * Probes all live nodes once and applies the results. A new primary is only returned, not
+   * applied.
+   */
   async findPrimary(): Promise<NodeId | undefined> {
     const { controller, world } = this.#ports;
     const { state } = controller;
@@ -372,7 +376,7 @@ export class StreamingCheck {
     return primary;
   }
 
-  /** The node that others have promoted in the place of this lost primary. */
+  /** Returns the node that was externally promoted to replace `lost`. */
   async findSuccessor(lost: NodeId): Promise<NodeId | undefined> {
     const { controller, world } = this.#ports;
     const known = this.#lineages.get(lost);
@@ -383,7 +387,7 @@ export class StreamingCheck {
     return succeeds(heir?.lineage, known) ? primary : undefined;
   }
 
-  /** The answer of a server that was detached; undefined when it does not answer. */
+  /** Probes a server, even a detached one. Returns undefined if it is unreachable. */
   async answerOf(node: NodeId): Promise<ServerAnswer | undefined> {
     const role = await askRole(this.#ports.world, node, this.#stop.signal);
     if (role?.lineage !== undefined) this.#lineages.set(node, role.lineage);
@@ -419,7 +423,7 @@ export class StreamingCheck {
     );
   }
 
-  /** Logs an error once, until the node answers or has another error. */
+  /** Logs an error once, until the node recovers or the error changes. */
   #noteFailure(node: NodeId, error: unknown): void {
     const reason = reasonOf(error);
     if (this.#failures.get(node) === reason) return;
@@ -437,13 +441,13 @@ export class StreamingCheck {
     this.#timer = setTimeout(() => void this.#round(isOn), clampDelay(this.#pauseMs));
   }
 
-  /** Whether the check runs. With `cluster_source` it always does, since others may change the primary. */
+  /** Always enabled with `cluster_source`, since the primary may change externally. */
   get #isOn(): boolean {
     const { sr_check_period: seconds, cluster_source: source } = this.#ports.world.config();
     return seconds > 0 || source !== "static";
   }
 
-  /** Nodes or settings have changed, so a new interval begins now. */
+  /** Reschedules the next round if the interval has changed. */
   clusterChanged(): void {
     if (this.#timer === undefined || this.#pauseNow() === this.#pauseMs) return;
     clearTimeout(this.#timer);
@@ -451,7 +455,7 @@ export class StreamingCheck {
   }
   #pauseMs = 0;
 
-  /** Asks the servers now, because the primary may have changed. */
+  /** Called when the primary may have changed. */
   look(): void {
     const now = performance.now();
     if (this.#timer === undefined || now - this.#lookedAt < LOOK_MS) return;
@@ -462,8 +466,8 @@ export class StreamingCheck {
   #lookedAt = 0;
 
   /**
-   * The time until the next round. It is short while auto_failback waits for a node, since only this check
-   * sees that it streams again. Without the check it is short while a former primary is attached.
+   * Short while auto_failback waits for a node, since only this check sees it resume streaming.
+   * With the check disabled, short while a former primary is attached.
    */
   #pauseNow(): number {
     const { sr_check_period: seconds, auto_failback } = this.#ports.world.config();
@@ -479,12 +483,12 @@ export class StreamingCheck {
     const { controller, mayJudge, succeed } = this.#ports;
     if (!enabled) await this.#askSuperseded();
     if (enabled && hasPrimary(controller.state) && mayJudge()) {
-      // The command comes first, since it may take long, and the nodes' answers would be outdated then.
+      // Run the command first: it may be slow, which would make the probe results stale.
       const delays = await this.#delaysByCommand(controller.state.primary);
       const { state } = controller;
       const answers = await this.#ask(state);
       const { primary: found, invalid } = await this.#judge(state, answers);
-      // After a change in the meantime these answers are outdated.
+      // A concurrent state change makes these results stale.
       const hasLostNodes = changeOf(state, controller.state).lost.length > 0;
       if (!hasLostNodes && controller.state.ongoing === undefined && mayJudge()) {
         const present = controller.state.primary;
@@ -520,7 +524,7 @@ export class StreamingCheck {
     }
   }
 
-  /** Removes the old answers of servers that do not answer now. */
+  /** Clears the stale role of servers that did not respond. */
   #forgetSilent({ nodes }: ClusterState, answers: readonly NodeAnswer[]): void {
     const silent = nodes.filter(({ id }) => !answers.some(({ node }) => node === id));
     for (const node of silent) {
@@ -583,7 +587,7 @@ export class StreamingCheck {
     if (primaryAnswer?.statsReaders !== undefined)
       this.#ports.learnStatsReaders(primaryAnswer.statsReaders);
     if (primaryAnswer !== undefined) this.#reportAbsent(primaryAnswer, answers);
-    // Also for a node that does not answer the unit of the delay must be right.
+    // The delay unit must be correct even for an unreachable node.
     for (const { id, delay } of controller.state.nodes) {
       if (delay === Number.POSITIVE_INFINITY) controller.report(id, { delayByTime });
     }
@@ -604,7 +608,7 @@ export class StreamingCheck {
     return primary.lsn > lsn ? Number(primary.lsn - lsn) : 0;
   }
 
-  /** Logs once how the delay can be made visible. */
+  /** Logs once, with a hint on how to make the delay visible. */
   #noteUnknown(node: NodeId, delay: number | undefined, row: StandbyRow | undefined): void {
     if (delay !== undefined && delay !== Number.POSITIVE_INFINITY) this.#unknown.delete(node);
     if (delay !== Number.POSITIVE_INFINITY || this.#unknown.has(node)) return;

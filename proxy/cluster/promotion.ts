@@ -1,7 +1,7 @@
 /**
- * Carries out failover without scripts (failover_method = promote). The primary's answers are stored while
- * it works. When it is lost, the standbys are asked, one is promoted by pg_promote(), and the others are
- * made to follow it by ALTER SYSTEM. core/cluster/promotion.ts decides whether and which.
+ * Executes built-in failover (failover_method = promote). Caches the primary's state while it is
+ * up. When it is lost, probes the standbys, promotes one with pg_promote() and repoints the others
+ * with ALTER SYSTEM. core/cluster/promotion.ts makes the decision.
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -51,18 +51,14 @@ export type PromotionPorts = {
   readonly fence: (lost: NodeId, heir: NodeId) => Promise<boolean>;
 };
 
-/** How often the primary is asked for the facts that a promotion needs, in milliseconds. */
+/** How often `PrimaryInfo` is refreshed. */
 const LEARN_MS = 2000;
-/** The time limit of a query in milliseconds. */
 const QUESTION_MS = 3000;
-/** The time limit of pg_promote() in seconds. */
+/** Timeout for pg_promote(). */
 const PROMOTE_SECONDS = 60;
-/**
- * The interval in milliseconds, and the number, of retries when a promotion will probably be possible soon.
- */
+/** Retry policy when a promotion is likely to become possible soon. */
 const SOON_MS = 20;
 const SOON_TRIES = 100;
-/** How often the new primary is asked whether it is one, in milliseconds. */
 const PROMOTED_MS = 5;
 /** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
 const CONTESTED_MS = 3000;
@@ -122,7 +118,7 @@ export class Promotion {
             return undefined;
           }
           this.#fenced = lost.node;
-          continue; // the standbys are asked again, since they may have received more WAL meanwhile
+          continue; // probe the standbys again, since they may have received more WAL
         case "promote":
           if (decision.isContested && mayDefer) {
             mayDefer = false;
@@ -142,16 +138,16 @@ export class Promotion {
     }
   }
 
-  /** Logs a message, but not twice in a row. */
+  /** Suppresses consecutive duplicates. */
   #say(why: string): void {
     if (this.#said === why) return;
     this.#said = why;
     this.#ports.log.write("WARNING", "no standby is promoted", { detail: why });
   }
 
-  // ---------------------------------------------------------------- while the primary lives
+  // ---------------------------------------------------------------- primary monitoring
 
-  /** The primary was lost or has changed. A new one is asked at once. */
+  /** Called when the primary is lost or replaced. A new one is queried immediately. */
   primaryChanged(): void {
     this.#fenced = undefined;
     if (this.#ports.state().primary !== undefined) this.#told = undefined;
@@ -174,7 +170,7 @@ export class Promotion {
         this.#complain(primary, reasonOf(error));
         return undefined;
       });
-      // If the primary does not answer, its last answers stay.
+      // Keep the cached info if the primary does not respond.
       if (learnt !== undefined && this.#ports.state().primary === primary) this.#remember(learnt);
       if (ongoing === undefined) void this.#leadAstray(primary);
     }
@@ -197,7 +193,7 @@ export class Promotion {
     this.#ports.log.write("WARNING", message, { detail: reason });
   }
 
-  /** Logs the facts for a promotion when they change. */
+  /** Caches the primary info and logs changes. */
   #remember({ lsn, ...learnt }: PrimaryAnswer): void {
     const { node, timeline, syncNames } = learnt;
     const before = this.#memory;
@@ -215,7 +211,7 @@ export class Promotion {
     this.#ports.log.write("LOG", `if node ${node} is lost a standby will be promoted`, { detail });
   }
 
-  // ---------------------------------------------------------------- when it is lost
+  // ---------------------------------------------------------------- promotion
 
   async #facts(lost: LostPrimary) {
     const state = this.#ports.state();
@@ -276,7 +272,7 @@ export class Promotion {
     return { ...report, streaming: (await backendAt(source, id, upstreams)) === undefined };
   }
 
-  /** Examines the address of the old primary. */
+  /** Probes the old primary, or the target of a pending promotion. */
   async #look(node: NodeId): Promise<OldPrimary> {
     try {
       const inRecovery = await this.#ask(node, async (backend) => !(await takesWrites(backend)));
@@ -368,9 +364,9 @@ export class Promotion {
     return names.filter((name) => name !== "");
   }
 
-  // ---------------------------------------------------------------- those who are to follow
+  // ---------------------------------------------------------------- repointing standbys
 
-  /** Makes standbys follow the primary that did not answer before, or were attached later. */
+  /** Also covers standbys that were unreachable earlier or attached later. */
   async #leadAstray(primary: NodeId): Promise<void> {
     const { state, world } = this.#ports;
     if (this.#leading || world.config().follow_primary_command !== "") return;
@@ -474,7 +470,8 @@ async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
     backend,
     "SELECT application_name, sync_state FROM pg_catalog.pg_stat_replication",
   );
-  // This comes last, so that the position includes all commits of a standby that has left.
+  // Queried last, so that the LSN covers every commit acknowledged by a standby that has
+  // disconnected.
   const [flushed] = await queryRows(backend, "SELECT pg_catalog.pg_current_wal_flush_lsn()");
   return {
     lsn: lsnOf(flushed?.[0]) ?? 0n,
@@ -489,10 +486,10 @@ async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
 const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map((end) => `recovery_target${end}`);
 
 /**
- * The timeline is the newest one that the standby has reached. The control file is updated only by the next
- * restartpoint, minutes later, and a walreceiver that has ended shows nothing. But the names of received
- * WAL files begin with the timeline. (A history file proves nothing, since a standby reads it even if it
- * cannot follow.) A standby asks for WAL only when it has replayed all that it had at its start.
+ * Reports the newest timeline the standby has reached. The control file lags until the next
+ * restartpoint, minutes later, and an exited walreceiver shows nothing, but received WAL file names
+ * start with the timeline. (A history file proves nothing: a standby fetches it even if it cannot
+ * follow.) A standby requests WAL only after replaying all it had at startup.
  */
 const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   (SELECT system_identifier FROM pg_catalog.pg_control_system()),
@@ -513,7 +510,7 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
 type ServerReport = StandbyReport & { readonly inRecovery: boolean };
 
 type Said = Omit<ServerReport, "streaming"> & {
-  /** Where it streams from; undefined when it does not stream, `hidden` when the user may not see it. */
+  /** The upstream server; undefined if not streaming, "hidden" if the user lacks the privilege. */
   readonly source: Address | "hidden" | undefined;
 };
 
@@ -538,12 +535,12 @@ async function reportOf(backend: Backend): Promise<Said | undefined> {
 }
 
 /**
- * Waits for the end of the promotion. pg_promote() itself would check only ten times a second. False after
- * the time limit.
+ * Polls for completion, since pg_promote() itself checks only ten times a second. Returns false on
+ * timeout.
  */
 export async function promoted(backend: Backend): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
-  // From PostgreSQL 13 on a promotion ends a pause of the replay by itself.
+  // Since PostgreSQL 13, promotion resumes paused replay automatically.
   if (backend.major === 12) {
     // These are two statements, since the second one needs a privilege even when it calls nothing.
     const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_wal_replay_paused()");

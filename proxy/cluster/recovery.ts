@@ -1,5 +1,5 @@
 /**
- * Carries out online recovery: scripts on the database host copy a live node and start the copy, and then
+ * Executes online recovery: scripts on the database host copy a live node and start the copy, then
  * the node is attached.
  */
 import type { ClusterEvent } from "../../core/admin/events.ts";
@@ -41,14 +41,15 @@ export type RecoveryOptions = {
   readonly log: Log;
   readonly clock: Clock;
   /**
-   * Makes new clients wait until `release`. `empty` is true when the present ones have left within the time
-   * limit.
+   * Blocks new clients until `release`. `empty` is true if the existing ones disconnected before
+   * the timeout.
    */
   readonly quiesce: (timeoutMs: number) => Promise<Quiesced>;
 };
 
 /**
- * The time for the server's start before recovery_timeout counts. In Pgpool-II these are 4 tries every 3 s.
+ * Startup time allowed before recovery_timeout starts counting. Pgpool-II makes 4 attempts, 3 s
+ * apart.
  */
 const FIRST_TRIES_MS = 12_000;
 const TRY_EVERY_MS = 1000;
@@ -62,7 +63,7 @@ const noLimitsSql = `SELECT set_config(name, '0', false) FROM pg_settings
 
 const COPYING = "copying the data";
 const LOOK_EVERY_MS = 500;
-/** The progress of all base backups at present; NULL when there are none. */
+/** Combined progress of the running base backups; NULL if there are none. */
 const copiedSql =
   "SELECT sum(backup_streamed) / nullif(sum(backup_total), 0) FROM pg_stat_progress_basebackup";
 
@@ -89,7 +90,7 @@ export class OnlineRecovery {
     this.#progress = { node, step, share };
   }
 
-  /** Ends a running recovery. Scripts are not killed, but no other step begins. */
+  /** Aborts a running recovery. Scripts are not killed, but no further step starts. */
   stop(): void {
     this.#stop.abort(new RecoveryFailed("process recovery request failed", "pgpool is stopping"));
   }
@@ -135,7 +136,7 @@ export class OnlineRecovery {
     const isInUse = () => control.state.nodes.some((node) => node.id === plan.node && isLive(node));
     // With `cluster_source` a standby may have been attached already, when it began to stream.
     if (isInUse()) return;
-    // This took long. If the primary has changed, the copy cannot follow the new one.
+    // The primary may have changed during the copy, and the copy cannot follow the new one.
     if (planRecovery(control.state, plan.node).source !== plan.source) {
       const detail = `node ${plan.source}, from which it was copied, is not the primary any more`;
       throw new RecoveryFailed("process recovery request failed", detail);
@@ -146,15 +147,15 @@ export class OnlineRecovery {
   }
 
   /**
-   * For native replication: the last writes are copied in the second stage, without clients. Clients leave
-   * first, and meanwhile a node can still be detached without a session having to wait.
+   * For native replication: the second stage copies the last writes with no clients connected.
+   * Clients are drained before transitions are locked, so no session waits for a blocked detach.
    */
   async #recoverQuietly(plan: RecoveryPlan): Promise<void> {
     const { control, world, log, quiesce } = this.#options;
     const config = world.config();
     const { recovery_timeout: seconds } = config;
     let hold: Hold | undefined;
-    // A stop ends the work on the source at once, also while that waits for clients.
+    // Shutdown aborts the work on the source immediately, even while it waits for clients.
     let quieting: Promise<Quiesced> | undefined;
     let end: History | undefined;
     try {
@@ -191,7 +192,7 @@ export class OnlineRecovery {
       hold?.release();
       quieting?.then(
         ({ release }) => release(),
-        () => {}, // it has held no client
+        () => {}, // no client was blocked
       );
     }
   }
@@ -235,7 +236,7 @@ export class OnlineRecovery {
     const asker = this.#asker(this.#options.world.config().recovery_database);
     let reached = false;
     try {
-      // A base backup has no time limit.
+      // A base backup has no timeout.
       const limit = { limitMs: 0, signal: this.#stop.signal };
       await withBackend(this.#options.world, plan.source, asker, limit, async (source) => {
         reached = true;
@@ -278,7 +279,7 @@ export class OnlineRecovery {
     }
   }
 
-  /** Runs a script by the function pgpool_recovery, or by SQL alone when that does not exist. */
+  /** Runs a script through pgpool_recovery(), or COPY TO PROGRAM if the function is missing. */
   async #run(source: Backend, command: HostCommand): Promise<void> {
     try {
       await queryRows(source, callSql(command));

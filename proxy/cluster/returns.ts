@@ -1,6 +1,6 @@
 /**
- * Asks lost servers whether they are back, and attaches them. core/cluster/returns.ts decides which. No
- * server is asked while none may return.
+ * Polls lost servers and reattaches those that core/cluster/reattach.ts selects. Idle while no node
+ * is eligible.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -19,30 +19,28 @@ import {
 
 export type ReturnPorts = {
   readonly state: () => ClusterState;
-  /** False while another pgpool decides, or a transition is under way. */
+  /** False while another pgpool is the leader or a transition is in progress. */
   readonly mayAct: () => boolean;
   readonly promoter: () => ReturnFacts["promoter"];
-  /** Undefined when the server does not answer. */
+  /** Resolves to undefined if the server is unreachable. */
   readonly ask: (node: NodeId) => Promise<ServerAnswer | undefined>;
   /** The last known lineage of each server that was a primary. */
   readonly lineages: () => ReadonlyMap<NodeId, Lineage>;
   readonly attach: (node: NodeId, asBefore: boolean) => Promise<OrderResult>;
   readonly clock: () => number;
-  /** Calls `wake` once after that time. The returned function cancels that. */
+  /** Starts a one-shot timer and returns its cancel function. */
   readonly after: (ms: number, wake: () => void) => () => void;
   readonly log: Log;
 };
 
-/** The interval of asking in milliseconds. */
 const ASK_MS = 1000;
-/** How long a standby that is back waits for the primary, in milliseconds. */
+/** How long a recovered standby waits for the primary. */
 const PATIENCE_MS = 10_000;
 
 export class Returns {
   readonly #ports: ReturnPorts;
   #lost: LostNodes = noneLost;
   #before: ClusterState;
-  /** When the first one answered; undefined before that. */
   #heardAt: number | undefined;
   #cancel: (() => void) | undefined;
   #asking = false;

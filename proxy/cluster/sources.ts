@@ -1,23 +1,23 @@
-/** Asks Patroni or the DNS for the servers of the cluster. */
+/** Discovers the cluster's servers from Patroni or DNS. */
 import { lookup, Resolver } from "node:dns/promises";
 import { isIP } from "node:net";
 import { readPatroni, type Told } from "../../core/cluster/patroni.ts";
 import type { Config } from "../../core/config/schema.ts";
 
-/** Rejects when there is no valid answer. */
+/** Rejects if there is no valid response. */
 export type Source = (signal: AbortSignal) => Promise<Told>;
 
-/** The certificates that the `patroni_*` parameters name, as text; undefined where none is named. */
+/** Contents of the `patroni_*` certificate files; undefined where unset. */
 export type PatroniTls = {
   readonly ca: string | undefined;
   readonly cert: string | undefined;
   readonly key: string | undefined;
 };
 
-/** The time limit of one endpoint in milliseconds. Then the next one is asked. */
+/** On timeout the next endpoint is tried. */
 const ENDPOINT_MS = 1500;
 
-/** The endpoint that answered last is asked first. */
+/** Tries the last successful endpoint first. */
 export function patroniSource(config: () => Config, tls: () => PatroniTls): Source {
   let preferred = "";
   return async (signal) => {

@@ -1,7 +1,7 @@
 /**
- * Knows which users may see the statistics of all sessions: the members of pg_read_all_stats, which
- * includes pg_monitor. The streaming replication check reads them. In modes without it they are read when
- * they are needed.
+ * Caches the members of pg_read_all_stats (including pg_monitor), who may see all sessions'
+ * statistics. The streaming replication check refreshes the cache; other modes refresh it on
+ * demand.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -19,13 +19,12 @@ export async function askStatsReaders(backend: Backend): Promise<ReadonlySet<str
 }
 
 export type StatsReaderPorts = {
-  /** The node to ask; undefined when there is none. */
+  /** The node to query, if any. */
   readonly whomToAsk: () => NodeId | undefined;
   readonly ask: (node: NodeId) => Promise<ReadonlySet<string>>;
   readonly clock: () => number;
 };
 
-/** How long an answer is valid, in milliseconds. */
 const FRESH_MS = 15_000;
 
 export class StatsReaders {
@@ -48,7 +47,7 @@ export class StatsReaders {
     return this.#users.has(user);
   }
 
-  /** Reads the members again. Never rejects: without an answer nothing changes. */
+  /** Never rejects: on failure the cache is unchanged. */
   async refresh(): Promise<void> {
     const { whomToAsk, ask, clock } = this.#ports;
     const node = whomToAsk();
@@ -57,7 +56,7 @@ export class StatsReaders {
     try {
       this.learn(await ask(node));
     } catch {
-      // The health checks report servers that do not answer.
+      // Health checks report unreachable servers.
     }
   }
 }

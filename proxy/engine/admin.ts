@@ -1,6 +1,6 @@
 /**
- * Answers SHOW pool_nodes and the like, and PGPOOL SHOW, SET and RESET: it gives core/admin the state of
- * this engine's slots, connections and counters.
+ * Supplies core/admin with the engine's slots, connections and counters, for SHOW pool_* and PGPOOL
+ * SHOW, SET and RESET.
  */
 import {
   type AdminAnswer,
@@ -28,7 +28,7 @@ import type { ClientLeases } from "../transaction_pool/client_leases.ts";
 import type { PeerAddress } from "../transport/conn.ts";
 import type { Engine } from "./engine.ts";
 
-/** Answers a command about pgpool itself. The client keeps what PGPOOL SET changes. */
+/** Executes an admin command. PGPOOL SET changes are stored in the client. */
 export function adminAnswer(
   view: AdminView,
   client: Client,
@@ -56,10 +56,7 @@ export function adminAnswer(
   return answer;
 }
 
-/**
- * Whether the client is a superuser, by the parameter `is_superuser` that the server reports, also
- * after SET ROLE.
- */
+/** Uses the reported `is_superuser`, which follows SET ROLE. */
 function isSuperuser({ set }: Client): boolean {
   const backends = set.backends.filter((backend) => backend !== undefined);
   const frames = backends.map(({ parameters }) => parameters.get("is_superuser") ?? "");
@@ -112,7 +109,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
   };
 }
 
-/** The clients that wait only for the end of a pause. */
+/** Clients blocked only by PAUSE. */
 function heldClients({ gate, clients }: Engine): readonly WaitingView[] {
   if (!gate.isShut) return [];
   return [...clients.inSession].flatMap(({ held, session, request: { database, user } }) =>
@@ -135,7 +132,7 @@ function nodeViewOf(engine: Engine, id: NodeId): NodeView {
   };
 }
 
-/** `holder`: the client that has the set, or logs in with it. */
+/** `holder` is the client or login that uses the set. */
 function poolOf(
   engine: Engine,
   set: BackendSet,
@@ -163,7 +160,7 @@ function poolOf(
     loadBalanceNode: client?.session.router.loadBalanceNode,
     clientHost: hostOf(holder?.conn.peer),
     clientPort: portOf(holder?.conn.peer),
-    /** Computed when it is read, as a caller may only count thousands of sets. */
+    /** Lazy, since a caller may only be counting thousands of sets. */
     get backends() {
       return set.backends.map((backend) =>
         backend?.closed === false
@@ -174,7 +171,7 @@ function poolOf(
   };
 }
 
-/** A time of the engine's clock as a time of day. 0 means never. */
+/** Converts engine time to wall-clock time. 0 means never. */
 const dayTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
 
 const idleSecondsOf = ({ clock }: Engine, { lastHeardAt }: Client): number =>
@@ -203,10 +200,7 @@ function processOf(engine: Engine, slot: Slot): ProcessView {
   };
 }
 
-/**
- * Costly fields are computed when they are read, because of ten thousand clients only some hundred
- * are shown.
- */
+/** Expensive fields are lazy, since only a few hundred of 10,000 clients may be shown. */
 function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): SharingClientView {
   const { request, source, conn } = client;
   const isBusy = client.session.busy;

@@ -1,7 +1,6 @@
 /**
- * Collects garbage each time the number of clients has grown by `STEP`. A log-in leaves several
- * times as much garbage as a session keeps. The engine collects it late, and then the objects of the
- * sessions lie far apart in memory that cannot be given back.
+ * Forces GC each time the client count grows by `STEP`. A login allocates several times what a
+ * session retains, and a late GC would leave a fragmented heap that cannot be returned to the OS.
  */
 import { collectGarbage } from "../transport/garbage.ts";
 
@@ -15,14 +14,13 @@ export class ClientGrowth {
     this.#collect = collect;
   }
 
-  /** There is a new client. */
   grown(count: number): void {
     if (count < this.#limit) return;
     this.#limit = count + STEP;
     this.#collect();
   }
 
-  /** Call this once a second, as clients disconnect too. */
+  /** Called once a second, to account for disconnects. */
   tick(count: number): void {
     this.#limit = Math.min(this.#limit, count + STEP);
   }

@@ -1,4 +1,4 @@
-/** The clients that have stayed idle for too long, by pgpool.conf, and the errors that they get. */
+/** Client idle timeouts and their errors. */
 
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -13,15 +13,17 @@ export type IdleClient = {
   readonly session: { readonly busy: boolean };
   /** Milliseconds, as `now`. */
   readonly lastHeardAt: number;
-  /** When it last waited for an answer. */
+  /** When it last had a pending response. */
   readonly busySeenAt: number;
-  /** Whether it has sent something that waits, as its database is paused. */
+  /** Whether it has messages blocked by PAUSE. */
   readonly isHeld: boolean;
-  /** `bond` says why the client keeps a connection that it shares with others. */
+  /** Set in transaction pooling. */
   readonly leases: { readonly bond: string | undefined } | undefined;
 };
 
-/** Returns the error for a client that must leave. `mustAllLeave` is true during online recovery. */
+/**
+ * Returns an error if the client must be terminated. `isQuiescing` is true during online recovery.
+ */
 export function idleTooLong(
   { config, session, lastHeardAt, busySeenAt, isHeld, leases }: IdleClient,
   now: number,

@@ -28,9 +28,9 @@ export interface ClientService {
   /** Resolves when clients can be accepted. */
   start(): Promise<void>;
   accept(client: NewClient): void;
-  /** Resolves when the servers have the request, or to false when no client has the key. */
+  /** Resolves when the servers have received the request; false if the key is unknown. */
   cancel(key: CancelKey): Promise<boolean>;
-  /** Clients of any kind: in a session, logging in, waiting for a place. */
+  /** Includes clients that are logging in or waiting for a slot. */
   readonly clientCount: number;
   /** The number of clients that are served. */
   readonly busyCount: number;
@@ -51,11 +51,11 @@ export interface ClientService {
    * any table.
    */
   startCold(): void;
-  /** Clients of another process may write to any table, until the returned function is called. */
+  /** Assumes that another process may write to any table, until the returned function is called. */
   doubtWrites(): () => void;
-  /** A client of another process has changed definitions in a database, or in all. */
+  /** Another process ran DDL in a database (undefined: all). */
   redefinedElsewhere(database: string | undefined): void;
-  /** A statement of a client of another process concerns the connections that are kept here. */
+  /** Invalidates pooled connections after a statement in another process. */
   adjustKept(facts: KeptConnectionFacts): void;
 
   /** Brings `view` up to date. */
@@ -63,13 +63,13 @@ export interface ClientService {
   view(): AdminView;
   /** Resolves when the action is done. Rejects with an error for the operator. */
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
-  /** Ends the client with this number. False when there is none. */
+  /** Terminates the client with this pid. False if not found. */
   killClient(pid: number): Promise<boolean>;
 
-  /** Ends the sessions of clients that wait for a place. */
+  /** Rejects clients that are waiting for a slot. */
   turnAway(): void;
   terminateAll(): void;
-  /** Resolves when the last client has left. From now on no server connections are kept for further clients. */
+  /** Stops pooling and resolves when the last client has disconnected. */
   untilEmpty(): Promise<void>;
   /** Stops everything. */
   close(): Promise<void>;

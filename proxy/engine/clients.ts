@@ -1,6 +1,5 @@
 /**
- * The clients of one engine: who is logging in, who is in a session, and who has which slot. Those that wait
- * in vain or stay idle for too long are sent away.
+ * Tracks an engine's logins, sessions and slot owners, and enforces their wait and idle timeouts.
  */
 import type { WaitingView } from "../../core/admin/view.ts";
 import { type PgpoolError, ShuttingDown, TooManyClients } from "../../core/base/errors.ts";
@@ -13,9 +12,7 @@ import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";
 import { idleTooLong } from "./client_limits.ts";
 
-/**
- * A client waits this long for a slot when no other client will leave. Drivers give up after ten seconds.
- */
+/** Applies when no slot is likely to be released. Below the 10 s after which drivers time out. */
 const VAIN_WAIT_MS = 7000;
 
 type Members<T> = Iterable<T> & { readonly size: number };
@@ -24,20 +21,20 @@ export class Clients {
   readonly #engine: LoginEngine;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
-  /** How many of both share connections and need no slot. */
+  /** Logins and sessions in transaction pooling, which need no `Slot`. */
   #sharingCount = 0;
   /** By the index of the slot. */
   readonly #holders: (ClientLogin | Client | undefined)[] = [];
   readonly #growth = new ClientGrowth();
-  /** The last tick at which a pause held up a client with a slot, which might have left otherwise. */
+  /** The last tick at which PAUSE blocked a slot holder that might otherwise have disconnected. */
   #pausedAt = Number.NEGATIVE_INFINITY;
   #onEmpty: (() => void) | undefined;
 
-  /** Places of max_client_conn that other engines have given, less those given to them. */
+  /** Net max_client_conn slots borrowed from other engines. */
   #sharedPlacesTaken: number;
-  /** The clients that wait while other engines are asked for a slot. */
+  /** Logins waiting for a slot from another engine. */
   readonly #placeless = new Set<ClientLogin>();
-  /** The answer to that question, while it is under way. */
+  /** The in-flight request to other engines. */
   #slotFound: Promise<boolean> | undefined;
 
   constructor(engine: LoginEngine, sharedPlaces: number) {
@@ -58,17 +55,14 @@ export class Clients {
     return this.#logins.size + this.#inSession.size;
   }
 
-  /**
-   * How many more clients may come before only reserved_connections are left; negative when too many have
-   * come.
-   */
+  /** Free slots excluding reserved_connections; negative if oversubscribed. */
   get unreservedPlaces(): number {
     const { slots, limits, loginDelays } = this.#engine;
     const count = this.count - this.#sharingCount - loginDelays.waitingCount;
     return slots.all.length - limits.reserved_connections - count;
   }
 
-  /** Clients that share connections count from the time when they have a place, and others when they have a slot. */
+  /** Clients that hold a `Slot` or count toward max_client_conn. */
   get busyCount(): number {
     return this.#engine.slots.busyCount + this.#sharingCount;
   }
@@ -87,7 +81,7 @@ export class Clients {
     return this.#holders[slot.index];
   }
 
-  /** An exception in the work for one client does not stop the work for the others. */
+  /** An exception fails only the affected client. */
   each(work: (client: Client) => void): void {
     this.#inSession.each((client) => {
       try {
@@ -98,9 +92,9 @@ export class Clients {
     });
   }
 
-  // ---------------------------------------------------------------- coming and going
+  // ---------------------------------------------------------------- connect and disconnect
 
-  /** `isLate`: pgpool is stopping. The client gets an error, but cancel requests and the console still work. */
+  /** During shutdown, sessions are rejected, but cancel requests and the console still work. */
   accept(conn: Conn, isLate: boolean): void {
     const login = new ClientLogin(this.#engine, conn, isLate);
     this.#logins.add(login);
@@ -115,13 +109,13 @@ export class Clients {
   #seen = 0;
 
   /**
-   * Other engines are asked for one slot at a time, and only while none is left here. If this engine took more slots
-   * than it needs, another one that has already asked it would refuse clients.
+   * Borrows one slot at a time, and only while none is free here. Borrowing too many would make
+   * another engine reject clients.
    */
   async findPlace(login: ClientLogin): Promise<boolean> {
     const placeless = this.#placeless.add(login);
     try {
-      // An answer to an earlier question may be outdated for this client.
+      // The result of an earlier request may be stale for this client.
       let questionsLeft = this.#slotFound === undefined ? 1 : 2;
       while (placeless.has(login) && this.unreservedPlaces + placeless.size <= 0) {
         if (questionsLeft === 0) return false;
@@ -154,7 +148,7 @@ export class Clients {
     login.source.pid = slots.newNumber();
   }
 
-  /** Lets another engine have one client more, and this one have one less. False when all places are in use. */
+  /** Donates one max_client_conn slot to another engine. False if all are in use. */
   giveSharedPlace(): boolean {
     if (!this.hasSharedPlace) return false;
     this.#sharedPlacesTaken--;
@@ -165,7 +159,7 @@ export class Clients {
     this.#holders[slot.index] = login;
   }
 
-  /** The session of the client begins. */
+  /** Replaces a completed login with its session. */
   letIn(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
@@ -189,7 +183,7 @@ export class Clients {
     others?.loadChanged();
   }
 
-  /** Whether no client is left, apart from those that came after the stop had begun. */
+  /** Ignores console users and clients that connected during shutdown. */
   get #isEmpty(): boolean {
     if (this.#inSession.size > 0) return false;
     for (const { isLate, isOperator } of this.#logins) if (!isLate && !isOperator) return false;
@@ -207,7 +201,7 @@ export class Clients {
 
   // ---------------------------------------------------------------- slots
 
-  /** Gives free slots to another engine. Their connections stay here as far as there are places. */
+  /** Donates free slots to another engine. Their connections stay in this pool if they fit. */
   giveSlots(count: number): readonly SlotRecord[] {
     const { slots, config } = this.#engine;
     const isReserving = config.reserved_connections > 0;
@@ -222,7 +216,7 @@ export class Clients {
     for (const set of pool.vacate(index, slots.all)) set.close();
   }
 
-  /** The same for one slot, when the clients that wait already have theirs. */
+  /** Donates one slot after the current waiters are served. */
   async giveSlotInTurn(): Promise<SlotRecord> {
     const given = await this.#engine.slots.giveInTurn();
     this.#leave(given);
@@ -258,9 +252,9 @@ export class Clients {
     for (const set of pool.removeIdle((each) => pool.slotOf(each) === slot)) set.close();
   }
 
-  // ---------------------------------------------------------------- sending away
+  // ---------------------------------------------------------------- timeouts and termination
 
-  /** Is called once a second. `mustAllLeave` is true during online recovery. */
+  /** Called once a second. `isQuiescing` is true during online recovery. */
   tick(mustAllLeave: boolean): void {
     const { config, slots, state, coarseNow: now } = this.#engine;
     this.#growth.tick(this.count);
@@ -282,23 +276,22 @@ export class Clients {
   }
 
   /**
-   * Ends clients that wait for a slot that no client will leave, as an application's pool larger than
-   * num_init_children keeps all its connections. They get an error. They keep waiting while slots change
-   * hands, or while statements run after which that may happen.
+   * Rejects waiters when no slot will be released, as with an application pool larger than
+   * num_init_children. They keep waiting while slots turn over or a running statement may free one.
    */
   async #endVainWaits(): Promise<void> {
     const { slots, others, config, coarseNow } = this.#engine;
     const before = coarseNow - VAIN_WAIT_MS;
     if (!this.areSlotsHeldForGood() || slots.waitingSince >= before) return;
     if ((await others?.areSlotsHeldForGood()) === false) return;
-    // Other log-ins wait for a drain or a RESUME.
+    // Other logins are waiting for a drain or RESUME.
     const waiters = slots.waitersBefore(before);
     for (const login of this.#logins) {
       if (waiters.has(login)) login.terminate(noPlace(config.num_init_children));
     }
   }
 
-  /** Is called once a second while clients wait for a slot. */
+  /** Called once a second while clients wait for a slot. */
   areSlotsHeldForGood(): boolean {
     const { slots, coarseNow } = this.#engine;
     for (const client of this.#inSession) {
@@ -312,9 +305,7 @@ export class Clients {
     return this.#pausedAt < before && areHeldForGood(holders, before);
   }
 
-  /**
-   * Ends the client with this number in SHOW pool_processes. Returns false when there is none.
-   */
+  /** Terminates the client with this pid in SHOW pool_processes. False if not found. */
   kill(pid: number): boolean {
     const client = [...this.#logins, ...this.#inSession].find(
       ({ slot, sharesConnections, source }) =>
@@ -324,7 +315,7 @@ export class Clients {
     return client !== undefined;
   }
 
-  /** Ends the clients that wait for a slot. */
+  /** Rejects clients that are waiting for a slot. */
   turnAway(): void {
     for (const login of this.#logins) {
       if (login.slot === undefined) login.terminate(byAdministrator());
@@ -341,10 +332,10 @@ export class Clients {
   }
 }
 
-/** How long a stop waits for log-ins, in milliseconds. Their waits for LDAP, PAM or the name server cannot be interrupted. */
+/** Bounds the wait for logins at shutdown, since LDAP, PAM and DNS calls cannot be interrupted. */
 const LOGINS_END_MS = 1000;
 
-/** The error for clients that are ended by a stop of pgpool or an operator. */
+/** For clients terminated by a shutdown or an operator. */
 export const byAdministrator = (): PgpoolError =>
   new ShuttingDown("terminating connection due to administrator command");
 

@@ -1,7 +1,7 @@
 /**
- * Keeps Bun from discarding the code that its compiler has made. Bun does that when a process has allocated less than a
- * megabyte in half a minute, which it takes for being idle. pgpool allocates so little even under load. After each
- * quiet time it would be slow again for its next thousands of log-ins and transactions.
+ * Prevents Bun from discarding JIT-compiled code. Bun treats a process that allocates under 1 MB in
+ * 30 s as idle, which is true of pgpool even under load. Each warm-up would slow thousands of
+ * logins and transactions.
  */
 import { Buffer } from "node:buffer";
 import { collectGarbage } from "../transport/garbage.ts";
@@ -15,7 +15,7 @@ export class CompiledCode {
   /** Called once a second. */
   tick(): void {
     if (++this.#seconds % PERIOD_SECONDS !== 0) return;
-    // The pages are never touched. Bun learns of the allocation in a collection.
+    // The pages are never touched. Bun accounts for the allocation during GC.
     Buffer.allocUnsafeSlow(ALLOCATED_BYTES);
     collectGarbage();
   }

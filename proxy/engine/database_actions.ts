@@ -1,4 +1,4 @@
-/** Carries out an operator's action on one database, or on all. */
+/** Executes an admin command on one database or all. */
 
 import { ConsoleError, type DatabaseAction } from "../../core/admin/console_command.ts";
 import type { Client } from "../frontend/client.ts";
@@ -9,12 +9,12 @@ import type { Engine } from "./engine.ts";
 
 const LOOK_AGAIN_MS = 25;
 
-/** An operator who is told that a PAUSE has succeeded may stop the server. */
+/** An operator may stop the server as soon as PAUSE reports success. */
 export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | undefined): void {
   if (!gate.isPaused(database)) throw new ConsoleError("RESUME has ended the pause");
 }
 
-/** Resolves when it is done. `signal` ends the wait, and the caller must then take a PAUSE back. */
+/** Resolves on completion. If `signal` aborts a PAUSE, the caller must undo it. */
 export async function actOnDatabase(
   engine: Engine,
   action: DatabaseAction,

@@ -1,7 +1,7 @@
 /**
- * Ends deadlocks that span several nodes in native replication (core/routing/deadlocks.ts). When sessions have long
- * been waiting for different nodes, it asks those for their lock waits, and cancels a statement of each cycle.
- * In snapshot isolation it also finds sessions that wait in their turn for one that waits for the next turn.
+ * Resolves cross-node deadlocks in native replication (core/routing/deadlocks.ts). When sessions
+ * wait long on different nodes, it queries lock waits and cancels one statement per cycle. In
+ * snapshot isolation it also finds deadlocks that involve the snapshot gate.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -21,9 +21,12 @@ import { furtherLogin } from "../pool/open_node.ts";
 import type { NodeWait, TurnPhase } from "../session/replication/node_wait.ts";
 import { asError } from "../transport/delivery.ts";
 
-/** So a client has waited for one to two seconds. PostgreSQL's default of deadlock_timeout is one. */
+/** One to two seconds; PostgreSQL's default deadlock_timeout is one. */
 const WAITED_TICKS = 2;
-/** The pause after a search in vain. Any slow statements cause searches, and each of these logs in to servers. */
+/**
+ * Backoff after a search finds nothing. Any slow statement can trigger a search, and each one opens
+ * connections.
+ */
 const PAUSE_TICKS = 5;
 
 interface SearchingEngine extends NodeAccess {
@@ -50,7 +53,7 @@ export class DeadlockSearch {
     this.#engine = engine;
   }
 
-  /** Is called once a second, after the ticks of the sessions. */
+  /** Called once a second, after the sessions' ticks. */
   tick(): void {
     if (!replicates(this.#engine.state) || --this.#pause > 0) return;
     const waiting = this.#waitingClients();
@@ -77,7 +80,7 @@ export class DeadlockSearch {
   ): Promise<void> {
     this.#pause = Number.POSITIVE_INFINITY;
     const users = inTurn.length > 0 ? inTurn : waiting;
-    // After a failure another client's user logs in, as the first one may have reached its limit of connections.
+    // Rotate users after a failure, since one may have reached its connection limit.
     const { client } = users[this.#failures % users.length] as WaitingClient;
     const views = new LockViews(this.#engine, furtherLogin(client));
     let hasEnded = false;
@@ -99,7 +102,10 @@ export class DeadlockSearch {
     }
   }
 
-  /** A session that waits for its snapshot goes on waiting as long as a commit does, unless its client cancels that. */
+  /**
+   * A session waiting for a snapshot is blocked as long as the commit is, unless its client
+   * cancels.
+   */
   async #searchCommits(
     views: LockViews,
     waiting: readonly WaitingClient[],
@@ -124,7 +130,7 @@ const isIn =
   ({ wait }: WaitingClient): boolean =>
     wait.turn.phase === phase;
 
-/** The nodes whose answers are due, ascending. */
+/** Nodes with pending responses, ascending. */
 const nodesOf = (waiting: readonly WaitingClient[]): readonly NodeId[] =>
   [...new Set(waiting.flatMap(({ wait }) => wait.nodes))].sort((a, b) => a - b);
 
@@ -143,7 +149,7 @@ async function endDeferredTurns(
   for (const node of nodesOf(inTurn)) {
     const deferred = await views.safeSnapshotWaitsOn(node);
     for (const { client, wait, ticks, pids } of inTurn) {
-      // A session that has heard from a node meanwhile may be in its next transaction.
+      // A session that received a response meanwhile may be in its next transaction.
       if (wait.ticks < ticks || wait.turn.phase !== "takes_snapshot") continue;
       if (!deferred.some((pid) => pid === pids[node])) continue;
       client.session.run(() => wait.turn.leave());
@@ -158,24 +164,25 @@ async function search(
   waiting: readonly WaitingClient[],
 ): Promise<readonly Deadlock<WaitingClient>[]> {
   const nodes = nodesOf(waiting);
-  // A cycle needs waits on two nodes. The lowest one is asked last, as it is usually the main node with most waits.
+  // A cycle needs waits on two nodes. Query the lowest last: it is usually the main node and has
+  // the most waits.
   const onOthers = await views.waitsOn(nodes.slice(1));
   if (onOthers.length === 0) return [];
   const waits = [...onOthers, ...(await views.waitsOn(nodes.slice(0, 1)))];
   let found = deadlocksOf(waits, waiting);
   if (found.length === 0) {
-    // The log must also tell of a deadlock in which nothing may be cancelled.
+    // Also log deadlocks in which nothing may be cancelled.
     const anybody = waiting.map((each) => ({ ...each, cancellable: nodes }));
     found = deadlocksOf(waits, anybody);
   }
-  // The nodes have answered at different moments. Waits that are still there have existed at the same time.
+  // The nodes were sampled at different times. Waits that persist must have overlapped.
   return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
 }
 
 const AMONG_NODES = "The deadlock spans several nodes";
 const BEHIND_COMMIT = "The last process may take its snapshot only after this commit";
 
-/** Returns false when the statement has gone on meanwhile, or must not be cancelled. */
+/** Returns false if the statement has progressed or must not be cancelled. */
 function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>, cause: string): boolean {
   const { client, wait, ticks } = victim;
   if (client.activeSession === undefined || wait.ticks < ticks) return false;

@@ -1,7 +1,7 @@
 /**
- * One data plane: clients, slots, pools, routing rules and caches. It has no global state, so that there
- * may be several. The control plane gives it each new `ClusterState`, and learns of lost connections and
- * the like.
+ * One data plane: clients, slots, pools, routing rules and caches. It has no global state, so
+ * several can coexist. It receives each `ClusterState` from the control plane and reports
+ * connection failures to it.
  */
 
 import { setImmediate } from "node:timers/promises";
@@ -57,7 +57,7 @@ import { Clients } from "./clients.ts";
 import { CompiledCode } from "./compiled_code.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
 
-/** Answers SHOW pool_nodes and the like, and PGPOOL commands. */
+/** Handles SHOW pool_* and PGPOOL commands. */
 export type AnswerAdmin = (client: Client, facts: StatementFacts) => AdminAnswer;
 
 export type EngineOptions = {
@@ -71,49 +71,46 @@ export type EngineOptions = {
   readonly log: Log;
   /** See `engineClock`. */
   readonly clock: Clock;
-  /** The machine's clock. The default is `clock`. */
+  /** The wall clock. Defaults to `clock`. */
   readonly timeOfDay?: Clock;
-  /** A clock in fractions of milliseconds that begins with the process. */
+  /** Monotonic fractional milliseconds since process start. */
   readonly steadyClock: Clock;
   readonly random: Random;
   readonly pid: number;
   readonly console?: ConsoleAnswer;
-  /**
-   * Passes on a cancel request for a client of another process. Resolves to whether that process has the
-   * client.
-   */
+  /** Forwards a cancel request to another process. Resolves to whether the key was found. */
   readonly cancelElsewhere?: (key: CancelKey) => Promise<boolean>;
   /** Whether another process of this pgpool may still serve clients. */
   readonly hasClientsElsewhere?: () => boolean;
-  /** A client has changed definitions in a database, or in all. */
+  /** A client ran DDL in a database (undefined: all). */
   readonly onRedefined?: (database: string | undefined) => void;
-  /** A statement of a client concerns the connections that other processes keep. */
+  /** A statement invalidates pooled connections in other processes. */
   readonly onKeptConcerned?: (facts: KeptConnectionFacts) => void;
   /** Set when there are several engines. */
   readonly among?: {
     readonly part: Part;
     readonly others: OtherEngines;
-    /** The engine's first slots. Another engine may need some of them later. */
+    /** The initial slots, which may later move to other engines. */
     readonly slots: readonly SlotRecord[];
-    /** Places of max_client_conn that it has of other engines; negative when they have some of its own. */
+    /** Net max_client_conn slots borrowed from other engines; may be negative. */
     readonly sharedPlaces: number;
   };
   /** Returns the statement for the log, without passwords. */
   readonly redact: (sql: string) => string;
-  /** The results that several pgpools share. Without it this pgpool stores its own. */
+  /** Query cache storage shared between pgpools. Defaults to local storage. */
   readonly sharedResults?: (onChanged: (dependency: Versioned) => void) => SharedResults;
 };
 
 const tickMs = 1000;
 /**
- * A longer session may have read its role after that was altered, which hides the change from `KeptAccess`.
- * So its connections are opened again, which costs little in comparison.
+ * A longer session may have reloaded its role after ALTER ROLE, hiding the change from
+ * `AccessValidator`. Its connections are not reused; reconnecting is comparatively cheap.
  */
 const LONG_SESSION_MS = 60_000;
 
 export class Engine implements LoginEngine {
   config: Config;
-  /** The engine's part of the limits. */
+  /** This engine's share of the limits. */
   limits: Limits;
   readonly #part: Part | undefined;
   readonly others: OtherEngines | undefined;
@@ -122,7 +119,7 @@ export class Engine implements LoginEngine {
   backendWorld: BackendWorld;
   readonly parser: StatementParser;
   readonly relcache: RelationCache;
-  /** Undefined when each session asks the catalogs itself. */
+  /** Undefined unless enable_shared_relcache is on. */
   readonly firstRoutes: FirstRoutes | undefined;
   readonly commonRequests = new CommonRequests();
   readonly writes: RecentWrites;
@@ -149,7 +146,7 @@ export class Engine implements LoginEngine {
   readonly gate = new Gate();
   readonly clients: Clients;
   readonly draining: Draining;
-  /** Answers the commands of the console; undefined when there is no console. */
+  /** Undefined if there is no console. */
   readonly console: ConsoleAnswer | undefined;
   readonly snapshots = new SnapshotGate();
   readonly replicaChunks = { value: 0 };
@@ -157,11 +154,11 @@ export class Engine implements LoginEngine {
   readonly servers = new ServerQuestions(this);
   readonly loggedQueryFailures = new Set<string>();
   readonly slowStandbys = new SlowStandbys(
-    // A detached node is not asked, as the control plane checks it.
+    // Detached nodes are probed by the control plane.
     async (node) => !isLiveIn(this.#state, node) || (await this.servers.takesConnections(node)),
     (node, isDoubtful) => this.#noteDoubt(node, isDoubtful),
   );
-  /** The value of `clock()` at the last second, which is cheap to read for each chunk. */
+  /** `clock()` at the last tick; cheap enough to read per chunk. */
   coarseNow: number;
   readonly answer: AnswerAdmin;
   /** Returns the statement for the log, without passwords. */
@@ -256,9 +253,7 @@ export class Engine implements LoginEngine {
     return this.clients.count;
   }
 
-  /**
-   * This pgpool is the leader from now on. Other pgpools may have written, so it knows of no recent writes.
-   */
+  /** Called on becoming leader: recent writes through other pgpools are unknown. */
   startCold(): void {
     this.writes.startCold();
     this.changes?.othersWrote();
@@ -286,7 +281,7 @@ export class Engine implements LoginEngine {
   /** Whether a client may use these connections now. */
   isUsable({ backends, openedAs, isRetired }: BackendSet): boolean {
     if (isRetired) return false;
-    // Only that server is asked before a log-in, so the parameters of another one may be outdated.
+    // Only that server is checked before reuse, so another server's parameters may be stale.
     if (openedAs !== undefined && openedAs.node !== primaryOrMain(this.#state)) return false;
     return isComplete(backends, this.#state, (node) => this.slowStandbys.isDoubtful(node));
   }
@@ -330,13 +325,16 @@ export class Engine implements LoginEngine {
     this.clients.each((client) => client.closeRetired());
   }
 
-  /** A statement concerns connections that are kept for other clients. */
+  /**
+   * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
+   * ROLE.
+   */
   keptConcerned(facts: KeptConnectionFacts): void {
     this.#onKeptConcerned?.(facts);
     this.adjustKept(facts);
   }
 
-  /** Gives up what such a statement makes invalid. It may be that of a client of another engine. */
+  /** Applies such an invalidation locally. It may come from another engine. */
   adjustKept({ vacates, altersRoles }: KeptConnectionFacts): void {
     for (const database of vacates) this.vacate(database);
     if (!altersRoles) return;
@@ -345,7 +343,7 @@ export class Engine implements LoginEngine {
     this.login.serverPasswords?.forget();
   }
 
-  /** A client of another engine has changed definitions in a database, or in all. */
+  /** Another engine ran DDL in a database (undefined: all). */
   redefinedElsewhere(database: string | undefined): void {
     this.relcache.invalidate(database);
     this.#doubtHiddenCode(database);
@@ -358,9 +356,7 @@ export class Engine implements LoginEngine {
     }
   }
 
-  /**
-   * Closes the idle connections to a database, or all. Those in use are closed when their clients have left.
-   */
+  /** Closes idle connections to a database (undefined: all) now, and active ones on release. */
   vacate(database: string | undefined): void {
     this.closeIdle(database);
     for (const { set } of this.clients.loggingIn)
@@ -391,8 +387,8 @@ export class Engine implements LoginEngine {
   }
 
   /**
-   * The node whose server process has this id and serves one of pgpool's connections. Servers on different
-   * machines may use the same id. Then the primary's is meant, as clients know the ids of its processes.
+   * The node on which this pid serves a pgpool connection. If pids collide across hosts the primary
+   * wins, since clients see its pids.
    */
   nodeOfPid(pid: number): NodeId | undefined {
     const preferred = primaryOrMain(this.#state);
@@ -433,7 +429,7 @@ export class Engine implements LoginEngine {
     return false;
   }
 
-  // ---------------------------------------------------------------- changes from outside
+  // ---------------------------------------------------------------- cluster changes
 
   publish(told: ClusterState): void {
     const before = this.#state;
@@ -441,11 +437,11 @@ export class Engine implements LoginEngine {
     const state = this.draining.seen(told);
     this.#state = state;
     this.writes.noteDelay(longestDelayMs(state));
-    // A drained node is gone twice: when sessions begin to leave it, and when it really goes down.
+    // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
     const hasMoved = movesWrites(before, state) || movesWrites(toldBefore, told);
     // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
     const isPromoted = state.primary !== undefined && state.primary !== before.primary;
-    // At the start nothing was read yet, and the results in memcached stay valid.
+    // At startup nothing has been read, so results in memcached stay valid.
     const hasRead = (this.changes?.selects ?? 0) > 0;
     if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
@@ -467,7 +463,7 @@ export class Engine implements LoginEngine {
   }
   readonly #stateWaiters = new Set<() => void>();
 
-  /** Resolves at the next change of the cluster, at the latest after `timeoutMs`. */
+  /** Resolves on the next cluster change or after `timeoutMs`. */
   async stateChanged(timeoutMs: number): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>();
     const timer = setTimeout(resolve, clampDelay(timeoutMs));
@@ -477,7 +473,7 @@ export class Engine implements LoginEngine {
     this.#stateWaiters.delete(resolve);
   }
 
-  // ---------------------------------------------------------------- servers in doubt
+  // ---------------------------------------------------------------- slow standbys
 
   #noteDoubt(node: NodeId, isDoubtful: boolean): void {
     if (!isLiveIn(this.#state, node)) return;
@@ -532,18 +528,18 @@ export class Engine implements LoginEngine {
     return this.clients.busyCount + (this.#hasClientsElsewhere() ? 1 : 0);
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- shutdown
 
   /**
-   * Keeps no connections for further clients, and resolves when the last one has left. Those that the present clients share
-   * stay open, as the server may not accept their log-in again.
+   * Stops pooling and resolves when the last client has disconnected. Transaction pools stay open
+   * until then, since the server may no longer accept their credentials.
    */
   async untilEmpty(): Promise<void> {
     this.isClosing = true;
     this.#closeSets(undefined);
     await this.clients.untilEmpty();
     await this.sharedPools.close();
-    // Sockets send the clients' last errors in their next turn, which lies between these two.
+    // Sockets flush the clients' final errors in the event loop iteration between these two.
     await setImmediate();
     await setImmediate();
     clearInterval(this.#ticker);
@@ -561,7 +557,7 @@ export class Engine implements LoginEngine {
     this.clients.each((client) => client.leases?.pools === pools && client.terminate(error));
   }
 
-  /** Ends all clients, and stops pooling. */
+  /** Terminates all clients and stops pooling. */
   terminateAll(): void {
     this.isClosing = true;
     this.closeIdle(undefined);
@@ -569,7 +565,7 @@ export class Engine implements LoginEngine {
   }
 }
 
-/** The longest delay of the live standbys whose delay is known as a time. */
+/** The maximum replication delay of live standbys that measure it by time. */
 function longestDelayMs(state: ClusterState): number {
   let longest = 0;
   for (const node of state.nodes) {

@@ -1,6 +1,6 @@
 /**
- * A client in a session, until its end. It passes on what the client sends, carries out what the session
- * wants to have done, and gives the connections to the servers back. Its log-in is over (`ClientLogin`).
+ * A client after login (`ClientLogin`). Forwards its data, performs I/O for the session, and
+ * releases the server connections.
  */
 
 import type { AdminAnswer } from "../../core/admin/answer.ts";
@@ -51,29 +51,29 @@ import { ServerHandler } from "./server_handler.ts";
 import { type NoticedClient, SessionLog } from "./session_log.ts";
 import { attachedMeanwhile, newSession, type SessionOwner } from "./session_start.ts";
 
-/** What the engine does for clients in a session. */
+/** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly clients: { gone(client: Client): void };
-  /** Answers SHOW pool_nodes and its kin, and PGPOOL commands. */
+  /** Handles SHOW pool_* and PGPOOL commands. */
   answer(client: Client, facts: StatementFacts): AdminAnswer;
 }
 
-/** What the log-in of a client has found. */
+/** The result of a successful login. */
 export type Admission = {
   readonly conn: Conn;
   readonly source: ClientSource;
   readonly log: Log;
   readonly startedAt: number;
   readonly request: StartupRequest;
-  /** Undefined for a client that shares connections. */
+  /** Undefined in transaction pooling. */
   readonly slot: Slot | undefined;
   readonly access: BackendSet | SharedAccess;
 };
 
 /**
- * The session, the leases and the client's socket call this class directly. Separate objects with functions
- * for them would take a quarter of the memory of an idle client.
+ * Implements all callback interfaces directly: separate closures would take a quarter of an idle
+ * client's memory.
  */
 export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandler, Holder {
   readonly #engine: ClientServices;
@@ -85,32 +85,30 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   readonly log: Log;
   readonly set: BackendSet;
   readonly session: Session;
-  /** Undefined when the client has connections of its own. */
+  /** Undefined in session pooling. */
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
   readonly notes: NotedStatements;
   /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
   lastHeardAt: number;
-  /** `lastHeardAt` at the last tick. */
   #heardBeforeTick = 0;
-  /** The last tick at which the client waited for an answer. */
+  /** The last tick with a pending response. */
   busySeenAt = 0;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
   /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
-  /** The configuration after the client's own PGPOOL SET commands. */
+  /** The configuration with PGPOOL SET overrides. */
   #own: Config | undefined;
   #cancelKey: CancelKey | undefined;
-  /** The client's messages while its database is paused. */
   held: HeldMessages | undefined;
-  /** Is created when a server is lost. */
+  /** Created when a server is lost. */
   #reconnection: Reconnection | undefined;
   #done = false;
-  /** The clean-up of the server connections after the session. */
+  /** The reset that runs after the session. */
   #reset: SessionReset | undefined;
 
-  /** Throws when the servers have changed since the log-in. Then the connections are still the caller's. */
+  /** Throws if the cluster changed during login; the caller then still owns the connections. */
   constructor(engine: ClientServices, admission: Admission) {
     const { access, request } = admission;
     this.#engine = engine;
@@ -131,7 +129,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.meter = new Meter(this.session, engine.meters, request.database);
   }
 
-  /** The client is let in. `channel` may have received more than the log-in. */
+  /** Starts the session. `channel` may hold data pipelined after the login. */
   begin(channel: Channel | undefined): void {
     const { conn, set, session } = this;
     const main = set.backends[session.primaryLink.id];
@@ -140,7 +138,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     // The primary may have been lost meanwhile. Then the client has received an error.
     if (this.#done || main === undefined) return;
     const { processId, secretKey } = main;
-    // With shared connections the server process changes, so the client gets a number of pgpool.
+    // In transaction pooling the server process varies, so the client gets a virtual pid.
     const ownId = this.leases === undefined ? processId : this.source.pid;
     this.#cancelKey = this.#engine.cancelKeys.issue({ processId: ownId, secretKey }, this);
     const rest = channel?.takeRest() ?? [];
@@ -150,7 +148,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     for (const chunk of rest) this.onData(chunk);
   }
 
-  // ---------------------------------------------------------------- its configuration
+  // ---------------------------------------------------------------- configuration
 
   get config(): Config {
     return this.#own ?? this.#engine.config;
@@ -164,13 +162,13 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.session.observer = this.notes.observer;
   }
 
-  /** The configuration was reloaded. The client's own settings stay. */
+  /** Applies a reload, preserving PGPOOL SET overrides. */
   reconfigured(base: Config): void {
     if (this.#own !== undefined) this.configure(rebase(this.#own, base, this.#engine.config));
     else this.session.observer = this.notes.observer;
   }
 
-  // ---------------------------------------------------------------- what SHOW tells of it
+  // ---------------------------------------------------------------- status for SHOW
 
   get slotTakenAt(): number {
     return this.set.takenAt;
@@ -182,7 +180,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return this.session.inTransaction ? "Idle in transaction" : "Idle";
   }
 
-  // ---------------------------------------------------------------- its socket
+  // ---------------------------------------------------------------- client socket
 
   get client(): Conn {
     return this.conn;
@@ -203,7 +201,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.session.clientDrained();
   }
 
-  /** A waiting statement of a client that leaves must not run, nor delay those behind it. */
+  /** A disconnecting client's queued statement must not run or delay other waiters. */
   onLeaving(): void {
     if (this.isHeld || this.leases?.isWaiting)
       this.session.end({ kind: "broken", why: "the client left while it waited" });
@@ -214,20 +212,20 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.session.end({ kind: "broken", why: "the client closed the connection" });
   }
 
-  /** Returns whether the bytes must wait for the end of a pause. */
+  /** Returns whether the chunk was consumed. */
   #hold(chunk: Uint8Array): boolean {
     this.held ??= new HeldMessages(this, this.#engine.gate, this.#engine.clock);
     return this.held.takes(chunk);
   }
 
-  /** Whether messages of the client wait. */
+  /** Whether messages are blocked by PAUSE. */
   get isHeld(): boolean {
     return this.held?.isEmpty === false;
   }
 
-  // ---------------------------------------------------------------- tasks of the session
+  // ---------------------------------------------------------------- session tasks
 
-  /** Is called once a second. `live` are the nodes in use. */
+  /** Called once a second. */
   tick(live: readonly NodeId[]): void {
     const { session } = this;
     if (session.busy || this.isHeld) this.busySeenAt = this.#engine.coarseNow;
@@ -249,7 +247,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     setTimeout(() => this.session.guard(task), clampDelay(afterMs));
   }
 
-  // ---------------------------------------------------------------- its servers
+  // ---------------------------------------------------------------- server connections
 
   #attach(backend: Backend): void {
     const link = this.session.links[backend.node];
@@ -265,11 +263,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.#attach(backend);
   }
 
-  /** The connection to this node has ended. */
   serverClosed(link: NodeLink, error: Error | undefined): void {
     logMistake(this.log, error);
     const message = error?.message ?? lostByEof;
-    // A link that is lost no longer tells whether the server had announced the end.
+    // Read this first: a lost link no longer has its shutdown error.
     const sign = link.fatal ? "shutdown" : error === undefined ? "eof" : "error";
     this.session.nodeLost(link, message);
     this.#engine.control.lost(link.id, sign, message);
@@ -303,9 +300,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /**
-   * The state of the cluster has changed. `gone`: nodes that were in use until now, or a deposed primary.
-   * `joined`: in native replication, nodes that receive every write from now on. A session without a
-   * connection to them would not write there, so it must end.
+   * `gone`: detached nodes or a deposed primary. `joined`: newly attached nodes in native
+   * replication. A session without a connection to those must terminate, since its writes would
+   * miss them.
    */
   clusterChanged(gone: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
@@ -325,7 +322,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       session.nodesChanged();
   }
 
-  /** Gives up connections to servers that their node's address no longer leads to. */
+  /** Closes connections to replaced servers. */
   closeRetired(): void {
     const { session, leases, set } = this;
     for (const link of session.links) {
@@ -338,7 +335,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     }
   }
 
-  /** Stops using a node as soon as possible. Returns false while the client still has something there. */
+  /** Stops using a node as soon as possible. Returns false while it is still in use. */
   leave(node: NodeId): boolean {
     const link = this.session.links[node];
     if (link === undefined || link.lost || this.#done) return true;
@@ -363,7 +360,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return this.#reconnection;
   }
 
-  // ---------------------------------------------------------------- shared connections
+  // ---------------------------------------------------------------- transaction pooling
 
   get sharesConnections(): boolean {
     return this.leases !== undefined;
@@ -386,7 +383,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return this.leases?.statements;
   }
 
-  // ---------------------------------------------------------------- its statements
+  // ---------------------------------------------------------------- statements
 
   answer(_sql: string, facts: StatementFacts): AdminAnswer {
     return this.#engine.answer(this, facts);
@@ -405,7 +402,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     logError(this.log, error);
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- cancel and termination
 
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {
@@ -423,18 +420,18 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     await sending;
   }
 
-  /** The error for a cancelled statement that no server has got yet; undefined when the client waits for no server. */
+  /** The error for cancelling a statement that is not yet sent; undefined if none is waiting. */
   #errorOfWait(): PgpoolError | undefined {
     const { leases, session } = this;
     if (leases?.isWaiting) return cancelledInQueue;
     if (this.#reconnection?.isSearching) return cancelledWithoutPrimary;
     if (leases?.hasOwnWork !== true) return undefined;
-    // This wait is short, so it is not worth the session that a refused BEGIN may cost.
+    // The wait is short, and failing a BEGIN may terminate the session.
     const begin = session.run(() => session.stream.waitingBegin);
     return begin === "followed" || this.isHeld ? undefined : cancelledBehindOwn;
   }
 
-  /** Ends the session from outside: shutdown, an idle limit, an operator. */
+  /** Terminates the session for a shutdown, idle timeout or admin command. */
   terminate(error: PgpoolError, severity = error.severity): void {
     if (this.#done) return;
     this.#reconnection?.end(error);
@@ -454,7 +451,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.#release(false);
   }
 
-  /** Ends everything but the connections to the servers. */
+  /** Closes everything except the server connections. */
   #sayGoodbye(end: SessionEnd): void {
     const { conn, request, startedAt } = this;
     const { config, clock } = this.#engine;
@@ -467,7 +464,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
       logDisconnection(this.log, request, conn.peer, clock() - startedAt);
   }
 
-  /** A driver that gives up may close its connection before its cancel request arrives. */
+  /** A driver that times out may disconnect before its cancel request arrives. */
   #revoke(key: CancelKey, end: SessionEnd): void {
     const { leases, session, set } = this;
     const { cancelKeys, backendWorld } = this.#engine;
@@ -479,10 +476,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     else cancelKeys.revokeLater(key, leftRunning(running, backendWorld));
   }
 
-  /**
-   * Resets the connections for the next client, if this session has used them. Returns false when no other
-   * client may have them.
-   */
+  /** Resets the connections that the session used. Returns false if they cannot be reused. */
   #clean(): boolean {
     const { set, config, log } = this;
     const { links } = this.session;
@@ -497,7 +491,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     for (const { node } of used) this.notes.reset(node, queriesFor(node).texts);
     this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
       this.session.run(() => {
-        // A cancel request that is still on its way could cancel the next client's statement.
+        // An in-flight cancel request could hit the next client's statement.
         if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled)) this.#passOn();
         else this.#release(false);
       }),
@@ -505,14 +499,14 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return true;
   }
 
-  /** Gives the connections back for the next client, who would otherwise have to wait for a check of its role. */
+  /** Refreshes the role check first if needed, so the next login does not wait for it. */
   #passOn(): void {
     const { keptAccess } = this.#engine;
     if (!keptAccess.needsRenewal(this.set)) this.#release(true);
     else this.session.follow(keptAccess.ask(this.set).then((isSame) => this.#release(isSame)));
   }
 
-  /** Gives back everything that the client has used. */
+  /** Releases the client's connections and slot. */
   #release(isClean: boolean): void {
     try {
       this.session.run(() => this.leases?.end());
@@ -524,7 +518,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 }
 
-/** How long the requests of an idle client are remembered, in milliseconds. */
+/** How long an idle client's requests stay cached. */
 const REQUESTS_KEPT_MS = 5000;
 const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
 const cancelledBehindOwn = new CanceledWhileWaiting("a query of pgpool");

@@ -1,4 +1,4 @@
-/** What the log says of one client: how it came and left, and its errors. */
+/** Logs client connections, disconnections and errors. */
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log, LogOwner, LogSettings, LogSource } from "../../core/base/ports.ts";
 import { sessionId } from "../../core/log/log_prefix.ts";
@@ -8,7 +8,7 @@ import type { PeerAddress } from "../transport/conn.ts";
 /** The application name of a client that has none. */
 const NO_NAME = "child";
 
-/** A client as the source of messages. They follow its own settings after PGPOOL SET. */
+/** A client as a log source. Honors its PGPOOL SET overrides. */
 export class ClientSource implements LogSource, LogOwner {
   readonly processName = "CHILD";
   applicationName = NO_NAME;
@@ -29,7 +29,7 @@ export class ClientSource implements LogSource, LogOwner {
     return sessionId(this.#startedAt, this.#number);
   }
 
-  /** Reads a ParameterStatus of the session's primary, which may report a new application name. */
+  /** Tracks application_name as reported by the primary. */
   noteParameter(frame: Uint8Array): void {
     const [name, value] = decodeText(frame.subarray(5)).split("\0");
     if (name === "application_name") this.applicationName = value || NO_NAME;
@@ -41,7 +41,7 @@ type Named = { readonly user: string; readonly database: string };
 const hostOf = (peer: PeerAddress): string =>
   peer.kind === "unix" ? "host=[local]" : `host=${peer.host} port=${peer.port}`;
 
-/** The client in messages. */
+/** Describes the client in log messages. */
 export const nameOf = (peer: PeerAddress): string =>
   peer.kind === "unix" ? "local client" : `client ${peer.host}(${peer.port})`;
 
@@ -57,10 +57,7 @@ export function logDisconnection(log: Log, client: Named, peer: PeerAddress, ms:
   log.write("LOG", `frontend disconnection: session time: ${time} ${who}`);
 }
 
-/**
- * The address, user and database of a refused client, for readers and filters of the log, whatever
- * log_line_prefix has.
- */
+/** Identifies a rejected client for log readers and filters, regardless of log_line_prefix. */
 export function fromWhom(peer: PeerAddress, client: Named | undefined): string {
   const who = client && `, user "${client.user}", database "${client.database}"`;
   return ` from ${nameOf(peer)}${who ?? ""}`;
@@ -77,7 +74,7 @@ export function logError(log: Log, error: unknown, from = ""): void {
   log.write("ERROR", "internal error", { detail: stack });
 }
 
-/** Logs an exception in pgpool's code with which a connection has ended. */
+/** Logs the error if a bug in pgpool closed the connection. */
 export function logMistake(log: Log, error: Error | undefined): void {
   const ours = [TypeError, RangeError, ReferenceError, SyntaxError];
   if (ours.some((kind) => error instanceof kind)) logError(log, error);

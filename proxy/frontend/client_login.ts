@@ -1,6 +1,6 @@
 /**
- * A client from its connection until its session begins, or it is refused. It waits for its turn, proves who
- * it is, and gets connections to the servers.
+ * A client from accept until its session starts or it is rejected: queueing, authentication, and
+ * acquiring server connections.
  */
 import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
 import { NotAccepting, TooManyClients } from "../../core/base/errors.ts";
@@ -40,20 +40,20 @@ import { allNodesDown } from "./session_start.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
-  /** How many more clients may come before only reserved_connections are left; negative after that. */
+  /** Free slots excluding reserved_connections; negative if oversubscribed. */
   readonly unreservedPlaces: number;
-  /** Gets a place for a client beyond `unreservedPlaces`. False when no engine has one. */
+  /** Borrows a slot from another engine. False if none has one. */
   findPlace(login: ClientLogin): Promise<boolean>;
   /** A number that is different for each client, for the session id of the log (`%c`). */
   nextNumber(): number;
-  /** Gets one place of max_client_conn from another engine. Rejects when no engine has one. */
+  /** Borrows a max_client_conn slot from another engine. Rejects if none has one. */
   findSharedPlace(): Promise<void>;
   readonly hasSharedPlace: boolean;
   takeSharedPlace(login: ClientLogin): void;
   slotTaken(slot: Slot, login: ClientLogin): void;
-  /** The session of the client begins. */
+  /** Replaces a completed login with its session. */
   letIn(login: ClientLogin, client: Client): void;
-  /** The client has no session, and its connection is closed. */
+  /** Called after the client's connection has closed. */
   gone(client: ClientLogin | Client): void;
 }
 
@@ -61,7 +61,7 @@ export interface LoginEngine extends LoginServices, ClientServices {
   readonly clients: ClientList;
 }
 
-/** The interval in milliseconds at which a waiting client checks whether clients are accepted again. */
+/** Poll interval while new clients are blocked. */
 const SHUT_LOOK_MS = 250;
 
 export class ClientLogin implements ConnHandler {
@@ -70,31 +70,30 @@ export class ClientLogin implements ConnHandler {
   readonly source: ClientSource;
   readonly #log: Log;
   readonly startedAt: number;
-  /** The begin of the log-in. The time in which the client waits for a slot does not count. */
+  /** Login start time, adjusted to exclude time spent queueing. */
   since: number;
-  /** The client came when pgpool was already stopping. */
   readonly isLate: boolean;
-  /** The client is an operator at the console, who uses no server and does not delay a stop. */
+  /** Console users need no server and do not delay shutdown. */
   isOperator = false;
   /** For SHOW pool_processes. */
   readonly activity = "Connecting";
-  /** The client counts as one of max_client_conn. */
+  /** Whether the client counts toward max_client_conn. */
   sharesConnections = false;
   /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
   #wasRefusedTls = false;
-  /** Undefined until the client has said something, and when it can be let in at once. */
+  /** Undefined before the first packet and on the fast path. */
   #channel: Channel | undefined;
   #aborting: AbortController | undefined;
   #attempt: LoginAttempt | undefined;
-  /** The time since which the client has waited for a slot; infinite when it does not. */
+  /** Infinity when not waiting. */
   slotAwaitedSince = Number.POSITIVE_INFINITY;
-  /** The time that the client has waited for its slot. */
+  /** Time spent waiting for a slot. */
   #waitedMs = 0;
   request: StartupRequest | undefined;
   slot: Slot | undefined;
   set: BackendSet | undefined;
-  /** The pools of the shared connections that the client will use. */
+  /** Set in transaction pooling. */
   #sharedPools: UserPools | undefined;
 
   constructor(engine: LoginEngine, conn: Conn, isLate: boolean) {
@@ -115,15 +114,15 @@ export class ClientLogin implements ConnHandler {
     return this.conn.peer;
   }
 
-  /** Aborted when the client has left, or must not wait any more. */
+  /** Aborted on disconnect or termination. */
   get #abort(): AbortController {
     this.#aborting ??= new AbortController();
     return this.#aborting;
   }
 
-  // ---------------------------------------------------------------- the first bytes
+  // ---------------------------------------------------------------- first packet
 
-  /** The client has connected. Its log-in begins with its first bytes. */
+  /** Called on accept. The login starts with the first packet. */
   begin(): void {
     const { config, others } = this.#engine;
     this.conn.handler = this;
@@ -141,7 +140,7 @@ export class ClientLogin implements ConnHandler {
     if (config.log_connections) logConnection(this.#log, this.peer);
   }
 
-  /** Lets the client in at once if that is possible. Most drivers ask for encryption before that. */
+  /** Tries the fast path. Most drivers send an SSLRequest first. */
   onData(packet: Uint8Array): void {
     const engine = this.#engine;
     if (engine.login.tls === undefined && !this.#wasRefusedTls && isSslRequest(packet)) {
@@ -157,7 +156,7 @@ export class ClientLogin implements ConnHandler {
     }
   }
 
-  /** Returns false when the log-in must take all its steps. */
+  /** Returns false if the general path is needed. */
   #enterKnown(request: StartupRequest): boolean {
     const ready = readyFor(this, request, this.#engine);
     if (ready === undefined) return this.#shareAtOnce(request);
@@ -186,7 +185,7 @@ export class ClientLogin implements ConnHandler {
     this.#converse().onClose(error);
   }
 
-  /** Begins a log-in for which the client or a server must be asked. */
+  /** Starts a login that needs round trips to the client or a server. */
   #converse(ready?: Ready): Channel {
     const channel = new Channel(this.conn, { bodySizeMax: loginBodySizeMax });
     channel.onClosed = () => this.#abort.abort(new ChannelClosed("the client is gone"));
@@ -195,7 +194,7 @@ export class ClientLogin implements ConnHandler {
     return channel;
   }
 
-  /** Never rejects. An exception ends only this client. */
+  /** Never rejects. An exception fails only this client. */
   async #logInBy(channel: Channel, ready: Ready | undefined): Promise<void> {
     try {
       if (ready !== undefined) await this.#check(channel, ready);
@@ -208,7 +207,7 @@ export class ClientLogin implements ConnHandler {
     }
   }
 
-  // ---------------------------------------------------------------- the way to a session
+  // ---------------------------------------------------------------- general path
 
   /** Returns false when there is no session to serve: for a cancel request or an unknown protocol. */
   async #logIn(channel: Channel): Promise<boolean> {
@@ -227,7 +226,7 @@ export class ClientLogin implements ConnHandler {
     // An operator may have to resume the clients for whom the shutdown waits.
     if (this.isLate && !isForConsole(request, engine))
       throw new NotAccepting("the database system is shutting down");
-    // Without encryption this was tried when the packet came.
+    // Without TLS, `onData` has already tried this.
     const ready = this.conn.tls && readyFor(this, request, engine);
     if (ready !== undefined) {
       this.#take(ready);
@@ -264,7 +263,7 @@ export class ClientLogin implements ConnHandler {
     if (request.applicationName !== "") this.source.applicationName = request.applicationName;
   }
 
-  /** Lets the client prove who it is, and gives it connections to the servers. */
+  /** Authenticates the client and acquires its server connections. */
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
     const engine = this.#engine;
     const { set, former } = await this.#atServers(channel, request, async (logIn) => {
@@ -277,7 +276,7 @@ export class ClientLogin implements ConnHandler {
     this.#letIn(request, set);
   }
 
-  /** Asks the server whether the client may still have the connections that are ready. */
+  /** Checks with the server that the pooled connections are still valid for this user. */
   async #check(channel: Channel, { request, slot, set }: Ready): Promise<void> {
     const engine = this.#engine;
     const isCurrent = await engine.keptAccess.isCurrent(set);
@@ -292,7 +291,7 @@ export class ClientLogin implements ConnHandler {
     await this.#connect(channel, request, slot);
   }
 
-  /** Logs in a client that shares connections. It needs one only while a transaction runs. */
+  /** Login for transaction pooling, which holds a connection only during transactions. */
   async #share(channel: Channel, request: StartupRequest, mode: SharedMode): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
@@ -303,7 +302,7 @@ export class ClientLogin implements ConnHandler {
         signal.throwIfAborted();
       }
     };
-    // A drain may begin during each wait. After a reload the engine may lack several places.
+    // A drain may start during any wait. After a reload the engine may be several slots short.
     while (slots.isShut || !clients.hasSharedPlace) {
       await (slots.isShut ? this.#wait(untilOpen) : clients.findSharedPlace());
       signal.throwIfAborted();
@@ -320,7 +319,10 @@ export class ClientLogin implements ConnHandler {
     });
   }
 
-  /** Authenticates the client by its rule, and runs `enter`. A pause for a restart of the server may begin during each wait. */
+  /**
+   * Authenticates by pool_hba.conf, then runs `enter`. A PAUSE for a server restart may start
+   * during any wait.
+   */
   async #atServers<T>(
     channel: Channel,
     request: StartupRequest,
@@ -373,7 +375,7 @@ export class ClientLogin implements ConnHandler {
     return false;
   }
 
-  /** When the client's log-in fails, the connections stay in the pool for other clients. */
+  /** If authentication fails, the connections return to the pool. */
   async #reuse(logIn: LogIn, set: BackendSet): Promise<void> {
     try {
       await logIn.reuse(set);
@@ -384,7 +386,7 @@ export class ClientLogin implements ConnHandler {
     }
   }
 
-  /** The session takes over the connections, and what the client has sent after its log-in. */
+  /** Hands the connections and any pipelined data to the session. */
   #letIn(request: StartupRequest, access: BackendSet | SharedAccess): void {
     const engine = this.#engine;
     const { conn, source, startedAt, slot } = this;
@@ -398,7 +400,7 @@ export class ClientLogin implements ConnHandler {
     client.session.run(() => client.begin(this.#channel));
   }
 
-  // ---------------------------------------------------------------- its turn
+  // ---------------------------------------------------------------- queueing
 
   /** Whether only reserved_connections are left. */
   get #isFull(): boolean {
@@ -410,13 +412,13 @@ export class ClientLogin implements ConnHandler {
     if (!(await this.#engine.clients.findPlace(this))) throw onlyReservedLeft();
   }
 
-  /** Waits if log-ins of this user from the same address have failed before. */
+  /** Waits after failed logins of this user from the same address. */
   async #awaitTurn({ user }: StartupRequest): Promise<void> {
     const origin = originOf(user, this.peer);
     this.#attempt = await this.#engine.loginDelays.begin(origin, this.#abort.signal);
   }
 
-  /** `sqlstate` is the code of the refusal, if the client was refused. */
+  /** `sqlstate` is undefined on success. */
   #endAttempt(sqlstate: string | undefined): void {
     const attempt = this.#attempt;
     this.#attempt = undefined;
@@ -425,9 +427,7 @@ export class ClientLogin implements ConnHandler {
     this.#engine.loginDelays.end(attempt, { hasAnswered, sqlstate }, this.#log);
   }
 
-  /**
-   * Waits while an operator has paused the database, and refuses the client if it is closed to new ones.
-   */
+  /** Waits while the database is paused. Rejects if it is disabled. */
   async #passGate({ database }: StartupRequest): Promise<void> {
     const { gate } = this.#engine;
     if (gate.isDisabled(database)) {
@@ -449,7 +449,7 @@ export class ClientLogin implements ConnHandler {
     return slot;
   }
 
-  /** The time for which a client waits does not count as a part of its log-in. */
+  /** Waiting does not count toward authentication_timeout. */
   async #wait<T>(forIt: () => Promise<T> | T): Promise<T> {
     const { clock } = this.#engine;
     const askedAt = clock();
@@ -473,25 +473,22 @@ export class ClientLogin implements ConnHandler {
     this.#engine.clients.slotTaken(slot, this);
   }
 
-  // ---------------------------------------------------------------- refusal
+  // ---------------------------------------------------------------- rejection
 
   /** Whether authentication_timeout applies. */
   get isLoggingIn(): boolean {
     return !this.isOperator && this.slotAwaitedSince === Infinity;
   }
 
-  /**
-   * The client has exceeded authentication_timeout. Its connection is closed without a message, as by
-   * Pgpool-II.
-   */
+  /** Handles authentication_timeout. Like Pgpool-II, closes without a message. */
   timedOut(): void {
-    this.since = Number.POSITIVE_INFINITY; // a server or another program may still have to answer
+    this.since = Number.POSITIVE_INFINITY; // fire only once: a server or external service may still be pending
     this.#log.write("LOG", `authentication timeout${fromWhom(this.peer, this.request)}`);
     this.terminate(new ChannelClosed("authentication timeout"));
     this.conn.destroy();
   }
 
-  /** Ends all waiting of this client. It gets the reason. */
+  /** Aborts all waits and reports `reason` to the client. */
   terminate(reason: Error): void {
     const channel = this.#channel ?? this.#converse();
     this.#abort.abort(reason);
@@ -501,7 +498,7 @@ export class ClientLogin implements ConnHandler {
   #refuse(thrown: unknown): void {
     try {
       this.#endAttempt(sqlstateOf(thrown));
-      // When a wait has failed because it was aborted, the client gets the reason for that.
+      // For an aborted wait, report the abort reason.
       const { aborted, reason } = this.#abort.signal;
       const error: unknown = aborted && !(thrown instanceof ChannelClosed) ? reason : thrown;
       sendAway(this.#engine, this, error, this.#log);
@@ -510,7 +507,7 @@ export class ClientLogin implements ConnHandler {
     }
   }
 
-  /** Releases everything that the client has used, however far it came. */
+  /** Releases whatever the login has acquired so far. */
   #release(): void {
     if (this.set !== undefined) this.#engine.discard(this.set);
     if (this.#sharedPools !== undefined) this.#sharedPools.clientCount--;

@@ -1,6 +1,6 @@
 /**
- * The console for operators: a database name behind which PgBouncer's commands are answered.
- * Operators take no client place, so that they can connect when all places are taken.
+ * The admin console: a virtual database that accepts PgBouncer's commands. It needs no client slot,
+ * so it works when all are in use.
  */
 
 import { CanceledWhileWaiting, PgpoolError } from "../../core/base/errors.ts";
@@ -26,7 +26,7 @@ export type Operator = {
   readonly signal: AbortSignal;
 };
 
-/** The answer to a command, all but the ReadyForQuery. Rejects with a PgpoolError. */
+/** Returns a command's response without ReadyForQuery. Rejects with a PgpoolError. */
 export type ConsoleAnswer = (text: string, operator: Operator) => Promise<Uint8Array>;
 
 type ConsoleWorld = {
@@ -60,7 +60,7 @@ const parameters = {
   is_superuser: "on",
 } as const;
 
-/** No server has this database, so the query for passwords runs in another one. */
+/** No server has this database, so auth_query runs in another one. */
 function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
   const { serverPasswords } = login;
   if (serverPasswords === undefined) return login;
@@ -77,8 +77,8 @@ function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
 }
 
 /**
- * Serves an operator until the connection ends. `letIn` is called after a successful log-in. Rejects when
- * that fails, and for a protocol violation.
+ * Serves the console until disconnect. Calls `admit` after authentication. Rejects on login failure
+ * or protocol violation.
  */
 export async function serveConsole(
   channel: Channel,
@@ -129,7 +129,7 @@ export async function serveConsole(
 /** The length of a cancel key that all versions of the protocol allow. */
 const SECRET_SIZE = 4;
 
-/** Reads commands on the connection after the log-in, with a limit on their length. */
+/** A channel for commands after login, with a size limit. */
 function commandsOf(logIn: Channel, signal: AbortSignal): Channel {
   const rest = logIn.takeRest();
   const commands = new Channel(logIn.conn, { bodySizeMax: () => COMMAND_SIZE_MAX });
@@ -150,7 +150,7 @@ async function answerTo(
   try {
     return (await console?.(text, operator)) ?? new Uint8Array();
   } catch (thrown) {
-    // The main process does not know why a worker has given the command up.
+    // The main process does not know why a worker aborted the command.
     const error: unknown = operator.signal.aborted ? operator.signal.reason : thrown;
     if (error instanceof PgpoolError) return toErrorResponse(error);
     throw error;

@@ -1,4 +1,4 @@
-/** What the engine does for clients: in a session, and before it. */
+/** Engine services for sessions and logins. */
 
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -39,20 +39,23 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly counters: Counters;
   readonly meters: Meters;
   readonly servers: ServerQuestions;
-  /** `clock()` as of the last second: cheap enough for each chunk. */
+  /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;
 
-  /** A statement as it may appear in the log. */
+  /** Removes passwords for logging. */
   shown(sql: string): string;
   /** Whether a client may be given these connections now. */
   isUsable(set: BackendSet): boolean;
-  /** The client is done with these connections: another may have them. */
+  /** Returns the connections to the pool. */
   keep(set: BackendSet): void;
   /** Closes these connections. */
   discard(set: BackendSet): void;
-  /** A statement concerns connections that are kept for other clients. */
+  /**
+   * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
+   * ROLE.
+   */
   keptConcerned(facts: KeptConnectionFacts): void;
-  /** Resolves when the cluster has changed, at the latest after `timeoutMs`. */
+  /** Resolves on the next cluster change or after `timeoutMs`. */
   stateChanged(timeoutMs: number): Promise<void>;
 }
 
@@ -61,10 +64,10 @@ export interface LoginServices extends EngineServices {
   readonly slots: Slots;
   readonly sharedPools: SharedPools;
   readonly loginDelays: LoginDelays;
-  /** What the console of operators answers; undefined where there is none. */
+  /** Undefined if there is no console. */
   readonly console: ConsoleAnswer | undefined;
   /** Undefined where one engine serves all clients. */
   readonly others: OtherEngines | undefined;
-  /** Passes a cancel request on to the nodes that are answering the client with this key. */
+  /** Forwards a cancel request to the nodes that are running this client's statement. */
   cancel(key: CancelKey, log: Log): Promise<boolean>;
 }

@@ -1,4 +1,4 @@
-/** Keeps what a client sends while its database is paused. Running transactions may end. */
+/** Buffers a client's messages while its database is paused. Open transactions may finish. */
 
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
@@ -6,7 +6,7 @@ import type { Gate } from "../pool/gate.ts";
 import type { Session } from "../session/session.ts";
 import type { Conn } from "../transport/conn.ts";
 
-/** The client's socket is read up to these limits, so that its end is noticed. */
+/** Keep reading up to these limits, to detect a disconnect. */
 const HELD_BYTES_MAX = 16 * 1024;
 const HELD_CHUNKS_MAX = 16;
 const TERMINATE_SIZE = 5;
@@ -21,7 +21,7 @@ interface PausedClient {
 }
 
 export class HeldMessages {
-  /** When the first of the held messages has come. */
+  /** Arrival time of the first buffered message. */
   since = 0;
   readonly #client: PausedClient;
   readonly #gate: Gate;
@@ -38,7 +38,7 @@ export class HeldMessages {
     return this.#chunks.length === 0;
   }
 
-  /** Returns false when the caller must pass the bytes on. */
+  /** Returns false if the caller must forward the chunk. */
   takes(chunk: Uint8Array): boolean {
     if (this.isEmpty && this.#mayGoOn) return false;
     const { conn, session, meter } = this.#client;
@@ -47,7 +47,7 @@ export class HeldMessages {
     const bytes = Buffer.concat(this.#chunks);
     if (endsWithTerminate(bytes) && !session.stream.hasPartialMessage) {
       const chunks = this.#chunks.splice(0);
-      // A running request may begin a transaction, whose COMMIT is among the held messages.
+      // A running request may start a transaction whose COMMIT is buffered.
       for (const each of session.busy ? chunks : [bytes.subarray(-TERMINATE_SIZE)])
         meter.fromClient(each);
     } else if (bytes.length >= HELD_BYTES_MAX || this.#chunks.length >= HELD_CHUNKS_MAX)
@@ -62,8 +62,9 @@ export class HeldMessages {
   }
 
   /**
-   * The pause may be over, or a request in front of the held messages may have begun a transaction. While PAUSE `isWaiting`,
-   * a segment that has only parsed may end too, as other clients may wait for its locks.
+   * Forwards the buffer if the pause has ended or an earlier request opened a transaction. While
+   * PAUSE `isWaiting`, a Parse-only segment may finish too, since its locks may block other
+   * clients.
    */
   goOn(isWaiting = false): void {
     const { conn, session, meter } = this.#client;
@@ -75,7 +76,7 @@ export class HeldMessages {
   }
 }
 
-/** Whether whole messages lead up to a Terminate at the end. */
+/** Whether the bytes are complete messages ending in Terminate. */
 function endsWithTerminate(bytes: Uint8Array): boolean {
   const last = bytes.length - TERMINATE_SIZE;
   let at = 0;
@@ -83,12 +84,12 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
   return at === last && bytes[at] === FRONTEND.Terminate && int32At(bytes, at + 1) === 4;
 }
 
-/** Whether only further messages of the client can end what it has begun on a server. */
+/** Whether work on a server needs more client messages to finish. */
 export function isUnfinished(session: Session): boolean {
   const { expects, segment } = session.requests;
   if (session.inTransaction) return true;
   if (expects !== "nothing" && session.router.transaction.own !== "none") return true;
   if (expects === "data" || session.stream.isMidMessage) return true;
-  // asyncpg sends no Sync behind the Parse of a statement that it only prepares.
+  // asyncpg sends no Sync after Parse when it only prepares a statement.
   return segment?.isOpen === true && (segment.hasExecuted || session.busy);
 }

@@ -1,6 +1,6 @@
 /**
- * Makes log-ins wait after failed log-ins of the same user from the same address. A waiting client has no
- * place and no server connection yet, so it does not delay others.
+ * Throttles logins after failures of the same user and address. A delayed client holds no slot or
+ * server connection, so it does not block others.
  */
 import type { LoginDelaysView } from "../../core/admin/view.ts";
 import {
@@ -19,16 +19,16 @@ import type { OtherEngines } from "./other_engines.ts";
 
 type LoginDelaysWorld = {
   readonly config: Pick<Config, "login_delay_after" | "login_delay_max">;
-  /** Does not jump when the machine's clock is set. */
+  /** Monotonic. */
   readonly steadyClock: Clock;
-  /** The other engines, which learn the result of each log-in. */
+  /** Notified of login results. */
   readonly others?: Pick<OtherEngines, "loginEnded"> | undefined;
 };
 
 type LoginOutcome = {
-  /** Whether the client has answered the authentication request. */
+  /** Whether the client responded to the authentication request. */
   readonly hasAnswered: boolean;
-  /** The SQLSTATE of the error; undefined after a successful log-in. */
+  /** Undefined on success. */
   readonly sqlstate: string | undefined;
 };
 
@@ -37,7 +37,7 @@ export const originOf = (user: string, peer: PeerAddress): LoginOrigin => ({
   address: peer.kind === "unix" ? "[local]" : peer.host,
 });
 
-/** The class of SQLSTATEs for a refused log-in (invalid authorization specification). */
+/** SQLSTATE class: invalid authorization specification. */
 const REFUSED = "28";
 
 export class LoginDelays {
@@ -45,19 +45,15 @@ export class LoginDelays {
   readonly #failed = new FailedLogins();
   /** The functions that wake the waiting clients, by user and address. */
   readonly #waiting = new Map<LoginFailures, Set<() => void>>();
-  /** Clients that wait. */
   waitingCount = 0;
-  /** The number of clients that have waited since the start. */
+  /** Total delayed logins since startup. */
   delayedCount = 0;
 
   constructor(world: LoginDelaysWorld) {
     this.#world = world;
   }
 
-  /**
-   * Whether log-ins of this user from this address have to wait. If not, a client that proves nothing needs
-   * neither `begin` nor `end`.
-   */
+  /** If false, a trust login may skip `begin` and `end`. */
   delays(origin: LoginOrigin): boolean {
     return this.#failed.delays(origin, this.#world.steadyClock(), this.#limits);
   }
@@ -107,7 +103,7 @@ export class LoginDelays {
 
   /** Must be called once for each `begin`. */
   end(attempt: LoginAttempt, { hasAnswered, sqlstate }: LoginOutcome, log: Log): void {
-    // Without an answer no password was tried: psql disconnects, and connects again with a password.
+    // No password was tried: psql disconnects to prompt for one.
     if (!hasAnswered) this.#failed.leave(attempt);
     else if (sqlstate === undefined) this.#succeed(attempt, log);
     else if (sqlstate.startsWith(REFUSED)) this.#fail(attempt, log);
@@ -128,7 +124,7 @@ export class LoginDelays {
     });
   }
 
-  /** Another engine reports the result of a log-in. */
+  /** Records a login result from another engine. */
   note(origin: LoginOrigin, isRight: boolean): void {
     const now = this.#world.steadyClock();
     const attempt = this.#failed.begin(origin, now, this.#limits);

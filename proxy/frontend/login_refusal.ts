@@ -1,4 +1,4 @@
-/** Ends the connection of a client whose log-in has failed, and logs the reason. */
+/** Logs a failed login and closes the client connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -11,10 +11,10 @@ import { type Conn, deaf } from "../transport/conn.ts";
 import { fromWhom, logError } from "./client_log.ts";
 import type { LoginServices } from "./engine_services.ts";
 
-/** `request` is undefined when the client has not sent its start-up packet. */
+/** `request` is undefined before the startup packet. */
 type RefusedClient = { readonly conn: Conn; readonly request: StartupRequest | undefined };
 
-/** The client gets the error, unless it has left or speaks another protocol. */
+/** Sends the error unless the client has disconnected or uses another protocol. */
 export function sendAway(
   engine: LoginServices,
   { conn, request }: RefusedClient,

@@ -1,6 +1,6 @@
 /**
- * Logs the messages of a session: log_client_messages, log_backend_messages, and the lines of
- * log_per_node_statement for pgpool's own queries. A session has this only while such a parameter is on.
+ * Implements log_client_messages, log_backend_messages, and log_per_node_statement for internal
+ * queries. Attached to a session only while one of them is on.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -20,11 +20,11 @@ type MessageLogOptions = {
   /** Returns the session's configuration. It is called for each message. */
   readonly config: () => Config;
   readonly pidOf: (node: NodeId) => number;
-  /** A statement as it may be logged. */
+  /** Removes passwords for logging. */
   readonly shown: (text: string) => string;
 };
 
-/** Whether a session with this configuration has anything to log of its messages. */
+/** Whether the session needs a `MessageLog`. */
 export const logsMessages = (config: Config): boolean =>
   config.log_client_messages ||
   config.log_per_node_statement ||

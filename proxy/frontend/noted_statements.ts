@@ -1,4 +1,4 @@
-/** What the log, SHOW and the counters learn of one client's statements. */
+/** Records a client's statements for the log, SHOW and statistics. */
 
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -34,7 +34,7 @@ interface NotedClient {
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
   readonly session: Pick<Session, "noteLastStatements">;
-  /** Sends the client a message that answers nothing. */
+  /** Sends an asynchronous message to the client. */
   notice(notice: Uint8Array): void;
 }
 
@@ -44,7 +44,7 @@ export class NotedStatements implements StatementNotes {
   readonly #engine: EngineServices;
   /** The last statement on each node. */
   readonly #last: (string | undefined)[] = [];
-  /** Is created when a setting first needs it. */
+  /** Created lazily. */
   #messages: MessageLog | undefined;
 
   constructor(client: NotedClient, engine: EngineServices) {
@@ -60,7 +60,7 @@ export class NotedStatements implements StatementNotes {
     return last && asShown(last);
   }
 
-  /** Receives all messages of the session while its configuration wants that. */
+  /** Undefined unless message logging is on. */
   get observer(): Observer | undefined {
     if (!logsMessages(this.#client.config)) return undefined;
     this.#messages ??= new MessageLog({
@@ -112,12 +112,12 @@ export class NotedStatements implements StatementNotes {
     }
     this.setLastStatement(link, sql);
     this.#logSent(id, label, sql);
-    // The reset for the next client would not end what such a function has begun.
+    // The reset queries would not clear this function's session state.
     if (leases === undefined && facts.runs.length > 0 && lastingAmong(facts.runs) !== undefined)
       set.isOutdated = true;
     if (facts.kept === nothingKept) return;
     this.#engine.keptConcerned(facts.kept);
-    // Shared connections are not kept with the client's set.
+    // In transaction pooling the client's set is not pooled.
     if (facts.kept.altersRoles && leases === undefined) set.isOutdated = true;
   }
 
@@ -151,7 +151,7 @@ export class NotedStatements implements StatementNotes {
 
   unparsable(sql: string): void {
     const { log, conn } = this.#client;
-    // Passwords are removed first, as they could not be recognized in a shortened text.
+    // Redact first: a truncated password would not be recognized.
     const text = this.#engine.shown(sql.slice(0, 100 * UNPARSABLE_LOGGED_MAX));
     const isLong = sql.length > UNPARSABLE_LOGGED_MAX;
     const shown = isLong ? text.slice(0, UNPARSABLE_LOGGED_MAX) : text;
@@ -166,7 +166,7 @@ export class NotedStatements implements StatementNotes {
     const sent = this.#last[id] ?? "";
     const node = `DB node id: ${id}`;
     const said = `message: "${redactAnswer(message, sent)}"`;
-    // Further statements may have been sent already. Then the last one is not the one that has failed.
+    // With pipelining, the last statement sent may not be the one that failed.
     if (!isQuery || queue.size > 1) {
       log.write("LOG", `Error message from backend: ${node} ${said}`);
       return;
@@ -194,12 +194,12 @@ export class NotedStatements implements StatementNotes {
     this.#engine.counters.failure(id, errorIn(frame).severity);
   }
 
-  /** After the session pgpool has sent these statements to a node. */
+  /** Logs the reset queries sent to a node. */
   reset(node: NodeId, texts: readonly string[]): void {
     for (const sql of texts) this.#messages?.toNode(node, sql);
   }
 
-  /** The session is over. */
+  /** Called at session end. */
   end(): void {
     this.#messages?.end();
   }
@@ -215,7 +215,7 @@ function errorIn(frame: Uint8Array): ServerError {
   return { severity, message: errorField(report, "M") ?? "" };
 }
 
-/** The logged length of a text that is no SQL, in characters. */
+/** Maximum logged characters of an unparsable query. */
 const UNPARSABLE_LOGGED_MAX = 10_000;
 /** The length of a statement in SHOW pool_pools, in characters. */
 const STATEMENT_SHOWN_MAX = 1023;

@@ -1,7 +1,7 @@
 /**
- * Finds out whether a client can be let in at once: its start-up packet has been seen before, connections
- * are open for clients with this packet, and nobody must be asked for a proof. That is the usual log-in
- * without a password. All other log-ins take several steps (`ClientLogin`), with the same result.
+ * Login fast path: the startup packet is cached, a matching connection is pooled, and
+ * authentication is trust. Other logins take the general path in `ClientLogin`, with the same
+ * result.
  */
 import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
 import { poolModeOf } from "../../core/config/schema.ts";
@@ -16,16 +16,16 @@ import { isForConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
 
-/** What the client needs for its session. */
+/** The resources acquired for the session. */
 export type Ready = {
   readonly request: StartupRequest;
   readonly slot: Slot;
   readonly set: BackendSet;
-  /** Whether the connections are as new ones would be. When it is false, `KeptAccess` must ask the server. */
+  /** If false, `AccessValidator` must check with the server first. */
   readonly isCurrent: boolean;
 };
 
-/** If the result is undefined, nothing has changed. Else the slot and the connections are the client's. */
+/** Acquires a slot and connections, or returns undefined without side effects. */
 export function readyFor(
   client: { readonly conn: Conn },
   request: StartupRequest,
@@ -44,7 +44,10 @@ export function readyFor(
   return { request, slot, set, isCurrent: keptAccess.isKnownToBeCurrent(set) };
 }
 
-/** The same for a client that shares connections. The caller must count it for max_client_conn and in its pools. */
+/**
+ * The fast path for transaction pooling. The caller must count the client in max_client_conn and
+ * its pools.
+ */
 export function sharedAccessFor(
   conn: Conn,
   request: StartupRequest,
@@ -60,7 +63,7 @@ export function sharedAccessFor(
   return pools && login && { mode, pools, login };
 }
 
-/** Whether a client with this request must neither wait, nor show who it is, nor be refused. */
+/** Whether the client can be admitted without waiting or authentication. */
 function mayComeIn(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
   const { gate, login, loginDelays, state } = engine;
   if (!isTrusted(request, conn, login)) return false;
@@ -70,7 +73,7 @@ function mayComeIn(request: StartupRequest, conn: Conn, engine: LoginServices): 
   return settledPrimaryOrMain(state) !== undefined && mainNode(state) !== undefined;
 }
 
-/** Whether pool_hba.conf lets the client in without a proof, and nobody has to be asked for that. */
+/** Whether pool_hba.conf resolves to trust without a lookup. */
 function isTrusted(request: StartupRequest, conn: Conn, login: LoginWorld): boolean {
   if (login.hba === undefined) return true;
   const rule = settledRule(login, hbaClientOf(login, request, conn));

@@ -1,6 +1,6 @@
 /**
- * What a session needs when it has lost a server: whether that goes down or has only ended this session, and a
- * connection to the next primary.
+ * Recovers a session from a lost connection: checks whether the server is down or only terminated
+ * this session, and connects to the next primary.
  */
 
 import type { PgpoolError } from "../../core/base/errors.ts";
@@ -44,7 +44,10 @@ export class Reconnection {
   #isGivenUp = false;
   /** The idle connection to a primary that is being drained. It has the session's settings, in case the drain is refused. */
   #spared: Backend | undefined;
-  /** The idle connection to the next primary, until the session's functions are examined there. A new log-in might fail. */
+  /**
+   * The idle connection to the next primary, retained until the session's functions are inspected
+   * there. A new login might fail.
+   */
   #kept: Backend | undefined;
 
   constructor(client: ConnectedClient, engine: EngineServices) {
@@ -52,7 +55,7 @@ export class Reconnection {
     this.#engine = engine;
   }
 
-  /** Tells the session whether a server still runs that has ended its connection. */
+  /** Reports to the session whether the server that closed its connection is still running. */
   async judge(link: NodeLink): Promise<void> {
     const { request, set, session } = this.#client;
     const { servers } = this.#engine;
@@ -65,7 +68,7 @@ export class Reconnection {
     session.verdict(link, isAlive);
   }
 
-  /** Asks on a connection that the session does not keep. */
+  /** Runs a query on a temporary connection. */
   async #ask<T>(
     node: NodeId,
     signal: AbortSignal,
@@ -79,7 +82,7 @@ export class Reconnection {
     return await question(backend).finally(() => backend.close());
   }
 
-  /** The session no longer uses this connection. Returns whether it must stay open. */
+  /** Called when the session drops the link. Returns whether the connection must stay open. */
   spare(link: NodeLink): boolean {
     const { session, leases, set } = this.#client;
     const backend = set.backends[link.id];
@@ -93,7 +96,10 @@ export class Reconnection {
     return true;
   }
 
-  /** The session may use this connection again when its functions are examined. Returns whether it must stay open. */
+  /**
+   * The session may reuse the connection once its functions are inspected. Returns whether it must
+   * stay open.
+   */
   keep(link: NodeLink): boolean {
     const backend = this.#client.set.backends[link.id];
     if (backend?.closed !== false || !link.isAtRest || link.fatal) return false;
@@ -124,7 +130,7 @@ export class Reconnection {
     if (this.#kept === backend) this.#kept = undefined;
   }
 
-  /** The unused connection to this node, if it has all that SET has made in the session. */
+  /** The retained connection to this node, if it has all the session's settings. */
   #unused(node: NodeId): Backend | undefined {
     if (this.#spared?.node === node) return this.#spared;
     const { settings } = this.#client.session.requests;
@@ -135,7 +141,7 @@ export class Reconnection {
     return this.#search !== undefined;
   }
 
-  /** Connects the session to the next primary, or ends it when there is none in time. */
+  /** Connects the session to the next primary, or terminates it on timeout. */
   async findPrimary(): Promise<void> {
     this.#isGivenUp = false;
     if (this.#search !== undefined) return;
@@ -213,12 +219,12 @@ export class Reconnection {
     for (const frame of changedParameters(before, backend.parameters)) session.aside(frame);
   }
 
-  /** The client has cancelled the statement that waits. */
+  /** The client cancelled the waiting statement. */
   giveUp(): void {
     this.#isGivenUp = true;
   }
 
-  /** Connections that are still being opened are not needed any more. */
+  /** Aborts pending connection attempts. */
   end(reason: Error): void {
     this.#search?.abort(reason);
     this.closeUnused();

@@ -1,4 +1,4 @@
-/** Gives a client's session what one of its servers says. */
+/** Forwards server socket events to the session. */
 import type { Backend } from "../backend/backend.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import type { Session } from "../session/session.ts";
@@ -28,7 +28,7 @@ export class ServerHandler implements ConnHandler {
     try {
       this.#meter.fromNode(this.#link, chunk);
     } catch (error) {
-      this.#client.session.fail(error); // the server is not to blame
+      this.#client.session.fail(error); // not a server failure
     }
   }
 

@@ -1,4 +1,4 @@
-/** Logs a client in to the servers: opens a new connection to each of them. */
+/** Opens a client's connections to all servers. */
 
 import { NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -15,12 +15,11 @@ import { leaveDescriptor } from "../util/own_lack.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";
 import { allNodesDown } from "./session_start.ts";
 
-/** Databases whose connections are never kept. */
 const neverPooled = new Set(["template0", "template1", "postgres", "regression"]);
 
 /**
- * Authenticates the client by pool_hba.conf. When auth_user cannot reach the server, this tells the control plane,
- * because the log-in ends before `openNode` could do so.
+ * Authenticates by pool_hba.conf. Reports a server that auth_user cannot reach to the control
+ * plane, because the login fails before `openNode` could.
  */
 export async function beginLogIn(
   { login, control }: LoginServices,
@@ -102,8 +101,8 @@ export async function openSet(
 }
 
 /**
- * Sets `Backend.refusesReads`, as the question of `KeptAccess` does for connections that may be kept. The primary is asked first,
- * so that other log-ins never wait for a standby that hangs.
+ * Sets `Backend.refusesReads`, as `AccessValidator` does for poolable connections. Queries the
+ * primary first, so unaffected logins never wait for a hung standby.
  */
 async function findRefusals(
   backends: readonly (Backend | undefined)[],

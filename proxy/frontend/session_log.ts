@@ -17,7 +17,7 @@ import { noticeResponse } from "../../core/wire/backend.ts";
 export interface NoticedClient {
   /** Read for each message. */
   readonly config: { readonly client_min_messages: MessageLevel };
-  /** While there is no session, nothing of this is said. */
+  /** Ignored if there is no active session. */
   notice(notice: Uint8Array): void;
 }
 

@@ -1,4 +1,4 @@
-/** Makes a client's session on its connections to the servers, with its routing and caches. */
+/** Creates a client's session, with its router and caches. */
 
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -22,7 +22,6 @@ import { Session } from "../session/session.ts";
 import { asError } from "../transport/delivery.ts";
 import type { EngineServices } from "./engine_services.ts";
 
-/** The client that the session is for. */
 export interface SessionOwner extends SessionPorts {
   readonly request: StartupRequest;
   readonly set: BackendSet;
@@ -31,7 +30,7 @@ export interface SessionOwner extends SessionPorts {
   readonly config: Config;
 }
 
-/** Throws when the connections are not enough any more, as the cluster has changed during the log-in. */
+/** Throws if the cluster changed during login and a required connection is missing. */
 export function newSession(owner: SessionOwner, engine: EngineServices): Session {
   const { request, set } = owner;
   const { state, config } = engine;
@@ -71,7 +70,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   return session;
 }
 
-/** The connections, without those to nodes that were detached during the log-in. */
+/** Closes and omits connections to nodes detached during login. */
 function inUse({ backends }: BackendSet, { nodes }: ClusterState): readonly Backend[] {
   const used: Backend[] = [];
   for (const backend of backends) {
@@ -122,7 +121,7 @@ function replicationPorts(
   };
 }
 
-/** The time limit for each step on a session's further connection. */
+/** Timeout for each step on a session's additional connection. */
 const APART_WITHIN_MS = 5000;
 
 async function askApart(
@@ -145,7 +144,7 @@ async function askApart(
   }
 }
 
-/** How long a session waits for the decision on a node that does not answer, in milliseconds. */
+/** How long a session waits for an unresponsive node to be detached. */
 const LEAVES_WITHIN_MS = 30_000;
 
 /**

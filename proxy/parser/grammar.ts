@@ -1,6 +1,6 @@
 /**
- * PostgreSQL's own grammar: libpg_query as WebAssembly. Its raw calls are used, since the package's
- * wrapper makes much garbage.
+ * PostgreSQL's parser: libpg_query as WebAssembly. Uses the raw exports, since the package's
+ * wrapper allocates heavily.
  */
 
 import { readFile } from "node:fs/promises";
@@ -18,7 +18,7 @@ export async function compileGrammar(wasmPath = defaultWasmPath()): Promise<WebA
   return await WebAssembly.compile(withLessMemory(await readFile(wasmPath)));
 }
 
-/** Not where the bundler ran: a compiled binary passes the path of its embedded copy. */
+/** Not valid in the compiled binary, which passes the path of its embedded copy. */
 function defaultWasmPath(): string {
   return fileURLToPath(import.meta.resolve("libpg-query/wasm/libpg-query.wasm"));
 }
@@ -49,7 +49,7 @@ export class Grammar {
     const wasm = this.#wasm;
     const replaced = sql.isWellFormed() ? undefined : withPlaceholders(sql);
     const given = replaced?.text ?? sql;
-    const bytes = encoder.encode(given); // `encodeInto` slows the processor down: see core/wire/bytes.ts
+    const bytes = encoder.encode(given); // `encodeInto` throttles the CPU: see core/wire/bytes.ts
     const text = wasm._malloc(bytes.length + 1);
     if (text === 0) throw new Error("libpg_query is out of memory");
     wasm.HEAPU8.set(bytes, text);

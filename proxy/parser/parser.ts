@@ -1,9 +1,8 @@
 /**
- * Finds the facts about SQL statements. PostgreSQL's own parser runs as WebAssembly and needs at least 10
- * µs for a statement, so it is called once for each shape. Results are cached by the text without its
- * numbers (core/sql/syntax/text_pattern.ts), by the exact text, and by the text with equal constants
- * (core/sql/syntax/shape.ts). The same is done for rewritings in native replication. The caches compare whole
- * texts and not hashes, since a client could make two texts with the same hash.
+ * Analyzes SQL statements. The WebAssembly parser takes at least 10 µs per statement, so it runs
+ * once per normalized query. Results are cached by integer pattern (`TextPattern`), exact string
+ * and `NormalizedQuery`; native replication rewrites are cached similarly. Keys are full strings,
+ * since clients could craft hash collisions.
  */
 
 import { factsOf, type ParseOutcome, type StatementFacts } from "../../core/sql/analysis/facts.ts";
@@ -21,23 +20,22 @@ import { isLongerThan } from "../../core/wire/encodings.ts";
 import { TwoGenerations } from "../util/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
-/** In characters. For longer texts only the condensed shape is used, and they are not rewritten. */
+/** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */
 export const TEXT_LENGTH_MAX = 1024 * 1024;
-/** The longest text without its constants that is parsed, in characters: some 10 ms of work. */
+/** Longest normalized query to parse, in characters: about 10 ms of CPU. */
 const PARSE_LENGTH_MAX = 64 * 1024;
-/** Longer texts are cached only by their shape. */
+/** Longer queries are cached only in normalized form. */
 const TEXT_REMEMBERED_MAX = 4096;
 
 const CACHED_TEXTS_MAX = 8192;
 const CACHED_SHAPES_MAX = 4096;
-/** The size of each cache. A character may take two bytes, and facts count with a fixed size. */
+/** Per cache, counting two bytes per character and a fixed size per analysis. */
 const CACHE_BYTES_MAX = 8 * 1024 * 1024;
 const FACTS_BYTES = 500;
 
 /**
- * Garbage is collected after this number of parsed statements. Parse trees are garbage at once, and with
- * many new statements the engine would let hundreds of megabytes accumulate. Collecting more often keeps it
- * below a hundred, and is faster.
+ * Parse trees are short-lived, but the runtime lets hundreds of megabytes accumulate. Forced GC
+ * keeps that under 100 MB and is faster.
  */
 const PARSES_PER_COLLECTION = 4096;
 const collectGarbage = (): void => {
@@ -49,7 +47,7 @@ type ParserOptions = {
   readonly wasmPath?: string;
 };
 
-/** A rewriting for all texts of a shape, with the columns of the tables that it is for. */
+/** The rewriting of a normalized query, with the table columns that it depends on. */
 type KnownRewriting = {
   readonly fills: readonly (TableColumns | undefined)[];
   readonly pattern: RewritingPattern;
@@ -60,7 +58,7 @@ type RewrittenText = {
   readonly text: string;
   readonly rewriting: Rewriting | undefined;
 };
-/** The most rewritings for one shape, since several databases may have tables of the same name. */
+/** Rewritings per normalized query, since databases may have different tables of the same name. */
 const VARIANTS_MAX = 4;
 /** The size of an edit in memory. */
 const EDIT_BYTES = 300;
@@ -98,8 +96,8 @@ export class StatementParser {
   }
 
   /**
-   * The facts about a client's text. Never throws: a text with a syntax error is "unparsable", and goes to
-   * the primary. `standardStrings`: whether the session's standard_conforming_strings is on.
+   * Never throws: a syntax error yields "unparsable", which routes to the primary.
+   * `standardStrings` is the session's standard_conforming_strings.
    */
   facts(sql: string, standardStrings = true): StatementFacts {
     if (standardStrings) {
@@ -110,8 +108,8 @@ export class StatementParser {
   }
 
   /**
-   * The same for native replication, where nodes would differ after a write that is not analysed. So a text whose shape
-   * is too long is parsed as it is, which takes one or two seconds for a megabyte.
+   * For native replication, where an unanalyzed write would make nodes diverge. Parses even if the
+   * normalized query is too long, at one or two seconds per megabyte.
    */
   wholeFacts(sql: string, standardStrings: boolean): StatementFacts {
     if (sql.length <= PARSE_LENGTH_MAX || isLongerThan(sql, TEXT_LENGTH_MAX))
@@ -124,7 +122,7 @@ export class StatementParser {
     this.#lastWhole = { sql, facts: factsOf(sql, outcome) };
     return this.#lastWhole.facts;
   }
-  /** A session asks for the facts of a text several times before it sends that. */
+  /** A session analyzes a query several times before sending it. */
   #lastWhole: { readonly sql: string; readonly facts: StatementFacts } | undefined;
 
   /** Texts that match this pattern are routed like this one. Clients that send such texts share it. */
@@ -140,15 +138,15 @@ export class StatementParser {
   }
 
   /**
-   * The facts about a text that is too long to be received completely, from its beginning. The kind of the
-   * statement is unknown, but other statements may follow it.
+   * Analyzes the prefix of a query too long to buffer. Its kind is unknown, and more statements may
+   * follow.
    */
   factsOfBeginning(beginning: string): StatementFacts {
     return factsOf(beginning, notAnalysed);
   }
 
   #factsBehindText(sql: string, standardStrings: boolean): StatementFacts {
-    // With backslash escapes in ordinary strings the lexical rules here are not right.
+    // The lexer does not handle backslash escapes in ordinary strings.
     if (!standardStrings && sql.includes("\\")) {
       return factsOf(sql, notAnalysed);
     }
@@ -189,16 +187,16 @@ export class StatementParser {
     return facts ?? unreadable;
   }
 
-  /** Undefined while the parser is being loaded again. Then nothing may be cached. */
+  /** Undefined while the parser reloads; nothing may be cached then. */
   #factsOf(text: string, shape: Shape): StatementFacts | undefined {
     const outcome = this.#parse(text, shape.multiStatement);
     return outcome === undefined ? undefined : factsOf(text, outcome);
   }
 
   /**
-   * The edits for native replication (core/sql/rewrite/rewrite.ts); undefined for none. They need positions in the
-   * text, so it is parsed if no other text of its shape was. `context` must return the same object for a
-   * table as long as the table has not changed.
+   * Edits for native replication (core/sql/rewrite/rewrite.ts); undefined if none. They need
+   * offsets, so the query is parsed unless its normalized form is cached. `context` must return the
+   * same object for an unchanged table.
    */
   rewriting(sql: string, facts: StatementFacts, context: RewriteContext): Rewriting | undefined {
     const fills = facts.fills.map((table) => context.columnsOf(table));
@@ -221,7 +219,7 @@ export class StatementParser {
     }
     const rewriting = this.#rewritingOf(text, context);
     if (rewriting === "unread") return undefined;
-    // The edits for EXECUTE depend on names, and shapes omit repeated items of lists.
+    // EXECUTE edits depend on names, and normalization drops repeated list items.
     const isGeneral =
       shape.shareable && facts.executed.length === 0 && rewriting?.general !== false;
     if (isGeneral && tokensOf(shape.text).length === text.tokens.length) {
@@ -269,8 +267,8 @@ export class StatementParser {
         // The old instance uses tens of megabytes.
         collectGarbage();
       })
-      // Memory is exhausted. The next statement tries again, and until that succeeds all statements without
-      // cached facts go to the primary.
+      // Out of memory. The next statement retries; until then uncached statements go to the
+      // primary.
       .catch(() => undefined)
       .finally(() => {
         this.#reloading = undefined;
@@ -296,8 +294,8 @@ export class StatementParser {
 }
 
 /**
- * Texts of a known shape that were seen once, one in each slot. Only a text that is seen again is added to
- * the cache of texts. SQL with different constants each time is not, and would replace useful entries.
+ * Admits a query to the exact-string cache only when seen twice, so that one-off constants do not
+ * evict useful entries.
  */
 class SeenOnce {
   readonly #slots: (string | undefined)[] = new Array(1024).fill(undefined);

@@ -11,7 +11,7 @@ export class Gate implements GateView {
   readonly #disabled = new Set<string>();
   #waiting: (() => void)[] = [];
 
-  /** Whether any database is paused: cheap enough for each chunk. */
+  /** Cheap enough to read per chunk. */
   get isShut(): boolean {
     return this.#isAllPaused || this.#paused.size > 0;
   }
@@ -40,7 +40,7 @@ export class Gate implements GateView {
     return true;
   }
 
-  /** Without a name: all that are paused. False when none is. */
+  /** Undefined resumes all databases. False if none was paused. */
   resume(database: string | undefined): boolean {
     const wasShut = database === undefined ? this.isShut : this.#paused.has(database);
     if (!wasShut) return false;
@@ -54,7 +54,7 @@ export class Gate implements GateView {
     return true;
   }
 
-  /** Ends the pause of all databases. Those that were paused by name stay so. */
+  /** Ends a global pause. Databases paused by name stay paused. */
   withdrawPause(): void {
     this.#isAllPaused = false;
     for (const tell of this.#waiting.splice(0)) tell();

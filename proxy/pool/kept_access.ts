@@ -1,13 +1,11 @@
 /**
- * Decides whether a pooled connection may be given to the next client. PostgreSQL checks a role's password,
- * its right to log in and its settings only when a connection is opened. So before another client gets a
- * pooled connection, its server is asked whether any of these has changed. If so the connection is closed,
- * and a new one is opened.
+ * Validates a pooled connection before reuse. PostgreSQL checks a role's password, login privilege
+ * and settings only at connection time, so pgpool queries for changes and reconnects if there are
+ * any.
  *
- * Passwords can only be read by superusers. But a server process caches the rows of pg_authid that it has
- * looked up by name, and drops them when the role is altered. So a look-up that has to read the index again
- * reveals a change. That misses a change during the connection's own log-in, so `auth_user` reads the password
- * once more before the connection serves another client.
+ * Only superusers can read passwords. But a backend caches pg_authid rows by name and invalidates
+ * them on ALTER ROLE, so an extra index scan reveals a change. This misses a change during the
+ * connection's login, so `auth_user` rereads the password before reuse.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock } from "../../core/base/ports.ts";
@@ -18,21 +16,20 @@ import { EQUALS } from "../cache/catalog_names.ts";
 
 /** The result of the last checks for a user and a database. */
 type Unchanged = {
-  /** The period in which there was no change. */
+  /** The interval verified as unchanged. */
   readonly from: number;
   readonly to: number;
-  /** The time of the last log-in. */
   cameAt: number;
-  /** When the last check began, which may not have its answer yet. */
+  /** Start of the last check, which may still be pending. */
   askedAt: number;
 };
 
-/** The facts about a role when the connection was opened. */
+/** Role metadata captured when the connection was opened. */
 export type OpenedAs = {
-  /** When its log-in began, by the steady clock. */
+  /** Login start time (monotonic). */
   readonly since: number;
   readonly node: NodeId;
-  /** The query for the present facts; undefined when the server cannot answer it. */
+  /** Queries the current fingerprint; undefined if the server does not support it. */
   readonly question: string | undefined;
   readonly answer: string;
   /** The settings of ALTER ROLE and ALTER DATABASE. */
@@ -44,13 +41,15 @@ export type OpenedAs = {
   /** The OIDs of the role and the database. */
   readonly role?: string | undefined;
   readonly database?: string | undefined;
-  /** When the connection expires for other clients, by the steady clock. */
+  /** When the connection stops being reusable (monotonic). */
   readonly expiresAt: number;
-  /** Asks whether the server still has the password of the log-in. Undefined when that is not from `auth_query`. */
+  /**
+   * Checks that the password is unchanged on the server. Undefined unless it came from
+   * `auth_query`.
+   */
   readonly hasSamePassword?: (() => Promise<boolean>) | undefined;
 };
 
-/** The properties of a pooled connection that are needed here. */
 type Kept = {
   readonly identity: { readonly user: string; readonly database: string };
   readonly backends: readonly (Backend | undefined)[];
@@ -58,19 +57,22 @@ type Kept = {
 };
 
 /**
- * When log-ins follow each other within CLOSE_MS, one check serves several, but none that begins more than
- * FRESH_MS after it. A check costs the server as much as three short statements.
+ * Logins less than `BURST_GAP_MS` apart share one check for up to `CHECK_TTL_MS`. A check costs
+ * about three short statements.
  */
 const CLOSE_MS = 5;
 const FRESH_MS = 100;
-/** Then the next check is made after this time, by a client that leaves, so that no log-in waits for it. */
+/** After this time a disconnecting client refreshes the check, so no login waits for it. */
 const RENEW_MS = 90;
 /**
- * How long a connection may be reused if its server cannot report changes: a server that asks for a
- * password in clear text may check it elsewhere (LDAP, PAM, RADIUS).
+ * Reuse limit when changes cannot be detected. A server that requests a cleartext password may
+ * verify it externally (LDAP, PAM, RADIUS).
  */
 const UNTOLD_MS = 10_000;
-/** After a statement that alters roles each log-in has its own check for this time, in which that usually commits. */
+/**
+ * After a statement alters roles, every login is checked for this long, by when it has usually
+ * committed.
+ */
 const DOUBTED_MS = 1000;
 const ANSWER_WITHIN_MS = 10_000;
 const FEATURE_NOT_SUPPORTED = "0A000";
@@ -82,12 +84,12 @@ export class KeptAccess {
   readonly #unchanged = new Map<string, Unchanged>();
   #doubtedUntil = Number.NEGATIVE_INFINITY;
 
-  /** `clock` does not jump when the machine's clock is set. */
+  /** `clock` must be monotonic. */
   constructor(clock: Clock) {
     this.#clock = clock;
   }
 
-  /** Records the facts about new connections. */
+  /** Queries the role metadata of new connections. */
   async note(
     backends: readonly (Backend | undefined)[],
     opened: Pick<OpenedAs, "node" | "since" | "hasSamePassword"> & { readonly demand: SetDemand },
@@ -107,10 +109,7 @@ export class KeptAccess {
     return { ...facts, since, node, expiresAt, hasSamePassword };
   }
 
-  /**
-   * Whether another client may certainly get these connections. False says nothing: then `isCurrent` must be
-   * called.
-   */
+  /** Whether a cached check allows reuse. If false, call `isCurrent`. */
   isKnownToBeCurrent({ openedAs, identity }: Omit<Kept, "backends">): boolean {
     const now = this.#clock();
     if (openedAs === undefined || now >= openedAs.expiresAt) return false;
@@ -127,7 +126,7 @@ export class KeptAccess {
     this.#doubtedUntil = this.#clock() + DOUBTED_MS;
   }
 
-  /** Whether another client may get these connections. Asks the server if necessary. */
+  /** Whether the connections may be reused. Queries the server if necessary. */
   async isCurrent(set: Kept): Promise<boolean> {
     if (this.isKnownToBeCurrent(set)) return true;
     const known = this.#unchanged.get(nameOf(set.identity));
@@ -135,7 +134,7 @@ export class KeptAccess {
     return await this.ask(set);
   }
 
-  /** Whether log-ins follow each other closely, and the check that serves them will soon be too old. */
+  /** Whether logins are frequent and their cached check is about to expire. */
   needsRenewal({ openedAs, identity }: Kept): boolean {
     const known = openedAs?.question && this.#unchanged.get(nameOf(identity));
     if (!known) return false;
@@ -143,7 +142,7 @@ export class KeptAccess {
     return now - known.cameAt < CLOSE_MS && now - known.askedAt >= RENEW_MS;
   }
 
-  /** Asks the server whether another client may get these connections. */
+  /** Queries the server, bypassing the cache. */
   async ask({ openedAs, identity, backends }: Kept): Promise<boolean> {
     const now = this.#clock();
     if (openedAs?.question === undefined || now >= openedAs.expiresAt) return false;
@@ -163,7 +162,7 @@ export class KeptAccess {
   }
 }
 
-/** Clients with the same start-up packet have the same identity, so the last name is mostly the next one. */
+/** One-entry cache: clients with the same startup packet share an identity object. */
 let last: { readonly identity: Kept["identity"]; readonly name: string } | undefined;
 
 function nameOf(identity: Kept["identity"]): string {
@@ -172,11 +171,11 @@ function nameOf(identity: Kept["identity"]): string {
   return last.name;
 }
 
-/** Whether the last check is also valid for a log-in at `now`. */
+/** Whether the cached check covers a login at `now`. */
 const isFresh = ({ from, to, cameAt }: Unchanged, { since }: OpenedAs, now: number): boolean =>
   now - cameAt < CLOSE_MS && from <= since && now - to < FRESH_MS;
 
-/** Joins two overlapping periods. If they do not overlap, the later one counts. */
+/** If the intervals are disjoint, the later one wins. */
 function joined(known: Unchanged | undefined, from: number, to: number): Unchanged {
   if (known === undefined) return { from, to, cameAt: to, askedAt: to };
   if (known.to < from) return { ...known, from, to };
@@ -184,9 +183,9 @@ function joined(known: Unchanged | undefined, from: number, to: number): Unchang
   return { ...known, from: Math.min(known.from, from), to: Math.max(known.to, to) };
 }
 
-// ---------------------------------------------------------------- questions
+// ---------------------------------------------------------------- queries
 
-/** How often this process has searched pg_authid_rolname_index, whose oid is the same everywhere. */
+/** This backend's scan count of pg_authid_rolname_index, whose OID is fixed. */
 const searches = "pg_catalog.pg_stat_get_xact_numscans(2676)";
 
 /** The rows of the settings for a role in a database. Both are OIDs, or columns with them. */
@@ -195,8 +194,8 @@ const settingsOf = (role: string, database: string): string =>
     WHERE setdatabase ${EQUALS} ANY (ARRAY['0', ${database}]) AND setrole ${EQUALS} ANY (ARRAY['0', ${role}])`;
 
 /**
- * The columns with facts that may change. They need no aggregate and no sorting, which take long to plan. Before
- * PostgreSQL 14 the rows of a catalog cannot be the elements of an array.
+ * Avoids aggregates and sorts, which are slow to plan. Before PostgreSQL 14, catalog rows cannot be
+ * array elements.
  */
 const changeable = (role: string, database: string, major: number): string =>
   `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
@@ -205,8 +204,8 @@ const changeable = (role: string, database: string, major: number): string =>
    ${major < 17 ? "false" : `(SELECT dathasloginevt FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database})`}`;
 
 /**
- * The first query on a new connection. It looks up a role that does not exist, so that the server's index
- * searches are counted.
+ * The first query on a connection. Looks up a nonexistent role to test that index scans are
+ * counted.
  */
 const firstQuestion = (
   major: number,
@@ -263,8 +262,8 @@ const answerIn = ([before, mayConnect, after, ...rest]: Row): string =>
   JSON.stringify([Number(after) - Number(before), mayConnect, ...rest]);
 
 /**
- * Undefined when there is no answer. The connection is closed then, as the answer may still come, unless
- * the server has refused the query.
+ * Undefined on failure. Unless the server returned an error, closes the connection, since a
+ * response may still arrive.
  */
 export async function rowOf(backend: Backend, question: string): Promise<Row | undefined> {
   try {

@@ -1,4 +1,4 @@
-/** Opens a connection to a node. A node that does not answer is reported to the control plane. */
+/** Opens a connection to a node, and reports an unreachable node to the control plane. */
 
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
@@ -14,7 +14,7 @@ import type { EngineControl } from "../backend/engine_control.ts";
 import { ownLack } from "../util/own_lack.ts";
 import type { BackendSet } from "./pool.ts";
 
-/** The secret with which connections were opened, for another one. */
+/** Reuses the secret of the existing connections. */
 async function secretOf({
   secret,
 }: {
@@ -26,7 +26,7 @@ async function secretOf({
   });
 }
 
-/** The log-in for further connections of a client's user. */
+/** Credentials for another connection as the client's user. */
 export const furtherLogin = ({
   request,
   set,
@@ -73,7 +73,7 @@ export async function openNode(
   }
 }
 
-/** A detached server has at least this time to complete a log-in. */
+/** Minimum grace period for a login to a detached server. */
 const DETACHED_MS = 1000;
 
 function abortWhenDetached(
@@ -95,8 +95,8 @@ function abortWhenDetached(
 }
 
 /**
- * The error for a node that does not answer. `failover_on_backend_error` says whether the node is
- * detached. If pgpool itself lacks something, such as a file descriptor, only this client fails.
+ * The error for an unreachable node, which is detached if `failover_on_backend_error` is on. Local
+ * resource exhaustion fails only this client.
  */
 function unreachable(
   { config, control }: NodeOpener,

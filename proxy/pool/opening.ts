@@ -1,4 +1,4 @@
-/** The connections of a log-in, one for each node, which are opened at the same time. */
+/** Opens a login's connections to all nodes concurrently. */
 
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import { isLive, type NodeId } from "../../core/base/state.ts";
@@ -6,7 +6,7 @@ import type { Backend } from "../backend/backend.ts";
 import type { ClusterWatch } from "./primary_search.ts";
 
 export class Opening {
-  /** By node id. Connections that are not open when `abandonRest` is called stay undefined. */
+  /** By node id. Undefined for attempts cancelled by `abortPending`. */
   readonly opened: (Backend | undefined)[] = [];
   /** Nodes without a result yet. */
   readonly pending = new Set<NodeId>();
@@ -51,7 +51,7 @@ export class Opening {
     await Promise.all(this.#attempts);
   }
 
-  /** Gives up connections that are still being opened. Open ones stay. */
+  /** Established connections stay open. */
   abandonRest(): void {
     this.#giveUp.abort(new Error("given up"));
   }
@@ -62,14 +62,13 @@ export class Opening {
   }
 }
 
-/** The time limit for the detachment of a node that does not answer. */
+/** How long to wait for an unreachable node to be detached. */
 const DETACHED_WITHIN_MS = 5000;
 const LOOK_AGAIN_MS = 250;
 
 /**
- * For native replication, where a session must write to all live nodes. Resolves when each has accepted the
- * log-in or was detached. This includes nodes that are attached meanwhile. Rejects with the error of a node
- * that refuses the log-in.
+ * Native replication must write to all live nodes. Resolves when each is connected or detached,
+ * including nodes attached meanwhile. Rejects if a node refuses the login.
  */
 export async function openEverywhere(
   opening: Opening,
@@ -83,7 +82,7 @@ export async function openEverywhere(
       (node) => isLive(node) && opening.opened[node.id]?.closed !== false,
     );
     if (missing.length === 0) break;
-    // A server that ends each connection at once must not get new ones without a pause.
+    // Back off if a server closes each connection immediately.
     const isAgain = missing.some(({ id }) => opening.opened[id] !== undefined);
     for (const { id } of missing) {
       const isNew = !opening.pending.has(id) && !opening.failures.has(id);

@@ -1,10 +1,10 @@
 /**
- * The pool of server connections. A set has one connection to each usable node for the same start-up
- * packet, and any session with that packet can take an idle one.
+ * The session pool. A set has one connection per usable node, and any session with the same startup
+ * packet can acquire it.
  *
- * In Pgpool-II each child process has its own sets, and `SHOW pool_pools` shows `max_pool` places for each
- * of `num_init_children` processes. Here all sessions share the sets. For SHOW a set is in a place of the
- * slot that has used it last.
+ * In Pgpool-II each child has a private pool, so `SHOW pool_pools` lists `max_pool` entries for
+ * each of `num_init_children` processes. Here sets are shared, and SHOW lists each under the slot
+ * that used it last.
  */
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
@@ -12,7 +12,7 @@ import type { Backend, SetDemand } from "../backend/backend.ts";
 import type { OpenedAs } from "./kept_access.ts";
 
 type SetIdentity = {
-  /** The start-up packet with its parameters sorted by name, as text. */
+  /** The startup packet as text, with parameters sorted by name. */
   readonly key: string;
   readonly user: string;
   readonly database: string;
@@ -26,12 +26,9 @@ export class BackendSet {
   readonly demand: SetDemand;
   /** The password or key that opened the connections. The next client is checked against it. */
   readonly secret: BackendSecret | undefined;
-  /** Undefined when no other client may get this set. */
+  /** Undefined if the set is not reusable. */
   readonly openedAs: OpenedAs | undefined;
-  /**
-   * True when a new connection would be different, for example after ALTER ROLE. Then no other
-   * client may have this set.
-   */
+  /** Prevents reuse when a new connection would differ, as after ALTER ROLE. */
   isOutdated = false;
   /** Milliseconds since the epoch. */
   readonly openedAt: number;
@@ -42,7 +39,7 @@ export class BackendSet {
   /** It has been idle for server_check_delay. */
   needsCheck = false;
   takenAt: number;
-  /** Index of its place: slot × max_pool + pool id. */
+  /** slot × max_pool + pool id. */
   place = -1;
 
   constructor(options: {
@@ -89,8 +86,8 @@ export class BackendSet {
 }
 
 /**
- * Whether the set has an open connection to each node in use, and none to other nodes, as a detached server
- * may be about to stop. The set may lack a doubtful node, which log-ins skip.
+ * Whether the set is connected to exactly the live nodes; a detached server may be about to stop.
+ * Slow standbys, which logins skip, may be missing.
  */
 export function isComplete(
   backends: readonly (Pick<Backend, "closed"> | undefined)[],
@@ -124,7 +121,7 @@ export class Pool {
     this.#places = new Array(this.#slotCount * this.#placesPerSlot).fill(undefined);
   }
 
-  /** The set in a place, for SHOW pool_pools. */
+  /** For SHOW pool_pools. */
   at(slot: number, poolId: number): BackendSet | undefined {
     return this.#places[slot * this.#placesPerSlot + poolId];
   }
@@ -133,22 +130,21 @@ export class Pool {
     return this.#placesPerSlot;
   }
 
-  /** The sets that wait for their next session. */
   *idle(): Generator<BackendSet> {
     for (const set of this.#places) if (set !== undefined && !set.inUse) yield set;
   }
 
-  /** Sets held, idle and in use. */
+  /** Counts idle and active sets. */
   get size(): number {
     return this.#size;
   }
 
-  /** The idle set that `take` would return. */
+  /** The set that `acquire` would return. */
   next(key: string): BackendSet | undefined {
     return this.#idle.get(key)?.at(-1);
   }
 
-  /** The idle set of this start-up packet that was used last, moved to a place of `slot`. */
+  /** Acquires the most recently used idle set for `key` and moves it to `slot`. */
   take(key: string, slot: number, now: number): BackendSet | undefined {
     const sets = this.#idle.get(key);
     const set = sets?.pop();
@@ -162,8 +158,8 @@ export class Pool {
   }
 
   /**
-   * Makes a free place in `slot` for a new set. When all are taken, the set with the longest idle time is
-   * removed and returned, as in Pgpool-II. There always is one, since a slot serves one client at a time.
+   * If `slot` is full, removes and returns its least recently used set, as Pgpool-II does. One is
+   * always idle, since a slot serves one client at a time.
    */
   makeRoom(slot: number): BackendSet | undefined {
     if (this.#freePlace(slot) >= 0) return undefined;
@@ -174,7 +170,7 @@ export class Pool {
 
   add(set: BackendSet, slot: number): void {
     const place = this.#freePlace(slot);
-    if (place < 0) return; // there are more sessions than places, so this set has none and is not pooled
+    if (place < 0) return; // no free position, so the set is not pooled
     set.place = place;
     this.#places[place] = set;
     this.#size++;
@@ -214,10 +210,7 @@ export class Pool {
     return removed;
   }
 
-  /**
-   * Moves the idle sets of a slot to free places of these slots. Those for which there is none are removed
-   * and returned.
-   */
+  /** Moves a slot's idle sets to `others`. Removes and returns those that do not fit. */
   vacate(slot: number, others: readonly { readonly index: number }[]): BackendSet[] {
     const hasFree = ({ index }: { readonly index: number }) => this.#freePlace(index) >= 0;
     return this.removeIdle((set) => {
@@ -251,10 +244,7 @@ export class Pool {
     return oldest;
   }
 
-  /**
-   * Moves the set to a free place of the slot, or exchanges it with the slot's set that has been idle
-   * longest.
-   */
+  /** Uses a free position, or swaps with the slot's least recently used set. */
   #move(set: BackendSet, slot: number): void {
     const from = set.place;
     if (Math.floor(from / this.#placesPerSlot) === slot) return;

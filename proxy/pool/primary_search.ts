@@ -1,8 +1,7 @@
 /**
- * Finds the next primary for a session that has lost its own, and for a client that logs in during a
- * failover (in modes without a primary: the main node). The session goes over to a node to which it has a
- * connection as soon as the control plane has chosen that node as the primary. It gets a new connection
- * when the old one held nothing but committed data, and settings that pgpool can make again.
+ * Finds the next primary (or main node) for sessions and logins during a failover. A session
+ * switches as soon as the control plane selects a node that it is connected to. It reconnects only
+ * if the lost connection had no state besides committed data and replayable settings.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
@@ -13,53 +12,47 @@ import type { Backend } from "../backend/backend.ts";
 import { isDraining } from "../backend/draining.ts";
 import { SettingsLost } from "./repeated_settings.ts";
 
-/** How long a statement or a log-in waits for a primary. */
+/** How long a statement or login waits for a primary. */
 export const PRIMARY_WAIT_MS = 30_000;
 const RETRY_MS = 250;
-/**
- * The time for one attempt to connect. After it the next attempt may go to another node, as the primary may
- * have changed.
- */
+/** Per connection attempt. The next one may target another node, if the primary has changed. */
 const ATTEMPT_MS = 5000;
-/** The time for a lost primary to show that it has returned. */
+/** Timeout for probing whether the lost primary is back. */
 const RETURN_MS = 1000;
-/** For this time after the primary was put in quarantine, the other pgpools are likely to agree on a failover. */
+/**
+ * After the primary is quarantined, the other pgpools usually agree on a failover within this time.
+ */
 const VOTES_MS = 5000;
 
-/** What the search uses of the engine. */
 export interface ClusterWatch {
   readonly state: ClusterState;
   readonly timeOfDay: Clock;
   readonly steadyClock: Clock;
-  /**
-   * Another program promotes a standby. That takes as long as the program needs to notice that the primary
-   * has failed.
-   */
+  /** An external tool promotes a standby, after its own failure detection delay. */
   readonly othersPromote?: boolean;
-  /** Resolves at the next change of the cluster, at the latest after `timeoutMs`. */
+  /** Resolves on the next cluster change or after `timeoutMs`. */
   stateChanged(timeoutMs: number): Promise<void>;
 }
 
-/** What the search uses of one client. */
 interface WaitingClient {
-  /** Whether the client has left, or has a primary. */
+  /** Whether the client has disconnected or has a primary. */
   isOver(): boolean;
-  /** Changes to the primary if the client has a connection to it. */
+  /** Switches to the primary if already connected to it. */
   follow(): void;
-  /** Changes to any node that is live, even if that node takes no writes. Rejects as `open` does. */
+  /** Switches to any live node, even a read-only one. Rejects like `open`. */
   acceptAnyNode(limitMs: number): Promise<void>;
   /** Whether the session can continue on the connection that `open` would give, without losing anything. */
   mayAdopt(node: NodeId): boolean;
   /** Whether this node is the lost one, which may get a successor, or the session has a connection to it. */
   mayFollowLater(node: NodeId): boolean;
-  /** Whether this lost node takes writes again, so that it will get no successor. False without an answer within `limitMs`. */
+  /** Whether the lost node accepts writes again, so no failover will follow. False on timeout. */
   hasReturned(node: NodeId, limitMs: number): Promise<boolean>;
-  /** Rejects when no connection is open within `limitMs`. */
+  /** Rejects on timeout. */
   open(node: NodeId, limitMs: number): Promise<Backend>;
   adopt(backend: Backend): void;
 }
 
-/** Returns the reason why the client gets no primary; undefined when it has one or is gone. */
+/** Returns the error, or undefined if the client has a primary or has disconnected. */
 export async function findPrimary(
   client: WaitingClient,
   cluster: ClusterWatch,
@@ -105,7 +98,7 @@ export async function findPrimary(
   }
 }
 
-/** Waits, before a log-in, for the end of a failover. Returns false when it has given up. */
+/** Delays a login until a failover ends. False on timeout or abort. */
 export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<boolean> {
   let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
   while (settledPrimaryOrMain(cluster.state) === undefined && isPrimaryExpected(cluster)) {
@@ -122,7 +115,7 @@ function isPrimaryExpected(cluster: ClusterWatch): boolean {
   if (cluster.othersPromote === true && lostPrimary !== undefined) return true;
   const quarantined = nodes.find(({ id }) => id === quarantinedPrimary);
   if (quarantined === undefined) return false;
-  // The machine's clock may have been set back.
+  // The system clock may have been set back.
   return Math.abs(cluster.timeOfDay() - quarantined.lastStatusChange) < VOTES_MS;
 }
 

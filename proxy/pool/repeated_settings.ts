@@ -1,4 +1,4 @@
-/** Gives a session's new connection the settings that its lost one had. */
+/** Replays a session's settings on a replacement connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -10,7 +10,7 @@ const ANSWER_WITHIN_MS = 5000;
 const readAsLogged = "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
 const readAsAtLogin = "RESET client_encoding; RESET standard_conforming_strings";
 
-/** The session must end, as no connection can have its settings. */
+/** Terminates a session whose settings cannot be restored. */
 export class SettingsLost extends BackendUnavailable {
   constructor(detail: string) {
     const fields = { sqlstate: "57P01", detail, hint: "Connect again." };
@@ -31,7 +31,7 @@ export async function repeatSettings(
     if (await mayHaveSetInFunctions(backend, made))
       throw new SettingsLost("A function or DO block that it has run may have changed them.");
     if (statements.length === 0) return;
-    // The server reads a whole query string by the settings that it has at its beginning.
+    // The server parses a whole query string with the settings in effect at its start.
     await queryRows(backend, readAsLogged, ANSWER_WITHIN_MS);
     // A statement may end with a comment.
     await queryRows(backend, [readAsAtLogin, ...statements].join("\n;"), ANSWER_WITHIN_MS);
@@ -45,8 +45,8 @@ export async function repeatSettings(
 }
 
 /**
- * The session has not needed the code of these functions yet if it has only read on the primary. A function counts as
- * harmless when it no longer exists, or when the user may not read its code.
+ * A session that read only on the primary has not looked these functions up yet. Dropped or
+ * unreadable functions count as stateless.
  */
 async function mayHaveSetInFunctions(backend: Backend, made: SettingsMade): Promise<boolean> {
   endRan(made); // their transaction may have ended by an error

@@ -1,4 +1,4 @@
-/** Resets the server connections of a client that has left, so that they are fit for the next one. */
+/** Resets server connections for reuse after a client disconnects. */
 import type { NodeId } from "../../core/base/state.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../../core/wire/frame.ts";
@@ -10,16 +10,16 @@ import type { ConnHandler } from "../transport/conn.ts";
 import type { BackendSet } from "./pool.ts";
 
 /**
- * Sends all reset queries together, and receives the answers. `onDone` is called once, with false when a query
- * has failed, the server has left, or the caller has given up: then the connection must be closed.
+ * Pipelines the reset queries. Calls `onDone` once: with false on error, disconnect or abort, after
+ * which the connection must be closed.
  */
 export class Reset implements ConnHandler {
   readonly #backend: Backend;
   readonly #queries: ResetQueries;
   readonly #onDone: (isClean: boolean) => void;
-  /** The number of queries without an answer; 0 when the reset is over. */
+  /** Pending responses; 0 when finished. */
   #left: number;
-  /** Is created when the answer is not the usual one, or has not come in one piece. */
+  /** Created only for an unexpected or fragmented response. */
   #decoder: FrameDecoder | undefined;
 
   constructor(backend: Backend, queries: ResetQueries, onDone: (isClean: boolean) => void) {
@@ -40,11 +40,11 @@ export class Reset implements ConnHandler {
       return;
     }
     conn.handler = this;
-    conn.resume(); // a client that read slowly may have left it paused
+    conn.resume(); // backpressure from a slow client may have paused it
     conn.send(this.#queries.messages);
   }
 
-  /** The server takes too long. */
+  /** Called on timeout. */
   giveUp(): void {
     this.#end(false);
   }
@@ -61,7 +61,7 @@ export class Reset implements ConnHandler {
         if (this.#left === 0) return;
       }
     } catch {
-      this.#end(false); // these are no messages of PostgreSQL
+      this.#end(false); // protocol violation
     }
   }
 
@@ -91,10 +91,7 @@ export class Reset implements ConnHandler {
 
 const RESET_TIMEOUT_MS = 10_000;
 
-/**
- * The connections that a session has used, and that must be reset. Undefined when no other client may have
- * the set.
- */
+/** The connections that the session used. Undefined if the set is not reusable. */
 export function usedIn(
   { openedAs, backends }: BackendSet,
   links: readonly (NodeLink | undefined)[],
@@ -114,7 +111,7 @@ export class SessionReset {
   readonly #resets: readonly Reset[];
   readonly #until: number;
 
-  /** `onDone` is called once, maybe at once, with false when a connection could not be reset. */
+  /** Calls `onDone` once, possibly synchronously; with false if any reset failed. */
   constructor(
     used: readonly Backend[],
     queriesFor: (node: NodeId) => ResetQueries,
@@ -135,7 +132,7 @@ export class SessionReset {
     if (used.length === 0) onDone(true);
   }
 
-  /** Is called once a second. */
+  /** Called once a second. */
   tick(now: number): void {
     if (now >= this.#until) for (const reset of this.#resets) reset.giveUp();
   }

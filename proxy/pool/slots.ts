@@ -13,12 +13,10 @@ export type SlotActivity =
 
 export class Slot {
   readonly index: number;
-  /**
-   * A unique number, which SHOW prints as the pid of a child process. It changes when the slot is renewed.
-   */
+  /** A unique number that SHOW prints as the child pid. Changes when the slot is recycled. */
   pid: number;
   startedAt: number;
-  /** Sessions ended since the slot was started or renewed. */
+  /** Sessions completed since the slot was created or recycled. */
   clientCount: number;
   /** When the last session ended; 0 before the first. */
   lastUsedAt: number;
@@ -41,17 +39,15 @@ export type SlotRecord = {
   readonly lastUsedAt?: number;
 };
 
-/** The facts about the client of a slot. */
 export type Holder = {
-  /** Since when it has its slot. */
   readonly slotTakenAt: number;
-  /** When it was last seen with nothing to do. */
+  /** When it was last seen idle. */
   readonly idleSeenAt: number;
 };
 
 /**
- * Whether all slots have long been in use by idle clients that stay connected, such as the connection pool
- * of an application. A client that runs one long statement may leave after it.
+ * Whether long-lived idle clients, such as an application's pool, hold all slots. A client running
+ * one long statement does not count, since it may disconnect afterwards.
  */
 export const areHeldForGood = (holders: readonly (Holder | undefined)[], before: number): boolean =>
   holders.every(
@@ -68,8 +64,8 @@ type Waiter = {
 type Expected = { readonly client: object; readonly slot: Slot };
 
 /**
- * A client that shares connections is told its number as its process id, and may pass that to pg_terminate_backend(). So the
- * numbers lie above the ids of real processes, and within 31 bits.
+ * In transaction pooling a client may pass its virtual pid to pg_terminate_backend(), so these are
+ * above real pids and within 31 bits.
  */
 const FIRST_NUMBER = 1_000_000_000;
 
@@ -77,13 +73,13 @@ export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
   readonly #onWait: (() => void) | undefined;
-  /** Free slots whose number the log already uses for clients that have just connected. */
+  /** Free slots whose pid is already logged for newly connected clients. */
   readonly #expected: Expected[] = [];
   readonly #waiting = new Set<Waiter>();
   /** How many of these are other engines. */
   #requests = 0;
   #nextPid: number;
-  /** Calls of `shut` that no `open` has undone. */
+  /** Nesting depth of `block`. */
   #shut = 0;
 
   constructor(options: {
@@ -92,7 +88,7 @@ export class Slots {
     readonly now: number;
     /** The slots of this engine, if there are several engines. */
     readonly given?: readonly SlotRecord[] | undefined;
-    /** Called when a client has to wait, and when some still do after `open`. */
+    /** Called when a client has to wait, or waiters remain after `unblock`. */
     readonly onWait?: () => void;
   }) {
     const { count, firstPid, now, given, onWait } = options;
@@ -118,7 +114,7 @@ export class Slots {
     return this.#free.splice(0, count).map((slot) => this.#remove(slot));
   }
 
-  /** Gives another engine a slot as soon as those have theirs who wait already. */
+  /** Gives a slot to another engine after the current waiters are served. */
   giveInTurn(): Promise<SlotRecord> {
     return new Promise((resolve) => {
       this.#requests++;
@@ -157,12 +153,11 @@ export class Slots {
     return this.#shut > 0;
   }
 
-  /** The number of clients that wait. */
   get waitingCount(): number {
     return this.#waiting.size - this.#requests;
   }
 
-  /** When the first of the clients that wait began to; infinite when none waits. */
+  /** Enqueue time of the oldest waiting client; Infinity if none. */
   get waitingSince(): number {
     for (const { since } of this.#waiting) if (since < Number.POSITIVE_INFINITY) return since;
     return Number.POSITIVE_INFINITY;
@@ -175,10 +170,7 @@ export class Slots {
     );
   }
 
-  /**
-   * The number of a new client in the log, before it needs a slot. It is the number of the slot that it
-   * will probably get.
-   */
+  /** Tentatively reserves a slot, and returns its pid for the new client's log lines. */
   expect(client: object): number {
     const slot = this.#free.pop();
     if (slot === undefined) return this.#nextPid++;
@@ -186,12 +178,12 @@ export class Slots {
     return slot.pid;
   }
 
-  /** A number for a client that never needs a slot. */
+  /** For clients that never need a slot. */
   newNumber(): number {
     return FIRST_NUMBER + (this.#nextPid++ % FIRST_NUMBER);
   }
 
-  /** The client has left without a slot, or does not need one. */
+  /** The client disconnected before acquiring a slot, or needs none. */
   forget(client: object): void {
     const slot = this.#takeExpected(client);
     if (slot !== undefined) this.#free.push(slot);
@@ -204,7 +196,7 @@ export class Slots {
     return (at === 0 ? expected.shift() : expected.splice(at, 1)[0])?.slot;
   }
 
-  /** Takes a free slot, or waits for one in the order of arrival. Rejects with the signal's reason. */
+  /** Waits in FIFO order if no slot is free. Rejects with the signal's reason. */
   acquire(signal: AbortSignal, client?: object, now = 0): Promise<Slot> | Slot {
     if (signal.aborted) return Promise.reject(signal.reason as Error);
     const slot = this.takeFree(client);
@@ -235,7 +227,7 @@ export class Slots {
     this.#admit();
   }
 
-  /** From now on every client waits, until `open` has been called as often. */
+  /** Makes all new clients wait until the matching `unblock`. */
   shut(): void {
     this.#shut++;
   }
@@ -257,18 +249,15 @@ export class Slots {
   }
 
   /**
-   * Takes the slot that was expected for the client, or another one; last of all one that is expected for
-   * other clients. Undefined when the client has to wait.
+   * Prefers the client's reservation, then a free slot, then another client's reservation.
+   * Undefined if it must wait.
    */
   takeFree(client: object | undefined): Slot | undefined {
     if (this.#shut > 0) return undefined;
     return this.#takeExpected(client) ?? this.#free.pop() ?? this.#expected.shift()?.slot;
   }
 
-  /**
-   * Renews a slot, as if a child process had been restarted: a new pid and start time, and no clients
-   * served.
-   */
+  /** Emulates a child process restart. */
   renew(slot: Slot, now: number): void {
     slot.pid = this.#nextPid++;
     slot.startedAt = now;

@@ -1,8 +1,7 @@
 /**
- * Limits how long a log-in waits for standbys. A standby that neither answers nor refuses (dropped
- * packets, a stopped process) would hold up every client until a time limit. So the first log-in
- * that notices waits a moment and then goes on without it, and later ones do not wait at all, until
- * the standby answers again.
+ * Limits how long logins wait for standbys. A hung standby (dropped packets, stopped process) would
+ * block every client until a timeout. The first login waits briefly and continues without it; later
+ * ones skip it until it responds.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -18,8 +17,8 @@ export class SlowStandbys {
   readonly #note: (node: NodeId, isDoubtful: boolean) => void;
 
   /**
-   * `isAlive` asks a node whether it takes connections, within a limit of its own. `note` hears when
-   * a node is begun or no longer to be passed over.
+   * `isAlive` probes a node and must enforce a timeout. `onChange` is called when a node is marked
+   * or cleared.
    */
   constructor(
     isAlive: (node: NodeId) => Promise<boolean>,
@@ -29,12 +28,12 @@ export class SlowStandbys {
     this.#note = note;
   }
 
-  /** Whether log-ins skip this node for now. */
+  /** Whether logins currently skip this node. */
   isDoubtful(node: NodeId): boolean {
     return this.#doubtful.size > 0 && this.#doubtful.has(node);
   }
 
-  /** The node has delayed a log-in for too long. It is checked repeatedly until it answers. */
+  /** Skips the node and probes it until it responds. */
   doubt(node: NodeId): void {
     if (this.#doubtful.has(node)) return;
     this.#note(node, true);
@@ -49,7 +48,7 @@ export class SlowStandbys {
     this.#doubtful.set(node, setInterval(ask, PROBE_EVERY_MS));
   }
 
-  /** The node has answered, or was detached, after which the control plane checks it. */
+  /** The node responded, or was detached and is now probed by the control plane. */
   trust(node: NodeId): void {
     const timer = this.#doubtful.get(node);
     if (timer === undefined) return;
@@ -58,16 +57,15 @@ export class SlowStandbys {
     this.#note(node, false);
   }
 
-  /** Ends all checks. */
+  /** Stops all probes. */
   stop(): void {
     for (const timer of this.#doubtful.values()) clearInterval(timer);
     this.#doubtful.clear();
   }
 
   /**
-   * Waits for the connections besides that to the required node. When it takes too long, and `mayGiveUp`
-   * returns that this process is not the cause, the slow nodes become doubtful and their connections are
-   * given up.
+   * Waits for the standby connections. On timeout, marks the pending nodes slow and aborts them.
+   * `mayTimeOut` returns false while the delay is local.
    */
   async for(opening: Opening, mayGiveUp: () => boolean): Promise<void> {
     if (!(await isLate(opening.settled(), mayGiveUp))) return;
@@ -76,8 +74,8 @@ export class SlowStandbys {
   }
 
   /**
-   * The same for pgpool's first queries on the new connections. A connection that is given up is closed, which ends its
-   * query, and is removed from `backends`.
+   * Like `awaitConnections`, for the first internal queries. Timed-out connections are closed and
+   * removed from `backends`.
    */
   async forAnswers<T>(
     answers: Promise<T>,
@@ -102,7 +100,7 @@ async function isLate(work: Promise<unknown>, mayGiveUp: () => boolean): Promise
   let lookedAt = performance.now();
   const late = new Promise<true>((resolve) => {
     timer = setInterval(() => {
-      // After a pause of this process the received data must be read first.
+      // After an event loop stall, pending input must be read first.
       const stoodStill = performance.now() - lookedAt > EXTRA_WAIT_MS;
       lookedAt = performance.now();
       halves = stoodStill || !mayGiveUp() ? 0 : halves + 1;

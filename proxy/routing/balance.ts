@@ -1,6 +1,6 @@
 /**
- * Chooses the node from which a session reads: by redirect preferences, at random by weight, and by the
- * delay of the standbys. The random number is an argument.
+ * Selects a session's load-balance node by redirect preferences, weights and replication lag. The
+ * caller supplies the randomness.
  */
 
 import type { Random } from "../../core/base/ports.ts";
@@ -40,8 +40,8 @@ const mayRead = (reader: Reader, node: BackendNode): boolean =>
   isUsable(reader, node) && !node.noLoadBalance && !reader.nodesWithoutSettings.has(node.id);
 
 /**
- * Chooses the load-balance node of a session. It needs one random number, or two when the first has not
- * decided. Without load balancing `random` is not called.
+ * Calls `random` once, or twice if no redirect decides. It is not called when load balancing is
+ * off.
  */
 export function chooseLoadBalanceNode(
   reader: Reader,
@@ -84,7 +84,7 @@ export function needsRebalancing(before: ClusterState, after: ClusterState): boo
   return isReweighted || changeOf(before, after).joined.length > 0;
 }
 
-/** The node that this lot wins when no standby lags; undefined while that one does. */
+/** The node that this seed selects, ignoring lag; undefined while that node is lagging. */
 export function nodeOfLot(
   reader: Reader,
   cluster: ClusterState,
@@ -96,7 +96,7 @@ export function nodeOfLot(
   return isTooLate(cluster, rules, node) ? undefined : node;
 }
 
-/** The random numbers of one choice, which can be repeated: the low bits of `lot`, and then `lot` itself. */
+/** A repeatable sequence for one selection: the low bits of the seed, then the seed itself. */
 export function drawsOf(lot: number): Random {
   let count = 0;
   return () => (count++ === 0 ? (lot * 2 ** 20) % 1 : lot);
@@ -153,8 +153,8 @@ function drawByWeight(
 }
 
 /**
- * Whether the node lags more than allowed, or never catches up. Only in streaming replication. Bytes are
- * compared with the limit in bytes, and times with that in time. (Pgpool-II compares any number with both.)
+ * Whether the node exceeds the lag threshold or will never catch up (streaming replication only).
+ * Lag is compared only with the threshold of the same unit; Pgpool-II compares it with both.
  */
 export function isTooLate(cluster: ClusterState, rules: RoutingRules, id: NodeId): boolean {
   const node = cluster.nodes[id];
@@ -165,7 +165,7 @@ export function isTooLate(cluster: ClusterState, rules: RoutingRules, id: NodeId
   return (limit > 0 && node.delay > limit) || node.isSuperseded === true;
 }
 
-/** The standby with the least delay within the limit. Among equal ones the greater weight decides. */
+/** The least-lagging standby within the threshold. The higher weight breaks ties. */
 function leastDelayed(reader: Reader, cluster: ClusterState, rules: RoutingRules): NodeId {
   const primary = primaryOf(cluster);
   let best: BackendNode | undefined;

@@ -1,6 +1,6 @@
 /**
- * The facts from the catalogs that routing needs. They come from the relation cache. Missing ones are read
- * on the session's own connection, since the object may not be committed yet.
+ * Catalog metadata for routing, served from the relation cache. Misses are looked up on the
+ * session's connection, since the object may be uncommitted.
  */
 
 import type { FunctionName, RelationName } from "../../core/sql/analysis/facts.ts";
@@ -33,19 +33,22 @@ export type FunctionAnswer = {
   /** Whether it may write, itself or through other functions. */
   readonly volatile: boolean;
   readonly leaves: FunctionLeaves;
-  /** Its code has the word EXECUTE or RESET, so it may change more settings than `leaves` tells. */
+  /**
+   * Its source contains EXECUTE or RESET, so it may change more settings than `sessionEffect`
+   * indicates.
+   */
   readonly mayHideSettings?: true;
-  /** The role may be among its settings. */
+  /** It may change the role. */
   readonly maySetRole?: true;
   /** It may take a lock that standbys replay. */
   readonly mayLock?: true;
-  /** It may create a temporary table, which hides other tables of its name. */
+  /** It may create a temporary table, which shadows tables of the same name. */
   readonly mayCreateTemporary?: true;
   /** It may run DDL, which invalidates cached catalog entries. */
   readonly mayRunDdl?: true;
 };
 
-/** All functions return undefined for an unknown fact, which must be read first. */
+/** Every method returns undefined on a cache miss; the caller must then query the catalogs. */
 export interface CatalogLookups {
   relation(name: RelationName): RelationAnswer | undefined;
   /** Whether a temporary relation has this name. This is different for each session. */
@@ -54,7 +57,7 @@ export interface CatalogLookups {
   anyTemporary(): boolean | undefined;
   /** The columns of a table, for native replication; `noTable` when it does not exist. */
   columns(name: RelationName): TableColumns | undefined;
-  /** The facts about all functions of this name, in the given schema or in any. */
+  /** Combined info for all functions of this name, in the given schema or in any. */
   function(name: FunctionName): FunctionAnswer | undefined;
 }
 
@@ -64,7 +67,5 @@ export type CatalogQuestion =
   | { readonly kind: "any_temporary" }
   | { readonly kind: "function"; readonly function: FunctionName }
   | { readonly kind: "columns"; readonly relation: WrittenTable }
-  /**
-   * The isolation level of the present transaction, and whether it is read-only if the server tells that.
-   */
+  /** The current transaction's isolation level and, if reported, its read-only flag. */
   | { readonly kind: "isolation" };

@@ -1,8 +1,8 @@
 /**
- * The state of the client's transaction, which all parts of a session ask. It has two statuses: `told` is that of
- * a ReadyForQuery for the client, and `status` is the one in which the next statement is routed. They differ while
- * a request is under way. `told` changes first when the primary answers before other nodes, and last when BEGIN,
- * COMMIT or ROLLBACK is executed without a Sync.
+ * The client's transaction state, shared by all parts of a session. `reportedStatus` goes into the
+ * client's ReadyForQuery; `status` is used to route the next statement. They differ while a request
+ * is in flight: `reportedStatus` changes first when the primary responds before other nodes, and
+ * last when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementFacts, TransactionControl } from "../../core/sql/analysis/facts.ts";
@@ -13,7 +13,7 @@ import { Serializable } from "./serializable.ts";
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
 export type FailurePlace = "primary" | "elsewhere";
 
-/** What the session's servers have said last. */
+/** The state last reported by the session's servers. */
 interface Servers {
   /** The primary or main node; undefined when it cannot have a transaction of the client. */
   readonly primaryLink: { readonly statusLetter: TransactionStatus } | undefined;
@@ -22,18 +22,22 @@ interface Servers {
 
 export class ClientTransaction {
   servers: Servers | undefined;
-  /** The status after the last statement that all its nodes have answered. The fields below change with it. */
+  /**
+   * The status after the last statement that completed on all its nodes. The fields below change
+   * with it.
+   */
   status: TransactionStatus = "I";
   /**
-   * Where pgpool replicates, the block in which it runs the client's implicit transaction. No status shows it.
-   * `doomed`: it must be rolled back. `adopted`: a BEGIN of the client is running, which makes it the client's block.
+   * Native replication: the internal block that wraps the client's implicit transaction. Neither
+   * status reflects it. `doomed`: it must be rolled back. `adopted`: a running client BEGIN is
+   * turning it into the client's block.
    */
   own: "none" | "open" | "doomed" | "adopted" = "none";
   /** Where the first error occurred. */
   failure: "none" | FailurePlace = "none";
   /**
-   * Whether a transaction was open after the last statement. `primary`: it began within a query string of several
-   * statements, so no other node has it. With `all` a node may still lack it, which its link's status shows.
+   * Where a transaction was open after the last statement. `primary`: it began in a multi-statement
+   * query, so no other node has it. Even with `all` a node may lack it; see its link's status.
    */
   begunOn: "none" | "all" | "primary" = "none";
   /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
@@ -41,7 +45,10 @@ export class ClientTransaction {
   /** Whether a statement may have taken a lock that standbys replay. */
   hasLocked = false;
   isolation: Isolation = "unknown";
-  /** Unlike `isolation`, this also knows of query strings, and of a default that has not been asked for. */
+  /**
+   * Unlike `isolation`, this also covers multi-statement queries and a default that has not been
+   * queried.
+   */
   readonly serializable = new Serializable();
   /** Whether `isolation` is the session's default, as BEGIN has named no level. */
   isolationByDefault = true;
@@ -49,19 +56,19 @@ export class ClientTransaction {
   isLevelSet = false;
   /** Whether the transaction is read-only until its end. */
   readOnlyTransaction = false;
-  /** Whether it has had a savepoint. A READ ONLY behind that ends with its ROLLBACK TO or RELEASE. */
+  /** READ ONLY set after a savepoint lasts only until its ROLLBACK TO or RELEASE. */
   #hasSavepoint = false;
-  /** Where the first statement went that looks at data. */
+  /** The node that ran the first snapshot-taking statement. */
   snapshotNode: NodeId | undefined;
   /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
   areReadsShown = false;
-  /** Where pgpool replicates: whether a node has read without the knowledge of the others. */
+  /** Native replication: whether a read has run on only one node. */
   hasReadAlone = false;
-  /** In native replication: whether the nodes that need the snapshot of this transaction have been made to take it. */
+  /** Native replication: whether every node that needs this transaction's snapshot has taken it. */
   isSnapshotShared = false;
   /**
-   * Whether the node for reads may lack the transaction: it was chosen after the BEGIN, or it has run a COMMIT
-   * that the primary skipped.
+   * Whether the load-balance node may lack the transaction: it was selected after BEGIN, or ran a
+   * COMMIT that the primary skipped.
    */
   mayLackBegin = false;
 
@@ -71,12 +78,12 @@ export class ClientTransaction {
     return status === "T" && this.servers?.links.some((link) => link?.hasFailed) ? "E" : status;
   }
 
-  /** Whether `told` shows a transaction block, be it failed or not. */
+  /** Whether `reportedStatus` indicates a transaction block, failed or not. */
   get isOpen(): boolean {
     return (this.servers?.primaryLink?.statusLetter ?? "I") !== "I";
   }
 
-  /** Whether the next statement runs in a transaction that has begun, be it the client's block or pgpool's. */
+  /** Whether the next statement runs in an open block, either the client's or an internal one. */
   get hasBegun(): boolean {
     return this.status !== "I" || this.own !== "none";
   }
@@ -85,7 +92,10 @@ export class ClientTransaction {
     return this.failure !== "none";
   }
 
-  /** Whether PostgreSQL refuses the next statement. A message that is still running may end the transaction. */
+  /**
+   * Whether PostgreSQL would reject the next statement. An in-flight message may still end the
+   * transaction.
+   */
   get refusesStatements(): boolean {
     return this.failed && this.told === "E";
   }
@@ -96,7 +106,7 @@ export class ClientTransaction {
 
   // ---------------------------------------------------------------- transitions
 
-  /** Call this at each ReadyForQuery of the primary, before `noteSuccess` for the statement. */
+  /** Call at each ReadyForQuery from the primary, before `recordSuccess`. */
   noteReady(status: TransactionStatus): void {
     this.status = status;
   }
@@ -108,7 +118,7 @@ export class ClientTransaction {
     else if (end === "none" && this.status === "I" && isBegin(statement)) this.status = "T";
   }
 
-  /** A statement has succeeded or failed, and has left a transaction block open or not. */
+  /** Called after each statement, whether it succeeded or failed. */
   noteStatement(inTransaction: boolean): void {
     if (!inTransaction) this.begunOn = "none";
     else if (this.begunOn === "none") this.begunOn = "all";
@@ -126,7 +136,10 @@ export class ClientTransaction {
     this.begunOn = "none";
   }
 
-  /** A query string may have begun a transaction that only the primary has. `false`: it turns out that it has not. */
+  /**
+   * Marks a transaction that a multi-statement query may have begun on the primary only. `false`
+   * clears the mark.
+   */
   noteBegunInText(hasBegun: boolean): void {
     if (hasBegun) this.begunOn = "primary";
     else if (this.begunOn === "primary") this.begunOn = "all";
@@ -141,7 +154,7 @@ export class ClientTransaction {
     this.mayLackBegin = false;
   }
 
-  /** pgpool begins or ends its own block. */
+  /** Called when the internal block begins or ends. */
   noteOwn(own: "open" | "none", byDefault: Isolation): void {
     this.own = own;
     this.noteEnd(false, byDefault);
@@ -185,26 +198,25 @@ export class ClientTransaction {
     this.hasLocked = false;
   }
 
-  /** SET has changed the characteristics, or a server has told them. Undefined ones stay. */
+  /** Records characteristics from SET or from a server. Undefined means unchanged. */
   noteModes(level: string | undefined, readOnly: boolean | undefined): void {
     if (level !== undefined) this.isolation = levelOf(level);
     if (readOnly !== undefined) this.noteReadOnly(readOnly && this.written === "nothing");
   }
 
-  /** The transaction is read-only at present, or is not. */
   noteReadOnly(isReadOnly: boolean): void {
     this.readOnlyTransaction = isReadOnly && (this.readOnlyTransaction || !this.#hasSavepoint);
   }
 
-  /** A statement that looks at data goes to this node, which takes the snapshot if no other node has. */
+  /** Records the node that takes the snapshot, unless one already has. */
   noteSnapshot(node: NodeId): void {
     if (this.status !== "I") this.snapshotNode ??= node;
   }
 
-  /** Returns the node that has read without the knowledge of the others. `ends`: they never need to know. */
+  /** Returns the node whose read was not propagated to the others. `ends`: it never needs to be. */
   takeUnshownRead(ends: boolean): NodeId | undefined {
     const node = this.areReadsShown ? undefined : this.snapshotNode;
-    // Reads that follow the end at once belong to another transaction.
+    // Reads pipelined after the end belong to the next transaction.
     this.areReadsShown = ends || node !== undefined;
     return node;
   }

@@ -1,6 +1,6 @@
 /**
- * Explains a routing decision for PGPOOL EXPLAIN ROUTE: the setting or fact that decided, and the
- * answers of the catalogs. It is given the route and decides nothing.
+ * Explains an existing routing decision for PGPOOL EXPLAIN ROUTE: the deciding rule and the catalog
+ * lookups it used.
  */
 
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
@@ -24,7 +24,7 @@ import type { RoutingParams, RoutingRules } from "./rules.ts";
 import { isTraced, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
-/** Passes look-ups on and records their results. */
+/** Delegates lookups and records their results. */
 export class RecordedLookups implements CatalogLookups {
   readonly #catalog: CatalogLookups;
   readonly #found = new Map<string, string>();
@@ -33,7 +33,7 @@ export class RecordedLookups implements CatalogLookups {
     this.#catalog = catalog;
   }
 
-  /** A line for each look-up with a result, in alphabetical order. */
+  /** One line per successful lookup, sorted. */
   get found(): readonly string[] {
     return [...this.#found].map(([thing, what]) => `${thing}: ${what}`).sort();
   }
@@ -306,7 +306,7 @@ function preparedBy({ statement }: StatementFacts, session: RoutingSession): str
   return `statement "${name}": ${nodes === undefined ? "unknown" : `prepared on node ${nodes.join(", ")}`}`;
 }
 
-/** The results of the lists of functions, which replace the catalogs. */
+/** Results from the configured function lists, which replace catalog lookups. */
 function listed(
   why: RouteReason | ProxyReason,
   { facts, session, view }: Scene,

@@ -1,4 +1,6 @@
-/** Decides which functions may write, or must run on the primary for what they leave in its session. */
+/**
+ * Decides which functions may write, or must run on the primary because they change session state.
+ */
 import type { FunctionName } from "../../core/sql/analysis/facts.ts";
 import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
@@ -6,8 +8,8 @@ import { onlyLooks } from "./looking_functions.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /**
- * Whether one of these functions may write. `undefined` means that the catalogs must be read first. One
- * function that writes decides, so unknown ones matter only when there is none.
+ * Whether any of these functions may write; undefined if a catalog lookup is needed. One known
+ * writer makes lookups unnecessary.
  */
 export function callsWriter(
   functions: readonly FunctionName[],
@@ -35,7 +37,7 @@ export function isWriter(
   if (rules.replicates && onlyLooks(called)) return false;
   const known = catalog.function(called);
   if (known === undefined) return undefined;
-  // The lists of functions only tell whether a function writes, and not whether it changes the session.
+  // The function lists cover writes only, not session state.
   if (known.leaves !== "nothing") return true;
   // A name in another encoding may be in the list of writers although it does not match.
   const listDecides = writeFunctions !== undefined && isReadable(called.key);

@@ -1,11 +1,11 @@
 /**
- * PostgreSQL's functions that are volatile only because their result may change at any time. In native
- * replication they run on one node. Transaction ids must come from the main node. Object ids differ between
- * the servers, but functions that take names do not need them.
+ * Built-in functions that are volatile but read-only. In native replication they run on one node.
+ * Transaction ids must come from the main node. OIDs differ between servers, but functions that
+ * take names do not depend on them.
  */
 import type { FunctionName } from "../../core/sql/analysis/facts.ts";
 
-/** Functions about transaction ids, which each server counts by itself. */
+/** Each server assigns transaction ids independently. */
 const transactionFunctions: ReadonlySet<string> = new Set([
   ...["txid_current", "txid_current_if_assigned", "txid_current_snapshot", "txid_status"],
   ...["pg_current_xact_id", "pg_current_xact_id_if_assigned", "pg_current_snapshot"],

@@ -1,8 +1,8 @@
 /**
- * With an isolation level above READ COMMITTED a transaction has one snapshot, which belongs to one node.
- * If it may write, that is the primary, because reads on another node would not be protected against
- * concurrent updates. If it only reads, it stays on the node that has run its first query. Tables that this
- * node lacks, such as unlogged ones on a standby, cannot be read then.
+ * Above READ COMMITTED a transaction has one snapshot, on one node. A read-write transaction uses
+ * the primary, since reads elsewhere would not be protected against concurrent updates. A read-only
+ * one is pinned to the node of its first query, and cannot read tables missing there, such as
+ * unlogged tables on a standby.
  */
 
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
@@ -14,13 +14,12 @@ import type { NodesRoute } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
-/** Whether the transaction may have its snapshot on another node than the primary. */
 const maySettleElsewhere = (session: RoutingSession): boolean =>
   session.isolation === "repeatable_read" &&
   session.readOnlyTransaction &&
   session.begunOn !== "primary";
 
-/** Whether another node than the primary has the transaction's snapshot, or may still take it. */
+/** Whether a standby has the transaction's snapshot or may still take it. */
 export function mayHaveSnapshotElsewhere(session: RoutingSession, cluster: ClusterState): boolean {
   const isUndecided = session.isolation === "unknown" && session.readOnlyTransaction;
   return (
@@ -39,7 +38,7 @@ export function snapshotElsewhere(
   return snapshotNode === primaryOf(cluster) ? undefined : snapshotNode;
 }
 
-/** The route of a statement that must run on that node; undefined when the usual rules decide. */
+/** Routes a statement to the standby that has the snapshot; undefined if the normal rules apply. */
 export function routeToSnapshot(
   facts: StatementFacts,
   session: RoutingSession,
@@ -82,7 +81,7 @@ const withoutSnapshot: ReadonlySet<StatementFacts["statement"]["kind"]> = new Se
   "deallocate",
 ]);
 
-/** The same for all statements of a text. */
+/** Like `acquiresSnapshot`, for all statements of a query string. */
 export function mayTakeSnapshot(facts: StatementFacts): boolean {
   const { multiStatement, onlySettings, savepointsWithin, endsWithin } = facts;
   if (looksAtData(facts)) return true;
@@ -102,7 +101,7 @@ export function readsOnPrimary(
   return snapshotNode === primaryOf(cluster);
 }
 
-/** The facts about the transaction that are needed before it can read on a standby. */
+/** The lookups needed before the transaction can read on a standby. */
 export function questionsOfSnapshot(
   session: RoutingSession,
   catalog: CatalogLookups,

@@ -1,4 +1,4 @@
-/** Decides where SQL's EXECUTE and DEALLOCATE go when the servers replicate. */
+/** Routes SQL-level EXECUTE and DEALLOCATE under server-side replication. */
 
 import { isLive, type NodeId } from "../../core/base/state.ts";
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
@@ -47,8 +47,7 @@ export function decidePrepared(
   const isHere = nodes.includes(primary);
   const executes = statement.kind === "execute";
   const isRead = known.reads && executes;
-  // After DEALLOCATE the query string may have any statement, and only with one node is it known how many
-  // have run.
+  // Any statement may follow DEALLOCATE, and only on a single node can we tell how many have run.
   const isPrimarys = executes ? known.usesNames : facts.multiStatement;
   const reader = isRead ? nodes.find((node) => node !== primary) : undefined;
   const aboutCalls = reader === undefined ? undefined : askAboutCalls(facts, view);
@@ -57,7 +56,7 @@ export function decidePrepared(
   if (typeof shown === "object") return { kind: "ask", questions: [], freshness: shown };
   const moves =
     shown === "missing" || ((!isHere || isRead) && mustMove(facts, nodes, known, session, view));
-  // Definitions and lists may have changed since the PREPARE.
+  // The schema or the configured lists may have changed since PREPARE.
   const { readFacts, sql = "" } = known;
   const stays = reader !== undefined && !isPrimarys && !moves;
   const bound = stays && readFacts ? routeByCatalog(readFacts, sql, session, view) : undefined;
@@ -78,7 +77,10 @@ export function decidePrepared(
   return rules.routes.several(nodes, isHere ? primary : first, "prepared_statement");
 }
 
-/** A read that no shared connection has any more goes where its PREPARE would go now. The caller minds `read_consistency`. */
+/**
+ * A read that is no longer prepared on any pooled connection is routed like a new PREPARE. The
+ * caller enforces `read_consistency`.
+ */
 function routeAnew(
   { multiStatement }: StatementFacts,
   { nodes, readFacts, sql }: KnownStatement,
@@ -107,8 +109,8 @@ export function decideExecuting(
 }
 
 /**
- * Whether the node with the prepared statement cannot run it now: there was a write before or is one in the
- * arguments, or the node is down or lags too far.
+ * Whether the node with the prepared statement cannot run it now: after a write, with arguments
+ * that write, or when the node is down or lagging.
  */
 function mustMove(
   facts: StatementFacts,

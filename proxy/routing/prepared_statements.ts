@@ -1,4 +1,4 @@
-/** What routing knows of the prepared statements of a session. It only reads them. */
+/** Routing's read-only view of a session's prepared statements. */
 import type { NodeId } from "../../core/base/state.ts";
 import type {
   Changes,
@@ -12,14 +12,14 @@ import type { SnapshotPlace } from "../../core/sql/analysis/snapshot_place.ts";
 export type KnownStatement = {
   /** The nodes that have it, ascending. */
   readonly nodes: readonly NodeId[];
-  /** The text of SQL's PREPARE. A statement of Parse has none. */
+  /** The SQL PREPARE command. Absent for protocol-level statements. */
   readonly sql?: string;
   readonly reads: boolean;
-  /** The facts about the statement, if it is a read. */
+  /** Set only for reads. */
   readonly readFacts?: StatementFacts | undefined;
   /** The tables that each execution reads, if it only reads. */
   readonly readTables: readonly RelationName[];
-  /** The functions that such a read calls, which may write all the same. */
+  /** The functions that the read calls, which may still write. */
   readonly calledFunctions: readonly FunctionName[];
   /** The tables that each execution changes. */
   readonly changedTables: readonly string[];
@@ -31,7 +31,7 @@ export type KnownStatement = {
    * For native replication: the values that each execution must add to the arguments (core/sql/rewrite/rewrite.ts).
    */
   readonly added: readonly string[];
-  /** The same for the query cache. */
+  /** What each execution invalidates in the query cache. */
   readonly changes: Changes;
   /** Where each execution runs while a standby has the transaction's snapshot. */
   readonly snapshotPlace: SnapshotPlace;
@@ -42,13 +42,19 @@ export type KnownStatement = {
 };
 
 export interface PreparedStatements {
-  /** The statement that SQL's EXECUTE and DEALLOCATE find on servers under this name. */
+  /** The statement that SQL-level EXECUTE and DEALLOCATE resolve this name to. */
   known(name: string): KnownStatement | undefined;
-  /** The nodes with the last statement of SQL's PREPARE, or else with the last named one of a Parse. */
+  /**
+   * The nodes that have the latest SQL-level prepared statement, or else the latest named
+   * protocol-level one.
+   */
   lastPreparedOn(): readonly NodeId[];
 }
 
-/** Returns the `fills` or the `inserts` of a text, with those of the prepared statements that it executes. */
+/**
+ * Returns the `fills` or `inserts` of a query string, including those of the prepared statements it
+ * executes.
+ */
 export function withExecuted(
   tables: "fills" | "inserts",
   facts: StatementFacts,

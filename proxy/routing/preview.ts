@@ -1,4 +1,4 @@
-/** Decides on a statement for PGPOOL EXPLAIN ROUTE, and leaves the session as it was. */
+/** Routes a statement for PGPOOL EXPLAIN ROUTE without changing the session. */
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { explainRoute, RecordedLookups } from "./explain.ts";
@@ -7,7 +7,7 @@ import type { AskRoute, Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
-/** The route that a statement would take, with an explanation; or the questions that must be asked first. */
+/** The route with its explanation, or the lookups needed first. */
 export type RoutePreview =
   | AskRoute
   | {
@@ -16,7 +16,7 @@ export type RoutePreview =
       readonly why: RouteExplanation;
     };
 
-/** `ahead`: the route, if it is known without a decision. */
+/** `routeOverride`: a route that bypasses the normal rules. */
 export function previewRoute(
   facts: StatementFacts,
   sql: string,
@@ -27,7 +27,7 @@ export function previewRoute(
 ): RoutePreview {
   const lookups = new RecordedLookups(view.catalog);
   const recording = { ...view, catalog: lookups };
-  // Properties are read from the session, but changes by the decision stay in this object.
+  // Copy-on-write, so that routing does not modify the session.
   const after: RoutingSession = Object.create(session);
   const route = ahead ?? decideRoute(facts, sql, protocol, after, recording);
   if (route.kind === "ask") return route;

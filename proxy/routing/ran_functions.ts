@@ -1,6 +1,7 @@
 /**
- * The functions and DO blocks that a session has run, and that may have left a setting, a lock or a temporary table on the primary. The code of
- * a function is looked up only when a read could go to a standby, or when the session moves to another connection.
+ * Tracks executed functions and DO blocks that may have left a setting, lock or temporary table on
+ * the primary. Function source is looked up lazily: when a read could go to a standby, or the
+ * session changes connections.
  */
 import { ownMap } from "../../core/base/shared_empty.ts";
 import type { FunctionName, SetsHere } from "../../core/sql/analysis/facts.ts";
@@ -8,31 +9,34 @@ import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups, CatalogQuestion, FunctionAnswer } from "./catalog_lookups.ts";
 
 /**
- * When code has run last. `before_reset`: a RESET ALL has followed. `before_reset_in_role`: the same in a session that has
- * chosen a role, which the code may have reset.
+ * When the code last ran. `before_reset`: RESET ALL followed. `before_reset_in_role`: likewise, in
+ * a session that set a role, which the code may have reset.
  */
 type When = "in_transaction" | "earlier" | "before_reset" | "before_reset_in_role";
 
 type Ran = {
   readonly called: FunctionName;
-  /** What the text of a DO block shows. */
+  /** For a DO block, derived from its source. */
   readonly answer: FunctionAnswer | undefined;
   readonly when: When;
-  /** What `when` becomes at a ROLLBACK. Undefined when the code has run in this transaction only. */
+  /** The value of `phase` after ROLLBACK. Undefined if the code ran only in this transaction. */
   readonly afterRollback: When | undefined;
 };
 
-/** Settings that code, SET and set_config() have made on one server only. */
+/** Settings that functions, SET and set_config() changed on one server only. */
 export type SettingsMade = {
   /** Settings by SET or set_config() on the primary only. */
   setOnPrimary: SetsHere;
-  /** By the keys of their names. */
+  /** Keyed by `FunctionName.key`. */
   ran: Map<string, Ran>;
-  /** Code that is not in `ran` any more may have created a temporary table, and `takeTemporaries` has not told that yet. */
+  /**
+   * A function removed from `executedFunctions` may have created a temporary table. Cleared by
+   * `takeCreatedTempFlag`.
+   */
   mayHaveCreated: boolean;
 };
 
-/** A longer list takes no further function whose code is unknown, and all reads go to the primary. */
+/** Beyond this limit unknown functions are not tracked, and all reads go to the primary. */
 const RAN_MAX = 100;
 
 type Left = "nothing" | "lock" | "settings";
@@ -68,7 +72,10 @@ export function noteRan(
   }
 }
 
-/** A DO block seems to have changed a setting for the session. It counts as a function in a schema that cannot exist. */
+/**
+ * Records a DO block that appears to change a session setting, as a function in a schema that
+ * cannot exist.
+ */
 export function noteSetByBlock(
   session: SettingsMade,
   ofRole: boolean,
@@ -91,7 +98,7 @@ function add(
   session.ran.set(called.key, { called, answer, when, afterRollback });
 }
 
-/** The locks and local settings of a transaction end with it. Its other settings end too when it `isUndone`. */
+/** Locks and local settings end with the transaction; other settings only if it `isRolledBack`. */
 export function endRan({ ran }: SettingsMade, isUndone = false): void {
   for (const [key, each] of ran) {
     if (each.when !== "in_transaction") continue;
@@ -101,18 +108,18 @@ export function endRan({ ran }: SettingsMade, isUndone = false): void {
   }
 }
 
-/** What has run may have been committed, although a transaction is open. */
+/** Treats the effects as committed even though a transaction is open. */
 export function keepRan({ ran }: SettingsMade): void {
   for (const [key, each] of ran)
     if (each.when === "in_transaction") ran.set(key, { ...each, afterRollback: "earlier" });
 }
 
-/** A RESET ALL has followed all code, or with `earlier` has been undone. */
+/** Called after RESET ALL, or with `earlier` when that is rolled back. */
 export function dateRan({ ran }: SettingsMade, when: Exclude<When, "in_transaction">): void {
   for (const [key, each] of ran) ran.set(key, { ...each, when, afterRollback: when });
 }
 
-/** What the code has left that is known. Functions that have left nothing are forgotten. */
+/** Returns the strongest known remaining effect, and drops functions that have none. */
 export function leftByFunctions(
   session: SettingsMade,
   catalog: Pick<CatalogLookups, "function">,
@@ -141,7 +148,7 @@ export function takeTemporaries(session: SettingsMade, catalog: CatalogLookups):
 
 const none: readonly never[] = [];
 
-/** The questions for the code of the other functions. */
+/** Lookups for the executed functions that are not cached. */
 export function questionsOfRan(
   { ran }: SettingsMade,
   catalog: CatalogLookups,

@@ -1,6 +1,6 @@
 /**
- * Decides where a read goes when the servers replicate, and which facts from the catalogs that needs. The first
- * reason for the primary decides, in Pgpool-II's order (docs/routing.md).
+ * Routes reads under server-side replication and determines the catalog lookups needed. The first
+ * reason to use the primary wins, in Pgpool-II's order (docs/routing.md).
  */
 
 import type { NodeId } from "../../core/base/state.ts";
@@ -35,8 +35,7 @@ export function decideRead(
   if (early !== undefined) return rules.routes.one(primary, early);
   const bound = routeByCatalog(facts, sql, session, view);
   if (bound !== undefined) return bound;
-  // The node is chosen only when all facts from the catalogs are known, so that their queries do not
-  // distort the distribution.
+  // Select the node only after all lookups, so that retries do not skew the distribution.
   let node = rules.statementLevel ? chooseAnew(session, view) : readingNode(session, view);
   if (isTooLate(cluster, rules, node)) {
     if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
@@ -52,7 +51,9 @@ export function decideRead(
   return { kind: "ask", questions: [], freshness: shown };
 }
 
-/** The questions that are open, or the route to the primary; undefined when a standby can run the read. */
+/**
+ * Returns the missing lookups or a route to the primary; undefined if a standby can run the read.
+ */
 export function routeByCatalog(
   facts: StatementFacts,
   sql: string,
@@ -80,7 +81,7 @@ function beforeCatalog(
   if (facts.needsPrimary) return "primary_only";
   if (session.setOnPrimary !== "nothing") return "set_on_primary";
   if (leftByFunctions(session, view.catalog) === "settings") return "set_on_primary";
-  // A shared connection to a standby does not get a default of SERIALIZABLE from the start-up packet.
+  // A pooled standby connection does not get a SERIALIZABLE default from the startup packet.
   const hasCharacteristics =
     session.status !== "I" || session.mayHaveDefaults || session.sharesConnections;
   if (hasCharacteristics && showsTransaction(facts.statement)) return "asks_session";
@@ -91,9 +92,7 @@ function beforeCatalog(
   return session.isolation === "serializable" ? "serializable" : "one_snapshot";
 }
 
-/**
- * Reasons to read on the primary that need the catalogs, in Pgpool-II's order. All facts are known here.
- */
+/** Checked in Pgpool-II's order. All lookups must be complete. */
 function afterCatalog(
   facts: StatementFacts,
   sql: string,
@@ -138,7 +137,7 @@ function afterCatalog(
 export const mayHoldLock = (session: RoutingSession, catalog: CatalogLookups): boolean =>
   session.status !== "I" && (session.hasLocked || leftByFunctions(session, catalog) === "lock");
 
-/** Only with this schema in the statement, since users' own tables may have names such as "columns". */
+/** Requires a qualified name, since user tables may have names such as "columns". */
 const isInformationSchema = ({ schema }: RelationName): boolean => schema === "information_schema";
 
 /**
@@ -162,16 +161,16 @@ function mayReach({ reachesUnnamed }: StatementFacts, rules: RoutingRules): bool
 }
 
 /**
- * Whether the node has the prepared statements of the session. Those prepared by SQL are on the last node,
- * others may not be.
+ * Whether the node has the session's latest prepared statement, preferring SQL-level ones. Others
+ * may be elsewhere.
  */
 function knowsPrepared(session: RoutingSession, node: NodeId): boolean {
   return session.statements.lastPreparedOn().includes(node);
 }
 
 /**
- * Whether a table that the statement reads was written lately by any session (dml_adaptive_global).
- * A statement that reads no table cannot be stale.
+ * dml_adaptive_global: checks whether any session recently wrote one of the tables. A statement
+ * without tables cannot be stale.
  */
 export function writtenLately(
   tables: readonly RelationName[],
@@ -182,7 +181,9 @@ export function writtenLately(
   return undefined;
 }
 
-/** Only the catalogs tell which functions a view calls, so the lists of functions do not apply to views. */
+/**
+ * Only the catalogs show which functions a view calls, so the function lists do not apply to views.
+ */
 function viewCallsWriter(
   facts: StatementFacts,
   rules: RoutingRules,
@@ -225,12 +226,11 @@ function readsWritten(
 }
 
 /**
- * The most look-ups in one query. Each is a column, of which PostgreSQL allows 1664. The rest follows in
- * another query.
+ * Lookups per query. Each is a column, and PostgreSQL allows 1664. The rest go in another query.
  */
 const QUESTIONS_MAX = 500;
 
-/** All missing facts for this statement, so that one query reads them; undefined when all are known. */
+/** Collects all missing lookups so that one query can run them; undefined if there are none. */
 function questionsOf(
   facts: StatementFacts,
   session: RoutingSession,
@@ -244,7 +244,7 @@ function questionsOf(
   };
   const ofSnapshot = questionsOfSnapshot(session, catalog);
   for (const question of ofSnapshot) ask(question);
-  // Each session must ask about its own state anew, and with one node the answers change no route.
+  // Session-specific lookups cannot be shared, and with one node they cannot change the route.
   const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;
   let isUnreadable = false;
   for (const relation of facts.readTables) {
@@ -262,7 +262,7 @@ function questionsOf(
   }
   askFunctions(facts.calledFunctions, rules, catalog, ask);
   for (const question of questionsOfRan(session, catalog)) ask(question);
-  // The isolation level also decides for how long the other answers hold.
+  // The isolation level also determines how long the other results stay valid.
   return hasChoice || questions?.length !== ofSnapshot.length ? questions : undefined;
 }
 
@@ -288,7 +288,7 @@ export function explainedWriter(
   return askAboutCalls(facts, view);
 }
 
-/** Undefined when it is known which of the statement's functions write. */
+/** Undefined if no function lookup is needed. */
 export function askAboutCalls(facts: StatementFacts, view: RoutingView): Route | undefined {
   const questions: CatalogQuestion[] = [];
   askFunctions(facts.calledFunctions, view.rules, view.catalog, (each) => questions.push(each));

@@ -67,7 +67,10 @@ export function decideReplicated(
   return held === undefined ? balanced(session, view) : rules.routes.one(main, held);
 }
 
-/** On another node a read could wait for a client that waits for the write's locks, and no server would see it. */
+/**
+ * On another node, a read could wait for a client that is blocked by this write: a deadlock that no
+ * server detects.
+ */
 const hasWritten = (session: RoutingSession): boolean =>
   session.own === "none" ? session.status !== "I" && session.writing : session.wroteData;
 
@@ -82,7 +85,8 @@ function heldByTransaction(
 ): RouteReason | undefined {
   const { status, failed, isolation, snapshotNode } = session;
   if (hasWritten(session)) return "wrote_in_transaction";
-  // In pgpool's own block only a level from SET counts, since an earlier read may have its snapshot on another node.
+  // In an internal block only a level from SET counts, since an earlier read may have its snapshot
+  // on another node.
   if (status === "I" && !(session.hasBegun && session.isLevelSet)) return undefined;
   if (failed) return "failed_transaction";
   if (isolation === "serializable") return "serializable";
@@ -90,14 +94,14 @@ function heldByTransaction(
   return isolation === "repeatable_read" && !isSame ? "one_snapshot" : undefined;
 }
 
-/** How long the answers are valid depends on the isolation level, so that is asked with them. */
+/** Also queries the isolation level, which determines how long the results stay valid. */
 function ask(questions: readonly CatalogQuestion[], session: RoutingSession): Route {
   const isAsked = questions.some(({ kind }) => kind === "isolation");
   const isUnknown = session.hasBegun && session.isolation === "unknown" && !isAsked;
   return { kind: "ask", questions: isUnknown ? [...questions, { kind: "isolation" }] : questions };
 }
 
-/** The functions of an INSERT do not count, since each row of a batch would then need a question. */
+/** Ignores functions in an INSERT; otherwise every row of a batch would need a lookup. */
 export function mayChangeSettings(facts: StatementFacts, statements: PreparedStatements): boolean {
   if (facts.multiStatement || facts.setsHere !== "nothing") return true;
   if (facts.statement.kind === "transaction") return undoesPart(facts.statement);
@@ -115,7 +119,7 @@ function procedureLookups(
   return unknown.map((called) => ({ kind: "function", function: called }));
 }
 
-/** The facts about tables that are needed before an INSERT. */
+/** The table lookups needed before an INSERT. */
 function columnQuestions(
   tables: readonly RelationName[],
   session: RoutingSession,
@@ -156,7 +160,7 @@ function questionsOf(
   const questions: CatalogQuestion[] = [];
   const isOpen = session.status !== "I" && !session.writing && !session.failed;
   if (isOpen && rules.loadBalance && session.isolation === "unknown") {
-    questions.push({ kind: "isolation" }); // the answer matters only in this case
+    questions.push({ kind: "isolation" }); // the result matters only in this case
   }
   for (const called of facts.calledFunctions) {
     if (isWriter(called, rules, catalog) === undefined) {

@@ -1,7 +1,7 @@
 /**
- * Decides to which nodes a statement goes, and why. The first matching rule decides, in Pgpool-II's order
- * (docs/routing.md). Random numbers, the state of the cluster and facts from the catalogs are arguments.
- * One decision uses one snapshot of the cluster.
+ * Decides which nodes get a statement, and why. The first matching rule wins, in Pgpool-II's order
+ * (docs/routing.md). Randomness, cluster state and catalog metadata are passed in. Each decision
+ * uses one snapshot of the cluster.
  */
 
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
@@ -20,8 +20,8 @@ import type { RoutingView } from "./view.ts";
 export type Protocol = "simple" | "extended";
 
 /**
- * Decides for one statement. It may choose or change the session's load-balance node, and records the node
- * with the first query of a transaction. Nothing else changes.
+ * Routes one statement. Its only side effects are selecting the load-balance node and recording the
+ * transaction's snapshot node.
  */
 export function decideRoute(
   facts: StatementFacts,
@@ -83,7 +83,8 @@ function decideByKind(
   if (statement.kind === "execute" || statement.kind === "deallocate") {
     return decidePrepared(facts, statement, session, view);
   }
-  // Several settings of a driver in one query string go to all nodes. (In Pgpool-II only to the primary.)
+  // Drivers send several SETs in one query string, which all nodes need. (Pgpool-II sends them to
+  // the primary only.)
   const everyNodes = facts.onlySettings && session.begunOn !== "primary";
   if (everyNodes) return everywhere(session, view, "session_setting");
   // So does "ROLLBACK TO a; RELEASE a", by which drivers repair a transaction that has failed on all nodes.
@@ -95,7 +96,8 @@ function decideByKind(
     case "primary":
       return explainedWriter(facts, session, view) ?? rules.routes.one(primary, facts.reason);
     case "both":
-      // A standby would grant a lock that the primary withholds, and then stop the replay of the holder's commit.
+      // A standby would grant a lock that blocks on the primary, and then stall replay of the
+      // holder's commit.
       if (facts.reason === "table_lock" && !mayHaveSnapshotElsewhere(session, cluster))
         return rules.routes.one(primary, "table_lock");
       return session.begunOn === "primary"
@@ -111,8 +113,8 @@ const mayFollowFailure = ({ statement }: StatementFacts): boolean =>
   endsFailure(statement) || statement.kind === "empty";
 
 /**
- * Whether pgpool itself refuses the statement in a failed transaction. If the primary has the error it
- * refuses the statement too, with PostgreSQL's message, which differs for some statements.
+ * Whether pgpool must reject the statement in a failed transaction. If the error was on the
+ * primary, let the primary reject it, as PostgreSQL's message varies by statement.
  */
 function isRefusedHere({ statement }: StatementFacts, session: RoutingSession): boolean {
   if (session.failure !== "elsewhere" || statement.kind === "unparsable") return false;
@@ -121,8 +123,8 @@ function isRefusedHere({ statement }: StatementFacts, session: RoutingSession): 
 }
 
 /**
- * The text for standbys in place of a BEGIN with READ WRITE or SERIALIZABLE, which a standby refuses. It keeps any other
- * isolation level.
+ * The BEGIN to send to standbys, which reject READ WRITE and SERIALIZABLE. Other isolation levels
+ * are preserved.
  */
 export function otherNodesSql({ statement }: StatementFacts): string | undefined {
   if (statement.kind !== "transaction" || statement.control.kind !== "begin") return undefined;

@@ -1,6 +1,6 @@
 /**
- * The results of routing. There is one shared object for each set of nodes and reason, so that a decision
- * allocates no memory. They must not be changed.
+ * Routing results. Routes are immutable and interned by node set and reason, so routing does not
+ * allocate.
  */
 
 import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/base/state.ts";
@@ -13,7 +13,7 @@ export type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
 /** A prepared statement that is missing on the node and must be prepared there first. */
 type Reprepare = {
   readonly name: string;
-  /** The PREPARE as the client wrote it; undefined when a Parse made it. */
+  /** The client's PREPARE command; undefined for a protocol-level statement. */
   readonly sql: string | undefined;
 };
 
@@ -22,15 +22,14 @@ export type NodesRoute = {
   /** Ascending, never empty. */
   readonly nodes: readonly NodeId[];
   /**
-   * The node whose answer the client gets: the primary or main node if it is among them, else the one of
-   * the lowest id.
+   * The node whose response is forwarded: the primary or main node if included, else the lowest id.
    */
   readonly main: NodeId;
   readonly why: RouteReason;
-  /** The text for the other nodes than `main`, if it differs from the statement. */
+  /** The SQL for nodes other than `main`, if different. */
   readonly otherNodesSql: string | undefined;
   readonly reprepare: Reprepare | undefined;
-  /** Pgpool-II's text for the reason why a read is not load balanced. */
+  /** Pgpool-II's log text for why a read is not load balanced. */
   readonly notBalanced: string | undefined;
 };
 
@@ -48,7 +47,7 @@ const refusals: { readonly [R in RouteReason]?: string } = {
 
 export type Route = NodesRoute | { readonly kind: "proxy"; readonly why: ProxyReason } | AskRoute;
 
-/** Facts are missing. The session must read and store them, and then decide again. */
+/** Metadata is missing. The session must look it up, cache it and route again. */
 export type AskRoute = {
   readonly kind: "ask";
   /** No random number was used before these queries. */
@@ -64,7 +63,7 @@ export class RouteTable {
   readonly failedTransaction: Route = { kind: "proxy", why: "failed_transaction" };
   readonly #singles = new Map<RouteReason, NodesRoute[]>();
   readonly #sets = new Map<string, NodesRoute>();
-  /** The last route to several nodes: BEGIN, COMMIT and SET ask for the same again and again. */
+  /** The last multi-node route, since BEGIN, COMMIT and SET request the same one repeatedly. */
   #last: NodesRoute | undefined;
 
   one(node: NodeId, why: RouteReason): NodesRoute {
@@ -80,7 +79,7 @@ export class RouteTable {
     return made;
   }
 
-  /** All live nodes. The client gets the answer of the main node. */
+  /** All live nodes. The client gets the main node's response. */
   all(cluster: ClusterState, why: RouteReason): NodesRoute {
     if (cluster !== this.#cluster) {
       this.#cluster = cluster;
@@ -94,7 +93,7 @@ export class RouteTable {
     this.#all.set(why, made);
     return made;
   }
-  /** The routes to all live nodes in the present state of the cluster. */
+  /** Valid for the cluster state in `#cluster`. */
   readonly #all = new Map<RouteReason, NodesRoute>();
   #cluster: ClusterState | undefined;
 

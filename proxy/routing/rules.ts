@@ -58,15 +58,15 @@ export type RoutingRules = {
   readonly checkUnlogged: boolean;
   /** Whether the catalogs are read on the load-balance node instead of the primary. */
   readonly asksReadingNode: boolean;
-  /** Bytes; 0 is any delay. */
+  /** 0 means no limit. */
   readonly delayMaxBytes: number;
-  /** Microseconds; 0 is any delay. */
+  /** 0 means no limit. */
   readonly delayMaxMicroseconds: number;
   readonly preferLowerDelay: boolean;
   /** Whether pgpool itself replicates. */
   readonly replicates: boolean;
   readonly replicateSelect: boolean;
-  /** INSERTs into tables with a sequence take turns. */
+  /** Serializes INSERTs into tables that use a sequence. */
   readonly insertLock: boolean;
   readonly redirects: {
     readonly user: readonly Redirect[];
@@ -116,7 +116,7 @@ function readBitOf(params: RoutingParams): number {
   return params.ignore_leading_white_space ? READ_TRIMMED : READ_AS_WRITTEN;
 }
 
-/** Invalid regular expressions were refused when the file was read. */
+/** Invalid regular expressions were rejected when the configuration was loaded. */
 function patterns(items: readonly string[]): readonly RegExp[] {
   return items.map(anchoredPattern).filter((pattern) => pattern !== undefined);
 }

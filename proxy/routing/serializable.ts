@@ -1,18 +1,24 @@
-/** Whether the client's transaction may be SERIALIZABLE. Where pgpool replicates, that decides which node commits first. */
+/**
+ * Tracks whether the client's transaction may be SERIALIZABLE. In native replication this
+ * determines which node commits first.
+ */
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { defaultLevelSet } from "../../core/sql/syntax/statement.ts";
 
 export class Serializable {
-  /** A statement or a server has named the level for the present transaction. */
+  /** A statement set, or a server reported, SERIALIZABLE for the current transaction. */
   #isNamed = false;
-  /** Why the session's default may be SERIALIZABLE. `server`: one has shown it, and no SET explains that. */
+  /**
+   * Why the session default may be SERIALIZABLE. `server`: reported by a server, with no SET to
+   * explain it.
+   */
   #defaultBy: "nothing" | "set" | "server" = "nothing";
 
   get isPossible(): boolean {
     return this.#isNamed || this.#defaultBy !== "nothing";
   }
 
-  /** `hasBegun`: the statement belongs to a transaction that has begun before it. */
+  /** `hasBegun`: a transaction was already open. */
   noteSent({ serializes }: StatementFacts, hasBegun: boolean): void {
     this.#isNamed = serializes === "transaction" || (hasBegun && this.#isNamed);
     if (serializes === "default" && this.#defaultBy === "nothing") this.#defaultBy = "set";
@@ -26,7 +32,9 @@ export class Serializable {
     if (set === "level" || (isReset && this.#defaultBy === "set")) this.#defaultBy = "nothing";
   }
 
-  /** A server has shown the level. `isAlwaysAsked`: it will show that of each later transaction too. */
+  /**
+   * A server reported SERIALIZABLE. `isAlwaysQueried`: the level is queried for every transaction.
+   */
   noteShown(isAlwaysAsked: boolean): void {
     if (isAlwaysAsked) this.#isNamed = true;
     else if (!this.isPossible) this.#defaultBy = "server";

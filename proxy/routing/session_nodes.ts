@@ -1,4 +1,7 @@
-/** The nodes of a session where the servers replicate: the one for its reads, and those that get its settings. */
+/**
+ * Selects a session's nodes under server-side replication: the load-balance node and those that get
+ * its settings.
+ */
 
 import type { NodeId } from "../../core/base/state.ts";
 import { chooseLoadBalanceNode, isUsable, primaryOf } from "./balance.ts";
@@ -32,7 +35,10 @@ export function everywhere(
   return rules.routes.pair(primary, reader, why, otherSql);
 }
 
-/** Whether a lag sends reads to another standby, which must have the settings by then. A shared connection gets them when it is taken. */
+/**
+ * Whether lag can move reads to another standby, which must already have the settings. A pooled
+ * connection gets them when acquired.
+ */
 const readsMayMove = (session: RoutingSession, { freshness, rules }: RoutingView): boolean =>
   freshness !== undefined || (rules.preferLowerDelay && !session.sharesConnections);
 

@@ -1,7 +1,4 @@
-/**
- * The state of a client's session for routing, and functions that update it after statements. They use no
- * sockets and send no queries.
- */
+/** Per-session routing state and the functions that update it after each statement. No I/O. */
 
 import { emptyMap, emptySet, ownMap } from "../../core/base/shared_empty.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -28,25 +25,28 @@ import {
 import type { RoutingRules } from "./rules.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 
-/** The transaction, and what outlives it. They are one object, as each decision reads both. */
+/** Transaction and session state in one object, since every routing decision reads both. */
 export class RoutingSession extends ClientTransaction implements SettingsMade {
   readonly user: string;
   readonly database: string;
-  /** The name in the start-up packet. A later SET does not count. */
+  /** From the startup packet. A later SET is ignored. */
   readonly applicationName: string;
   readonly protocolMajor: number;
   readonly statements: PreparedStatements;
 
-  /** The node for reads; undefined until the first statement that needs one. */
+  /** Undefined until a statement needs it. */
   loadBalanceNode: NodeId | undefined;
-  /** With shared connections: the random number of the first choice, which is repeated when the nodes change. */
+  /** Transaction pooling: the seed of the first node selection, reused when the nodes change. */
   readonly lot: number;
   readonly sharesConnections: boolean;
-  /** How often the node was chosen. */
+  /** The number of load-balance node selections. */
   choices = 0;
   /** Nodes of the cluster to which this session has no connection. */
   lostNodes: Set<NodeId> = emptySet;
-  /** Nodes whose connection has missed a SET. When connections are shared, that counts only until the primary is examined. */
+  /**
+   * Nodes whose connection missed a SET. In transaction pooling this applies only until the
+   * primary's settings are queried.
+   */
   nodesWithoutSettings: ReadonlySet<NodeId> = emptySet;
 
   /** Whether there was a write, as disable_load_balance_on_write defines it. */
@@ -55,14 +55,17 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   defaultIsolation: ClientTransaction["isolation"] = "unknown";
   /** The client may have changed the defaults of transactions, which standbys need not have. */
   mayHaveDefaults = false;
-  /** The log-in has made SERIALIZABLE the default on a standby too, which then runs no read outside of a block. */
+  /**
+   * The login made SERIALIZABLE the default on standbys too, so they cannot run reads outside a
+   * transaction block.
+   */
   readonly startsSerializable: boolean;
 
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: SetsHere = "nothing";
   ran: SettingsMade["ran"] = emptyMap;
   mayHaveCreated = false;
-  /** The session has chosen a role, which may be among those settings. */
+  /** The session has set a role, possibly on the primary only. */
   hasSetRole = false;
 
   /** check_temp_table = trace. */
@@ -97,13 +100,15 @@ export class RoutingSession extends ClientTransaction implements SettingsMade {
   }
 }
 
-/** Whether the text counts as a read under the present settings (see `StatementFacts.readBits`). */
+/**
+ * Whether the query counts as a read under the current settings (see `StatementFacts.readBits`).
+ */
 export const isRead = (facts: StatementFacts, rules: RoutingRules): boolean =>
   (facts.readBits & rules.readBit) !== 0;
 
 /**
- * Call this when a statement is sent. The reads behind a write, a SET or a SAVEPOINT in a transaction go to the
- * primary whether it succeeds or fails, so they need not wait for its answer.
+ * Call when a statement is sent. In a transaction, reads after a write, SET or SAVEPOINT go to the
+ * primary regardless of its outcome, so they need not wait for the response.
  */
 export function noteWriteSent(
   session: RoutingSession,
@@ -141,7 +146,7 @@ export function noteSuccess(
   session.noteStatement(inTransaction);
 }
 
-/** Call this when a text has failed of which a part may last. */
+/** Call when a query string has failed but some of its effects may persist. */
 export function notePartialSuccess(
   session: RoutingSession,
   facts: StatementFacts,
@@ -155,14 +160,15 @@ export function notePartialSuccess(
 }
 
 /**
- * A query string has made, released or rolled back savepoints on the primary alone. The rest of the transaction reads
- * there. `mayHaveSet`: the transaction has a SET for the session, which may now last on some nodes only.
+ * A query string changed savepoints on the primary only, so the rest of the transaction reads
+ * there. `mayHaveSet`: the transaction ran a session-level SET, which may now persist on only some
+ * nodes.
  */
 export function noteSavepointsOnPrimary(session: RoutingSession, mayHaveSet: boolean): void {
   noteSetHere(session, mayHaveSet ? "session" : "transaction", session.status !== "I");
 }
 
-/** Records what the text may have set or locked on its node alone. */
+/** Records settings and locks that may exist only on the node that ran the query. */
 function noteChangesHere(
   session: RoutingSession,
   facts: StatementFacts,
@@ -181,12 +187,12 @@ function noteChangesHere(
   if (effect === "none" || (effect === "resets" && !session.mayHaveDefaults)) return;
   session.defaultIsolation = "unknown";
   session.isolationByDefault = false;
-  // A RESET ALL of its own may still be rolled back with its segment.
+  // A standalone RESET ALL may still be rolled back with its segment.
   const isCommitted = !inTransaction && (facts.onlySettings || discardsAll(facts.statement));
   session.mayHaveDefaults = effect === "may_change" || !isCommitted;
 }
 
-/** A standby refuses READ WRITE, so it also lacks the isolation level that the same SET names. */
+/** A standby rejects READ WRITE, so it also misses an isolation level in the same SET. */
 function levelSetHere({ statement, multiStatement }: StatementFacts): SetsHere | undefined {
   if (statement.kind !== "set" || multiStatement) return undefined;
   if (statement.effect !== "read_write" || statement.isolation === undefined) return undefined;
@@ -196,7 +202,7 @@ function levelSetHere({ statement, multiStatement }: StatementFacts): SetsHere |
 const selectsOnlyJit = ({ statement, multiStatement, settingChanges }: StatementFacts): boolean =>
   statement.kind === "select" && !multiStatement && areOnlyJit(settingChanges);
 
-/** Records the functions, DO blocks and prepared statements that the text has run. */
+/** Records the functions, DO blocks and prepared statements that the query ran. */
 function noteCode(session: RoutingSession, facts: StatementFacts, catalog: CatalogLookups): void {
   const inTransaction = session.status !== "I";
   if (facts.runs.length > 0) noteRan(session, facts.runs, catalog, inTransaction);
@@ -207,13 +213,13 @@ function noteCode(session: RoutingSession, facts: StatementFacts, catalog: Catal
     noteRan(session, setting.runs, catalog, inTransaction);
     if (setting.setsHere !== "nothing") noteSetHere(session, setting.setsHere, inTransaction);
   }
-  // Behind a PREPARE TRANSACTION the transaction counts as open until the Sync.
+  // After PREPARE TRANSACTION the transaction counts as open until Sync.
   const { endsWithin, statement } = facts;
   if (endsWithin || statement.kind === "unparsable" || endOf(statement) === "two_phase")
     keepRan(session);
 }
 
-/** Whether the statement makes settings for later transactions. */
+/** Whether the statement changes settings beyond the current transaction. */
 export function isForSession({ statement, reason, onlySettings }: StatementFacts): boolean {
   if (onlySettings || reason !== "session_setting") return onlySettings;
   return statement.kind !== "set" || !(statement.local || statement.name === "transaction");
@@ -226,7 +232,7 @@ function setsInIt(facts: StatementFacts): SetsHere {
 }
 
 function noteSettings(session: RoutingSession, nodes: readonly NodeId[]): void {
-  // The node for reads gets no statement of a transaction that it lacks.
+  // The load-balance node gets no statements of a transaction that it has not begun.
   const { loadBalanceNode: reader } = session;
   if (reader !== undefined && !nodes.includes(reader)) session.setOnPrimary = "session";
 }
@@ -255,7 +261,7 @@ function noteTransaction(
 ): void {
   switch (control.kind) {
     case "begin":
-      // Within a transaction BEGIN is only a warning. (Pgpool-II forgets earlier writes here.)
+      // Inside a transaction BEGIN only warns. (Pgpool-II clears its write flag here.)
       if (session.begunOn !== "none") return;
       if (forgetsWrites(rules)) session.writing = false;
       session.dmlTables = emptySet;
@@ -271,7 +277,7 @@ function noteTransaction(
     case "rollback_to":
       session.noteRollbackTo();
       if (forgetsWrites(rules)) session.writing = session.wroteData;
-      // Pgpool-II forgets all writes here, but those before the savepoint are still valid.
+      // Writes before the savepoint still count. (Pgpool-II clears them all.)
       if (!session.wroteData) session.dmlTables = emptySet;
       return;
     case "savepoint":
@@ -365,7 +371,7 @@ export function noteResetUndone(session: RoutingSession): void {
   dateRan(session, "earlier");
 }
 
-/** A computed name may be that of the role. */
+/** A computed setting name may be `role`. */
 const isRole = (change: StatementFacts["settingChanges"][number]): boolean =>
   !change.isLocal && mayBeRole(change);
 

@@ -1,16 +1,17 @@
 /**
- * How far a transaction of plain statements has come. The route of a statement and its reason depend on that, so a
- * route is remembered only for one stage.
+ * The state of a transaction of stateless statements, as bit flags. Routes and their reasons depend
+ * on it, so they are cached per stage.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { RoutingSession } from "./session_routing.ts";
 
 export type Stage = number;
 
-/** No transaction block is open. */
 export const OUTSIDE: Stage = 0;
 
-/** Whether a node has the transaction. `unbegun`: it gets the BEGIN with its first statement. */
+/**
+ * Whether a node has begun the transaction. `unbegun`: BEGIN is deferred until its first statement.
+ */
 export type Presence = "none" | "unbegun" | "begun";
 
 /** The primary, and the standby for the session's reads. */
@@ -54,7 +55,9 @@ export function stageOf(
   return onReader === "unbegun" ? stage | READER_UNBEGUN : stage;
 }
 
-/** The stage in which the open transaction was right behind its BEGIN, which has gone to one node or to two. */
+/**
+ * The stage of the open transaction right after its BEGIN, which was routed to one or two nodes.
+ */
 export function stageBehindBegin(
   { status, isolation, readOnlyTransaction }: Transaction,
   primary: NodeId,
@@ -89,6 +92,6 @@ export function presenceIn(stage: Stage, role: Role): Presence {
 export const isOnBoth = (stage: Stage): boolean =>
   (stage & (WITH_READER | PRIMARY_UNBEGUN | READER_UNBEGUN)) === WITH_READER;
 
-/** Whether the client has opened a transaction of which no server has heard. */
+/** Whether BEGIN is still deferred on both nodes. */
 export const isOnNeither = (stage: Stage): boolean =>
   (stage & (PRIMARY_UNBEGUN | READER_UNBEGUN)) === (PRIMARY_UNBEGUN | READER_UNBEGUN);

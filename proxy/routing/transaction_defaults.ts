@@ -1,12 +1,12 @@
 /**
- * Decides whether a statement may change default_transaction_isolation and its like, or the level of its own transaction.
- * The first read of the next transaction then waits for a question about its level.
+ * Decides whether a statement may change a default_transaction_* setting or the current isolation
+ * level. If so, the next transaction's first read must wait for an isolation level query.
  */
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import type { CatalogLookups, FunctionAnswer } from "./catalog_lookups.ts";
 
-/** `resets`: the defaults are those of the session's beginning again. */
+/** `resets`: restores the session's initial defaults. */
 type EffectOnDefaults = "none" | "resets" | "may_change";
 
 const ofUnknownEffect: ReadonlySet<StatementFacts["statement"]["kind"]> = new Set([

@@ -15,6 +15,6 @@ export type RoutingView = {
   readonly writes: RecentlyWritten;
   /** Undefined while read_consistency is `eventual`. */
   readonly freshness?: Freshness | undefined;
-  /** The decision is only explained, so its reason counts even where there is no other node. */
+  /** The route is only being explained, so the reason matters even with a single node. */
   readonly isPreview?: boolean;
 };

@@ -9,8 +9,8 @@ import type { RoutingRules } from "./rules.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 
 /**
- * Call this for each statement when it is sent. dml_adaptive also counts writes that fail. A transaction
- * that goes on after COMMIT or ROLLBACK within a query string exists only on the primary.
+ * Call when each statement is sent, as dml_adaptive also counts failed writes. A transaction that
+ * follows COMMIT or ROLLBACK within a query string exists only on the primary.
  */
 export function noteSent(
   session: RoutingSession,
@@ -22,7 +22,10 @@ export function noteSent(
   noteWrittenTables(session, facts, rules);
 }
 
-/** Call this again after the answer, as only that may show the transaction in which the statement has run. */
+/**
+ * Call again after the response, which may be the first sign that the statement ran in a
+ * transaction.
+ */
 export function noteWrittenTables(
   session: RoutingSession,
   facts: StatementFacts,
@@ -38,8 +41,8 @@ export function noteWrittenTables(
 }
 
 /**
- * Returns the tables that a COMMIT in the text may have committed. Call it after `noteSuccess`. `failed`: whether the
- * transaction had failed. The changes of an implicit transaction are left for `takeChanged`.
+ * Returns the tables that a COMMIT in the query may have committed. Call after `recordSuccess`.
+ * `failed`: the transaction had failed. Implicit transactions are handled by `takeChanged`.
  */
 export function takeCommitted(
   session: RoutingSession,
@@ -59,7 +62,7 @@ export function takeCommitted(
   return end === "rollback" || failed ? [] : changed;
 }
 
-/** Returns the tables that the transaction has changed, which is over now. */
+/** Returns and clears the tables changed by the transaction that just ended. */
 export function takeChanged(session: RoutingSession): readonly string[] {
   const changed = [...session.changedTables];
   session.changedTables = emptySet;

@@ -1,9 +1,9 @@
 /**
- * One client's session, in every mode. It cuts the client's bytes into messages, ignores those that
- * PostgreSQL would ignore, and gives the others to its `RequestHandler`, which asks the servers. The session
- * uses no socket: it writes to sinks, and is told of received bytes and lost connections.
+ * A client session, in any mode. Splits input into messages, ignores those that PostgreSQL would,
+ * and dispatches the rest to its `RequestHandler`. It owns no sockets: it writes to sinks and is
+ * notified of input and lost connections.
  *
- * An exception in a session ends only this session, and its client gets an "internal error".
+ * An exception terminates only this session, with an "internal error" for the client.
  */
 
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
@@ -52,20 +52,20 @@ export class Session implements HandledSession {
         : new ReplicatedRequests(this, replication, options);
   }
 
-  /** The handler, which first hears of the requests that were relayed past it. */
+  /** Applies pending fast-path state, then returns the handler. */
   get requests(): RequestHandler {
     this.relayed?.catchUp();
     return this.#requests;
   }
 
-  // ---------------------------------------------------------------- what it tells
+  // ---------------------------------------------------------------- state
 
   /** By node id. */
   get links(): readonly (NodeLink | undefined)[] {
     return this.requests.links;
   }
 
-  /** The relay does not catch up for this, so it may be in the middle of sending a request. */
+  /** Does not apply fast-path state, so it is safe while the fast path is sending. */
   linkTo(node: NodeId): NodeLink | undefined {
     return this.#requests.links[node];
   }
@@ -84,8 +84,8 @@ export class Session implements HandledSession {
   }
 
   /**
-   * Whether the client still waits for answers, also to messages that were not sent on yet, or a server for
-   * the rest of a message.
+   * Whether the client awaits a response, even to an unsent message, or a server awaits the rest of
+   * a message.
    */
   get busy(): boolean {
     if (this.relayed?.bypassesSession === true) return !this.relayed.isIdle;
@@ -96,7 +96,7 @@ export class Session implements HandledSession {
     return this.stream.hasEnded;
   }
 
-  /** Whether the client has sent Terminate behind statements that were still running. */
+  /** Whether the client sent Terminate while statements were still running. */
   get hasSaidGoodbye(): boolean {
     return this.#leaving?.kind === "terminate";
   }
@@ -114,12 +114,15 @@ export class Session implements HandledSession {
     return this.#holdings & onAllNodes;
   }
 
-  /** The statements that give a new connection all that the session has left, if that is nothing but known settings. */
+  /**
+   * The statements that restore the session state on a new connection, if it consists only of known
+   * settings.
+   */
   get settingStatements(): readonly string[] | undefined {
     return this.left === "settings" ? this.requests.settings?.statements : undefined;
   }
 
-  /** Tells `ports.notes` the last statement of each node, if that was only counted. */
+  /** Reports each node's last statement to `ports.recorder` if it was only counted. */
   noteLastStatements(): void {
     this.requests.noteLastStatements?.();
   }
@@ -150,14 +153,14 @@ export class Session implements HandledSession {
     this.run(() => this.requests.clientDrained());
   }
 
-  /** Sends the client a message that answers nothing, such as a notice. */
+  /** Sends an asynchronous message, such as a notice. */
   aside(frame: Uint8Array): void {
     this.run(() => this.requests.aside(frame));
   }
 
   /**
-   * Handles one message. Returns false when it must wait. `isWhole` is false for a long message whose end has
-   * not been received yet.
+   * Handles one message. Returns false if it must wait. `isComplete` is false for the prefix of a
+   * streamed message.
    */
   message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
     const { requests } = this;
@@ -204,8 +207,8 @@ export class Session implements HandledSession {
   }
 
   /**
-   * Makes a statement fail that waits for a node and was sent to no server, with this error or that of a
-   * cancel request. Returns whether one was waiting. The session ends when later requests would run without their BEGIN.
+   * Fails an unsent statement that is waiting for a node, by default as cancelled. Returns whether
+   * there was one. Terminates the session if later requests would run without their BEGIN.
    */
   cancelWaiting(error: PgpoolError = cancelledWithoutPrimary): boolean {
     const type = this.run(() => this.stream.waitingType);
@@ -243,17 +246,16 @@ export class Session implements HandledSession {
   }
 
   /**
-   * An operator has detached a node, which may finish what it is doing for this session. `atLeisure`: the
-   * session uses the node until its transaction has ended, and as long as only that server has something of
-   * the session.
+   * Stops using a detached node once its current work is done. `graceful`: also waits until the
+   * transaction has ended and no session state depends on that server.
    */
   retire(link: NodeLink, atLeisure = false): void {
     if (this.#uses(link)) this.run(() => this.requests.retire(link, atLeisure));
   }
 
   /**
-   * The result of `saidGoodbye`: when the server is still running, only this session was terminated, and
-   * ends.
+   * The result of `checkShutdown`. If the server is still running, only this backend was
+   * terminated, so the session terminates too.
    */
   verdict(link: NodeLink, isAlive: boolean): void {
     if (this.#uses(link)) this.run(() => this.requests.verdict(link, isAlive));
@@ -278,8 +280,8 @@ export class Session implements HandledSession {
   }
 
   /**
-   * The connection to this node serves other clients until `SessionPorts.leases` asks for one again. Returns
-   * whether the session has prepared statements there.
+   * Called when the connection is released to the pool. Returns whether the session has prepared
+   * statements on it.
    */
   released(link: NodeLink): boolean {
     try {
@@ -290,22 +292,22 @@ export class Session implements HandledSession {
     }
   }
 
-  /** pgpool has run a simple query there by itself, for which PostgreSQL forgets the unnamed statement. */
+  /** An internal simple query destroyed the unnamed statement on this node. */
   queried(link: NodeLink): void {
     this.run(() => this.requests.queried?.(link));
   }
 
-  /** A second has passed. */
+  /** Called once a second. */
   tick(): void {
     if (this.#requests.tick !== undefined) this.run(() => this.requests.tick?.());
   }
 
-  /** Called once a second. `isHeard`: the client has sent something since the last call. */
+  /** Called once a second. `wasActive`: the client has sent data since the last call. */
   adjustIdleTimers(isHeard: boolean): void {
     const { relayed } = this;
     // The timer of a server is right while no other one has the transaction.
     if (this.ended || (relayed?.bypassesSession === true && !relayed.isOnBoth)) return;
-    // A node that hangs may never answer the Sync, which is no work of the client.
+    // A hung node may never respond to the internal Sync, which is not client activity.
     if (this.#idleTimers === "restarted" && !isHeard) return;
     if (this.#idleTimers === "restarted") this.#idleTimers = "running";
     if (this.busy || (isHeard && this.inTransaction)) {
@@ -316,7 +318,7 @@ export class Session implements HandledSession {
   }
   #idleTimers: "running" | "stopped" | "restarted" = "running";
 
-  // ---------------------------------------------------------------- what its handler tells
+  // ---------------------------------------------------------------- handler callbacks
 
   noteLeft(facts: StatementFacts): void {
     this.#holdings = holdingsAfter(this.#holdings, facts);
@@ -333,7 +335,7 @@ export class Session implements HandledSession {
     if (end !== undefined && this.requests.expects !== "nothing") this.finish(end);
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- termination
 
   violation(message: string): true {
     const error = errorResponse({ severity: "FATAL", code: "08P01", message });
@@ -366,13 +368,15 @@ export class Session implements HandledSession {
     this.ports.ended(end);
   }
 
-  /** Runs a task that belongs to the session, whoever calls it. Undefined when it has failed. */
+  /**
+   * Runs a task so that an exception terminates only this session. Returns undefined if it throws.
+   */
   run<T>(task: () => T): T | undefined {
     this.guard(() => this.relayed?.catchUp());
     return this.guard(task);
   }
 
-  /** The same for a task that needs nothing of what was relayed. */
+  /** Like `run`, without applying fast-path state. */
   guard<T>(task: () => T): T | undefined {
     try {
       return task();
@@ -387,13 +391,13 @@ export class Session implements HandledSession {
     work.catch((error: unknown) => this.fail(error));
   }
 
-  /** A task of the session has thrown this exception. */
+  /** Terminates the session after an exception. */
   fail(error: unknown): void {
     if (this.#hasFailed) return;
     this.#hasFailed = true;
     this.ports.logError(error);
     this.end(failedEnd, internalError);
-    this.ports.ended(failedEnd); // the session may be in no state to say so itself
+    this.ports.ended(failedEnd); // `end` may have failed before reporting this
   }
   #hasFailed = false;
 }

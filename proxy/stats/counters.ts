@@ -26,7 +26,7 @@ type NodeSums = {
 
 export class Counters {
   readonly #nodes: (NodeSums | undefined)[] = [];
-  /** Log-ins that failed, by SQLSTATE. */
+  /** Failed logins by SQLSTATE. */
   readonly refusals = new Map<string, number>();
 
   #sumsOf(node: NodeId): NodeSums {
@@ -47,7 +47,7 @@ export class Counters {
     return this.#sumsOf(node).reasons;
   }
 
-  /** How many milliseconds they waited for queries of pgpool's own, by the same index. */
+  /** Milliseconds spent waiting for internal queries, by the same index. */
   waitsOf(node: NodeId): Float64Array {
     return this.#sumsOf(node).waits;
   }
@@ -68,7 +68,7 @@ export class Counters {
     add(this.waitsOf(node), REASON_INDEX[why], ms);
   }
 
-  /** Returns what counts such statements for this node and reason, also in the `traffic` of their database. */
+  /** A counter for this node, kind and reason that also updates the database's `traffic`. */
   repetitionsOf(
     node: NodeId,
     kind: StatementCounter,
@@ -83,7 +83,7 @@ export class Counters {
   }
 }
 
-/** Has looked up its counters once, so that counting a statement takes three additions. */
+/** Resolves its indexes once, so counting a statement takes three additions. */
 class Repetitions {
   readonly #node: NodeSums;
   readonly #kind: number;

@@ -1,7 +1,6 @@
 /**
- * Measures the duration of requests and the amount of data, at almost no cost: bytes and requests are
- * counted for each database, but only some 500 requests per second are timed. Each of these represents
- * the others before it.
+ * Low-overhead latency and traffic statistics. Bytes and requests are counted per database, but
+ * only about 500 requests per second are timed, each weighted by those skipped before it.
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
@@ -9,7 +8,7 @@ import type { NodeLink } from "../session/protocol/due_response.ts";
 import { RequestSample } from "./request_sample.ts";
 import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
 
-/** The bounds in seconds. Longer times count only in the last class. */
+/** Bucket upper bounds in seconds. */
 const BOUNDS: readonly number[] = [
   0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10,
   30, 60,
@@ -17,7 +16,7 @@ const BOUNDS: readonly number[] = [
 
 class Distribution implements Histogram {
   readonly bounds = BOUNDS;
-  /** How many values are in each class. The last class is for values above all bounds. */
+  /** Counts per bucket. The last is the overflow bucket. */
   readonly counts = new Float64Array(BOUNDS.length + 1);
   sum = 0;
 
@@ -29,7 +28,7 @@ class Distribution implements Histogram {
   }
 }
 
-/** The measurements of one engine. Times are milliseconds of the steady clock. */
+/** Per-engine statistics. Times are monotonic milliseconds. */
 export class Meters implements TimesView {
   readonly now: () => number;
   readonly requests = new Distribution();
@@ -56,7 +55,7 @@ export class Meters implements TimesView {
     return total;
   }
 
-  /** The sums of a database, by the indexes of `TRAFFIC`. */
+  /** A database's counters, indexed by `TRAFFIC`. */
   of(database: string): Float64Array {
     let traffic = this.#databases.get(database);
     if (traffic === undefined) {
@@ -66,7 +65,7 @@ export class Meters implements TimesView {
     return traffic;
   }
 
-  /** How many requests the next measurement stands for; 0 when the next request is not measured. */
+  /** The next request's sample weight; 0 if it is not sampled. */
   weigh(): number {
     return this.#sample.weigh();
   }
@@ -83,7 +82,7 @@ export class Meters implements TimesView {
     this.#seconds = 0;
   }
 
-  /** By how much the sums have grown in each second since `#before`. */
+  /** Per-second rates since `#before`. */
   #rates(): ReadonlyMap<string, DatabaseTraffic> {
     return new Map(
       [...this.#databases].map(([name, now]) => {
@@ -98,7 +97,7 @@ export class Meters implements TimesView {
 /** The size of a message without a body. */
 const BARE_SIZE = 5;
 
-/** Terminate, the client's last message, is no request. */
+/** Terminate does not count as a request. */
 const isTerminate = (chunk: Uint8Array): boolean =>
   chunk.length === BARE_SIZE && chunk[0] === FRONTEND.Terminate;
 
@@ -111,7 +110,6 @@ const lacksSync = (chunk: Uint8Array): boolean =>
   !endsAt(chunk, chunk.length - BARE_SIZE, FRONTEND.Sync) &&
   chunk[0] !== FRONTEND.Query;
 
-/** The parts of a session that are measured. */
 type Measured = {
   readonly busy: boolean;
   readonly inTransaction: boolean;
@@ -120,19 +118,19 @@ type Measured = {
   fromNode(link: NodeLink, chunk: Uint8Array): void;
 };
 
-/** Passes messages on to one session, and measures how long they take. */
+/** Forwards messages to a session and measures their latency. */
 export class Meter {
   readonly #session: Measured;
   readonly #all: Meters;
   readonly #traffic: Float64Array;
-  /** The weight of the present request; 0 when it is not timed. */
+  /** The current request's sample weight; 0 if not sampled. */
   #weight = 0;
   #since = 0;
   #ownMs = 0;
-  /** The weight of the present transaction. */
+  /** The current transaction's sample weight. */
   #transactionWeight = 0;
   #transactionSince = 0;
-  /** Whether the client waited for an answer after the last message. */
+  /** Whether a response was pending after the last message. */
   #wasBusy = false;
   /** Whether the last message was a Flush. Its implicit transaction lasts until a Sync. */
   #awaitsSync = false;
@@ -143,7 +141,7 @@ export class Meter {
     this.#traffic = all.of(database);
   }
 
-  /** The sums of the session's database. */
+  /** The counters of the session's database. */
   get traffic(): Float64Array {
     return this.#traffic;
   }
@@ -189,7 +187,7 @@ export class Meter {
     this.#end();
   }
 
-  /** The client has the answers to all its requests. */
+  /** Called when no responses are pending. */
   #end(): void {
     const traffic = this.#traffic;
     const weight = this.#weight;

@@ -1,6 +1,6 @@
 /**
- * Measures how long the statements of a session wait for pgpool's own queries: about the catalogs, about
- * the replay position of a standby, or for the primary to show what a standby has shown.
+ * Measures how long statements wait for internal queries: catalog lookups, standby replay
+ * positions, and waits until the primary shows what a standby has shown.
  */
 
 import type { Clock } from "../../core/base/ports.ts";
@@ -25,18 +25,18 @@ export class QuestionWaits {
     this.#waited += this.#clock() - this.#since;
   }
 
-  /** The query has failed, and so has the statement. */
+  /** The internal query failed, and so did the statement. */
   forget(): void {
     this.#waited = 0;
   }
 
-  /** The statement has been routed. pgpool may answer it itself. */
+  /** Called once the statement is routed, even if it gets an internal response. */
   statement(): void {
     this.#sent = this.#waited;
     this.#waited = 0;
   }
 
-  /** How many milliseconds the present statement has waited. A second call returns 0. */
+  /** Returns and clears the current statement's wait in milliseconds. */
   take(): number {
     const waited = this.#sent;
     this.#sent = 0;

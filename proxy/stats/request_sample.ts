@@ -1,27 +1,27 @@
 /**
- * Chooses the requests that are timed: all of them up to 500 a second, and about so many when there are more. The
- * distances between them vary, so that a client that repeats a transaction has each of its statements timed.
+ * Samples up to about 500 requests per second for timing. The interval varies to avoid aliasing
+ * with a repeated transaction.
  */
 
 const TIMED_PER_SECOND = 500;
-/** The fractions of its multiples lie evenly between 0 and 1, and have no period. */
+/** The fractional parts of its multiples are evenly distributed and aperiodic. */
 const GOLDEN_RATIO = (1 + Math.sqrt(5)) / 2;
 
 export class RequestSample {
-  /** The number of requests from the last timed one to the next, and how many of them are still to come. */
+  /** The current sampling interval in requests, and how many remain. */
   #distance = 1;
   #left = 1;
-  /** The requests of this second up to the last timed one, and those of the second before. */
+  /** Requests in this second up to the last sample, and in the previous second. */
   #count = 0;
   #countBefore = 0;
   #fraction = 0;
 
-  /** How many requests the next one stands for; 0 when it is not timed. */
+  /** The next request's sample weight; 0 if it is not sampled. */
   weigh(): number {
     return --this.#left > 0 ? 0 : this.#chooseNext();
   }
 
-  /** Returns the weight of the present request. */
+  /** Returns the current request's weight. */
   #chooseNext(): number {
     const weight = this.#distance;
     this.#count += weight;
@@ -36,7 +36,7 @@ export class RequestSample {
     const untimed = this.#distance - this.#left;
     this.#countBefore = this.#count + untimed;
     this.#count = 0;
-    // The next request may come much later, and must not stand for those of a busy time.
+    // The next request may come much later and must not carry a busy period's weight.
     this.#distance = this.#left = 1;
   }
 }

@@ -1,7 +1,7 @@
-/** Statistics are sums in typed arrays, which get names only when SHOW or the metrics read them. */
+/** Counters are stored in typed arrays, and named only when SHOW or metrics read them. */
 import type { DatabaseTraffic } from "../../core/admin/view.ts";
 
-/** The index of each sum in the array of a database. */
+/** Indexes into a database's counter array. */
 export const TRAFFIC = {
   queries: 0,
   transactions: 1,
@@ -19,7 +19,7 @@ export function add(sums: Float64Array, index: number, amount: number): void {
   sums[index] = (sums[index] as number) + amount;
 }
 
-/** The present sums by their names. `indexes` has the index of each name. */
+/** Returns the current values by name. */
 export function namedSums<Name extends string>(
   sums: Float64Array,
   indexes: Readonly<Record<Name, number>>,

@@ -1,7 +1,7 @@
 /**
- * The settings to which a client's text has given a value. A server does not tell whether the role or a setting such as
- * `app.tenant` was reset, or was set to the value that it has after a reset. Only a reset returns to the client's start-up
- * parameter, so the text must decide.
+ * Tracks settings that a client's SQL assigned. For the role and custom settings such as
+ * `app.tenant`, the server cannot distinguish RESET from SET to the default. Only RESET restores
+ * the startup parameter, so the SQL must decide.
  */
 
 import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
@@ -9,7 +9,7 @@ import { tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { AUTHORIZATION, isAboutRole, ROLE } from "./session_settings.ts";
 
 export class Assignments {
-  /** The text of the last assignment by the setting's name. Undefined stands for a computed name. */
+  /** The last assignment of each setting. The key undefined stands for a computed name. */
   readonly #texts = new Map<string | undefined, string>();
 
   note(changes: readonly SettingChange[], sql: string): void {
@@ -22,16 +22,19 @@ export class Assignments {
     }
   }
 
-  /** Whether the text may have given this setting a value. */
+  /** Whether the SQL may have assigned this setting. */
   has(name: string): boolean {
     return this.#texts.has(name) || this.#texts.has(undefined);
   }
 
-  /** Whether the text has chosen this value. A role must be named, so that a doubt never gives the client more rights. */
+  /**
+   * Whether the SQL explicitly set this value. A role must appear literally, so ambiguity never
+   * escalates privileges.
+   */
   hasChosen(name: string, value: string): boolean {
     if (name !== ROLE) return this.has(name);
     const sql = this.#texts.get(name) ?? "";
-    // SET SESSION AUTHORIZATION ends the role.
+    // SET SESSION AUTHORIZATION resets the role.
     if (value === "none" && sql === this.#texts.get(AUTHORIZATION)) return true;
     return tokensOf(sql).some(({ from, to }) => bare(sql.slice(from, to)) === bare(value));
   }

@@ -1,7 +1,7 @@
 /**
- * The shared server connections that one client is using: a lease for each node. This module holds them for
- * the client's statements, and decides when the client needs one no longer (lease_release.ts). What the
- * client has left on them is known to `ClientRemains`.
+ * A client's leases in transaction pooling, one per node. Acquires connections for statements and
+ * decides when to release them (lease_release.ts). `SessionStateTracker` tracks their session
+ * state.
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -39,24 +39,24 @@ import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
 
-/** The client to whom the leases belong. */
+/** The client that owns the leases. */
 export interface LeaseHost {
   readonly log: Log;
-  /** It also catches exceptions after events of servers and other clients, which end only this client. */
+  /** Also contains exceptions from server and pool events, so they fail only this client. */
   readonly session: Session;
-  /** Undefined when it is over. */
+  /** Undefined after the session has ended. */
   readonly activeSession: Session | undefined;
   readonly awaitsDrain?: boolean;
-  /** A statement cannot get a connection, although the server works. */
+  /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
-  /** There is a connection to this node. */
+  /** Adds a node's connection to the session. */
   joined(backend: LentBackend): void;
   terminate(error: PgpoolError): void;
 }
 
 export type SharedMode = "transaction" | "statement";
 
-/** What the log-in of a client has found that shares connections. */
+/** The result of a login in transaction pooling. */
 export type SharedAccess = {
   readonly mode: SharedMode;
   readonly pools: UserPools;
@@ -75,7 +75,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   #told: Reported;
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
-  /** Undefined until the client may have left something, which most clients never do. */
+  /** Created lazily, since most clients have no session state. */
   remains: ClientRemains | undefined;
   #rebalancing: Rebalancing | undefined;
 
@@ -89,7 +89,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     this.statements = new ClientStatements(pools.statements, this);
   }
 
-  /** The connections with which the session begins. None of them is in use yet. */
+  /** Creates the session's leases without acquiring connections. */
   openAll(request: StartupRequest, { state, clock }: PoolingEngine): BackendSet {
     const needed = primaryOrMain(state);
     const backends: Backend[] = [];
@@ -107,11 +107,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     });
   }
 
-  /** The client has left. Must be called before its connections are closed. */
+  /** Must be called on disconnect, before the connections are closed. */
   end(): void {
     this.pools.clientCount--;
     const { hasSaidGoodbye, links, stream } = this.host.session;
-    if (hasSaidGoodbye) return; // PostgreSQL completes a statement in front of a Terminate
+    if (hasSaidGoodbye) return; // PostgreSQL completes statements sent before Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }
@@ -128,7 +128,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.#leases[node]?.server;
   }
 
-  /** The connection to this node; undefined while it runs a query of pgpool's own, as another client may get it after that. */
+  /** Undefined during an internal query, after which another client may acquire the connection. */
   backendAtWork(node: NodeId): Backend | undefined {
     const lease = this.#leases[node];
     return lease?.isBusy === false ? lease.server?.backend : undefined;
@@ -191,7 +191,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     this.heard();
   }
 
-  /** Returns the node's connection, which the session uses like one of its own. */
+  /** Returns a lease that the session uses like a dedicated connection. */
   open(node: NodeId): LentBackend {
     const lease = new Lease(node, this.pools.pool(node), this);
     this.#leases[node] = lease;
@@ -199,19 +199,19 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return new LentBackend(lease, greeting, demand, this);
   }
 
-  /** The same, after the server has answered. For a busy pool the statement itself waits, up to query_wait_timeout. */
+  /**
+   * Like `open`, but first verifies that the server responds. If the pool is exhausted the
+   * statement waits instead, up to query_wait_timeout.
+   */
   async reach(node: NodeId, signal: AbortSignal): Promise<LentBackend> {
     const pool = this.pools.pool(node);
     if (!pool.isExhausted) pool.give(await this.pools.lease(node, this.settings, signal));
     return this.open(node);
   }
 
-  // ---------------------------------------------------------------- needing connections
+  // ---------------------------------------------------------------- acquire
 
-  /**
-   * `links` ascend. All clients wait for one connection after the other in this order, so that two of them
-   * never wait for each other.
-   */
+  /** `links` must be ascending. All clients acquire in this order to avoid deadlocks. */
   hold(links: readonly NodeLink[]): boolean {
     this.#wanted = links;
     for (const lease of this.#leases) {
@@ -231,7 +231,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   willReadLastNumber(): "wait" | undefined {
     const { id, inSegment, status, queue } = this.host.session.primaryLink;
     const lease = this.#leases[id];
-    // The numbers are discarded when a client gets a connection, so it gives this one back first.
+    // Sequence state is discarded on acquire, so release the connection first.
     if (lease?.hasOthersNumbers === true && status === IDLE && !inSegment && !this.keeps(id)) {
       if (queue.size > 0) return "wait";
       this.examineNow();
@@ -245,7 +245,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   get isAsAtLogin(): boolean {
-    if (this.needsOwnPlans) return false; // plans may have the values of earlier settings
+    if (this.needsOwnPlans) return false; // cached plans may embed earlier setting values
     if (this.settings.key !== this.#login.settings.key || this.learning !== undefined) return false;
     return this.#leases.every(
       (lease) => lease?.server === undefined && lease?.waitsFor === undefined,
@@ -257,9 +257,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   /**
-   * Whether the client has no connection to this node, and can have one. A transaction need not begin there
-   * before a statement goes there. In statement mode it must not begin at all, which the server's answer shows.
-   * If nobody has a connection to the primary, that may be down. Then BEGIN waits for it, or for the next one.
+   * Whether BEGIN can be deferred on this node: the lease is open but has no connection. False in
+   * statement mode, which detects transaction blocks from the response. Also false for a primary
+   * without any connection: it may be down, so BEGIN waits for it or its successor.
    */
   isWithout(node: NodeId): boolean {
     const lease = this.#leases[node];
@@ -270,7 +270,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   /** The nodes that the last statement goes to, or waits for. */
   #wanted: readonly NodeLink[] = [];
 
-  /** The waiting statement was cancelled, so the client needs none of the connections for it. */
+  /** Releases the connections of a cancelled statement. */
   giveUp(): void {
     for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.leave();
     this.heard();
@@ -281,7 +281,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.awaits !== undefined;
   }
 
-  /** Whether pgpool is applying or asking for the client's settings, for which a statement may wait too. */
+  /**
+   * Whether an internal query is applying or inspecting settings, which can also delay a statement.
+   */
   get hasOwnWork(): boolean {
     return this.#leases.some((lease) => lease?.isBusy);
   }
@@ -316,7 +318,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
         this.tellDifferences(session, server);
       if (server !== undefined && session.relayed?.sendWaiting(lease) === true) return;
       session.nodesChanged();
-      this.#heard(); // the statement may go elsewhere by now
+      this.#heard(); // the route may have changed
     } catch (error) {
       session.fail(error);
     }
@@ -329,7 +331,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   #refused(lease: Lease, error: Error): void {
     const { session } = this.host;
     const isLogin = this.pools.pool(lease.node).refusal?.error === error;
-    // A standby may also refuse one of the client's settings, as it does not have a new role yet.
+    // A lagging standby may also reject a setting, such as a new role.
     const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
     const isThere = error instanceof WaitedTooLong || isDenied(error);
@@ -339,7 +341,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     else if (isThere || lackOf(error) !== undefined) this.host.failed(error as PgpoolError);
     else {
       lease.close(error);
-      this.host.activeSession?.nodesChanged(); // its statement may go elsewhere, or waits for another server
+      this.host.activeSession?.nodesChanged(); // reroute the statement, or wait for another server
     }
   }
 
@@ -353,7 +355,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     for (const frame of changedParameters(before.frames, reported.frames)) session.aside(frame);
   }
 
-  // ---------------------------------------------------------------- what is left
+  // ---------------------------------------------------------------- session state
 
   /** A statement is about to be sent to a node. */
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
@@ -366,7 +368,10 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     remains?.note(node, label, sql, facts, leaving);
   }
 
-  /** Follows named changes from now on. Undefined without a ready connection, within an answer, or while the server skips messages. */
+  /**
+   * Starts tracking named changes. Undefined without a ready connection, mid-response, or while the
+   * server skips to Sync.
+   */
   followChanges(node: NodeId): NamedChanges | undefined {
     const [lease, link] = [this.#leases[node], this.host.activeSession?.linkTo(node)];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
@@ -394,7 +399,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.remains?.keeps(node) === true;
   }
 
-  /** The reason why the client keeps its connections, for SHOW and the log. */
+  /** For SHOW and the log. */
   get bond(): string | undefined {
     return this.remains?.bond;
   }
@@ -413,7 +418,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.#leases.flatMap((lease) => (lease?.server === undefined ? [] : [lease.node]));
   }
 
-  /** Called once a second. `live` are the nodes in use. */
+  /** Called once a second. */
   tick(live: readonly NodeId[]): void {
     const { activeSession: session } = this.host;
     if (session === undefined) return;
@@ -426,11 +431,14 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     else this.heard();
   }
 
-  /** The clients that have all connections to a standby may wait for this client's locks on the primary, which no server sees. */
+  /**
+   * Breaks a deadlock that no server can detect: the holders of all standby connections may be
+   * waiting for this client's locks on the primary.
+   */
   #leaveStalledStandby(session: Session): void {
     const { primaryLink, links, router } = session;
     const link = links.find((each) => each !== undefined && each.id === this.#awaited?.node);
-    // Outside of a transaction block writes are not noted, and their locks last until the Sync.
+    // Outside a transaction block writes are not tracked, and their locks last until Sync.
     const { hasBegun, wroteData } = router.transaction;
     const mayHaveLocks =
       this.keeps(primaryLink.id) || (hasBegun ? wroteData : primaryLink.inSegment);
@@ -442,7 +450,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     );
   }
 
-  /** The cluster has other nodes or weights, or this client lacks a node. Must not be called in raw mode. */
+  /** Called when nodes or weights change, or the client is missing a node. Not for raw mode. */
   rebalance(cause: "cluster" | "client"): void {
     this.#rebalancing ??= new Rebalancing(this, this.pools);
     this.#rebalancing.want(cause);
@@ -452,7 +460,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     this.host.joined(this.open(node));
   }
 
-  // ---------------------------------------------------------------- giving back
+  // ---------------------------------------------------------------- release
 
   heard(from?: Lease): void {
     try {
@@ -467,7 +475,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     }
   }
 
-  /** The session need not hear of the return of a connection that has only answered relayed requests. */
+  /** A connection used only by the fast path can be released without notifying the session. */
   #giveBackRelayed(lease: Lease): void {
     const { server } = lease;
     const isUnchanged = server !== undefined && !server.hasNames && !server.mayHaveOthers;
@@ -503,15 +511,15 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   /**
-   * Whether the client may have set something on the primary, which can be asked only when its transaction or
-   * segment has ended. Until then other connections cannot be given the client's settings, so it keeps those on
-   * which the same was set.
+   * Whether the primary may have setting changes, which can be inspected only after its transaction
+   * or segment. Until then they cannot be replayed, so other connections with the same changes are
+   * not released.
    */
   #isSettingOn(primary: NodeLink): boolean {
     return this.remains?.isToExamineWithOthers(primary.id) === true && !primary.isAtRest;
   }
 
-  /** Whether the statement that waits for another connection has this one already, and in its turn. */
+  /** Whether the waiting statement has already acquired this lease, in node order. */
   #isNext(lease: Lease, awaited: Lease): boolean {
     return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
   }

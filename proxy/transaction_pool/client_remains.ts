@@ -1,7 +1,7 @@
 /**
- * What one client has left on the connections that it shares. Its statements show on which nodes there may be
- * something. Unless they name all of it, the server then tells the settings, which follow the client, and whether
- * something ties the client to its connection.
+ * Tracks a client's session state in transaction pooling. Statement analysis marks the nodes that
+ * may have state. Unless the SQL names every change, the server is then inspected for settings,
+ * which follow the client, and for objects that pin the connection.
  */
 
 import type { PgpoolError } from "../../core/base/errors.ts";
@@ -28,7 +28,7 @@ import { ISOLATION, ownNamesOf, type SessionSettings, settingsLike } from "./ses
 import type { UserPools } from "./user_pools.ts";
 
 interface Client {
-  /** Each of the client's connections is given these. */
+  /** Applied to each connection that the client acquires. */
   settings: SessionSettings;
   learning: Promise<void> | undefined;
   followChanges(node: NodeId): NamedChanges | undefined;
@@ -39,49 +39,47 @@ interface Surroundings {
   readonly client: Client;
   readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
   readonly pools: Pick<UserPools, "hiddenCode" | "user">;
-  /** The settings in the client's start-up packet. */
+  /** The settings in the startup packet. */
   readonly startup: SessionSettings;
 }
 
-/** What the client has on its connection to one node. */
 class OnNode {
-  /** The client may have changed the server's session since the last check. */
+  /** Session state may have changed since the last inspection. */
   toExamine = false;
   /** Some of these changes are not among the connection's `NamedChanges`. */
   hasUnnamed = false;
-  /** The connection may have settings of the application's own whose names pgpool does not know. */
+  /** The connection may have custom settings with unknown names. */
   needsResetAll = false;
-  /** The node has run a statement for this which the primary may not have run. */
+  /** The state comes from a statement that the primary may not have run. */
   ranAlone = false;
-  /** The client's own text shows that it may have set something. */
+  /** The client's SQL itself may have changed a setting. */
   setByText = false;
-  /** What that text has set since the last check. */
+  /** Assignments since the last inspection. */
   assignments: Assignments | undefined;
-  /** Whether a statement of the transaction `unsettles`, and whether one of those `changesMeaning`. */
+  /**
+   * Whether a statement in this transaction `preventsParseSharing`, and whether it also
+   * `affectsParsing`.
+   */
   isUnsettled = false;
   hasOtherMeaning = false;
-  /** The reason why the client keeps the connection. */
   bond: string | undefined;
-  /** A reason that lasts until the client disconnects. */
+  /** A pin reason that lasts until disconnect. */
   lasting: string | undefined;
 }
 
 export class ClientRemains {
   /**
-   * Whether any connection must be examined, is kept, or is unsettled. It is a field, as each query reads it.
-   * While it is false, the questions about a node load no other object.
+   * Whether any node needs inspection, is pinned or cannot share parses. Cached because every query
+   * reads it; while false, no per-node state is loaded.
    */
   isNoted = false;
   readonly #with: Surroundings;
-  /** Those with a bond are in the order in which they got it. */
+  /** Pinned nodes are in pin order. */
   readonly #nodes = new Map<NodeId, OnNode>();
   #ownSettings: Set<string> | undefined;
-  /**
-   * A statement that was prepared with Parse may leave something in the session when SQL's EXECUTE
-   * runs it.
-   */
+  /** A statement prepared by Parse may change session state when SQL EXECUTE runs it. */
   #preparedLeaves = false;
-  /** A statement that was prepared with SQL's PREPARE may do so when a Bind message executes it. */
+  /** Likewise for one prepared by SQL PREPARE and run by Bind. */
   #preparedBySqlLeaves = false;
 
   constructor(surroundings: Surroundings) {
@@ -107,44 +105,43 @@ export class ClientRemains {
       this.isNoted ||= toExamine || isUnsettled || bond !== undefined;
   }
 
-  // ---------------------------------------------------------------- questions
+  // ---------------------------------------------------------------- accessors
 
   isToExamine(node: NodeId): boolean {
     return this.#noted(node)?.toExamine === true;
   }
 
-  /** Whether this node must be examined, and another one too. */
+  /** Whether this node and at least one other need inspection. */
   isToExamineWithOthers(node: NodeId): boolean {
     if (!this.isToExamine(node)) return false;
     for (const [id, { toExamine }] of this.#nodes) if (toExamine && id !== node) return true;
     return false;
   }
 
-  /** Whether the client's known settings may lack one on this node that changes what a text means. */
+  /** Whether this node may have an untracked setting that affects parsing. */
   mayMeanOtherwise(node: NodeId): boolean {
     const noted = this.#noted(node);
     if (noted === undefined) return false;
     return noted.hasOtherMeaning || (noted.toExamine && (noted.hasUnnamed || noted.isUnsettled));
   }
 
-  /** Whether the client keeps its connection to this node. */
   keeps(node: NodeId): boolean {
     return this.#noted(node)?.bond !== undefined;
   }
 
-  /** Whether a text that is parsed there now has the same meaning for other clients. */
+  /** Whether a statement parsed now is valid for other clients. */
   isSettled(node: NodeId): boolean {
     return this.#noted(node)?.isUnsettled !== true && !this.keeps(node);
   }
 
-  /** The first reason why the client keeps a connection. */
+  /** The oldest pin reason. */
   get bond(): string | undefined {
     if (!this.isNoted) return undefined;
     for (const { bond } of this.#nodes.values()) if (bond !== undefined) return bond;
     return undefined;
   }
 
-  // ---------------------------------------------------------------- what statements show
+  // ---------------------------------------------------------------- statement tracking
 
   /** A statement is about to be sent to a node. */
   note(
@@ -183,7 +180,7 @@ export class ClientRemains {
     noted.hasOtherMeaning ||= changesMeaning(facts);
   }
 
-  /** Returns false when the changes cannot be followed on this connection. */
+  /** Returns false if the changes cannot be tracked on this connection. */
   #noteNamed(node: NodeId, facts: StatementFacts, mayUnlock: boolean): boolean {
     const { client } = this.#with;
     const changes = client.followChanges(node);
@@ -227,7 +224,7 @@ export class ClientRemains {
     return true;
   }
 
-  /** Nothing runs on this node any more, and no transaction is open. Returns whether it must be examined now. */
+  /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
   cameToRest(node: NodeId): boolean {
     const noted = this.#noted(node);
     if (noted === undefined) return false;
@@ -237,12 +234,12 @@ export class ClientRemains {
     return toExamine;
   }
 
-  // ---------------------------------------------------------------- what the server tells
+  // ---------------------------------------------------------------- inspection
 
   /**
-   * Finds what the client has left. Until it is known, the client gets no other connection. When the
-   * server cannot tell, a client that may have set something must not go on with other settings. If only its
-   * present role may not ask, it keeps the connection to the primary.
+   * Reads the session state; the client can use no other connection meanwhile. On failure, a client
+   * that may have changed settings is terminated. If only its current role lacks the privilege, it
+   * is pinned to the primary instead.
    */
   examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#with;
@@ -252,7 +249,8 @@ export class ClientRemains {
     noted.assignments = undefined;
     const changes = hasUnnamed ? undefined : server.changes;
     server.changes = undefined;
-    // What all nodes have run counts as on the primary, where the transaction may have failed to commit.
+    // For statements sent to all nodes the primary is authoritative, since its commit may have
+    // failed.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setByText || server.mayHaveOthers;
     const examine = async () => {
@@ -285,7 +283,7 @@ export class ClientRemains {
     return { settings: after.settings, bond: bond ?? (after.hasLocks ? ONLY_LOCKS : undefined) };
   }
 
-  /** The server also tells what has changed in the database's functions. Only the primary is sure to have the newest views. */
+  /** Also refreshes the function cache. Only the primary is sure to have the latest views. */
   async #ask(
     node: NodeId,
     server: ServerConnection,
@@ -315,7 +313,7 @@ export class ClientRemains {
     return known.settings.every((name) => settings.includes(name)) ? remains : ask(false, false);
   }
 
-  /** `lent`: the settings of the connection when the client got it. */
+  /** `initial`: the connection's settings when it was acquired. */
   #learn(found: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
     const now = found.values;
     const { client, startup } = this.#with;
@@ -328,7 +326,7 @@ export class ClientRemains {
       if (value === undefined) values.delete(name);
       else values.set(name, value);
     }
-    // Settings that the client has reset have the values from its start-up packet.
+    // Reset settings revert to their startup packet values.
     for (const [name, value] of startup.values) {
       if (!values.has(name)) values.set(name, value);
     }
@@ -339,7 +337,7 @@ export class ClientRemains {
     const noted = this.#on(node);
     const bond = noted.lasting ?? found;
     if (bond === noted.bond) return;
-    if (noted.bond === undefined) this.#nodes.delete(node); // the node becomes the last one
+    if (noted.bond === undefined) this.#nodes.delete(node); // move it to the end
     this.#nodes.set(node, noted);
     noted.bond = bond;
     this.#updateNoted();

@@ -1,4 +1,4 @@
-/** The prepared statements of one client, on connections that it shares with others. */
+/** A client's prepared statements in transaction pooling. */
 import type { NodeId } from "../../core/base/state.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import type { Columns } from "../session/statements/columns.ts";
@@ -10,13 +10,12 @@ import type {
 import type { ServerConnection } from "./server_connection.ts";
 import { meaningOf, type SessionSettings } from "./session_settings.ts";
 
-/** The functions of the client that its statements need. */
 export interface StatementUser {
   readonly settings: SessionSettings;
   serverOf(node: NodeId): ServerConnection | undefined;
-  /** Whether the client may have changed settings there that decide what a text means, since the last check. */
+  /** Whether settings that affect parsing may have changed since the last inspection. */
   mayMeanOtherwise(node: NodeId): boolean;
-  /** Whether a text that is parsed there now has the same meaning for other clients. */
+  /** Whether a statement parsed now is valid for other clients. */
   isSettled(node: NodeId): boolean;
 }
 
@@ -56,7 +55,7 @@ export class ClientStatements implements StatementSharing {
     this.#user.serverOf(id)?.statements.doubt(statement);
   }
 
-  /** Whether the text has the same meaning with the client's present settings as for other clients. */
+  /** Whether the client's current settings match those of the shared statement. */
   #isMeant(node: NodeId, { settings }: SharedStatement): boolean {
     return !this.#user.mayMeanOtherwise(node) && settings === meaningOf(this.#user.settings);
   }

@@ -1,21 +1,20 @@
 /**
- * max_db_connections and max_user_connections: caps on the connections of several pools together.
+ * Enforces max_db_connections and max_user_connections across pools.
  *
- * A connection belongs to one user and database, so it passes to another pool only by being closed, which makes
- * room for a new one. That is too dear for each statement. So clients under one cap are served in the order of their
- * arrival, give or take a turn: a pool keeps a connection until a client of another pool has waited for a turn
- * longer than its own next client.
+ * Moving capacity between pools means closing one connection and opening another, which is too
+ * expensive per statement. So service is approximately FIFO: a pool keeps a connection until
+ * another pool's client has waited one time slice longer than its own next client.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { PoolCaps, ServerPool } from "./server_pool.ts";
 
-/** A busy connection serves its pool for at least so long, and a client may be overtaken by so much. */
+/** The minimum lifetime of a busy connection, and the maximum deviation from FIFO order. */
 const TURN_MS = 100;
 /** A connection that is idle for less may be between two statements of a client. */
 const PAUSE_MS = 10;
-/** When no connection under a cap has been returned for so long, pgpool expects no room there soon. */
+/** A cap with no release for this long counts as stalled. */
 const STALLED_MS = 1000;
 
 type CapName = "max_db_connections" | "max_user_connections";
@@ -30,7 +29,7 @@ export class ConnectionCaps implements PoolCaps {
   readonly #engine: CapsEngine;
   readonly #caps = new Map<string, Cap>();
   readonly #capsOfPool = new Map<ServerPool, readonly Cap[]>();
-  /** The pools that want another connection, for which a cap has no room. */
+  /** Pools that need a connection but are at a cap. */
   readonly #blocked = new Set<ServerPool>();
   /** Whether a reload has lowered a cap below the number of its connections. */
   #isExceeded = false;
@@ -95,7 +94,7 @@ export class ConnectionCaps implements PoolCaps {
     return caps.some((cap) => this.#isOwedToOther(cap, pool) && this.#roomIn(cap) === 0);
   }
 
-  /** Opens connections for the blocked pools that have room by now, first for the client that came first. */
+  /** Opens connections for blocked pools that now have capacity, oldest waiter first. */
   admit(): void {
     if (this.#blocked.size === 0) return;
     const inOrder = [...this.#blocked].sort((a, b) => this.#since(a) - this.#since(b));
@@ -110,7 +109,7 @@ export class ConnectionCaps implements PoolCaps {
     }
   }
 
-  /** No event tells that a connection has been idle for a pause, so blocked pools look again after each. */
+  /** Polls, because no event fires when a connection reaches `MIN_IDLE_MS`. */
   #admitLater(): void {
     if (this.#timer !== undefined || this.#blocked.size === 0) return;
     this.#timer = setTimeout(() => {
@@ -130,7 +129,7 @@ export class ConnectionCaps implements PoolCaps {
       for (let room = this.#roomIn(cap); room < 0; room++) this.#longestIdle(cap)?.closeOneIdle();
       this.#isExceeded ||= this.#roomIn(cap) < 0;
     }
-    // A refused client waits no more, which ends its deadlock for the other pools too.
+    // Rejecting one client may resolve the deadlock for other pools too.
     for (let isAny = true; isAny; )
       isAny = [...this.#deadlocked()].some((pool) => pool.refuseOneHolder());
   }
@@ -146,8 +145,8 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   /**
-   * Whether the next room under this cap is for another pool, whose client has come a turn earlier. That pool may
-   * need room under its other cap too. The room is kept for it meanwhile, unless that cap has stalled.
+   * Whether this cap's next capacity belongs to a pool that has waited a time slice longer. It
+   * stays reserved while that pool waits for its other cap, unless that cap is stalled.
    */
   #isOwedToOther(cap: Cap, pool: ServerPool): boolean {
     const before = this.#since(pool) - TURN_MS;
@@ -161,8 +160,7 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   /**
-   * The pools whose clients wait in vain: all connections under one of their caps are held by clients that wait
-   * in such a pool for another server.
+   * Pools under a cap whose connections are all held by clients waiting in another deadlocked pool.
    */
   #deadlocked(): ReadonlySet<ServerPool> {
     const pools = new Set([...this.#capsOfPool.keys()].filter((pool) => pool.waitingCount > 0));
@@ -191,7 +189,7 @@ export class ConnectionCaps implements PoolCaps {
     return room;
   }
 
-  /** The pool with the connection that has been idle longest, if that is for a pause or more. */
+  /** The pool with the longest-idle connection, if idle for at least `MIN_IDLE_MS`. */
   #longestIdle({ pools }: Cap): ServerPool | undefined {
     let found: ServerPool | undefined;
     let earliest = this.#engine.steadyClock() - PAUSE_MS;

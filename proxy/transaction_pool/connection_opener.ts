@@ -1,4 +1,4 @@
-/** Opens the shared connections of one user in one database. */
+/** Opens transaction pool connections for one user and database. */
 import { isDeepStrictEqual } from "node:util";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
@@ -20,7 +20,7 @@ export interface OpeningEngine extends NodeOpener {
   readonly keptAccess: KeptAccess;
   readonly login: Pick<LoginWorld, "credentialOf" | "serverPasswords">;
   readonly slowStandbys: SlowStandbys;
-  /** Milliseconds of a clock that does not change when the machine's clock is set. */
+  /** Monotonic milliseconds. */
   readonly steadyClock: Clock;
 }
 
@@ -29,14 +29,17 @@ type OpenerWorld = { readonly engine: OpeningEngine; readonly log: Log };
 type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly database: string };
 
 interface AccessChanges {
-  /** The primary has accepted only the entry of pool_passwd. */
+  /** The primary accepted only the pool_passwd entry. */
   doubtAccess(): void;
   roleReplaced(): void;
 }
 
-/** A log-in that never ends would take a place in the pool for good. This is PostgreSQL's default of authentication_timeout. */
+/**
+ * A hung login would occupy pool capacity forever. Matches PostgreSQL's default
+ * authentication_timeout.
+ */
 const LOGIN_WITHIN_MS = 60_000;
-/** The timeout of the connection itself must come first, as only that may cause a failover. */
+/** The connect timeout must fire first, since only it can trigger a failover. */
 const CONNECT_FIRST_MS = 100;
 
 export class ConnectionOpener {
@@ -88,7 +91,7 @@ export class ConnectionOpener {
     throw new BackendUnavailable("the server has closed the new connection");
   }
 
-  /** Uses the secret of an earlier log-in. When the server denies that, pool_passwd may have the new password. */
+  /** Uses an earlier login's secret. If that is rejected, pool_passwd may have the new password. */
   async withSecret(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
     const { engine } = this.#world;
     try {
@@ -103,7 +106,7 @@ export class ConnectionOpener {
     }
   }
 
-  /** A standby that takes longer than connect_timeout is passed over until it answers again. */
+  /** A standby that exceeds connect_timeout is skipped until it responds again. */
   async #openInTime(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
     const { engine } = this.#world;
     const isStandby = node !== primaryOrMain(engine.state);

@@ -1,6 +1,6 @@
 /**
- * Opens the connection of a log-in that no shared connection can serve. The pool may have taken all the room that the
- * server has for its user, so a log-in that is refused for that reason takes the place of a shared connection.
+ * Opens a dedicated connection for a login. The pool may have used up the server's connection
+ * limit, so on too_many_connections the login replaces a pooled connection.
  */
 import { clampDelay } from "../../core/base/timer.ts";
 import { inTimeOr } from "../util/in_time.ts";
@@ -8,22 +8,23 @@ import { isFull } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { ServerPool } from "./server_pool.ts";
 
-/** How long a log-in tries to get such a place, in milliseconds. */
+/** Measured from the start of the login. */
 const PLACE_WITHIN_MS = 5000;
-/** The same for one that has spent that time in waiting for other log-ins. */
+/** For a login that spent that time waiting for other logins. */
 const LATE_PLACE_WITHIN_MS = 200;
-/** How long a server may take to end a connection, in milliseconds. */
 const ENDS_WITHIN_MS = 1000;
 
 type Place = {
   readonly pool: ServerPool;
-  /** When the log-in has begun, as a time of `performance.now()`. */
+  /** Login start, as a `performance.now()` timestamp. */
   readonly beganAt: number;
-  /** Takes a shared connection in turn. Undefined when the log-in must not wait for one. */
+  /** Acquires a pooled connection. Undefined if the login must not wait. */
   readonly lease: (patience: AbortSignal) => Promise<ServerConnection> | undefined;
 };
 
-/** When a shared connection was closed for it, the new one takes its place in the pool, and the caller must give it back. */
+/**
+ * If the new connection replaces a pooled one, it joins the pool and the caller must release it.
+ */
 export async function openInPlace(
   open: () => Promise<ServerConnection>,
   { pool, beganAt, lease }: Place,

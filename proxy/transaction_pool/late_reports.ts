@@ -1,7 +1,8 @@
 /**
- * A server reports changed parameters only in front of a ReadyForQuery, and only those that differ from its last report.
- * Behind `LeadingStatements` it therefore reports pgpool's changes together with the client's. It says nothing of a parameter to
- * which the client has given the last client's value. This class finds what the client would have been told alone.
+ * A server sends ParameterStatus only before ReadyForQuery, and only for net changes. After a
+ * `PipelinedSetup` it mixes pgpool's changes with the client's, and omits a parameter that the
+ * client set to the previous client's value. This class computes what the client would receive on a
+ * dedicated connection.
  */
 import { areEqual } from "../../core/wire/compare.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
@@ -22,15 +23,15 @@ export class LateReports {
     this.#expected = expected;
   }
 
-  /** The server has sent this ParameterStatus. */
+  /** Records a ParameterStatus. */
   note(frame: Uint8Array): void {
     this.#backend.rememberParameter(frame);
     this.#received.push(frame.slice());
   }
 
   /**
-   * The messages for the client, in the server's order. The ReadyForQuery must have come. The connection has the expected
-   * parameters until the session has read these messages, as that compares each with the value before.
+   * The messages for the client, in server order. Call after ReadyForQuery. Restores the expected
+   * parameters, because the session compares each message with the previous value.
    */
   takeUnexpected(): readonly Uint8Array[] {
     const { parameters } = this.#backend;

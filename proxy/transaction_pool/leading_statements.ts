@@ -1,9 +1,10 @@
 /**
- * The statements that make a shared connection fit for its next client, sent in one write with that client's request.
- * The client waits for no round trip, and its session sees none of their answers.
+ * Statements that set up a pooled connection, pipelined with the client's first request to save a
+ * round trip. The session does not see their responses.
  *
- * Nothing of the client runs unless they have succeeded. They form a transaction block in the extended protocol without
- * a Sync, so after an error the server skips all up to the client's first Sync. Messages behind that Sync wait for the answers.
+ * The request runs only if they succeed: they form an extended-protocol transaction block without
+ * Sync, so on error the server skips to the client's first Sync. Later messages are queued until
+ * the result is known.
  */
 import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../core/wire/frame.ts";
@@ -19,22 +20,25 @@ import { concatenated } from "../session/protocol/partial_frame.ts";
 import { fieldOf, int32 } from "../session/protocol/server_frames.ts";
 import type { LateReports } from "./late_reports.ts";
 
-/** pgpool keeps the client's bytes until the statements have succeeded. Beyond this size it stops reading the client. */
+/** Client data is buffered until the setup succeeds. Backpressure applies beyond this size. */
 const KEPT_SIZE_MAX = 64 * 1024;
 
 const run = concatenated(runMessagesOf(""));
 const opening = concatenated([parseOf("", "BEGIN"), run]);
-/** A cancel request may cause an error behind the answer to the COMMIT. So only the CloseComplete shows the success. */
+/**
+ * A cancel request can raise an error after the COMMIT response, so only CloseComplete confirms
+ * success.
+ */
 const closing = concatenated([parseOf("", "COMMIT"), run, closeOf("")]);
 const nothing = new Uint8Array();
 
 type State =
   | "unsent"
   | "sent"
-  /** They have succeeded. The server reports the new parameters in front of its next ReadyForQuery. */
+  /** Succeeded. ParameterStatus messages follow before the next ReadyForQuery. */
   | "committed"
   | "done"
-  /** One has failed, and the server has not answered the Sync yet. */
+  /** Failed; the response to Sync is pending. */
   | "skipping"
   | "failed"
   | "failed in a block";
@@ -44,16 +48,16 @@ export class LeadingStatements {
   readonly #statements: readonly string[];
   readonly #server: Pick<ByteSink, "send">;
   readonly #reports: LateReports;
-  /** The client's bytes that were sent behind the statements, and those that wait. */
+  /** Client data sent after the setup, and data not yet sent. */
   readonly #unconfirmed: Uint8Array[] = [];
   readonly #held: Uint8Array[] = [];
   #room = KEPT_SIZE_MAX;
   #isSynced = false;
-  /** Whether the held bytes were sent, and the connection has room for more. */
+  /** Whether the queue was flushed without backpressure. */
   #owesDrain = false;
   /** The beginning of a message that must be read whole. */
   #partial: Uint8Array = nothing;
-  /** The number of bytes that are still to come of a message for the session. */
+  /** Remaining bytes of the message being forwarded. */
   #passing = 0;
 
   constructor(statements: readonly string[], server: Pick<ByteSink, "send">, reports: LateReports) {
@@ -66,7 +70,7 @@ export class LeadingStatements {
     return this.#state;
   }
 
-  /** After a failure: all bytes of the client, of which the server has run nothing. */
+  /** After a failure: all client data, none of which was executed. */
   get skipped(): Uint8Array[] {
     return [...this.#unconfirmed, ...this.#held];
   }
@@ -76,16 +80,16 @@ export class LeadingStatements {
     return this.#state === "sent" || this.#state === "skipping";
   }
 
-  /** Returns true once when the bytes that had to wait are sent, and the session may send more. */
+  /** Returns true once after the queue is flushed and the session may send more. */
   takeDrain(): boolean {
     const owesDrain = this.#owesDrain;
     this.#owesDrain = false;
     return owesDrain;
   }
 
-  // ---------------------------------------------------------------- what the client says
+  // ---------------------------------------------------------------- from the client
 
-  /** Returns false when the session should send nothing more for now. */
+  /** Returns false for backpressure. */
   send(bytes: Uint8Array): boolean {
     if (this.#state === "committed") return this.#server.send(bytes);
     if (this.#isSynced || this.#held.length > 0) return this.#hold(bytes);
@@ -105,7 +109,7 @@ export class LeadingStatements {
     return this.#hold(bytes.subarray(skippable.length));
   }
 
-  /** Keeps and returns the whole messages up to the first Sync, as far as there is room for them. */
+  /** Buffers and returns complete messages through the first Sync, up to the capacity. */
   #takeSkippable(bytes: Uint8Array): Uint8Array {
     const limit = Math.min(bytes.length, this.#room);
     let size = 0;
@@ -125,9 +129,9 @@ export class LeadingStatements {
     return this.#room >= 0;
   }
 
-  // ---------------------------------------------------------------- what the server says
+  // ---------------------------------------------------------------- from the server
 
-  /** Returns the bytes for the session. They are in one piece, so that it recognizes a usual answer. */
+  /** Returns the session's bytes as one buffer, so that it can match a success response. */
   read(chunk: Uint8Array): Uint8Array {
     const bytes = this.#partial.length === 0 ? chunk : concatenated([this.#partial, chunk]);
     const passed: Uint8Array[] = [];
@@ -149,7 +153,7 @@ export class LeadingStatements {
     return passed.length > 1 ? concatenated(passed) : (passed[0] ?? nothing);
   }
 
-  /** Whether neither `send` nor `read` may be called any more. */
+  /** If true, `send` and `read` must not be called. */
   get isOver(): boolean {
     const state = this.#state;
     return state === "done" || state === "failed" || state === "failed in a block";
@@ -160,7 +164,10 @@ export class LeadingStatements {
     return this.#state === "committed" || this.#state === "unsent";
   }
 
-  /** Returns whether the session gets this message too. Those that it must get first are added to `passed`. */
+  /**
+   * Returns whether to forward this message too. Messages that must precede it are added to
+   * `passed`.
+   */
   #readOwn(bytes: Uint8Array, at: number, end: number, passed: Uint8Array[]): boolean {
     switch (bytes[at]) {
       case BACKEND.CloseComplete:
@@ -171,7 +178,7 @@ export class LeadingStatements {
         this.#reports.note(bytes.subarray(at, end));
         return false;
       case BACKEND.ErrorResponse:
-        if (fieldOf(bytes.subarray(at, end), "V") !== "ERROR") return true; // the connection ends
+        if (fieldOf(bytes.subarray(at, end), "V") !== "ERROR") return true; // fatal error
         this.#state = "skipping";
         if (!this.#isSynced) this.#server.send(syncMessage);
         this.#isSynced = true;
@@ -191,8 +198,8 @@ export class LeadingStatements {
 }
 
 /**
- * The client's bytes for a server that skips until a Sync, so that it leaves out their first request and no more.
- * Undefined when only a part of a first Query has come, during which PostgreSQL ignores a cancel request.
+ * Rewrites client data so that a server skipping to Sync drops exactly the first request. Undefined
+ * if the first Query is incomplete, when PostgreSQL would ignore a cancel request.
  */
 export function withFirstRequestEnded(pieces: readonly Uint8Array[]): Uint8Array[] | undefined {
   const bytes = concatenated(pieces);
@@ -201,7 +208,7 @@ export function withFirstRequestEnded(pieces: readonly Uint8Array[]): Uint8Array
   return end > bytes.length ? undefined : [concatenated([syncMessage, bytes.subarray(end)])];
 }
 
-/** Where the message at this position ends; infinite when its length has not come yet. */
+/** The end offset of the message; Infinity if its header is incomplete. */
 function endOf(bytes: Uint8Array, at: number): number {
   if (at + HEADER_SIZE > bytes.length) return Number.POSITIVE_INFINITY;
   return at + Math.max(HEADER_SIZE, 1 + int32(bytes, at + 1));

@@ -1,7 +1,7 @@
 /**
- * A client's connection to one server, where connections are shared. To the session it seems to
- * exist all the time. In fact a server connection is lent to the client when a statement needs one,
- * and given back when no statement and no transaction is left on it.
+ * A client's virtual connection to one server in transaction pooling. The session sees it as
+ * permanent, but a server connection is acquired on demand and released when no statement or
+ * transaction is active.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -13,24 +13,24 @@ import type { ServerConnection } from "./server_connection.ts";
 import type { Lessee, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
 
-/** The client to whom the leases belong. */
 export interface Tenant {
   readonly settings: SessionSettings;
-  /** Resolves when a server has told what the client has set; undefined when none is being asked. */
+  /** The running query for the client's session settings, if any. */
   readonly learning: Promise<void> | undefined;
   readonly awaits: ServerPool | undefined;
   readonly awaitsDrain?: boolean;
-  /** Whether the client has sent a Terminate. */
   readonly hasSaidGoodbye: boolean;
-  /** Whether the client must not run the plans that a connection has made for another one. */
+  /** Whether the client must not reuse plans cached for another client. */
   readonly needsOwnPlans: boolean;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
-  /** Whether the client must be told of these parameters before it uses the connection, which `obtained` does. */
+  /**
+   * Whether `onAcquired` must send these parameters to the client before it uses the connection.
+   */
   lacksReports(lease: Lease, reported: Reported): boolean;
-  /** The client's statement need not wait for this connection any more. */
+  /** The awaited connection is ready. */
   obtained(lease: Lease): void;
-  /** The client's statement cannot have the connection that it waits for. */
+  /** Acquiring the connection failed. */
   refused(lease: Lease, error: Error): void;
   /** The session has processed data from the server. */
   heard(from: Lease): void;
@@ -38,11 +38,11 @@ export interface Tenant {
 
 const nobody = { kind: "unix" } as const;
 const FLUSH = 0x48;
-/** How often any client has got a connection. */
+/** Generates acquire ids. */
 let lendings = 0;
 
 export class Lease implements Conn, Lessee, ConnHandler {
-  /** The connection that the client has now; undefined while it needs none. */
+  /** The currently acquired connection, if any. */
   server: ServerConnection | undefined;
   waitsFor: ServerPool | undefined;
   readonly #pool: ServerPool;
@@ -51,27 +51,30 @@ export class Lease implements Conn, Lessee, ConnHandler {
   position = 0;
   readonly node: NodeId;
   /**
-   * What pgpool itself does with the connection: it applies the client's settings, or it examines what the
-   * client has left and probably gives the connection back then.
+   * `adapting`: applying the client's settings. `examining`: inspecting session state, usually
+   * before release.
    */
   ownWork: "none" | "adapting" | "examining" = "none";
-  /** The statements that go with the client's first request on this connection, until that is answered. */
+  /** Set until the first request on this connection completes. */
   #leading: LeadingStatements | undefined;
-  /** Whether the client has sent a cancel request since these statements were made. `void`: one that hits them has no effect. */
+  /**
+   * Whether the client sent a cancel request since the setup was created. `void`: one that hits the
+   * setup is ignored.
+   */
   #cancel: "none" | "sent" | "void" = "none";
-  /** What the client's last connection has reported when the client got it. */
+  /** The last connection's parameters when it was acquired. */
   #reported: Reported | undefined;
-  /** Data of the client from before it had a connection. */
+  /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
   closed = false;
-  /** When the connection was opened that the client has lost, as a time of `performance.now()`. */
+  /** When the lost connection was opened, as a `performance.now()` timestamp. */
   lostOpenedAt = 0;
-  /** Whether the client calls currval() or lastval() in a later transaction than that which has drawn the number. */
+  /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
   #readsLastNumbers = false;
-  /** Whether the client may have drawn a number on its last connection since another client has had that. */
+  /** Applies to the last connection, since another client last used it. */
   #mayHaveDrawn = false;
-  /** The `lending` of the connection that the client has had last. */
+  /** The `acquireId` of the client's last connection. */
   #lending = 0;
   readonly peer = nobody;
   readonly tls = undefined;
@@ -94,19 +97,20 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.#readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
   }
 
-  /** The next connection counts as one that another client has used. */
+  /** Treats the next connection as used by another client. */
   forgetLending(): void {
     this.#lending = -1;
   }
 
-  /** A statement that may draw a number goes to the connection. */
+  /** Called for a statement that may advance a sequence. */
   noteDrawing(): void {
     if (this.server !== undefined) this.#mayHaveDrawn = true;
   }
 
   /**
-   * The client calls currval() or lastval(). If it has its connection already, it may have drawn the number there, which must
-   * not be discarded. If it has drawn none on its last connection, the numbers there are another client's.
+   * Called for currval() or lastval(). An already acquired connection may hold the client's
+   * sequence state, which must not be discarded. If the client called no nextval() on its last
+   * connection, the state there is another client's.
    */
   willReadLastNumber(): void {
     if (this.server !== undefined || this.#readsLastNumbers) return;
@@ -114,12 +118,15 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (!this.#mayHaveDrawn) this.forgetLending();
   }
 
-  /** Whether the client has a connection that may have other clients' numbers, and its texts show no number of its own. */
+  /**
+   * Whether the connection may hold other clients' sequence state, and this client's SQL created
+   * none.
+   */
   get hasOthersNumbers(): boolean {
     return this.server !== undefined && !this.#readsLastNumbers && !this.#mayHaveDrawn;
   }
 
-  /** The youngest connection that the client may be given at once. */
+  /** The newest connection that the client could acquire now. */
   get youngest(): object {
     return this.#pool.newest ?? this;
   }
@@ -142,9 +149,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.#tenant.holdsOther(this);
   }
 
-  /** Whether the client can send something now. If not, it waits for a connection. */
+  /** Returns whether the connection is ready. If not, the client waits for it. */
   hold(): boolean {
-    if (this.closed) return true; // the session uses another server in its place
+    if (this.closed) return true; // the session falls back to another server
     if (this.server === undefined && this.waitsFor === undefined) this.#ask();
     return this.server !== undefined && !this.isBusy;
   }
@@ -159,7 +166,6 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.#pool.wait(this);
   }
 
-  /** The client no longer waits for this connection. */
   leave(): void {
     if (this.waitsFor === undefined) return;
     this.waitsFor = undefined;
@@ -210,7 +216,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return this.#tenant.lacksReports(this, reported);
   }
 
-  /** The statements that remove what the client must not find of other clients. */
+  /** Statements that clear other clients' state. */
   get #discards(): readonly string[] {
     return [
       ...(this.#readsLastNumbers ? ["DISCARD SEQUENCES"] : []),
@@ -231,7 +237,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.#begin(server);
   }
 
-  /** The client waits until pgpool's `work` on the connection is done. */
+  /** Blocks the client until the internal `work` completes. */
   #beginAfter<T>(server: ServerConnection, work: Promise<T>, onBegun?: (result: T) => void): void {
     this.ownWork = "adapting";
     work.then(
@@ -255,7 +261,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     );
   }
 
-  /** The session has ended during pgpool's work. What it has sent in front of a Terminate must still run. */
+  /** The session ended during internal work. Requests sent before Terminate must still run. */
   #finishAlone(server: ServerConnection): void {
     if (this.hasUnsent && this.#tenant.hasSaidGoodbye) {
       this.#begin(server);
@@ -285,12 +291,12 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (backend.closed) this.#lost(undefined);
   }
 
-  /** The client can use its connection again after pgpool has used it. `unasked`: see `Backend.unasked`. */
+  /** Returns the connection to the client after internal queries. See `Backend.unsolicited`. */
   resumeServer(unasked: readonly Uint8Array[]): void {
     if (this.server !== undefined) this.#begin(this.server, unasked);
   }
 
-  /** Whether the client has no connection, and nothing waits for one. */
+  /** Whether the lease is open and neither holds nor awaits a connection. */
   get isFree(): boolean {
     return !this.closed && this.server === undefined && this.waitsFor === undefined;
   }
@@ -317,12 +323,12 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (this.hasUnsent && !this.closed) this.hold();
   }
 
-  /** Whether no request was answered on a connection that gets the client's settings with the first one. */
+  /** Whether a pipelined setup is still pending. */
   get awaitsFirstAnswer(): boolean {
     return this.#leading !== undefined;
   }
 
-  /** Returns the connection, which the client does not have any more. */
+  /** Detaches and returns the connection. */
   #takeServer(): ServerConnection | undefined {
     const { server } = this;
     this.server = undefined;
@@ -333,7 +339,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     return server;
   }
 
-  // ---------------------------------------------------------------- what the server says
+  // ---------------------------------------------------------------- from the server
 
   onData(chunk: Uint8Array): void {
     if (this.#leading === undefined) this.#pass(chunk);
@@ -358,7 +364,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (answers.length > 0) this.#pass(answers);
   }
 
-  /** The server has skipped the client's messages. They are sent again when it has accepted the settings alone. */
+  /**
+   * The setup failed, so the server skipped the client's messages. Applies the settings separately
+   * and resends them.
+   */
   #repeat({ skipped, state }: LeadingStatements, server: ServerConnection): void {
     this.#unsent = skipped;
     const rollback = state === "failed in a block" ? ["ROLLBACK"] : [];
@@ -370,7 +379,10 @@ export class Lease implements Conn, Lessee, ConnHandler {
     });
   }
 
-  /** A cancel request of the client has hit pgpool's statements, and must end its request. Returns whether the server will skip that. */
+  /**
+   * A cancel request that hit the setup must cancel the client's request. Returns whether the
+   * server will skip it.
+   */
   async #skipIfCancelled(server: ServerConnection): Promise<boolean> {
     const rest = this.#cancel === "sent" ? withFirstRequestEnded(this.#unsent ?? []) : undefined;
     if (rest === undefined) return false;
@@ -384,7 +396,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (this.#cancel === "none" && !this.holdsOther) this.#cancel = "sent";
   }
 
-  /** A text that may have a BEGIN goes to the connection. If it failed, the requests behind it would be committed one by one. */
+  /** A query that may contain BEGIN must not be skipped, or later requests would autocommit. */
   noteBegin(): void {
     this.#cancel = "void";
   }
@@ -412,7 +424,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.close(error);
   }
 
-  /** The server is lost or was never reached. The session is told. */
+  /** Notifies the session that the server is lost or unreachable. */
   close(error: Error | undefined): void {
     if (this.closed) return;
     this.closed = true;
@@ -420,7 +432,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.handler.onClose(error);
   }
 
-  // ---------------------------------------------------------------- as the session sees it
+  // ---------------------------------------------------------------- Conn interface
 
   send(bytes: Uint8Array): boolean {
     if (this.#leading !== undefined) return this.#leading.send(bytes);
@@ -447,7 +459,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
     if (!this.isBusy) this.server?.backend.conn.resume();
   }
 
-  /** The client has vanished while its statement runs here. */
+  /** The client disconnected mid-statement. */
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
@@ -464,9 +476,9 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.handler = deaf;
     this.leave();
     const { server } = this;
-    if (server === undefined || this.isBusy) return; // pgpool returns it when its own query is done
+    if (server === undefined || this.isBusy) return; // released when the internal query completes
     if (this.#leading?.isUnconfirmed === true && this.#tenant.hasSaidGoodbye) {
-      // All in front of a Terminate must run, so the connection stays open until the server has the settings.
+      // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
       this.#pool.dismiss(server);
       this.resume();
       return;

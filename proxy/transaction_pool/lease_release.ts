@@ -1,6 +1,6 @@
 /**
- * Gives a shared connection back to its pool when nothing is under way on it. If the client may have left something
- * there, the connection is examined first. Then it is cleaned, or the client keeps it.
+ * Releases an idle connection to its pool. If it may have session state, it is inspected first,
+ * then cleaned or pinned.
  */
 
 import type { PgpoolError } from "../../core/base/errors.ts";
@@ -45,7 +45,7 @@ export function release(
 ): void {
   const { node, server } = lease;
   if (server === undefined) return;
-  if (link.fatal) server.isOutdated = true; // the server is ending this connection
+  if (link.fatal) server.isOutdated = true; // the server is closing this connection
   if (lease.awaitsFirstAnswer) {
     session.released(link);
     lease.giveBack();
@@ -68,7 +68,6 @@ async function clean(held: Held, mustExamine: boolean): Promise<void> {
   const unasked: Uint8Array[] = [];
   server.backend.unasked = unasked;
   if (mustExamine) session.queried(link);
-  // Whether the session goes on using this connection.
   let isKept = false;
   try {
     if (mustExamine) {
@@ -77,9 +76,9 @@ async function clean(held: Held, mustExamine: boolean): Promise<void> {
       const wasKept = client.keeps(node);
       await remains.examine(node, server, isPrimary);
       if (!wasKept && client.keeps(node)) session.router.noteObjectsFound();
-      // The session may have asked about a statement that only this connection has.
+      // Buffered messages may refer to a statement that only this connection has.
       if (lease.hasUnsent) remains.mustExamine(node);
-      // The client may have reset start-up parameters in a way that its text does not show.
+      // The client may have reset startup parameters in a way that its SQL does not show.
       if (isPrimary && client.keeps(node)) await server.become(client.settings);
     }
     isKept = client.keeps(node) || client.remains?.isToExamine(node) === true;
@@ -89,7 +88,7 @@ async function clean(held: Held, mustExamine: boolean): Promise<void> {
       await server.forgetNames();
     }
   } catch (error) {
-    // The state of the connection is unknown, so no other client may get it.
+    // The connection's state is unknown, so it must not be reused.
     const message = `could not clean a connection to DB node ${node}`;
     const isExpected = client.remains?.bond === UNREADABLE;
     client.host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
@@ -103,8 +102,8 @@ async function clean(held: Held, mustExamine: boolean): Promise<void> {
   // The server may be ending the connection, or be in the middle of a message.
   if (!isKept && unasked.length > 0) server.isOutdated = true;
   if (lease.closed) {
-    // The client has disconnected meanwhile, and other clients cannot use what it has left on the
-    // connection. Or the node was detached, and the client cannot have that elsewhere.
+    // Either the client disconnected and its session state must not leak, or the node was detached
+    // and that state is lost.
     if (isKept) server.isOutdated = true;
     if (client.keeps(node)) client.host.terminate(new SessionStateLost(node));
     lease.giveBack();

@@ -1,4 +1,4 @@
-/** Decides how much a statement may leave in the session of a shared connection. */
+/** Classifies a statement's effect on session state. */
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
 import { isBesideMeaning } from "../../core/sql/analysis/set_values.ts";
@@ -8,12 +8,12 @@ import { mayLeave, mayLeaveOnlyByCalls } from "./remains.ts";
 import type { UserPools } from "./user_pools.ts";
 
 /**
- * `named`: only settings that its text names, and advisory locks. `text`: its text or a function in it may leave
- * anything. `hidden_code`: only code that the text does not show may do so.
+ * `named`: only settings named in the SQL, and advisory locks. `text`: the SQL or its functions may
+ * change anything. `hidden_code`: only implicit code may change state.
  */
 export type Leaving = "nothing" | "named" | "text" | "hidden_code";
 
-/** Must be called once for each sent message, as it also makes `hiddenCode` renew its knowledge. `isKept`: the client keeps its connection. */
+/** Must be called once per message sent, since it also refreshes `implicitCode`. */
 export function leavingOf(
   { hiddenCode, mayReadCode }: Pick<UserPools, "hiddenCode" | "mayReadCode">,
   node: NodeId,
@@ -23,7 +23,7 @@ export function leavingOf(
 ): Leaving {
   const { adds, prepares, redefines, runs } = facts;
   const onlyCalls = mayLeaveOnlyByCalls(facts);
-  // What is prepared may run when its functions have changed.
+  // A prepared statement may run after its functions have changed.
   const runsNow = label !== "Parse" && prepares.length === 0;
   const isKnown =
     runsNow &&
@@ -39,8 +39,8 @@ export function leavingOf(
 }
 
 /**
- * Whether the texts that are parsed later in the transaction must not be kept for other clients. A name such as
- * `app.tenant` counts, as a function that is wrongly declared IMMUTABLE puts its value into their plans.
+ * Whether statements parsed later in the transaction must not be cached for other clients. Custom
+ * settings count, since a function wrongly declared IMMUTABLE embeds their values in plans.
  */
 export function unsettles({ cache, multiStatement, setsHere, statement }: StatementFacts): boolean {
   if (statement.kind === "set" && !multiStatement)
@@ -48,15 +48,18 @@ export function unsettles({ cache, multiStatement, setsHere, statement }: Statem
   return cache.unsettles || setsHere !== "nothing";
 }
 
-/** Whether the statement names a setting with which the texts that other clients have parsed may mean something else. */
+/**
+ * Whether the statement changes a setting that may alter the meaning of statements prepared by
+ * other clients.
+ */
 export const changesMeaning = ({ settingChanges }: StatementFacts): boolean =>
   settingChanges.some(({ name = "" }) => !isBesideMeaning(name) && !isTransactionMode(name));
 
 const drawingNothing: ReadonlySet<string> = new Set(["deallocate", "set", "show"]);
 
 /**
- * Whether the statement may get a number from a sequence. In a read of the catalogs, which DBD::Pg sends in front of
- * its currval(), only nextval() and setval() count.
+ * Whether the statement may advance a sequence. In a catalog read, which DBD::Pg sends before
+ * currval(), only nextval() and setval() count.
  */
 export function mayDrawNumber(facts: StatementFacts): boolean {
   const { calledFunctions, changedTables, multiStatement, readTables, runs, statement } = facts;

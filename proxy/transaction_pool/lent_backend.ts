@@ -1,7 +1,4 @@
-/**
- * The connection as the client's session and the pool see it. It stands for whichever server connection is
- * lent to the client.
- */
+/** A `Backend` that delegates to the server connection currently leased to the client. */
 import { Backend, type BackendWorld, type Greeting } from "../backend/backend.ts";
 import type { Lease } from "./lease.ts";
 import type { Reported } from "./reported.ts";
@@ -23,7 +20,7 @@ export class LentBackend extends Backend {
     this.#client = client;
   }
 
-  /** 0 while nothing is lent. */
+  /** 0 while no connection is acquired. */
   override get processId(): number {
     return this.lease.server?.backend.processId ?? 0;
   }

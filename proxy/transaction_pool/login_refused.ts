@@ -1,4 +1,4 @@
-/** The errors of a server that works, but does not let pgpool open a shared connection. */
+/** Errors from a healthy server that rejects a new pool connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import { BackendTlsFailed } from "../backend/backend_tls.ts";
@@ -10,11 +10,14 @@ const INVALID_PASSWORD = "28P01";
 export const isFull = (error: unknown): boolean =>
   error instanceof BackendRefused && error.code === TOO_MANY_CONNECTIONS;
 
-/** Whether only an administrator can mend the cause: a password, pg_hba.conf, a missing role or database. */
+/**
+ * Whether only an administrator can fix the cause: a password, pg_hba.conf, a missing role or
+ * database.
+ */
 export const isDenied = (error: unknown): error is AuthenticationFailed =>
   error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
 
-/** The error for a client whose session cannot go on, since its primary denies each new connection. */
+/** Terminates a session whose primary rejects all new connections. */
 export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
   if (error instanceof BackendTlsFailed) return error;
   const isServers = error instanceof BackendRefused;
@@ -25,7 +28,7 @@ export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed
   });
 }
 
-/** The error for a client whose settings a connection to the primary refuses, as when its role was dropped. */
+/** The primary rejected the session's settings, as when its role was dropped. */
 export const settingsDenied = (error: BackendRefused): AuthenticationFailed =>
   new AuthenticationFailed("the server no longer accepts a setting of this session", {
     sqlstate: error.code ?? INVALID_AUTHORIZATION,

@@ -1,6 +1,7 @@
 /**
- * An event trigger on `login` may refuse a client, or give it a role and settings. So where a database has one, pgpool opens
- * a connection to the primary for each log-in, and the client takes the trigger's settings along to the shared connections.
+ * A `login` event trigger may reject a client or change its role and settings. If the database has
+ * one, each login opens a connection to the primary, and the resulting settings follow the client
+ * to pooled connections.
  */
 import type { HiddenCode } from "./code/hidden_code.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -8,7 +9,7 @@ import { type SessionSettings, settingsOf } from "./session_settings.ts";
 
 type Pools = { readonly hiddenCode: HiddenCode; readonly user: string };
 
-/** Returns the settings that the trigger has made on this new connection to the primary, and removes them there. */
+/** Returns the trigger's settings from a new primary connection, and resets them there. */
 export async function takeTriggersSettings(
   server: ServerConnection,
   { hiddenCode, user }: Pools,
@@ -17,16 +18,16 @@ export async function takeTriggersSettings(
   const { generation } = known;
   const ask = (functions: boolean) =>
     server.examine({ own: [], suspected: known.settings, hidden: false, functions }, user);
-  // Names such as `app.tenant` are found in the code of the functions, which may have changed a moment ago.
+  // Custom setting names come from function source, which may have just changed.
   await known.learnVersion((await ask(true)).functionsVersion, generation, server);
   hiddenCode.summaries.learn(known, true);
   const { settings, unmovable } = await ask(false);
   await server.discardAll();
-  // The log-in must fail when the client cannot have one of them.
+  // The login must fail if one of them cannot be applied.
   return settingsOf(new Map([...settings.values, ...unmovable]));
 }
 
-/** Undoes what the trigger has left on a connection that was opened for no particular client. Closes it when that fails. */
+/** Clears the trigger's session state on a connection opened for the pool. Closes it on failure. */
 export async function undoTrigger(server: ServerConnection): Promise<void> {
   if (server.openedAs?.hasLoginTrigger !== true) return;
   try {

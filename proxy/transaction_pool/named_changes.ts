@@ -1,7 +1,7 @@
 /**
- * Follows the changes of a shared connection that a client's statements name: SET, RESET, DISCARD, set_config() and
- * advisory locks. It decides which settings the connection has afterwards, and which short question that needs. So the
- * server need not list all its settings, which takes it as long as thirty short queries. In any doubt it decides nothing.
+ * Tracks changes that the SQL names explicitly: SET, RESET, DISCARD, set_config() and advisory
+ * locks. Infers the resulting settings with at most one short query, avoiding a pg_settings scan
+ * that costs about 30. Falls back to a full inspection when uncertain.
  */
 
 import { isPlainText } from "../../core/sql/analysis/set_values.ts";
@@ -20,7 +20,7 @@ import {
   settingsOf,
 } from "./session_settings.ts";
 
-/** The connection when the first change is sent. */
+/** The connection's state before the first change. */
 export type Before = {
   readonly settings: SessionSettings;
   readonly reported: Reported;
@@ -30,22 +30,22 @@ export type Before = {
 
 export type NamedRemains = { readonly settings: SessionSettings; readonly hasLocks: boolean };
 
-/** What is known of the connection, and what the server must still tell. */
+/** The inferred settings, and those that must still be queried. */
 export type Conclusion = {
   readonly known: ReadonlyMap<string, string>;
   readonly asked: readonly (readonly [name: string, change: SettingChange])[];
   readonly asksLocks: boolean;
 };
 
-/** The server does not tell the seed, and the other two are old names of other settings. */
+/** The seed cannot be read, and the other two are obsolete aliases. */
 const oddNames: ReadonlySet<string> = new Set(["seed", "sort_mem", "vacuum_mem"]);
-/** A question has up to two columns for each name, and PostgreSQL allows 1664. */
+/** The query has up to two columns per name, and PostgreSQL allows 1664. */
 const NAMES_MAX = 500;
 /** This setting may hide warnings from the client, and so from pgpool. */
 const MESSAGES = "client_min_messages";
 
 export class NamedChanges {
-  /** It must get all bytes of the server from now on. */
+  /** Must receive all server data from now on. */
   readonly answers = new OutcomeReader();
   /** Whether the client may have advisory locks. No rollback releases them. */
   asksLocks = false;
@@ -58,7 +58,7 @@ export class NamedChanges {
     this.#before = before;
   }
 
-  /** A statement with these changes is sent to be executed. */
+  /** Called when a statement is sent for execution. */
   note(changes: readonly SettingChange[]): void {
     for (const change of changes) {
       const { name, isLocal } = change;
@@ -76,13 +76,13 @@ export class NamedChanges {
 
   #canFollow(name: string, { to, isCall }: SettingChange): boolean {
     if (this.#last.size >= NAMES_MAX) return false;
-    // Whether that role returns with the user depends on the minor version of PostgreSQL.
+    // Whether this restores the default role depends on the PostgreSQL minor version.
     if (name === AUTHORIZATION) return to === "reset" && !this.#before.mayHaveFirstRole;
     if (name === ROLE) return isCall !== true && !this.#before.settings.values.has(AUTHORIZATION);
     return isPlainText(name) && !oddNames.has(name) && !isTransactionMode(name);
   }
 
-  /** All statements are answered, and the server reports these parameters. Undefined when it must list its settings. */
+  /** Call when no responses are pending. Undefined if a full inspection is needed. */
   conclude(reported: Reported): Conclusion | undefined {
     const { outcome } = this.answers;
     if (this.#isInDoubt || outcome === "unknown") return undefined;
@@ -96,7 +96,8 @@ export class NamedChanges {
     for (const [name, change] of lasting) {
       known.delete(name);
       if (change.to === "reset") continue;
-      // A library that is loaded later in the transaction rejects a wrong setting of its own with a mere warning.
+      // A library loaded later in the transaction rejects an invalid custom setting with only a
+      // warning.
       const mayBeRejected = mayHaveWarned && name.includes(".");
       const value = mayBeRejected ? undefined : valueAfter(name, change, reported);
       if (value === undefined) asked.push([name, change]);
@@ -106,14 +107,17 @@ export class NamedChanges {
   }
 }
 
-/** A report has the client's encoding. It does not show whether set_config() has set or reset the parameter. */
+/**
+ * ParameterStatus is in the client encoding, and does not show whether set_config() set or reset
+ * the value.
+ */
 function valueAfter(name: string, change: SettingChange, reported: Reported): string | undefined {
   if (change.isCall) return undefined;
   const value = reportedValue(reported, name);
   return value !== undefined && isPlainText(value) ? value : change.value;
 }
 
-/** set_config() may not have run, so the value of a setting of PostgreSQL is compared with its default. */
+/** set_config() may not have run, so a built-in setting is compared with its default. */
 const needsDefault = (name: string, { isCall }: SettingChange): boolean =>
   isCall === true && !name.includes(".");
 
@@ -129,7 +133,7 @@ export function questionFor({ asked, asksLocks }: Conclusion): string | undefine
   return columns.length === 0 ? undefined : `${PLAINLY}; SELECT ${columns.join(", ")}`;
 }
 
-/** Reads the row of `questionFor`. Undefined when the server must list its settings. */
+/** Parses the row of `namedStateSql`. Undefined if a full inspection is needed. */
 export function namedRemainsIn(
   { known, asked, asksLocks }: Conclusion,
   row: readonly (string | undefined)[],

@@ -1,6 +1,6 @@
 /**
- * Reads a server's answers on their way to the session, and finds whether their statements were committed or rolled back.
- * It reads only the beginning of each message.
+ * Scans responses to determine whether their statements committed or rolled back. Reads only a
+ * prefix of each message.
  */
 import { BACKEND } from "../../core/wire/codes.ts";
 import { IDLE } from "../session/protocol/due_response.ts";
@@ -23,12 +23,12 @@ export class OutcomeReader {
   #outcome: Outcome = "committed";
   #mayHaveCommitted = false;
   #isIdle = false;
-  /** The beginning of the present message. */
+  /** The start of the current message. */
   readonly #kept = new Uint8Array(KEPT_SIZE);
-  /** How many of its bytes have come. */
+  /** Bytes received of the current message. */
   #received = 0;
 
-  /** It is unknown until the server has said that no transaction is open. */
+  /** Unknown until ReadyForQuery reports idle. */
   get outcome(): Outcome {
     return this.#isIdle && this.#received === 0 ? this.#outcome : "unknown";
   }

@@ -1,4 +1,4 @@
-/** Counts the log-ins that have a connection beyond the limits of their pool, and lets further ones wait. */
+/** Limits concurrent logins that use a connection outside the pool's limits. */
 export class OwnLogins {
   readonly #countMax: () => number;
   #count = 0;
@@ -16,7 +16,7 @@ export class OwnLogins {
     return this.#count >= this.#countMax();
   }
 
-  /** Resolves when one of them has ended. Another log-in may take its place first. */
+  /** Another login may get in first, so callers must check again. */
   async untilOneEnds(signal: AbortSignal): Promise<void> {
     await new Promise<void>((resolve) => this.#waiting.push(resolve));
     signal.throwIfAborted();

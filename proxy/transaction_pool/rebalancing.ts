@@ -1,6 +1,7 @@
 /**
- * Lets a client that shares connections use a node that has returned or is new, and follow changed weights. Such clients
- * stay for weeks, so after a restart of each standby all of them would otherwise read on the primary.
+ * Moves transaction pooling clients to new or recovered nodes, and applies weight changes. Clients
+ * stay connected for weeks, so a rolling restart of the standbys would otherwise leave all reads on
+ * the primary.
  */
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { nodeOfLot } from "../routing/balance.ts";
@@ -9,18 +10,20 @@ import type { Session } from "../session/session.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface RebalancedClient {
-  /** Why the client keeps its connections, if it does. */
   readonly bond: string | undefined;
   join(node: NodeId): void;
 }
 
-/** The pause after a move doubles up to these seconds, as the client may lose the node again for a reason of its own. */
+/**
+ * Cap on the exponential backoff in seconds. The client may lose the node again for a
+ * client-specific reason.
+ */
 const PAUSE_MAX = 300;
 
 const ownNode = ({ session, cluster, rules }: SessionRouter) =>
   nodeOfLot(session, cluster, rules, session.lot);
 
-/** Whether the session lacks one of these nodes, or a lag may have sent its reads to another one. */
+/** Whether the session is missing a live node, or replication lag may have moved its reads. */
 export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean {
   for (const id of live) if (session.lacks(id)) return true;
   const { router } = session;
@@ -34,7 +37,7 @@ export class Rebalancing {
   #state: "balanced" | "wanted" | "due" = "balanced";
   readonly #client: RebalancedClient;
   readonly #pools: Pick<UserPools, "pool">;
-  /** The length of the last pause, and the time since it has begun, in seconds. */
+  /** The current backoff and the time since the last move, in seconds. */
   #pause = 0;
   #sinceMove = 0;
 
@@ -63,7 +66,8 @@ export class Rebalancing {
     if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
     const { router, links } = session;
     this.#state = "wanted";
-    // A node may be about to take the writes. The session moves there by itself, when it knows what it would lose.
+    // A node may be about to become primary. The session switches by itself once it knows what
+    // state it would lose.
     if (router.cluster.ongoing === "failback") return;
     for (const { id } of router.cluster.nodes.filter(isLive))
       if (session.lacks(id) && id !== router.primary) this.#client.join(id);

@@ -1,7 +1,7 @@
 /**
- * Finds what a client has left in the session of a shared server connection. The statements show whether
- * there may be anything, and then the server is asked: for settings, which follow the client to its next
- * connection, and for objects of this server process, which cannot be moved.
+ * Detects session state on a pooled connection. Statement analysis shows whether there may be any.
+ * The server is then queried for settings, which follow the client, and for backend-local objects,
+ * which pin the connection.
  */
 
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -29,14 +29,14 @@ import {
   settingsOf,
 } from "./session_settings.ts";
 
-/** The answer of the server. */
+/** The result of an inspection. */
 export type Remains = {
   readonly settings: SessionSettings;
-  /** Those of them that not every role may set. */
+  /** Settings that require privileges. */
   readonly privileged: readonly string[];
-  /** Further settings, which code has made with rights that the client lacks. No other connection can be given them. */
+  /** Settings changed by code with privileges that the client lacks, so they cannot be replayed. */
   readonly unmovable: ReadonlyMap<string, string>;
-  /** Why the client must keep this connection, in a word; undefined when it need not. */
+  /** Undefined if the connection need not be pinned. */
   readonly bond: string | undefined;
   /** Whether the server's process has ever had a temporary object. */
   readonly hasTemporarySchema: boolean;
@@ -44,28 +44,28 @@ export type Remains = {
   readonly hasFirstRole: boolean;
   /** How many prepared statements it has. */
   readonly statements: number;
-  /** Whether SQL's PREPARE has made one of them. */
+  /** Whether SQL PREPARE created any of them. */
   readonly bySql: boolean;
-  /** Whether writes, and reads, may have hidden effects; undefined when this was not in the query. */
+  /** Whether writes, and reads, may change state implicitly; undefined if not queried. */
   readonly hidden: boolean | undefined;
   readonly hiddenInReads: boolean | undefined;
   /** The value of `codeVersionSql`; undefined when it was not in the query. */
   readonly functionsVersion: string | undefined;
 };
 
-/** What the server is asked besides the settings that it lists. */
+/** What to query besides pg_settings. */
 export type Question = {
-  /** Names of the application's own that the client has set. */
+  /** Custom settings that the client has set. */
   readonly own: readonly string[];
-  /** Further ones, which a function may have set. */
+  /** Custom settings that a function may have set. */
   readonly suspected: readonly string[];
-  /** Whether to ask if views, policies, defaults or constraints call a function that sets something. */
+  /** Whether to check views, policies, defaults and constraints for stateful calls. */
   readonly hidden: boolean;
-  /** Whether to ask for the value of `codeVersionSql`. */
+  /** Whether to include `codeVersionSql`. */
   readonly functions: boolean;
 };
 
-/** The client cannot go on, as no connection has what it may have left on this node. */
+/** Terminates a client whose session state on a node cannot be restored. */
 export class SessionStateLost extends PgpoolError {
   override readonly sqlstate = "57P01";
   override readonly severity = "FATAL";
@@ -79,8 +79,8 @@ export class SessionStateLost extends PgpoolError {
 }
 
 /**
- * Whether a statement may change the server's session: it changes a setting, creates a temporary object,
- * takes a lock, or runs a user's code. A text that was not analysed may do all that.
+ * Whether a statement may change a setting, create a temporary object, take a lock or run
+ * user-defined code. Unanalyzed SQL may do any of these.
  */
 export const mayLeave = (facts: StatementFacts): boolean =>
   facts.runs.length > 0 || facts.redefines !== "nothing" || mayLeaveByItself(facts);
@@ -103,7 +103,7 @@ function mayLeaveByItself({
   return leaves !== "nothing" && !leavesOnlyLocal;
 }
 
-/** Whether the reason for keeping a connection may have ended after this statement. */
+/** Whether the statement may remove a pin reason. */
 export function mayLoosen(facts: StatementFacts, sql: string): boolean {
   if (facts.multiStatement) return true;
   switch (facts.statement.kind) {
@@ -127,10 +127,7 @@ export const mayForgetAll = ({ statement, deallocates }: StatementFacts): boolea
   (statement.kind === "deallocate" && statement.name === undefined) ||
   deallocates.includes("");
 
-/**
- * The reason why a client must keep its connection until it disconnects, such as a loaded library. No query
- * would show it.
- */
+/** A reason to pin until disconnect, such as a loaded library, which no query can detect. */
 export function lastingBond(facts: StatementFacts, sql: string): string | undefined {
   const { statement } = facts;
   if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded library";
@@ -145,28 +142,28 @@ export function lastingBond(facts: StatementFacts, sql: string): string | undefi
   return names.every((name) => isAscii(name ?? "")) ? undefined : "name of a setting beyond ASCII";
 }
 
-/** The names of the application's own settings, such as `app.user`, in a text. A server does not list these. */
+/** Custom setting names in the SQL, such as `app.user`. pg_settings omits these. */
 export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly string[] =>
   namesSet(facts, sql).filter(
     (name): name is string => name?.includes(".") === true && isAscii(name),
   );
 
-/** The settings that a text may change for the session. Undefined stands for a computed name. */
+/** Settings that the SQL may change at session level. Undefined stands for a computed name. */
 function namesSet(facts: StatementFacts, sql: string): readonly (string | undefined)[] {
   const names = facts.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
   return mayHoldCode(facts, sql) ? [...names, ...namesInCode(sql)] : names;
 }
 
-/** Whether the text may change settings that the parser has not found. */
+/** Whether the SQL may change settings that the parser did not find. */
 function mayHoldCode(facts: StatementFacts, sql: string): boolean {
   if (!facts.isAnalysed) return mayHoldSeveral(facts) || facts.setsHere !== "nothing";
   return facts.multiStatement ? beginsCode.test(sql) : mayHoldSeveral(facts) || runsCode(facts);
 }
 
-/** A `set_config` may stand in a string that a function runs. */
+/** `set_config` may appear in a string that a function executes. */
 const beginsCode = /\b(do|call|function|procedure|set_config)\b/i;
 
-/** The same for text that the parser has not read, such as the code of a DO block. It may find too many. */
+/** Like `namesSet`, for unparsed code such as a DO block. May return false positives. */
 export function namesInCode(code: string): readonly (string | undefined)[] {
   const names = [...code.matchAll(settingInCode)].map(([, plain, quoted]) =>
     settingName((plain ?? quoted ?? "").replaceAll('"', "")),
@@ -175,15 +172,15 @@ export function namesInCode(code: string): readonly (string | undefined)[] {
 }
 
 const part = '(?:"[^"]+"|[\\w$\\x80-\\uffff]+)';
-/** Quotes are doubled where the code itself stands in a string. */
+/** Quotes are doubled inside a string literal. */
 const settingInCode = new RegExp(
   `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'{1,4}([^'.]+\\.[^']+)'`,
   "gi",
 );
-/** A call whose first argument is no literal. The group is the text from its parenthesis on. */
+/** A call whose first argument is not a literal. Captures from the opening parenthesis. */
 const computedCall =
   /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
-/** The text of a SET that format() or || completes with the name. */
+/** A dynamic SET whose name comes from format() or ||. */
 const computedSet = new RegExp(
   String.raw`${STATEMENT_STRING}set\s+(?:session\s+)?(?:\w+\.)?(?:%|'+\s*\|\|)`,
   "i",
@@ -239,7 +236,8 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     columns.push(`'hidden', ${hiddenInWritesSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
   if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
-  // Before the minor releases of November 2024, the end of the next call would bring back a role that DISCARD ALL has ended.
+  // Before the November 2024 minor releases, reverting the next call would restore a role that
+  // DISCARD ALL had reset.
   columns.push(
     `'noRole', CASE WHEN pg_catalog.current_setting('role') ${EQUALS} 'none' THEN pg_catalog.set_config('role', 'none', false) END`,
   );
@@ -252,7 +250,7 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   return `${PLAINLY}; WITH listed AS (${listed}) ${select}`;
 }
 
-/** `isUsual`: a RESET would not change the value. */
+/** `isDefault`: RESET would not change the value. */
 type Listed = readonly [name: string, value: string, context: string, isUsual: boolean];
 
 type Told = {
@@ -275,18 +273,18 @@ type Told = {
   readonly suspected?: { readonly [name: string]: string } | null;
 };
 
-/** What pgpool knows of a connection before it asks. */
+/** What is known about the connection before the inspection. */
 export type Known = {
   readonly user: string;
-  /** Whether the client has chosen this value, although a setting also has it after a RESET. */
+  /** Whether the client set this value explicitly, even if it equals the default. */
   isChosen(name: string, value: string): boolean;
-  /** Whether the client's text, or pgpool in its place, has given this setting a value. */
+  /** Whether the client, or pgpool on its behalf, assigned this setting. */
   isAssigned(name: string): boolean;
   /** The client's statement_timeout, if the query ran with another one. */
   readonly timeout?: string | undefined;
 };
 
-/** Reads the column of `remainsSql`. */
+/** Parses the result of `sessionStateSql`. */
 export function remainsIn(column: string | undefined, known: Known): Remains {
   const { user, isChosen, isAssigned, timeout } = known;
   const told = JSON.parse(fromHex(column ?? "")) as Told;
@@ -295,7 +293,7 @@ export function remainsIn(column: string | undefined, known: Known): Remains {
   const privileged: string[] = [];
   for (const [spelled, value, context, isUsual] of told.set ?? []) {
     const name = settingName(spelled);
-    if (isTransactionMode(name)) continue; // the query's own transaction has made it
+    if (isTransactionMode(name)) continue; // set by the inspection query itself
     const maySet = context === "user" || (context === "superuser" && told.superuser === "on");
     if (maySet || isAssigned(name)) values.set(name, value);
     else if (!isUsual) unmovable.set(name, value);
@@ -306,7 +304,7 @@ export function remainsIn(column: string | undefined, known: Known): Remains {
   }
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (told.user !== user) values.set(AUTHORIZATION, told.user);
-  // A connection that is given another user loses its first role.
+  // Changing the session user clears the default role.
   const usualRole = told.user === user ? told.firstRole : "none";
   if (told.role !== usualRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
   const { statements, bySql, hidden, hiddenInReads, functionsVersion } = told;
@@ -331,11 +329,11 @@ export function remainsIn(column: string | undefined, known: Known): Remains {
 const UNMOVABLE = "privileged setting";
 export const UNREADABLE = "settings that cannot be read";
 
-/** Whether a SET or a RESET may end this reason for keeping a connection. */
+/** Whether SET or RESET may remove this pin reason. */
 export const isAboutSettings = (bond: string | undefined): boolean =>
   bond === UNMOVABLE || bond === UNREADABLE;
 
-/** `bondOf` gives this reason only when there is no other. */
+/** `pinReasonOf` returns this only if there is no other reason. */
 export const ONLY_LOCKS = "advisory lock";
 
 function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {

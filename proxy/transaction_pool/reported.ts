@@ -14,7 +14,7 @@ export type Reported = {
 };
 
 const KNOWN_MAX = 1000;
-/** Most connections report the same parameters, which are stored only once. */
+/** Interned, since most connections report the same parameters. */
 const known = new Map<string, Reported>();
 
 export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reported {
@@ -34,7 +34,7 @@ export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reporte
   return reported;
 }
 
-/** Whether `reportedOf` would give the same. This is several times quicker. */
+/** Several times faster than comparing the result of `internParameters`. */
 export function isReported(
   { bytes }: Reported,
   parameters: ReadonlyMap<string, Uint8Array>,

@@ -1,7 +1,7 @@
 /**
- * Decides what must follow a RESET on a shared connection. PostgreSQL resets a setting to its value in the start-up
- * packet. A shared connection was opened without these values, so pgpool sets them again. It uses SET, as set_config()
- * would take the snapshot of a transaction.
+ * Restores startup parameters after RESET. PostgreSQL resets a setting to its startup packet value,
+ * but pooled connections were opened without those. Uses SET, since set_config() would take the
+ * transaction's snapshot.
  */
 
 import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
@@ -14,13 +14,13 @@ import type { LoginResult } from "./user_pools.ts";
 
 type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
 
-/** The pools of drivers send the same reset for each request, and their clients have the same log-in. */
+/** Driver pools send the same reset for each request, and their clients share a login result. */
 const lastDecided = new WeakMap<
   Login,
   { facts: StatementFacts; restoration: Restoration | undefined }
 >();
 
-/** Undefined when the statement resets none of the client's start-up parameters. */
+/** Undefined if the statement resets no startup parameter. */
 export function restorationAfter(facts: StatementFacts, login: Login): Restoration | undefined {
   if (!facts.settingChanges.some(({ to }) => to === "reset")) return undefined;
   const last = lastDecided.get(login);
@@ -34,7 +34,7 @@ function decideRestoration(
   { multiStatement, onlySettings, settingChanges }: StatementFacts,
   { settings, privileged, reported }: Login,
 ): Restoration | undefined {
-  // Another text may undo its RESET by a ROLLBACK, or wait for the data of a COPY.
+  // Other multi-statement queries may roll the RESET back or wait for COPY data.
   if (multiStatement && !onlySettings) return undefined;
   const ordinary = [...settings.values.keys()].filter((name) => !isAboutRole(name));
   const last = new Map<string | undefined, SettingChange>();
@@ -42,10 +42,10 @@ function decideRestoration(
     for (const name of change.name === "" ? ordinary : [change.name]) last.set(name, change);
   }
   if (last.has(undefined)) return undefined;
-  // The session's role may lack the right to set some of them, which would fail its transaction.
+  // The current role may lack the privilege for some, which would abort the transaction.
   const isUser = last.get(AUTHORIZATION)?.to === "reset";
   const allowed = ordinary.filter((name) => isUser || !privileged.includes(name));
-  // The role comes last, since its rights decide what else may be set.
+  // The role comes last, since its privileges limit what can be set.
   const restored = [...allowed, ROLE].flatMap((name) => {
     const [change, value] = [last.get(name), settings.values.get(name)];
     if (change?.to !== "reset" || value === undefined) return [];
@@ -70,7 +70,7 @@ function decideRestoration(
   };
 }
 
-/** A list must be taken apart, as SET would quote it as one name. */
+/** Split lists, since SET would quote them as one name. */
 function argumentsOf(name: string, value: string): string {
   const names = listsOfNames.has(name) ? namesIn(value) : [];
   return names.length === 0 ? literal(value) : names.map(literal).join(", ");

@@ -1,6 +1,6 @@
 /**
- * Notices when another role gets a user's name. OIDs are compared only within one run of a server, as a server that was restored
- * from a dump has other OIDs for the same roles.
+ * Detects when a user name refers to a different role. OIDs are compared only within one postmaster
+ * lifetime, since restoring a dump changes them.
  */
 import type { Backend } from "../backend/backend.ts";
 import { type OpenedAs, rowOf } from "../pool/kept_access.ts";
@@ -13,7 +13,7 @@ export class RoleIdentity {
   /** Must be called for each new connection to the primary. */
   async isReplacedOn(backend: Backend, openedAs: OpenedAs): Promise<boolean> {
     const { role, database, answer, since } = openedAs;
-    // The answer has the time at which the server has read its configuration, so a restart changes it.
+    // The fingerprint includes the configuration load time, so a restart changes it.
     const isAsBefore = role === this.#newest?.role && answer === this.#newest?.answer;
     if (isAsBefore || database === undefined) return false;
     const [serverStart] = (await rowOf(backend, startQuestion)) ?? [];

@@ -1,4 +1,4 @@
-/** One connection of a shared pool, with the settings that it has at present. */
+/** A connection in a transaction pool, with its current settings. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { isBesideMeaning } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -31,10 +31,10 @@ import {
   settingsOf,
 } from "./session_settings.ts";
 
-/** How long the server may take for a question of ours. */
+/** Timeout for internal queries. */
 const ANSWER_WITHIN_MS = 10_000;
 
-/** Older servers report a parameter as soon as it changes, which `LateReports` would delay. */
+/** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
 const LATE_REPORTS_SINCE = 14;
 
 const TEMP_BUFFERS = "temp_buffers";
@@ -44,44 +44,47 @@ export const lacksRight = (error: unknown): boolean =>
   error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
 const TIMED_ATTEMPTS = 2;
 const ATTEMPTS_MAX = 8;
-/** Each statement of a query string has a timeout of its own. */
+/** statement_timeout applies separately to each statement in a query string. */
 const UNTIMED = "SHOW statement_timeout; SET LOCAL statement_timeout = 0; ";
 /**
- * The server must give up before pgpool does, or the connection would be lost. It would take longer to compile the
- * query than to run it. This returns one row.
+ * The server must time out before pgpool does, or the connection is lost. JIT would cost more than
+ * it saves. Returns one row.
  */
 const BOUNDED = `SET LOCAL statement_timeout = ${ANSWER_WITHIN_MS / 2}; SELECT CASE
   WHEN pg_catalog.current_setting('jit', true) IS NOT NULL THEN pg_catalog.set_config('jit', 'off', true) END`;
-/** With this path no operator or function of a user runs in place of PostgreSQL's. */
+/** Prevents user-defined operators and functions from shadowing built-in ones. */
 const OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp";
 
 export class ServerConnection implements FunctionReader {
   readonly backend: Backend;
-  /** Undefined when no other client may get this connection. */
+  /** Undefined if the connection is not reusable. */
   readonly openedAs: OpenedAs | undefined;
-  /** Milliseconds, by the engine's steady clock. */
+  /** Monotonic milliseconds. */
   readonly openedAt: number;
   idleSince: number;
   /** It has been idle for server_check_delay. The tick sets this, so that acquiring it reads no clock. */
   needsCheck = false;
   settings: SessionSettings = noSettings;
-  /** What its client has changed since `settings` were last known; undefined when it has named no change. */
+  /** Named changes since `settings` was last determined, if any. */
   changes: NamedChanges | undefined;
   #mayHaveFirstRole = true;
-  /** The value of temp_buffers with which it has had temporary objects; "" for the default or several, undefined without any. */
+  /**
+   * The temp_buffers value used with temporary objects: "" for the default or several values,
+   * undefined if there were none.
+   */
   #tempBuffers: string | undefined;
-  /** Whether it may have prepared statements with names of clients. */
+  /** Whether it may have client-named prepared statements. */
   hasNames = false;
   /** The prepared statements that all clients share. */
   readonly statements = new KeptStatements();
-  /** Identifies the last time that a client has got this connection; 0 before the first. */
+  /** Identifies the latest acquire; 0 before the first. */
   lending = 0;
-  /** Whether it must be closed when its client returns it. */
+  /** Whether to close it on release. */
   isOutdated = false;
-  /** Removes it from its pool. The function is kept, as the connection is idle after nearly every query. */
+  /** Removes it from its pool. Cached, since the connection goes idle after nearly every query. */
   onIdleLost: (() => void) | undefined;
   readonly #known: KnownSettings;
-  /** The settings that it really has, while it counts as having those of `becomeAhead`. */
+  /** The actual settings while a pipelined setup is pending. */
   #former: SessionSettings | undefined;
 
   constructor(
@@ -99,7 +102,7 @@ export class ServerConnection implements FunctionReader {
     known.reported.set(noSettings, this.#settled);
   }
 
-  /** The server reports what belongs to `settings`. */
+  /** Records the reported parameters as matching `settings`. */
   #settle(): void {
     this.#settled = this.reported;
     this.#known.reported.set(this.settings, this.#settled);
@@ -111,14 +114,14 @@ export class ServerConnection implements FunctionReader {
     return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
   }
 
-  /** Applies settings. Rejects when the server refuses one of them, and then none is applied. */
+  /** Atomic: if the server rejects one setting, none is applied. */
   async become(settings: SessionSettings): Promise<void> {
     const sql = changeSql(this.settings, settings);
     if (sql !== undefined) {
       await this.#query(sql).catch((error: unknown) => {
         if (error instanceof BackendRefused) this.#known.refused.add(settings);
-        // A client may have set something with the rights of its role, which the user lacks. A library may also have
-        // removed a setting of the last client, or the server may refuse to reset it by its name.
+        // A setting may need the role's privileges rather than the user's. Or a library removed one
+        // of the previous client's settings, or it cannot be reset by name.
         const mayHelp = this.settings.values.size > 0 || (lacksRight(error) && hasRole(settings));
         if (!(error instanceof BackendRefused) || !mayHelp) throw error;
         return this.#query(changeAsRoleSql(this.settings, settings));
@@ -128,14 +131,15 @@ export class ServerConnection implements FunctionReader {
     this.#settle();
   }
 
-  /** Removes the last client's settings if their timeout may end what pgpool runs for another client. */
+  /** Resets the previous client's settings if their timeout could cancel internal queries. */
   async leaveShortTimeout(): Promise<void> {
     if (hasShortTimeout(this.settings)) await this.become(noSettings);
   }
 
   /**
-   * Like `become`, but the statements go with the client's request, and so do `discards`. The connection counts as having
-   * the settings from now on. Returns undefined when pgpool cannot tell that the server will accept them, and what it will report.
+   * Like `applySettings`, but pipelines the statements and `discards` with the client's request,
+   * and updates `settings` optimistically. Undefined if success or the reported parameters cannot
+   * be predicted.
    */
   becomeAhead(
     settings: SessionSettings,
@@ -144,7 +148,7 @@ export class ServerConnection implements FunctionReader {
     const { backend, settings: former } = this;
     const { reported, refused } = this.#known;
     const expected = reported.get(settings);
-    // A connection that differs from the others with its present settings has other defaults.
+    // Different parameters for the same settings mean that this connection has different defaults.
     const isLikeOthers = reported.get(former) === this.reported;
     if (expected === undefined || !isLikeOthers || refused.has(settings)) return undefined;
     if (backend.major < LATE_REPORTS_SINCE) return undefined;
@@ -153,12 +157,12 @@ export class ServerConnection implements FunctionReader {
     this.settings = settings;
     this.#settled = expected;
     const statements = [...changeStatements(former, settings), ...discards];
-    // An unexpected report may mean that the server has other defaults by now.
+    // An unexpected report may mean that the server's defaults changed.
     const reports = new LateReports(backend, expected, () => reported.delete(settings));
     return new LeadingStatements(statements, backend.conn, reports);
   }
 
-  /** The statements of `becomeAhead` are over, or will not be sent. */
+  /** Called when the setup has finished or will not be sent. */
   endAhead({ state }: LeadingStatements): void {
     const former = this.#former ?? this.settings;
     this.#former = undefined;
@@ -170,22 +174,21 @@ export class ServerConnection implements FunctionReader {
   }
 
   /**
-   * Whether the server reports another value than when it got its settings. Then the client may have set
-   * something in a way that pgpool has not recognized. What SET LOCAL has changed is as before by then.
+   * Whether reported parameters differ from the baseline, which suggests an undetected SET. SET
+   * LOCAL has been reverted by then.
    */
   get mayHaveOthers(): boolean {
     return this.reported.text !== this.#settled.text;
   }
   #settled: Reported;
 
-  /** Whether one of those values may change what a text means. */
   get reportsOtherMeaning(): boolean {
     return (
       this.mayHaveOthers && !changedBetween(this.#settled, this.reported).every(isBesideMeaning)
     );
   }
 
-  /** The client sends a statement that names its changes. No answer may have arrived in part. */
+  /** Starts tracking named changes. Must not be called mid-response. */
   beginChanges(): NamedChanges {
     const { settings } = this;
     const mayHaveFirstRole = this.#mayHaveFirstRole;
@@ -193,7 +196,7 @@ export class ServerConnection implements FunctionReader {
     return this.changes;
   }
 
-  /** Finds what the client has left by such statements alone. Resolves to undefined when only `examine` can tell. */
+  /** Derives session state from named changes. Undefined if `inspect` is needed. */
   async examineNamed(changes: NamedChanges): Promise<NamedRemains | undefined> {
     const conclusion = changes.conclude(this.reported);
     if (conclusion === undefined) return undefined;
@@ -206,7 +209,10 @@ export class ServerConnection implements FunctionReader {
     return after;
   }
 
-  /** The client's role may lack the right to read a setting, and its statement_timeout may end the query. */
+  /**
+   * The client's role may lack the privilege to read a setting, or its statement_timeout may cancel
+   * the query.
+   */
   async #rowUnlessRefused(sql: string) {
     try {
       return (await queryRows(this.backend, sql, ANSWER_WITHIN_MS))[0];
@@ -216,7 +222,7 @@ export class ServerConnection implements FunctionReader {
     }
   }
 
-  /** Asks the server what the client has left. */
+  /** Queries the full session state. */
   async examine(question: Question, user: string, assignments?: Assignments): Promise<Remains> {
     const { hidden, functions, suspected } = question;
     const answer = await this.#query(remainsSql(question)).catch((error: unknown) => {
@@ -224,10 +230,10 @@ export class ServerConnection implements FunctionReader {
       return undefined;
     });
     if (answer === undefined) {
-      // The user may not read the code of functions, or an extension hides one of the settings.
+      // The user cannot read function source, or an extension hides a setting.
       const less = hidden || functions ? { hidden: false, functions: false } : { suspected: [] };
       const remains = await this.examine({ ...question, ...less }, user, assignments);
-      // Then each write may have hidden effects.
+      // Assume that any write may change state implicitly.
       return hidden ? { ...remains, hidden } : remains;
     }
     const { row, timeout } = answer;
@@ -261,7 +267,7 @@ export class ServerConnection implements FunctionReader {
     return row && settersIn(row);
   }
 
-  /** Runs a query that may be slow, and without whose answer the client can go on. */
+  /** Runs an optional and possibly slow catalog lookup. */
   async #readCatalogs(sql: string) {
     try {
       const rows = await queryRows(
@@ -277,8 +283,8 @@ export class ServerConnection implements FunctionReader {
   }
 
   /**
-   * Runs a query of pgpool's own, and resolves to its last row. The query may be cancelled: once by a late cancel
-   * request, and each time by a client's statement_timeout. So later attempts switch that off, and tell its value.
+   * Runs an internal query and returns its last row. Retries if a late cancel request or the
+   * client's statement_timeout cancels it. Later attempts disable the timeout and return its value.
    */
   async #query(sql: string) {
     for (let attempt = 1; ; attempt++) {
@@ -298,8 +304,9 @@ export class ServerConnection implements FunctionReader {
   }
 
   /**
-   * Resets all settings, also the application's own ones, which no server lists. A role stays unless the session has
-   * another user too. When the first user does not come back, no other client may get the connection.
+   * Resets all settings, including custom ones that pg_settings omits. The role is reset only if
+   * the session user changed too. The connection is not reused if the login user cannot be
+   * restored.
    */
   async resetSettings(): Promise<void> {
     const { values } = this.settings;
@@ -311,7 +318,7 @@ export class ServerConnection implements FunctionReader {
     this.isOutdated ||= this.backend.hasOtherUser;
   }
 
-  /** Removes all that a login trigger has left. Callers use it only before the first client has the connection. */
+  /** Clears a login trigger's session state. Only for connections that no client has used. */
   async discardAll(): Promise<void> {
     await this.#query("DISCARD ALL");
     this.settings = noSettings;
@@ -327,7 +334,6 @@ export class ServerConnection implements FunctionReader {
     await skipUntilSync(this.backend, ANSWER_WITHIN_MS);
   }
 
-  /** Deallocates all prepared statements. */
   async forgetNames(): Promise<void> {
     if (!this.hasNames) return;
     this.statements.clear();

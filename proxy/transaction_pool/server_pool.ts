@@ -1,7 +1,6 @@
 /**
- * The connections to one server that clients of one user and database share. It decides which client gets
- * the next connection, when to open another one, and which clients have waited too long. The caller opens
- * the connections.
+ * The transaction pool for one server, user and database. Handles queueing, growth and wait
+ * timeouts. The caller opens the connections.
  */
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
@@ -10,29 +9,26 @@ import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
-/** How long a standby may have no room for any connection, in milliseconds. Then its clients read elsewhere. */
+/** How long a standby may reject all connections as too many before reads move elsewhere. */
 const FULL_MS = 500;
-/** How long the statement of a client that has vanished may go on, in milliseconds. Then it is cancelled. */
+/** How long a disconnected client's statement may run before it is cancelled. */
 const ABANDONED_MS = 1000;
-/** The pause between attempts to reach a server that no client needs yet, in milliseconds. */
+/** Probe interval for a server that no client needs yet. */
 const PROBE_MS = 5000;
-/** A client that waits so long for a connection may be in a deadlock with those that have one. */
+/** A wait this long suggests a deadlock with the connection holders. */
 const STALLED_MS = 2000;
 
 /** A lease that needs a connection. */
 export interface Lessee extends Waiter {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
-  /** An idle connection with this `lending` is preferred to all others. */
+  /** An idle connection with this `acquireId` is preferred to all others. */
   readonly preferredLending?: number | undefined;
-  /**
-   * The pool for which its client waits; undefined when it does not wait, and so will return its
-   * connection.
-   */
+  /** Undefined if the client is not waiting, and so will release its connection. */
   readonly awaits: ServerPool | undefined;
   /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
   readonly awaitsDrain?: boolean;
-  /** The client has a connection to another server, which it gives back only later. */
+  /** The client holds a connection to another server. */
   readonly holdsOther: boolean;
   granted(server: ServerConnection): void;
   refused(error: Error): void;
@@ -54,13 +50,13 @@ export type PoolLimits = {
 export interface PoolCaps {
   readonly areSet: boolean;
   /**
-   * Whether the pool may open a connection for a waiting client, for which an idle one of another pool may be
-   * closed. If not, `open` is called when it is the pool's turn.
+   * Whether the pool may open a connection for a waiter, possibly evicting another pool's idle one.
+   * If not, `open` is called when capacity is available.
    */
   mayOpen(pool: ServerPool): boolean;
-  /** Whether the pool may have a connection for which no client waits. */
+  /** Whether the pool may have a spare connection. */
   hasRoom(pool: ServerPool): boolean;
-  /** Whether a connection that a client returns must make room for one of another pool. */
+  /** Whether a released connection must be closed in favor of another pool. */
   mustClose(pool: ServerPool, server: ServerConnection): boolean;
   /** Whether a pool under one of its caps has an open connection. */
   isServed(pool: ServerPool): boolean;
@@ -72,45 +68,50 @@ type PoolWorld = {
   limits(): PoolLimits;
   clock(): number;
   readonly caps?: PoolCaps;
-  /** Connections may be opened that nobody needs at the moment. */
+  /** Whether spare connections may be opened. */
   isServing(): boolean;
-  /** min_pool_size opens connections only while the pool has clients, and further ones may come. */
+  /** min_pool_size applies only while the pool has clients and accepts new ones. */
   keepsMin(): boolean;
   /** Whether clients can do without this server. */
   isStandby(): boolean;
   open(): Promise<ServerConnection>;
   /** Runs server_check_query. Never rejects. */
   check(server: ServerConnection): Promise<boolean>;
-  /** It is idle from now on: `drop` when the server closes it. */
+  /** Watches an idle connection, and calls `drop` if the server closes it. */
   watch(server: ServerConnection): void;
-  /** Sends a cancel request for what it runs. */
+  /** Cancels the running statement. */
   cancel(server: ServerConnection): void;
 };
 
 export class ServerPool {
   readonly #world: PoolWorld;
-  /** The connection that was used last is the last one. */
+  /** Most recently used last. */
   readonly #idle: ServerConnection[] = [];
-  /** Who has each connection. An idle one keeps its entry, as a Map allocates when entries come and go. */
+  /**
+   * Each connection's borrower. Idle ones keep their entry, since Map insertion and deletion
+   * allocate.
+   */
   readonly #all = new Map<ServerConnection, Lessee | undefined>();
-  /** Connections that still run a statement of a client that has vanished, and since when. */
+  /** Connections still running a disconnected client's statement, with the disconnect time. */
   readonly #abandoned = new Map<ServerConnection, number>();
   readonly #waiting = new WaitQueue<Lessee>();
   #opening = 0;
-  /** Whether a returned connection may be one too many. It is a field, as each transaction reads it. */
+  /**
+   * Whether a released connection may exceed a limit. Cached because every transaction reads it.
+   */
   #mayHaveTooMany: boolean;
-  /** The server has refused a connection since the last tick, so waiting clients are no reason to try again. */
+  /** Suppresses retries until the next tick after the server refuses a connection. */
   #isRefused = false;
-  /** The server's last refusal, and the time of the first one since it has accepted a connection. */
+  /** The latest refusal, and the time of the first in this series. */
   refusal: { readonly error: Error; readonly since: number } | undefined;
-  /** Counts the calls of `renew`, which also concern connections that are being opened. */
+  /** Incremented by `recycle`, to invalidate connections that are still being opened. */
   #renewals = 0;
   #probedAt = Number.NEGATIVE_INFINITY;
-  /** The time for which clients have waited, since the caller has last set it to 0. */
+  /** Total wait time since the caller last reset it. */
   waitedMs = 0;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
-  /** Clients waited for longer than query_wait_timeout, since the start. */
+  /** Number of query_wait_timeout errors since startup. */
   timeouts = 0;
 
   constructor(world: PoolWorld) {
@@ -133,7 +134,7 @@ export class ServerPool {
   get hasConnections(): boolean {
     return this.#all.size > 0;
   }
-  /** Whether a connection to the server is open, here or in a pool with which this one takes turns. */
+  /** Whether this pool, or one under the same cap, has an open connection. */
   get isServed(): boolean {
     return this.hasConnections || this.#world.caps?.isServed(this) === true;
   }
@@ -144,7 +145,7 @@ export class ServerPool {
   get isOpening(): boolean {
     return this.#opening > 0;
   }
-  /** Since when the connection is idle that `closeOneIdle` would close. */
+  /** Refers to the connection that `closeOneIdle` would close. */
   get idleSince(): number | undefined {
     return this.#waiting.size > 0 ? undefined : this.#idle[0]?.idleSince;
   }
@@ -159,7 +160,7 @@ export class ServerPool {
     for (const [server, lessee] of this.#all) if (lessee !== undefined) yield server;
   }
 
-  /** Since when the client that came first waits. */
+  /** Enqueue time of the oldest waiter. */
   get waitingSince(): number | undefined {
     return this.#waiting.since;
   }
@@ -169,15 +170,15 @@ export class ServerPool {
     return since !== undefined && this.#world.clock() - since >= STALLED_MS;
   }
 
-  /** Takes an idle connection, unless others are already waiting. */
+  /** Acquires an idle connection unless others are waiting. */
   take(lessee: Lessee): ServerConnection | undefined {
     if (this.#waiting.size > 0 || this.#idle.length === 0) return undefined;
     return this.#lend(lessee);
   }
 
   /**
-   * The connection that `take` would return; undefined when in doubt. With no idle connection this is a guess, which
-   * is safe because a statement is routed again after it has waited.
+   * The connection that `tryAcquire` would return; undefined if uncertain. With none idle this is a
+   * guess, which is safe because a statement is rerouted after waiting.
    */
   peek(lessee: Lessee): ServerConnection | undefined {
     if (this.#idle.length === 0) return this.newest;
@@ -210,7 +211,7 @@ export class ServerPool {
     return false;
   }
 
-  /** Waits for a connection. `granted` or `refused` is called later, never before this function returns. */
+  /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
   wait(lessee: Lessee): void {
     this.#waiting.add(lessee, this.#world.clock());
     const { size } = this.#world.limits();
@@ -218,14 +219,13 @@ export class ServerPool {
     if (this.size < size || (lessee.holdsOther && isStuck(this))) this.#openIfAllowed();
   }
 
-  /** The lessee no longer waits. */
   leave(lessee: Lessee): void {
     this.#waiting.remove(lessee);
   }
 
   /**
-   * Whether a waiting client needs another connection, and the pool's own limits allow it. A deadlock gets one
-   * beyond them.
+   * Whether a waiter needs a new connection and the pool's limits allow it. A deadlock may exceed
+   * them.
    */
   get wantsMore(): boolean {
     const { size: waiting, since = 0 } = this.#waiting;
@@ -241,12 +241,15 @@ export class ServerPool {
     if (caps?.areSet !== true || caps.mayOpen(this)) this.open();
   }
 
-  /** Whether the pool may have one more connection for which no client waits. */
+  /** Whether the pool may add a spare connection. */
   get hasRoom(): boolean {
     return this.size < this.#world.limits().size && this.#world.caps?.hasRoom(this) !== false;
   }
 
-  /** Returns whether the server is known to accept this pool's connections. If not, one is opened now and then. */
+  /**
+   * Whether the server is known to accept this pool's connections. If not, periodically tries to
+   * open one.
+   */
   probe(): boolean {
     if (this.hasConnections) return true;
     if (!this.hasRoom) return this.isServed && this.refusal === undefined;
@@ -257,7 +260,7 @@ export class ServerPool {
     return false;
   }
 
-  /** Opens a connection, whatever the limits are. */
+  /** Opens a connection regardless of limits. */
   open(): void {
     this.#opening++;
     const renewals = this.#renewals;
@@ -276,7 +279,7 @@ export class ServerPool {
     );
   }
 
-  /** A new connection. The server may have closed it since the log-in. */
+  /** Adds a new connection, which the server may already have closed. */
   add(server: ServerConnection): void {
     if (server.backend.isRetired) server.backend.close();
     if (!server.backend.closed) {
@@ -296,8 +299,8 @@ export class ServerPool {
   }
 
   /**
-   * A connection could not be opened. If others are in use, the lessees wait for these, and a full server
-   * has room again when a client leaves. Otherwise they are refused.
+   * Waiters stay queued if other connections are in use or a full server may free one. Otherwise
+   * they are rejected.
    */
   #notOpened(error: Error): void {
     const now = this.#world.clock();
@@ -313,7 +316,7 @@ export class ServerPool {
     for (const lessee of all) lessee.refused(error);
   }
 
-  /** Returns a connection to the pool, or passes it on to the lessee that has waited longest. */
+  /** Hands the connection to the oldest waiter, or returns it to the pool. */
   give(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
     const { lifeMs } = this.#world.limits();
@@ -353,8 +356,8 @@ export class ServerPool {
   }
 
   /**
-   * The client has vanished while its statement runs. The server would not notice a closed socket before that has ended, so the
-   * connection counts until then.
+   * The client disconnected mid-statement. The server would not notice a closed socket until the
+   * statement ends, so the connection counts until then.
    */
   abandon(server: ServerConnection): void {
     this.#abandoned.set(server, this.#world.clock());
@@ -362,7 +365,7 @@ export class ServerPool {
     else server.backend.leave(() => this.drop(server));
   }
 
-  /** A lessee has ended its connection, and opened another one. */
+  /** Replaces a connection that its borrower has terminated. */
   replace(ended: ServerConnection, server: ServerConnection): void {
     this.#all.set(server, this.#all.get(ended));
     this.#all.delete(ended);
@@ -383,7 +386,7 @@ export class ServerPool {
     this.dismiss(server);
   }
 
-  /** A lent connection no longer counts for the pool. It stays open until its lessee drops it. */
+  /** Stops counting a leased connection. It stays open until its borrower drops it. */
   dismiss(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
     this.#isRefused = false;
@@ -391,7 +394,7 @@ export class ServerPool {
     if (this.wantsMore) this.#openIfAllowed();
   }
 
-  /** Gives free connections to those who have waited longest. */
+  /** Assigns idle connections to waiters in FIFO order. */
   serve(): void {
     for (let lessee = this.#next; lessee !== undefined; lessee = this.#next) {
       const server = this.#lend(lessee);
@@ -404,7 +407,10 @@ export class ServerPool {
       this.#openIfAllowed();
   }
 
-  /** A connection beyond the limits is for a deadlock. Any other client might keep it, so that one more would be needed. */
+  /**
+   * A connection beyond the limits must go to a deadlocked client. Another client might hold it,
+   * requiring yet another.
+   */
   get #next(): Lessee | undefined {
     const isExtra = this.#idle.length > 0 && this.#isOversized;
     const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
@@ -449,8 +455,8 @@ export class ServerPool {
   }
 
   /**
-   * Ends a deadlock for which the caps have no room: of the waiting clients that hold another connection, the last
-   * one is refused. False when there is none.
+   * Breaks a deadlock at a cap by rejecting the newest waiter that holds another connection. False
+   * if there is none.
    */
   refuseOneHolder(): boolean {
     const lessee = this.#waiting.all().findLast((each) => each.holdsOther);
@@ -469,13 +475,13 @@ export class ServerPool {
     }
   }
 
-  /** Closes idle connections now, and the others when their clients return them. */
+  /** Closes idle connections now, and the others on release. */
   renew(): void {
     this.#renewals++;
     this.#expire(() => true);
   }
 
-  /** The same for connections to servers that the node's address no longer leads to. */
+  /** Like `recycle`, for connections to replaced servers. */
   closeRetired(): void {
     this.#expire(({ backend }) => backend.isRetired);
   }
@@ -485,7 +491,7 @@ export class ServerPool {
     for (const server of [...this.#idle, ...this.#abandoned.keys()].filter(test)) this.drop(server);
   }
 
-  /** Whether a client that has a connection waits for nothing. Mostly the first one does. */
+  /** Whether any borrower is not blocked. Usually true of the first. */
   get hasWorkingLessee(): boolean {
     for (const lessee of this.#all.values())
       if (lessee !== undefined && lessee.awaits === undefined && lessee.awaitsDrain !== true)
@@ -498,7 +504,7 @@ export class ServerPool {
   }
 }
 
-/** The index of the idle connection that suits the lessee best; -1 when there is none. */
+/** The index of the best idle connection for the borrower; -1 if none. */
 function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number {
   const { preferredLending, settings } = lessee;
   const last = idle.length - 1;
@@ -509,8 +515,8 @@ function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number 
 }
 
 /**
- * Whether there is a deadlock: all clients that hold a connection of this pool wait for a
- * connection of another pool, whose clients wait in their turn, or for a drain, which may wait for this pool.
+ * Whether every borrower waits for another deadlocked pool, or for a drain that may be waiting for
+ * this pool.
  */
 function isStuck(pool: ServerPool, seen?: Set<ServerPool>): boolean {
   if (seen?.has(pool)) return true;
@@ -524,7 +530,7 @@ function isStuck(pool: ServerPool, seen?: Set<ServerPool>): boolean {
   );
 }
 
-/** The statement fails, and the session goes on. */
+/** Fails the statement but not the session. */
 export class WaitedTooLong extends PgpoolError {
   override readonly sqlstate = "53300";
 }

@@ -1,13 +1,13 @@
 /**
- * The settings of a client's session. A shared server connection gets them by one SQL text, which contains
- * only the differences from the settings of the last client.
+ * Session settings. A pooled connection receives only the differences from the previous client, in
+ * one query string.
  */
 import { isBesideMeaning, listOfNames } from "../../core/sql/analysis/set_values.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
-/** Names in small letters, with the values that differ from those of a fresh connection. */
+/** Non-default values by lowercase name. */
 export type SessionSettings = {
-  /** A text that identifies the settings. */
+  /** Equal for equal settings. */
   readonly key: string;
   readonly values: ReadonlyMap<string, string>;
   meaning?: string;
@@ -15,7 +15,7 @@ export type SessionSettings = {
 
 export const noSettings: SessionSettings = { key: "", values: new Map() };
 
-/** How many different settings are remembered, so that equal ones are one object. */
+/** Settings are interned, so equal ones share an object. */
 const KNOWN_MAX = 10_000;
 const known = new Map<string, SessionSettings>();
 
@@ -54,11 +54,11 @@ export function meaningOf(settings: SessionSettings): string {
 /** This setting cannot be applied on a standby, and does not count there. */
 export const ISOLATION = "default_transaction_isolation";
 
-/** The role of the session. It is set last, since its rights decide what else may be set. */
+/** Set last, since the role's privileges limit what can be set. */
 export const AUTHORIZATION = "session_authorization";
 export const ROLE = "role";
 
-/** The names of the application's own settings, which a server does not list. */
+/** Custom settings, which pg_settings omits. */
 export const ownNamesOf = (values: ReadonlyMap<string, string>): readonly string[] =>
   [...values.keys()].filter((name) => name.includes("."));
 
@@ -67,14 +67,14 @@ export const isAboutRole = (name: string): boolean => name === ROLE || name === 
 export const hasRole = ({ values }: SessionSettings): boolean =>
   values.has(ROLE) || values.has(AUTHORIZATION);
 
-/** On a busy server a timeout below this number of milliseconds may end the simplest statement. */
+/** On a busy server a shorter timeout may cancel even a trivial statement. */
 const SHORT_TIMEOUT_MS = 50;
 
-/** Whether a timeout of these settings may end pgpool's own statements. */
+/** Whether a timeout may cancel internal statements. */
 export const hasShortTimeout = ({ values }: SessionSettings): boolean =>
   isShort(values.get("statement_timeout")) || isShort(values.get("transaction_timeout"));
 
-/** The value is spelled as the client has set it, so it may be long. Units above a second count as seconds. */
+/** The value is raw client input and may be long. Units above a second count as seconds. */
 function isShort(timeout: string | undefined): boolean {
   if (timeout === undefined) return false;
   const unit = /(?:us|ms|s|min|h|d)$/.exec(timeout.trimEnd())?.[0] ?? "";
@@ -93,7 +93,7 @@ export function changeSql(from: SessionSettings, to: SessionSettings): string | 
 export const changeStatements = (from: SessionSettings, to: SessionSettings): readonly string[] =>
   from.key === to.key ? [] : [...leaveRole(from), ...changeValues(from, to), ...takeRole(to)];
 
-/** `changeSql` with the rights of the new role. RESET ALL needs no rights. */
+/** `changeSql` with the new role's privileges. RESET ALL needs none. */
 export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
   [...leaveRole(from), "RESET ALL", ...takeRole(to), ...changeValues(noSettings, to)].join("; ");
 
@@ -138,7 +138,7 @@ const frequent: ReadonlySet<string> = new Set([
   "timezone",
 ]);
 
-/** Undefined when SET would spell the value in another way. */
+/** Undefined if SET would format the value differently. */
 function argumentsOfSet(name: string, value: string): string | undefined {
   if (name !== "search_path") return literal(value);
   const names = value.split(", ");

@@ -1,7 +1,4 @@
-/**
- * The connections that clients share with `pool_mode` transaction or statement: which clients share them,
- * and how many there may be.
- */
+/** All pools for `pool_mode` transaction and statement, and their limits. */
 
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -41,7 +38,7 @@ export class SharedPools {
   readonly #log: Log;
   readonly #all = new Map<string, UserPools>();
   readonly #caps: ConnectionCaps;
-  /** The cancel requests that are on their way. */
+  /** In-flight cancel requests. */
   readonly #cancels = new Set<Promise<void>>();
 
   constructor(engine: PoolingEngine, log: Log) {
@@ -83,7 +80,10 @@ export class SharedPools {
     void sent.then(() => this.#cancels.delete(sent));
   }
 
-  /** The last client has left. Resolves when servers have the cancel requests for statements that still run. */
+  /**
+   * Called after the last disconnect. Resolves when cancel requests for running statements are
+   * delivered.
+   */
   async close(): Promise<void> {
     this.renew(undefined);
     await inTimeOr(Promise.all(this.#cancels), CANCELS_WITHIN_MS, []);
@@ -95,7 +95,7 @@ export class SharedPools {
     return new HiddenCode(() => this.#engine.steadyClock(), new CodeSummaries(this.#log, database));
   }
 
-  /** Pools read them for each transaction, so they are computed only when the configuration has changed. */
+  /** Cached per configuration, since every transaction reads them. */
   get #limits(): PoolLimits {
     const { config } = this.#engine;
     if (this.#known?.config !== config) this.#known = { config, limits: poolLimits(this.#engine) };
@@ -169,7 +169,7 @@ export class SharedPools {
     for (const pools of this.#all.values()) pools.forgetGreetings();
   }
 
-  /** Closes the connections to a database, or all: those in use when their clients are done with them. */
+  /** Closes idle connections to a database (undefined: all) now, and active ones on release. */
   renew(database: string | undefined): void {
     for (const { pools, pool } of this.all()) {
       if (database === undefined || pools.database === database) pool.renew();
@@ -181,7 +181,7 @@ export class SharedPools {
     for (const pools of this.#all.values()) pools.doubtAccess();
   }
 
-  /** Whether clients still use connections that `renew` is to close. */
+  /** Whether connections marked by `recycle` are still in use. */
   hasOutdated(database: string | undefined): boolean {
     for (const { pools, pool } of this.all()) {
       if (database !== undefined && pools.database !== database) continue;
@@ -198,7 +198,7 @@ export class SharedPools {
   }
 }
 
-/** No further clients come, and the new process of an upgrade may need the room on the server. */
+/** During shutdown, frees server connections that the new process of an upgrade may need. */
 function closeSpare(pool: ServerPool, clientCount: number): void {
   if (clientCount === 0) pool.renew();
   while (pool.idleCount > clientCount) pool.closeOneIdle();

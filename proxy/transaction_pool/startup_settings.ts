@@ -1,6 +1,6 @@
 /**
- * Splits a client's start-up packet into two parts: the properties that a server connection must have from
- * its beginning, and settings that can be applied later.
+ * Splits a startup packet into parameters needed at connection time and settings that can be
+ * applied later.
  */
 import { settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
@@ -15,14 +15,14 @@ type Startup = {
 };
 
 export type SharedStartup = {
-  /** Clients of equal keys share connections. */
+  /** Clients with the same key share a pool. */
   readonly key: string;
-  /** The start-up packet of these connections. */
+  /** The startup packet for the pool's connections. */
   readonly packet: Uint8Array;
   readonly settings: SessionSettings;
 };
 
-/** Clients with the same packet have the same `Startup`, so the last one is mostly the next one. */
+/** One-entry cache: clients with the same packet share a `Startup` object. */
 let last: { readonly startup: Startup; readonly shared: SharedStartup } | undefined;
 
 export function sharedStartup(startup: Startup): SharedStartup {
@@ -61,10 +61,13 @@ const neededAtStart: ReadonlySet<string> = new Set([
   ...["local_preload_libraries", "session_preload_libraries", "event_triggers"],
 ]);
 
-/** PostgreSQL accepts any bytes in this name at the start, and shows `?` for them. SQL must be valid in its encoding. */
+/**
+ * PostgreSQL accepts any bytes in application_name at startup and shows `?`, but SQL must be
+ * validly encoded.
+ */
 const withValidBytes = (name: string): string => name.replace(/[\udc80-\udcff]/gu, "?");
 
-/** The same for a database in whose encoding the UTF-8 of the name is not valid. */
+/** Fallback for a database encoding in which the name's UTF-8 bytes are invalid. */
 export function withAsciiName(settings: ReadonlyMap<string, string>): ReadonlyMap<string, string> {
   const name = settings.get("application_name");
   if (name === undefined) return settings;
@@ -92,7 +95,7 @@ function settingsIn(options: string): readonly (readonly [string, string])[] | u
   return settings;
 }
 
-/** Splits at blanks. A backslash escapes the next character. */
+/** Splits on whitespace. A backslash escapes the next character. */
 function wordsOf(options: string): readonly string[] {
   const words = options.match(/(?:\\.|[^\s\\])+/gs) ?? [];
   return words.map((word) => word.replace(/\\(.)/gs, "$1"));

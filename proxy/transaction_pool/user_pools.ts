@@ -1,6 +1,6 @@
 /**
- * The shared connections of one user in one database, a pool for each server: how they are opened once a
- * client has shown its password, and how the next client is let in without one of its own.
+ * The transaction pools of one user and database, one per server. Opens connections with an
+ * authenticated client's credentials, and admits later clients without a new connection.
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -36,9 +36,9 @@ import { type SharedStartup, withAsciiName } from "./startup_settings.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
-  /** The limits of this engine, which are a part of the configured ones when there are several engines. */
+  /** This engine's share of the configured limits. */
   readonly limits: Limits;
-  /** Whether no further clients are let in. */
+  /** Whether new clients are rejected. */
   readonly isClosing: boolean;
   readonly meters: Meters;
   readonly clock: Clock;
@@ -62,21 +62,21 @@ type Access = { readonly demand: SetDemand; readonly secret: BackendSecret | und
 /** What a client receives when it has logged in. */
 export type LoginResult = {
   readonly settings: SessionSettings;
-  /** Those of them that not every role may set. */
+  /** Settings that require privileges. */
   readonly privileged: readonly string[];
   readonly reported: ServerConnection["reported"];
   readonly greeting: Greeting;
   readonly demand: SetDemand;
-  /** See `OpenedAs`. */
+  /** See `LoginInfo`. */
   readonly isSerializable: boolean;
 };
 
 const INVALID_BYTES = "22021";
 const GREETINGS_MAX = 100;
-/** How long a log-in waits for a shared connection. */
+/** How long a login waits for a pooled connection. */
 const FREE_WITHIN_MS = 1000;
 
-/** The log-in of one client. `beganAt` is a time of `performance.now()`. */
+/** One client's login. `startedAt` is a `performance.now()` timestamp. */
 type Attempt = {
   readonly logIn: LogIn;
   readonly settings: SessionSettings;
@@ -96,24 +96,23 @@ export class UserPools {
   #access: Access | undefined;
   /** The next client must log in to a server itself, because roles may have changed. */
   #mustProve = false;
-  /** The connection on which a server has last said that they have not. */
+  /** The connection of the last successful access check. */
   #checked: ServerConnection | undefined;
-  /** The facts about the role on which the greetings are based. */
+  /** The role metadata that the login cache depends on. */
   #greetedAs: OpenedAs | undefined;
-  /** The clients that are logging in to a server themselves. They may never give their password. */
+  /** Clients authenticating directly with a server. They may never send a password. */
   readonly #alone = new OwnLogins(() => this.#world.limits().size);
-  /** Those that have given it, and for which a login trigger runs. */
+  /** Authenticated clients running a login trigger. */
   readonly #triggered = new OwnLogins(() => this.#world.limits().size);
-  /** The greetings by the settings that clients give when they connect. */
+  /** Keyed by startup settings. */
   readonly #greetings = new Map<
     string,
     { readonly coming: Promise<LoginResult>; told?: LoginResult }
   >();
-  /** The first greeting also asks whether reads run hidden code. */
+  /** The first login also checks whether reads run implicit code. */
   #hasGreeted = false;
-  /** Whether the user may read pg_proc. A question that is refused makes the writes of all users slower for a minute. */
+  /** Whether the user may read pg_proc. A denied lookup slows all users' writes for a minute. */
   mayReadCode = false;
-  /** How many clients there are now. */
   clientCount = 0;
 
   constructor(options: {
@@ -186,7 +185,7 @@ export class UserPools {
     };
   }
 
-  /** Takes a connection for a short question, in turn with the waiting clients. */
+  /** Acquires a connection for a short internal query, queueing with the clients. */
   async lease(
     node: NodeId,
     settings: SessionSettings,
@@ -234,7 +233,7 @@ export class UserPools {
     });
   }
 
-  /** Asks a server on a connection that no client is using. */
+  /** Runs an internal query on a pooled connection. */
   async ask<T>(
     node: NodeId,
     signal: AbortSignal,
@@ -253,14 +252,14 @@ export class UserPools {
   }
 
   /**
-   * Roles or settings may have changed since the connections were opened, so new clients must not get them. They serve the
-   * present clients until the next log-in, as the old password may open no others.
+   * Roles or settings may have changed, so new clients must not use the existing connections. They
+   * serve current clients until the next login, since the old password may no longer work.
    */
   doubtAccess(): void {
     this.#mustProve = true;
   }
 
-  /** Another role has the user's name now. The present clients must not get its rights. */
+  /** The user name now refers to another role, whose privileges current clients must not get. */
   roleReplaced(): void {
     this.doubtAccess();
     this.#world.engine.terminateClientsOf(this, roleReplaced(this.user));
@@ -276,15 +275,15 @@ export class UserPools {
     for (const pool of this.#pools) pool?.renew();
   }
 
-  // ---------------------------------------------------------------- log-in
+  // ---------------------------------------------------------------- login
 
-  /** The result of `enter` when neither the client nor a server must be asked anything; otherwise undefined. */
+  /** The result of `admit` if no round trip is needed; otherwise undefined. */
   enterAtOnce(settings: SessionSettings, node: NodeId): LoginResult | undefined {
     if (this.#mustProve || this.#access?.demand !== "trust") return undefined;
     return this.#isKnownToBeCurrent(node) ? this.#greetings.get(settings.key)?.told : undefined;
   }
 
-  /** Whether the last check also serves this log-in, which then need not wait for a connection. */
+  /** Whether a cached check covers this login, so it needs no connection. */
   #isKnownToBeCurrent(node: NodeId): boolean {
     const server = this.#checked;
     if (server?.backend.node !== node || server.isOutdated || server.backend.closed) return false;
@@ -292,7 +291,7 @@ export class UserPools {
     return keptAccess.isKnownToBeCurrent({ identity: this, openedAs: server.openedAs });
   }
 
-  /** Logs a client in, with the settings of its start-up packet. Rejects with the error for the client. */
+  /** Logs a client in with its startup settings. Rejects with the error to send to it. */
   async enter(
     logIn: LogIn,
     settings: SessionSettings,
@@ -310,7 +309,7 @@ export class UserPools {
       if (access === undefined || verdict === "busy") {
         if (this.#alone.areTooMany) {
           await this.#alone.untilOneEnds(signal);
-          continue; // meanwhile there may be a shared connection
+          continue; // a pooled connection may exist by now
         }
         try {
           return await this.#enterAlone(attempt);
@@ -330,7 +329,7 @@ export class UserPools {
     return this.#greetedAs?.hasLoginTrigger === true;
   }
 
-  /** Opens a connection for a client that has shown its password, so that the login trigger runs for it. */
+  /** Opens a connection for an authenticated client, to fire the login trigger. */
   async #runTrigger(attempt: Attempt, { secret }: Access): Promise<LoginResult> {
     const { settings, node, signal } = attempt;
     while (this.#triggered.areTooMany) await this.#triggered.untilOneEnds(signal);
@@ -341,8 +340,8 @@ export class UserPools {
   }
 
   /**
-   * Whether PostgreSQL would still accept this user with the same settings. Busy: there was no free
-   * connection for the query. An operator who connects to find the cause must not have to wait for one.
+   * Checks that PostgreSQL would still accept this user with the same settings. Returns `busy` if
+   * no connection is free, so that an operator can still log in to investigate.
    */
   async #judge(
     wanted: SessionSettings,
@@ -350,7 +349,8 @@ export class UserPools {
     signal: AbortSignal,
   ): Promise<"same" | "changed" | "busy"> {
     if (this.#isKnownToBeCurrent(node)) return "same";
-    // The client needs a connection of its own anyway, and one that is opened here would run the trigger once more.
+    // The client needs a dedicated connection anyway, and opening one here would fire the trigger
+    // twice.
     const mayGoAlone = this.#hasLoginTrigger && !this.#alone.areTooMany;
     if (mayGoAlone && this.pool(node).idleCount === 0) return "busy";
     const patience = AbortSignal.timeout(FREE_WITHIN_MS);
@@ -382,7 +382,10 @@ export class UserPools {
     }
   }
 
-  /** Compares role, database and settings with those of the last log-in, since `KeptAccess` sees no change before a connection was opened. */
+  /**
+   * Compares with the last login, since `AccessValidator` cannot see changes from before a
+   * connection was opened.
+   */
   #noteRole({ openedAs }: ServerConnection): "same" | "changed" {
     const before = this.#greetedAs;
     this.#greetedAs = openedAs;
@@ -393,7 +396,7 @@ export class UserPools {
     return isSame ? "same" : "changed";
   }
 
-  /** Opens a connection with the client's own password. Only some clients may do so at the same time. */
+  /** Opens a connection with the client's password. Concurrency is limited. */
   async #enterAlone(attempt: Attempt): Promise<LoginResult> {
     const { logIn, settings, node, signal } = attempt;
     const secretFor = logIn.secretFor.bind(logIn);
@@ -416,7 +419,7 @@ export class UserPools {
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
     const lease = (patience: AbortSignal) => {
-      // Waiting helps only when this pool or its other log-ins have connections.
+      // Waiting helps only if this pool or its other logins have connections.
       const hasOthers = pool.size > 0 || this.#alone.count + this.#triggered.count > 1;
       if (!hasOthers || this.#mayShare(node)) return undefined;
       return this.lease(node, noSettings, AbortSignal.any([signal, patience]));
@@ -426,7 +429,7 @@ export class UserPools {
     });
   }
 
-  /** A log-in uses a connection beyond the pool's limits. The pool gets it afterwards if it has room. */
+  /** Uses a connection outside the pool's limits, then adds it to the pool if it fits. */
   #withOwn(
     logins: OwnLogins,
     node: NodeId,
@@ -438,7 +441,7 @@ export class UserPools {
       try {
         return await use(server);
       } catch (error) {
-        // What the trigger has left may still be there.
+        // The trigger's session state may remain.
         server.isOutdated ||= server.openedAs?.hasLoginTrigger === true;
         throw error;
       } finally {
@@ -450,7 +453,7 @@ export class UserPools {
     });
   }
 
-  /** The parameters that a server reports for these settings. They are the same for all clients. */
+  /** Reported parameters depend only on the settings, so clients share the result. */
   async #greeting(
     settings: SessionSettings,
     ask: () => Promise<LoginResult>,
@@ -484,7 +487,7 @@ export class UserPools {
     }
   }
 
-  /** No shared connection has become free, so one is opened for the greeting. */
+  /** Fallback when no pooled connection becomes free. */
   async #greetAlone(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     if (this.#alone.areTooMany) return await this.#greetInTurn(settings, node);
     try {
@@ -497,7 +500,7 @@ export class UserPools {
     }
   }
 
-  /** Whether the pool has connections that can serve a log-in, for which the server has no room. */
+  /** Whether pooled connections can serve a login when the server is full. */
   #mayShare(node: NodeId): boolean {
     const isProven = this.#access !== undefined && !this.#mustProve;
     return isProven && this.pool(node).hasConnections && !this.#hasLoginTrigger;
@@ -509,7 +512,8 @@ export class UserPools {
   }
 
   async #greet(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
-    // A value may be partial, as `ISO` for DateStyle is. It must not be completed from that of the last client.
+    // A partial value, such as `ISO` for DateStyle, must not inherit the rest from the previous
+    // client.
     await server.become(noSettings);
     await server.become(settings).catch((error: unknown) => {
       if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;

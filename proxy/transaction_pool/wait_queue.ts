@@ -1,20 +1,20 @@
 /**
- * Those who wait for a connection, in the order in which they came. With many clients nearly every query
- * passes through it. A Map would hash each of them twice, and skip all removed entries to find the first.
+ * FIFO queue of connection waiters. With many clients nearly every query passes through it. A Map
+ * would hash each entry twice and scan deleted entries to find the first.
  */
 
 export interface Waiter {
-  /** Its position among all who have ever waited. Only the queue uses it. */
+  /** Absolute position, private to the queue. */
   position?: number;
 }
 
-/** Removed entries at the beginning are dropped when there are at least so many. */
+/** Minimum number of removed leading entries before compaction. */
 const REMOVED_MIN = 1024;
 
 export class WaitQueue<T extends Waiter> {
-  /** Those who have left are undefined. The entry at `#head` is not, unless the queue is empty. */
+  /** Removed entries are undefined. `#head` points to a live entry unless the queue is empty. */
   #waiters: (T | undefined)[] = [];
-  /** When each of them came. */
+  /** Enqueue times. */
   #times: number[] = [];
   #head = 0;
   /** The position of the entry at index 0. */
@@ -25,12 +25,11 @@ export class WaitQueue<T extends Waiter> {
     return this.size === 0 ? undefined : this.#waiters[this.#head];
   }
 
-  /** When the first one came. */
+  /** Enqueue time of the oldest waiter. */
   get since(): number | undefined {
     return this.size === 0 ? undefined : this.#times[this.#head];
   }
 
-  /** Returns all who wait now. */
   all(): T[] {
     return this.#waiters.filter((waiter) => waiter !== undefined);
   }
@@ -42,7 +41,7 @@ export class WaitQueue<T extends Waiter> {
     this.size++;
   }
 
-  /** Does nothing for one who is not waiting. */
+  /** No-op if the waiter is not queued. */
   remove(waiter: T): void {
     const waiters = this.#waiters;
     const at = (waiter.position ?? -1) - this.#dropped;

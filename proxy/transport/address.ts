@@ -1,6 +1,6 @@
 /**
- * Functions of all transports for the time before there is a socket: resolving names, trying several
- * addresses, time limits, and socket files.
+ * Connect and listen helpers shared by all transports: name resolution, address fallback, timeouts
+ * and socket files.
  */
 import { lookup } from "node:dns/promises";
 import { lstatSync, unlinkSync } from "node:fs";
@@ -11,16 +11,16 @@ import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
 import { codeOf, type DialAddress, isForeignFamily, systemError } from "./refusal.ts";
 
 export type ConnectLimits = {
-  /** For the whole of `connect`, names included. 0 leaves it to the kernel. */
+  /** Covers the whole `connect`, including DNS. 0 uses the kernel's timeout. */
   readonly timeoutMs: number;
   readonly signal?: AbortSignal | undefined;
 };
 
 /**
- * Tries all addresses of the target in the order of the resolver. Each gets a part of the remaining time,
- * so that one that does not answer leaves time for the others. Rejects with the last error. The error is a
- * refusal only when all addresses have refused, because callers take that as a proof that no server is
- * there. `dial` must close what it has opened after its signal is aborted.
+ * Tries each address in resolver order with a share of the remaining time, so an unresponsive one
+ * cannot starve the rest. Rejects with the last error, but with ECONNREFUSED only if every address
+ * refused, because callers treat that as proof that the server is down. `dial` must close its
+ * socket if the signal is aborted.
  */
 export async function connectAny<T extends { destroy(): void }>(
   target: ConnectTarget,
@@ -48,7 +48,7 @@ export async function connectAny<T extends { destroy(): void }>(
 
 const destroy = (conn: { destroy(): void }) => conn.destroy();
 
-/** A slow resolver says nothing about the server. */
+/** A DNS timeout becomes EAI_AGAIN, since it does not imply a server failure. */
 async function located(
   target: ConnectTarget,
   limitMs: number | undefined,
@@ -73,7 +73,10 @@ async function addressesOf(
   return hosts.map((host) => ({ kind: "tcp", host, port: target.port }));
 }
 
-/** Every address of a host name, none twice; an address stands for itself. Rejects as `getaddrinfo` does. */
+/**
+ * Returns the distinct addresses of a host, or an IP literal as is. Rejects with the `getaddrinfo`
+ * error.
+ */
 export async function resolveHost(host: string): Promise<readonly string[]> {
   if (isIP(host) !== 0) return [host];
   const found = await lookup(host, { all: true });
@@ -81,8 +84,8 @@ export async function resolveHost(host: string): Promise<readonly string[]> {
 }
 
 /**
- * Runs `run` with a time limit. At the limit, or when `outer` is aborted, this rejects and aborts the
- * signal of `run`, which must then close what it opens later. `discard` gets a result that was already on its way.
+ * On timeout or when `outer` is aborted, rejects and aborts the signal passed to `run`, which must
+ * close anything it opens later. `discard` receives a late result.
  */
 function limited<T>(
   run: (signal: AbortSignal) => Promise<T>,
@@ -122,10 +125,9 @@ function timedOut(): Error {
 }
 
 /**
- * Binds all addresses of a listen host. Port 0 becomes the same port on all of them. `*` means all
- * addresses of both families: `::`, which takes IPv4 too, or `0.0.0.0` without IPv6. As in Pgpool-II one
- * successful address is enough if the others do not exist on this machine. After any other error all are
- * closed, and this rejects.
+ * Binds every address of a listen host. Port 0 resolves to the same port on all. `*` means
+ * dual-stack `::`, or `0.0.0.0` without IPv6. As in Pgpool-II, unavailable addresses are skipped if
+ * at least one binds. Any other error closes all and rejects.
  */
 export async function bindAll(
   address: { readonly host: string; readonly port: number },
@@ -156,7 +158,7 @@ export async function bindAll(
   return { port: first.port, close, ...(isShared && { sockets, leave: close }) };
 }
 
-/** Whether a bind failed because this machine lacks the address or its family, not because it is taken. */
+/** Whether bind failed because the host lacks the address or its family. */
 function isAbsentAddress(error: unknown): boolean {
   const code = codeOf(error);
   return code === "EADDRNOTAVAIL" || code === "EAFNOSUPPORT" || code === "EPROTONOSUPPORT";
@@ -204,9 +206,8 @@ function answers(path: string): Promise<boolean> {
 }
 
 /**
- * Opens a Unix socket by `bind`, and replaces the file of a process that has ended. The file is removed
- * when the socket is closed, but an inherited one stays while `isTheirs`, as another process listens there
- * too.
+ * Listens on a Unix socket, replacing a stale socket file. Closing removes the file, unless the
+ * socket is inherited and `isShared` reports that the other process still listens.
  */
 export async function listenUnix(
   address: UnixListenAddress,
@@ -235,8 +236,8 @@ async function admitTo({ path, mode, groupId }: UnixListenAddress): Promise<numb
 }
 
 /**
- * Removes our socket file, unless another process has put its own there since. Asynchronous calls would need a thread of
- * the runtime, and look-ups of host names take them all while the name server is silent.
+ * Removes the socket file unless another process has replaced it. Synchronous, because hanging DNS
+ * lookups can exhaust the runtime's thread pool.
  */
 function removeOwnSocket(path: string, inode: number): void {
   try {

@@ -1,10 +1,10 @@
 /**
- * Sockets by Bun's own API, for Bun outside of Linux, and for all TLS connections under Bun.
+ * Transport using Bun's socket API, for non-Linux systems and for all TLS under Bun.
  *
- * Properties of Bun 1.4 that matter here: a socket's handlers belong to its listener, so behaviour is
- * changed through `socket.data` and never by `reload`. After `upgradeTLS` the original socket still reports
- * encrypted data, so its `data` is cleared. An exception in a handler leaves the socket open, so none may
- * escape. The backlog is always 512.
+ * Bun 1.4 quirks: handlers belong to the listener, so behavior is switched through `socket.data`,
+ * never `reload`. After `upgradeTLS` the raw socket still reports ciphertext, so its `data` is
+ * cleared. An exception in a handler leaves the socket open, so none may escape. The backlog is
+ * always 512.
  */
 import type { Socket, SocketHandler, TLSOptions } from "bun";
 import { bindAll, connectAny, listenUnix, plainAddress } from "./address.ts";
@@ -33,12 +33,12 @@ import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./
 import { type DialAddress, truthful } from "./refusal.ts";
 import { SendQueue } from "./send_queue.ts";
 
-/** The data are undefined for the original socket below TLS, whose events must be ignored. */
+/** `data` is undefined for the raw socket under TLS, whose events must be ignored. */
 type BunSocket = Socket<BunConn | undefined>;
-/** Declared as giving Buffers, the only form `Bun.listen` is typed for; `binaryType` makes them plain. */
+/** Typed with Buffer chunks, as `Bun.listen` requires; `binaryType` makes them Uint8Arrays. */
 type BunHandler = SocketHandler<BunConn | undefined>;
 
-/** The present TLS handshake, with the check of the certificate. */
+/** A TLS handshake in progress. */
 type Handshake = Shown & {
   readonly resolve: () => void;
   readonly reject: (error: Error) => void;
@@ -70,7 +70,7 @@ class BunConn implements Conn {
   readonly peer: PeerAddress;
   #tls: TlsInfo | undefined;
   #socket: BunSocket;
-  /** `ending`: what is queued still goes out, nothing else is accepted. */
+  /** `ending`: flushing queued data; new writes are ignored. */
   #phase: "open" | "ending" | "closed" = "open";
   #peerFinished = false;
   #handshake: Handshake | undefined;
@@ -79,7 +79,7 @@ class BunConn implements Conn {
   readonly #queue = new SendQueue();
   readonly #delivery = new Delivery({ onThrown: (error) => this.#abort(error) });
 
-  /** The functions Bun calls, shared by all connections; `open` is the listener's or dialler's. */
+  /** Callbacks shared by all connections. The listener or `dial` adds `open`. */
   static readonly handler: BunHandler = {
     binaryType: "uint8array",
     data(socket, chunk) {
@@ -107,11 +107,11 @@ class BunConn implements Conn {
       const conn = socket.data;
       if (conn !== undefined) conn.#onHandshake(socket, completed, complaint);
     },
-    // Present so that a refused connect is a rejection of its own promise and nothing else.
+    // Defined so that a failed connect only rejects its promise.
     connectError() {},
   };
 
-  /** `early` are bytes that were already read, when a peer begins with TLS. */
+  /** `earlyData` holds TLS bytes that were already read from the socket. */
   constructor(socket: BunSocket, peer: PeerAddress, early: Uint8Array = noBytes) {
     this.#socket = socket;
     this.peer = peer;
@@ -164,10 +164,7 @@ class BunConn implements Conn {
     if (this.#handshake === undefined) this.#socket.pause();
   }
 
-  /**
-   * If the peer has disconnected meanwhile, its remaining data and the end of the connection are reported
-   * now.
-   */
+  /** If the peer disconnected while paused, delivers the remaining data and then the close. */
   resume(): void {
     if (!this.#delivery.paused) return;
     this.#delivery.resume();
@@ -179,8 +176,8 @@ class BunConn implements Conn {
     this.#phase = "ending";
     this.#delivery.mute();
     this.#failHandshake(() => new Error("connection was ended during the TLS handshake"));
-    // Further data of the peer are read and ignored: closing a socket with unread data resets the
-    // connection, and the reset may overtake the last message.
+    // Keep reading and discarding: closing with unread data sends an RST, which may overtake the
+    // last message.
     this.#socket.resume();
     if (this.#queue.bytes === 0) this.#finishSending();
   }
@@ -193,7 +190,7 @@ class BunConn implements Conn {
     const judge: Handshake["judge"] = (socket, completed, complaint) => {
       if (!completed) return tlsFailure(complaint);
       if (received !== undefined && socket.alpnProtocol !== postgresqlAlpn) return alpnMissing();
-      // A client may have no certificate, but not an invalid one.
+      // A client certificate is optional, but must be valid if presented.
       const presented = options.ca !== undefined && peerCertificate(socket) !== undefined;
       return presented && !socket.authorized ? tlsFailure(complaint) : undefined;
     };
@@ -282,7 +279,7 @@ class BunConn implements Conn {
     else this.#delivery.drained();
   }
 
-  /** All data were written. The peer gets a short time to read them and to close the connection too. */
+  /** Everything is written. Linger so that the peer can read it and close. */
   #finishSending(): void {
     if (this.#peerFinished) {
       this.#socket.end();
@@ -293,8 +290,8 @@ class BunConn implements Conn {
   }
 
   /**
-   * The peer sends no more. PostgreSQL's protocol has no use for half a connection, so this ends it;
-   * what is already queued for the peer still goes out, for as long as it goes on reading.
+   * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
+   * peer keeps reading, then close.
    */
   #onPeerFinished(): void {
     if (this.#peerFinished) return;
@@ -336,19 +333,19 @@ class BunConn implements Conn {
   }
 
   /**
-   * The runtime sends no TLS alert for an invalid certificate. But the handshake is complete, so the client
-   * can get an error message. For the owner the connection is closed, and further data are ignored.
+   * The runtime sends no TLS alert for an invalid certificate, but the handshake is complete, so
+   * send an error message. The owner sees a closed connection, and further input is discarded.
    */
   #dismiss(farewell: Uint8Array, failure: Error): void {
     this.#phase = "closed";
     this.#failHandshake(() => failure);
     this.#delivery.closeSoon(failure);
-    this.#socket.write(farewell); // a short message into an empty buffer
+    this.#socket.write(farewell); // a short write to an empty buffer
     this.#socket.shutdown();
     this.#startLinger();
   }
 
-  /** The error is created only when it is needed, as most connections end without a handshake. */
+  /** The error is created lazily, since usually no handshake is in progress. */
   #failHandshake(error: () => Error): void {
     const handshake = this.#handshake;
     this.#handshake = undefined;
@@ -381,7 +378,7 @@ export async function adoptDescriptor(
   return conn;
 }
 
-/** Connects to one address. If it is given up meanwhile, the connection is closed when it opens. */
+/** Connects to one address. If aborted, closes the connection as soon as it opens. */
 async function dial(address: DialAddress, signal: AbortSignal): Promise<Conn> {
   const peer: PeerAddress = address.kind === "unix" ? { kind: "unix" } : address;
   const options = {
@@ -403,7 +400,7 @@ async function dial(address: DialAddress, signal: AbortSignal): Promise<Conn> {
   return conn;
 }
 
-/** The handlers of a listener: the common ones, and `open` which makes the connection known. */
+/** The shared callbacks, plus an `open` that calls `onConn`. */
 function accepting(kind: "tcp" | "unix", onConn: (conn: Conn) => void): BunHandler {
   return {
     ...BunConn.handler,
@@ -418,14 +415,14 @@ function accepting(kind: "tcp" | "unix", onConn: (conn: Conn) => void): BunHandl
       try {
         onConn(conn);
       } catch {
-        // The owner could not take this connection; it must not keep the client waiting.
+        // Do not leave the client hanging if `onConn` throws.
         conn.destroy();
       }
     },
   };
 }
 
-/** Undefined, whatever Bun's types say, when the client reset the connection before it was accepted. */
+/** Undefined, despite Bun's types, if the client reset the connection before accept. */
 function remotePeer(socket: BunSocket): PeerAddress | undefined {
   const address: string | undefined = socket.remoteAddress;
   if (address === undefined) return undefined;
@@ -447,7 +444,7 @@ async function bindUnix(path: string, onConn: (conn: Conn) => void): Promise<Lis
   };
 }
 
-/** With `exclusive`, since a second pgpool on this port would otherwise share the clients. */
+/** `exclusive` prevents a second pgpool from sharing the port. */
 async function bindTcp(
   hostname: string,
   port: number,

@@ -1,4 +1,4 @@
-/** TLS by Bun: the options for its sockets, the check of a server's certificate, and what a connection tells. */
+/** TLS under Bun: socket options, server certificate verification and connection info. */
 import { checkServerIdentity, type PeerCertificate } from "node:tls";
 import type { Socket, TLSOptions } from "bun";
 import { serverEndPoint, subjectCommonName } from "./certificate.ts";
@@ -11,16 +11,16 @@ type TlsSocket = Pick<
   "getPeerCertificate" | "getTLSVersion" | "getCipher" | "alpnProtocol"
 >;
 
-/** What `tlsInfo` tells of the certificates. */
+/** Which certificate details `tlsInfo` reports. */
 export type Shown = {
   readonly withPeerName: boolean;
-  /** The hash of this side's certificate. A client uses that of the peer. */
+  /** The local certificate's hash. A TLS client uses the peer's. */
   readonly endPoint: Uint8Array | undefined | "the peer's";
 };
 
 /**
- * Checks the server's certificate. Bun compares the name with that in SNI, but whether the name matters is
- * decided here.
+ * Verifies the server certificate. Bun checks it against the SNI name, but `verifyName` decides
+ * whether the name matters.
  */
 export function judgeServer(
   options: ClientTls,
@@ -29,13 +29,13 @@ export function judgeServer(
   complaint: Error | null,
 ): Error | undefined {
   const code = complaintCode(complaint);
-  // A broken handshake is told as a system error (EPROTO, ECONNRESET); OpenSSL's words for what it
-  // dislikes in a certificate (CERT_HAS_EXPIRED) mean that the handshake itself is complete.
+  // A failed handshake has a system error code (EPROTO, ECONNRESET). An OpenSSL verification code
+  // (CERT_HAS_EXPIRED) means the handshake itself completed.
   const secured = complaint === null ? completed : !/^E[A-Z0-9]*$/.test(code);
   if (!secured) return tlsFailure(complaint);
   if (options.ca === undefined && options.verifyName === undefined) return undefined;
-  // `completed` says nothing about trust: only the absence of a complaint does. The chain is judged
-  // before the name, so a complaint about the name vouches for the chain.
+  // Trust depends on `verifyError`, not `completed`. The chain is verified before the name, so a
+  // name mismatch implies a valid chain.
   const trusted = complaint === null || code === "ERR_TLS_CERT_ALTNAME_INVALID";
   if (!trusted) return new CertificateRejected(complaint);
   if (options.verifyName === undefined) return undefined;
@@ -45,7 +45,7 @@ export function judgeServer(
   return mismatch === undefined ? undefined : new CertificateRejected(mismatch);
 }
 
-/** `E` when there is none, because an error without a code is not about the certificate. */
+/** Defaults to `E`, since an error without a code is not a certificate error. */
 function complaintCode(complaint: Error | null): string {
   return complaint !== null && "code" in complaint ? String(complaint.code) : "E";
 }
@@ -62,7 +62,7 @@ export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: Shown): T
     version: socket.getTLSVersion(),
     cipher: socket.getCipher().name,
     hasPeerCertificate: certificate !== undefined,
-    // Few log-ins at servers ask for it.
+    // Lazy, since few server logins need it.
     get endPoint() {
       if (endPoint !== "the peer's") return endPoint;
       const shown = peerCertificate(socket);
@@ -74,18 +74,18 @@ export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: Shown): T
   };
 }
 
-/** The wire format of ALPN: each name after its length. Bun takes no array here. */
+/** ALPN wire format (length-prefixed names). Bun does not accept an array here. */
 const ALPN_NAMES = `${String.fromCharCode(postgresqlAlpn.length)}${postgresqlAlpn}`;
 
-/** Bun takes a curve as well, which its types do not know. */
+/** Bun supports `ecdhCurve`, but its types omit it. */
 type ServerOptions = TLSOptions & { readonly ecdhCurve?: string };
 
-/** A curve that is always offered. If it were the only one, most clients would need another round trip. */
+/** Always offered. Restricting TLS to this curve would cost most clients an extra round trip. */
 const DEFAULT_CURVE = "prime256v1";
 
 /**
- * Certificates are requested without `rejectUnauthorized`, since that would demand one of every
- * client; `startServerTls` refuses the bad ones itself.
+ * `rejectUnauthorized` is off because it would require a certificate from every client.
+ * `startServerTls` rejects invalid ones.
  */
 export function serverOptions(options: ServerTls): ServerOptions {
   const verify = options.ca !== undefined;

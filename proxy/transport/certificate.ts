@@ -1,7 +1,7 @@
 /**
- * Reads the subject's common name and the hash for channel binding from an X.509 certificate. The common
- * name decides which user a client is (`cert` in pool_hba.conf), and the functions of the runtimes differ
- * for names that occur twice or contain a NUL.
+ * Extracts the subject common name and channel binding hash from an X.509 certificate. The common
+ * name identifies the user for `cert` rules, and the runtimes' parsers disagree on duplicate names
+ * and embedded NULs.
  *
  * Sources: RFC 5280 section 4.1, X.690 (DER), RFC 5929 section 4.1.
  */
@@ -26,8 +26,8 @@ export type Element = {
 };
 
 /**
- * The first common name of the subject (the one OpenSSL's `X509_NAME_get_text_by_NID` gives), NUL
- * and all. Undefined when the subject has none or the bytes are not a certificate.
+ * The first common name, as from OpenSSL's `X509_NAME_get_text_by_NID`, including any NULs.
+ * Undefined if there is none or the certificate is malformed.
  */
 export function subjectCommonName(certificateDer: Uint8Array): string | undefined {
   const subject = subjectOf(certificateDer);
@@ -53,7 +53,7 @@ export function serverEndPoint(certificateDer: Uint8Array): Uint8Array | undefin
   const [, algorithm] = elements(certificate?.body ?? new Uint8Array());
   const [identifier, parameters] = elements(algorithm?.body ?? new Uint8Array());
   const signature = identifier?.body.toHex() ?? "";
-  // RSASSA-PSS names its hash in its parameters, and SHA-1 by leaving it out.
+  // RSASSA-PSS specifies its hash in the parameters, defaulting to SHA-1.
   const hash =
     signature === rsaPss ? hashIn(parameters?.body ?? new Uint8Array()) : hashes.get(signature);
   return hash === undefined ? undefined : createHash(hash).update(certificateDer).digest();
@@ -61,7 +61,7 @@ export function serverEndPoint(certificateDer: Uint8Array): Uint8Array | undefin
 
 const rsaPss = "2a864886f70d01010a";
 
-/** By the object identifier of a signature, or of a hash alone, in hexadecimal. */
+/** Keyed by the hex-encoded OID of a signature or hash algorithm. */
 const hashes: ReadonlyMap<string, string> = new Map([
   ["2a864886f70d010104", "sha256"], // md5WithRSAEncryption
   ["2a864886f70d010105", "sha256"], // sha1WithRSAEncryption

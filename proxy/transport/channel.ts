@@ -1,6 +1,6 @@
 /**
- * A connection during a log-in. Its messages are read one by one. Afterwards the session takes over the
- * connection and the bytes that were not read.
+ * Reads a connection message by message during login. The session then takes over the connection
+ * and any unread bytes.
  */
 import type { PgpoolError } from "../../core/base/errors.ts";
 import {
@@ -12,10 +12,10 @@ import {
 } from "../../core/wire/frame.ts";
 import type { Conn, ConnHandler } from "./conn.ts";
 
-/** The most unread bytes before reading is paused. */
+/** Reading pauses above this many unread bytes. */
 const UNREAD_BYTES_MAX = 64 * 1024;
 
-/** The connection was closed or given up while a message was awaited. */
+/** The connection was closed or aborted during a read. */
 export class ChannelClosed extends Error {
   override name = "ChannelClosed";
 }
@@ -33,13 +33,12 @@ export class Channel implements ConnHandler {
   #unread = 0;
   #closed: Error | undefined;
   #securing = false;
-  /** Whether the peer has sent a message after its start-up packet. */
+  /** Whether the peer has sent a message after its startup packet. */
   hasAnswered = false;
   #gone = false;
-  /** Whether much of what was sent is still buffered. */
   #isBehind = false;
   #wake: (() => void) | undefined;
-  /** Called when the peer closes the connection, also while nothing is awaited. */
+  /** Called when the peer closes the connection, even with no read pending. */
   onClosed: (() => void) | undefined;
 
   constructor(conn: Conn, options: { readonly bodySizeMax: BodySizeMax }) {
@@ -64,7 +63,7 @@ export class Channel implements ConnHandler {
     }
   }
 
-  /** Reads one byte, which is the answer to an SSLRequest. */
+  /** Reads the one-byte response to an SSLRequest. */
   async byte(): Promise<number> {
     const chunk = await this.#chunk();
     if (chunk.length > 1) {
@@ -85,7 +84,6 @@ export class Channel implements ConnHandler {
     }
   }
 
-  /** Bytes received and not yet asked for. */
   get hasUnread(): boolean {
     return this.#chunks.length > 0 || this.#frames.length > 0;
   }
@@ -100,9 +98,7 @@ export class Channel implements ConnHandler {
     return rest;
   }
 
-  /**
-   * Ends the dialogue. The next owner is told of the connection's end, even if that has already happened.
-   */
+  /** Transfers the connection. The new owner gets `onClose` even if it has already closed. */
   handOver(owner: ConnHandler): void {
     this.conn.handler = owner;
     if (this.#gone) owner.onClose();
@@ -125,7 +121,9 @@ export class Channel implements ConnHandler {
     this.conn.handler = this;
   }
 
-  /** Rejects what is being awaited. The connection stays open. */
+  /**
+   * Rejects the pending operation. The connection stays open unless a TLS handshake is in progress.
+   */
   giveUp(reason: Error | PgpoolError): void {
     this.#closed ??= reason;
     if (this.#securing) this.conn.destroy();
@@ -139,7 +137,7 @@ export class Channel implements ConnHandler {
     this.#wake?.();
   }
 
-  /** Resolves when the peer has read enough for more to be sent. Rejects when the connection ends first. */
+  /** Applies backpressure: resolves when more can be sent, or rejects on close. */
   async send(bytes: Uint8Array): Promise<void> {
     this.#isBehind = !this.conn.send(bytes);
     while (this.#isBehind) await this.#event();
@@ -169,7 +167,7 @@ export class Channel implements ConnHandler {
     }
   }
 
-  /** Waits until something happens to the connection. Rejects when it has ended or was given up. */
+  /** Waits for the next event. Rejects if closed or aborted. */
   async #event(): Promise<void> {
     if (this.#closed !== undefined) throw this.#closed;
     await new Promise<void>((resolve) => {

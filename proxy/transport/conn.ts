@@ -4,18 +4,19 @@
  */
 
 /**
- * Receives the events of a connection. After the log-in the session's handler replaces that of the log-in.
+ * Receives connection events. The session's handler replaces the login handler after
+ * authentication.
  */
 export interface ConnHandler {
   /**
-   * `chunk` is valid until this function returns, because its memory may be used again. Copy what is needed
-   * longer. The handler may pass it to `Conn.send`, and may change it before that.
+   * `chunk` is valid only during this call, because its buffer is reused. Copy it to retain it. The
+   * handler may modify it and pass it to `Conn.send`.
    */
   onData(chunk: Uint8Array): void;
-  /** All that `send` had buffered has been handed to the kernel. */
+  /** The send buffer has been flushed to the kernel. */
   onDrain(): void;
   /**
-   * The peer has disconnected while reading is paused. Its remaining data and `onClose` follow later. Not
+   * The peer disconnected while reading was paused. Remaining data and `onClose` follow later. Not
    * all transports report this.
    */
   onLeaving?(): void;
@@ -23,14 +24,14 @@ export interface ConnHandler {
   onClose(error?: Error): void;
 }
 
-/** For a connection of which nobody wants to hear any more. */
+/** Ignores all events. */
 export const deaf: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 
 export type PeerAddress =
   | { readonly kind: "tcp"; readonly host: string; readonly port: number }
   | { readonly kind: "unix" };
 
-/** PEM texts (not paths), already read, so that a transport does no file I/O. */
+/** PEM contents rather than paths, so that transports do no file I/O. */
 export type ServerTls = {
   readonly key: string;
   readonly cert: string;
@@ -40,9 +41,9 @@ export type ServerTls = {
   readonly ciphers?: string | undefined;
   readonly honorCipherOrder?: boolean | undefined;
   readonly ecdhCurve?: string | undefined;
-  /** Hash of the certificate, to which clients may bind their log-in (`serverEndPoint`). */
+  /** Certificate hash for channel binding (`channelBindingHash`). */
   readonly endPoint?: Uint8Array | undefined;
-  /** The error message for a client with a refused certificate. It is sent encrypted. */
+  /** Builds the error sent over TLS to a client whose certificate is rejected. */
   readonly farewell?: ((failure: Error) => Uint8Array) | undefined;
 };
 
@@ -67,9 +68,9 @@ export type TlsInfo = {
   readonly hasPeerCertificate?: boolean | undefined;
   /** The verified client certificate's subject CN: the full text, NUL bytes included. */
   readonly peerCommonName?: string | undefined;
-  /** The whole subject, as PostgreSQL writes it. */
+  /** The full subject DN, in PostgreSQL's format. */
   readonly peerDistinguishedName?: string | undefined;
-  /** Hash of the server's certificate, which is that of pgpool or of the peer. */
+  /** Hash of the TLS server's certificate, whichever side that is. */
   readonly endPoint?: Uint8Array | undefined;
   /** Set by ALPN, `postgresql` for direct TLS. */
   readonly alpn?: string | undefined;
@@ -87,30 +88,29 @@ export interface Conn {
   readonly peer: PeerAddress;
   /** Undefined until TLS is established. */
   readonly tls: TlsInfo | undefined;
-  /** The user id of the process at the other end of a Unix socket, if the system provides it. */
+  /** The peer's UID on a Unix socket, if available. */
   readonly peerAccountId?: number | undefined;
   handler: ConnHandler;
 
   /**
-   * Sends `bytes`, which are part of the present chunk of `onData`, or must not be changed by the caller
-   * any more. Returns false when much is buffered: stop until `onDrain`. Ignored after the connection is
-   * closed.
+   * `bytes` must either be part of the current `onData` chunk or never be modified again. Returns
+   * false on backpressure: wait for `onDrain`. Ignored after close.
    */
   send(bytes: Uint8Array): boolean;
   /** Bytes accepted by `send` and not yet handed to the kernel. */
   readonly buffered: number;
-  /** Whether the handler's `onLeaving` is called. */
+  /** Whether the transport calls `onHangup`. */
   readonly reportsLeaving?: boolean;
   /** For a new TCP connection, before TLS. The runtimes' sockets support only `idleSeconds`. */
   setTcpOptions?(options: TcpOptions): void;
   pause(): void;
   resume(): void;
   /**
-   * Sends what is buffered, then closes. Nothing is received after this call. `peerLeaves`: the peer has
-   * said that it closes, too, so nobody has to wait until it has read everything.
+   * Flushes, then closes. No more data is delivered. `peerIsClosing`: the peer has announced that
+   * it is closing too, so there is no need to linger.
    */
   end(peerLeaves?: boolean): void;
-  /** Closes at once. */
+  /** Closes immediately. */
   destroy(): void;
   /**
    * Server side of TLS. `received` are bytes already read that belong to the handshake (direct TLS
@@ -129,7 +129,7 @@ export type UnixListenAddress = {
   readonly kind: "unix";
   readonly path: string;
   readonly mode: number;
-  /** The default is 512, which is all that the sockets of the runtimes have. */
+  /** Defaults to 512, the only value that the runtimes' sockets support. */
   readonly backlog?: number | undefined;
   /** The group id of the file; by default that of the process. */
   readonly groupId?: number | undefined;
@@ -145,7 +145,7 @@ export type ConnectTarget =
     }
   | { readonly kind: "unix"; readonly path: string };
 
-/** A listening socket, by the address that it was opened for. */
+/** A listening socket, named by its bind address. */
 export type SharedSocket = { readonly name: string; readonly descriptor: number };
 
 /** Listening sockets that this process has inherited from another one. */
@@ -153,44 +153,45 @@ export interface InheritedSockets {
   has(name: string): boolean;
   /** Returns the descriptor, which the caller must close; undefined when there is none for this address. */
   take(name: string): number | undefined;
-  /** Whether the other process still accepts clients there. */
+  /** Whether the other process is still accepting on them. */
   readonly areTheirs: boolean;
   /** Resolves when this process must accept clients. */
   readonly mayAccept: Promise<void>;
 }
 
 export interface Listener {
-  /** The port bound, useful when 0 was asked. Undefined for Unix sockets. */
+  /** The bound port, useful when 0 was requested. Undefined for Unix sockets. */
   readonly port: number | undefined;
-  /** Stops accepting; connections already accepted live on. Removes a Unix socket's file. */
+  /** Stops accepting and removes any Unix socket file. Existing connections stay open. */
   close(): Promise<void>;
-  /**
-   * The sockets for another process that listens here too. Undefined when the transport cannot share them.
-   */
+  /** The sockets to share with another process. Undefined if the transport cannot share them. */
   readonly sockets?: readonly SharedSocket[] | undefined;
   /** Stops accepting, but leaves the address to the other process. */
   leave?(): Promise<void>;
 }
 
-/** The socket of a client. Nothing was read from it yet, so any process can serve it. */
+/** An accepted socket that has not been read, so any process can serve it. */
 export type AcceptedSocket = { readonly descriptor: number; readonly kind: PeerAddress["kind"] };
 
-/** What a transport can do when it knows the descriptors of its sockets. */
+/** Descriptor-level socket operations. */
 export interface RawSockets {
-  /** As `Transport.listen`. Each socket belongs to `onSocket`. */
+  /** Like `Transport.listen`, but `onSocket` takes ownership of each descriptor. */
   listen(address: ListenAddress, onSocket: (socket: AcceptedSocket) => void): Promise<Listener>;
-  /** Begins to read. `onConn` is not called when the client has disconnected already. */
+  /** Starts reading. `onConn` is not called if the client has already disconnected. */
   open(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
-  /** The same for a socket that another process has accepted. */
+  /** Like `open`, for a socket accepted by another process. */
   adopt(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
   close(socket: AcceptedSocket): void;
-  /** Calls `onReadable` in each turn in which the descriptor has data, for the life of the process. */
+  /**
+   * Calls `onReadable` on every loop iteration while the descriptor is readable, for the life of
+   * the process.
+   */
   watch(descriptor: number, onReadable: () => void): void;
 }
 
 export interface Transport {
   readonly name: "kernel" | "bun" | "node";
-  /** Only the kernel's transport has them. */
+  /** Kernel transport only. */
   readonly raw?: RawSockets;
   /** Rejects with the system's error (`code` EADDRINUSE, EACCES, …). TCP_NODELAY is set. */
   listen(address: ListenAddress, onConn: (conn: Conn) => void): Promise<Listener>;

@@ -1,37 +1,37 @@
 /**
- * Calls the handler of a connection in the same way for all runtimes: chunks in order, none while reading
- * is paused, `onClose` once at the end, and no exceptions in the runtime's code.
+ * Gives connection handlers the same guarantees on every runtime: chunks arrive in order and never
+ * while paused, `onClose` is called once and last, and exceptions do not reach the runtime.
  */
 import type { ConnHandler } from "./conn.ts";
 import { copyOfChunk } from "./garbage.ts";
 import { scheduleImmediate } from "./immediate.ts";
 
 /**
- * How long a peer may take to read the last data and to close the connection too. It is longer than a round
- * trip, and short because there is no other time limit any more.
+ * Time for the peer to read the final data and close. Longer than a round trip, but short because
+ * no other timeout applies by then.
  */
 export const lingerMs = 2_000;
 
-/** The handler before the connection has an owner. Data are kept for the owner. */
+/** Placeholder until a handler is set. Data is queued meanwhile. */
 const nobody: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 
-/** The connection whose data are delivered. */
+/** The connection that owns a `Delivery`. */
 export interface DeliveryOwner {
   /** A handler has thrown. The connection must be closed, since messages may be lost. */
   onThrown(error: Error): void;
-  /** The handler has received all kept chunks. */
+  /** All queued chunks have been delivered. */
   onDelivered?(): void;
 }
 
 export class Delivery {
   #handler: ConnHandler = nobody;
-  /** Chunks for later; undefined while they go directly to the handler, as usual. */
+  /** Undefined in the normal case, when chunks go straight to the handler. */
   #held: Uint8Array[] | undefined = [];
   #paused = false;
   #settling = false;
   /** Only `onClose` may follow. */
   #muted = false;
-  /** The connection has ended, but there may be chunks for the handler. */
+  /** Queued chunks may remain after the close. */
   #over = false;
   #told = false;
   readonly #owner: DeliveryOwner;
@@ -54,7 +54,6 @@ export class Delivery {
     return this.#paused;
   }
 
-  /** Whether there are chunks that the handler has not received. */
   get holdsData(): boolean {
     return this.#held !== undefined && this.#held.length > 0;
   }
@@ -96,22 +95,22 @@ export class Delivery {
     this.#held ??= [];
   }
 
-  /** Data that were read during the pause are delivered first, in a microtask. */
+  /** Data read while paused is delivered first, in a microtask. */
   resume(): void {
     if (!this.#paused) return;
     this.#paused = false;
     this.#release();
   }
 
-  /** Holds chunks back while TLS is set up, independently of `pause`. */
+  /** Queues chunks during the TLS handshake, independently of `pause`. */
   settle(): void {
     this.#settling = true;
     this.#held ??= [];
   }
 
   /**
-   * Ends `settle` in a later turn of the event loop. The first encrypted data may come together with the
-   * end of the handshake, and the caller must be able to set its handler first.
+   * Resumes delivery on a later loop iteration. Application data may arrive with the end of the
+   * handshake, and the caller must be able to set its handler first.
    */
   settled(): void {
     scheduleImmediate(() => {
@@ -127,10 +126,7 @@ export class Delivery {
     if (this.#over) queueMicrotask(() => this.#tell(undefined));
   }
 
-  /**
-   * The connection has ended. After a normal end the kept chunks are delivered first, and not after an
-   * error.
-   */
+  /** On a clean close, delivers queued chunks first. On error, drops them. */
   close(error?: Error): void {
     if (this.#over) return;
     this.#over = true;
@@ -138,7 +134,9 @@ export class Delivery {
     if (!waits) this.#tell(error);
   }
 
-  /** The same, but `onClose` is called in a microtask, since the caller may be the handler. */
+  /**
+   * Drops queued chunks and calls `onClose` in a microtask, since the caller may be the handler.
+   */
   closeSoon(error?: Error): void {
     this.#over = true;
     this.#muted = true;

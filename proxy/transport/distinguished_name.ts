@@ -1,6 +1,6 @@
 /**
- * The subject of a certificate in one line, such as `CN=ann,OU=staff,O=Example`. It is exactly the text
- * that OpenSSL writes for RFC 2253, because PostgreSQL uses that text, and maps are written for it.
+ * Formats a certificate subject, such as `CN=ann,OU=staff,O=Example`. It must match OpenSSL's RFC
+ * 2253 output exactly, because PostgreSQL uses that and ident maps depend on it.
  */
 import { type Element, elements, subjectOf, textOf } from "./certificate.ts";
 
@@ -8,7 +8,7 @@ import { type Element, elements, subjectOf, textOf } from "./certificate.ts";
 export function subjectDistinguishedName(certificateDer: Uint8Array): string | undefined {
   const subject = subjectOf(certificateDer);
   if (subject === undefined) return undefined;
-  // The last part of a name comes first.
+  // RFC 2253 lists RDNs in reverse order.
   const parts = elements(subject).map(({ body }) => elements(body).map(attribute).reverse());
   return parts
     .reverse()
@@ -58,7 +58,7 @@ function dotted(bytes: Uint8Array): string {
   return [root, first - root * 40, ...rest].join(".");
 }
 
-/** OpenSSL's short names of what a subject may have. */
+/** OpenSSL's short names for subject attributes. */
 const names: ReadonlyMap<string, string> = new Map([
   ["2.5.4.3", "CN"],
   ["2.5.4.4", "SN"],

@@ -1,16 +1,17 @@
 /**
- * Bounds the memory of chunks that nobody uses any more. The engine's heap counts the SQL parser's memory, so
- * by itself it may collect only after a hundred megabytes, which a transfer allocates in less than a second.
+ * Triggers GC to bound the memory held by dead chunks. The JS heap size includes the SQL parser's
+ * memory, so the engine may otherwise wait for 100 MB of garbage, which a bulk transfer allocates
+ * in under a second.
  */
 
-/** Young garbage is collected when chunks of this many bytes were allocated. That takes about 2 ms. */
+/** Allocated bytes that trigger a minor GC, which takes about 2 ms. */
 const YOUNG_BYTES_MAX = 8 * 2 ** 20;
-/** Chunks that are in use during such a collection become old. All is collected when so many bytes have. */
+/** Chunks that survive a minor GC are promoted. This many promoted bytes trigger a full GC. */
 const OLD_BYTES_MAX = 8 * 2 ** 20;
-/** Collecting all takes long with thousands of clients, so it gets at most this share of the time. */
+/** Maximum share of time for full GCs, which are slow with thousands of clients. */
 const TIME_SHARE_MAX = 0.05;
 
-/** The engine's collections, which return the size of the heap afterwards, and a clock in milliseconds. */
+/** GC entry points, which return the resulting heap size, and a millisecond clock. */
 export interface Collector {
   collectYoung(): number;
   collectAll(): number;
@@ -20,7 +21,7 @@ export interface Collector {
 export class ChunkGarbage {
   readonly #collector: Collector;
   #youngBytes = 0;
-  /** The least size of the heap since all was collected. */
+  /** Since the last full GC. */
   #leastHeapSize = Number.POSITIVE_INFINITY;
   #mayCollectAllAt = 0;
 
@@ -31,11 +32,11 @@ export class ChunkGarbage {
   count(size: number): void {
     const wasDue = this.#youngBytes >= YOUNG_BYTES_MAX;
     this.#youngBytes += size;
-    // The present chunk would survive a collection before its handler has returned.
+    // Deferred, because the current chunk is live until its handler returns.
     if (!wasDue && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.collect());
   }
 
-  /** Collects the young garbage, and all garbage when much has survived. */
+  /** Runs a minor GC, then a full GC if too much has survived. */
   collect(): void {
     const collector = this.#collector;
     this.#youngBytes = 0;
@@ -48,7 +49,7 @@ export class ChunkGarbage {
   }
 }
 
-/** Only Bun has this module. An import of it would keep pgpool from starting under Deno. */
+/** Bun only. A static import would fail under Deno. */
 const engine: Partial<typeof import("bun:jsc")> | undefined =
   typeof Bun === "undefined" ? undefined : process.getBuiltinModule("bun:jsc");
 const garbage = new ChunkGarbage({
@@ -61,12 +62,15 @@ export function collectGarbage(): void {
   garbage.collect();
 }
 
-/** A chunk of this size was allocated, and will soon be garbage. */
+/** Records the allocation of a short-lived chunk. */
 export function countGarbage(size: number): void {
   garbage.count(size);
 }
 
-/** Copies a chunk that must wait for a short time. A Buffer of Node's transport is not lent, and is not copied. */
+/**
+ * Copies a chunk for short-term queuing. A Node Buffer is not borrowed, and its `slice` does not
+ * copy.
+ */
 export function copyOfChunk(chunk: Uint8Array): Uint8Array {
   countGarbage(chunk.length);
   return chunk.slice();

@@ -1,4 +1,4 @@
-/** Rules for TLS that all transports follow. */
+/** TLS options and errors shared by all transports. */
 import { constants } from "node:crypto";
 import type { ServerTls } from "./conn.ts";
 
@@ -6,16 +6,14 @@ import type { ServerTls } from "./conn.ts";
 export const postgresqlAlpn = "postgresql";
 
 /**
- * The options of the TLS library for a server. As in PostgreSQL no session can be resumed. A client would see no
- * certificate then, which it needs for channel binding, and its own one would not be verified again.
+ * Server-side TLS flags. As in PostgreSQL, session resumption is disabled: the client would not get
+ * the certificate it needs for channel binding, and its own would not be verified again.
  */
 export const secureOptionsOf = ({ honorCipherOrder }: ServerTls): number =>
   constants.SSL_OP_NO_TICKET |
   (honorCipherOrder === true ? constants.SSL_OP_CIPHER_SERVER_PREFERENCE : 0);
 
-/**
- * The error for a failed handshake, which is the same for all runtimes. The original error is its cause.
- */
+/** A runtime-independent handshake error, with the original as its cause. */
 export function tlsFailure(cause: Error | null): Error {
   const reason = cause?.message || "the peer closed the connection or does not speak TLS";
   return new Error(`TLS handshake failed: ${reason}`, { cause: cause ?? undefined });
@@ -34,17 +32,14 @@ export class CertificateRejected extends Error {
   }
 }
 
-/**
- * As in PostgreSQL ALPN is required without an SSLRequest, since only it shows that the client uses this
- * protocol.
- */
+/** As in PostgreSQL, direct TLS requires ALPN, since nothing else identifies the protocol. */
 export function alpnMissing(): Error {
   return tlsFailure(
     new Error("direct TLS connection request without ALPN protocol negotiation extension"),
   );
 }
 
-/** Unencrypted bytes from before the handshake must not be taken for encrypted ones (CVE-2021-23214). */
+/** Plaintext received before the handshake must not be treated as encrypted (CVE-2021-23214). */
 export function plainBytesBeforeTls(): Error {
   return tlsFailure(new Error("received unencrypted data before the handshake"));
 }

@@ -1,11 +1,11 @@
 /**
- * Knows the memory into which the kernel receives. A chunk in it is overwritten soon after `onData`, whichever
- * connection it was given to for sending.
+ * Tracks the kernel's receive buffers. A chunk in one is overwritten soon after `onData`, even if
+ * it was passed to another connection's `send`.
  */
 
 const lent = new WeakSet<ArrayBufferLike>();
 
-/** Chunks in this memory are only lent from now on. */
+/** Chunks in this memory must be copied to be retained. */
 export function markAsLent(memory: Uint8Array): void {
   lent.add(memory.buffer);
 }

@@ -6,9 +6,9 @@ import type { Config } from "../../core/config/schema.ts";
 import type { ListenAddress, Listener } from "./conn.ts";
 import { distinct } from "./overlap.ts";
 
-/** The largest backlog, as in Pgpool-II. */
+/** As in Pgpool-II. */
 const BACKLOG_MAX = 10_000;
-/** The smallest backlog. When it is full, a client tries again only after a second or more. */
+/** When the backlog is full, a client retries only after a second or more. */
 const BACKLOG_MIN = 512;
 
 type ListenerParams = Pick<
@@ -21,10 +21,10 @@ type ListenerParams = Pick<
   | "listen_backlog_multiplier"
 >;
 
-/** The longest path that a sockaddr_un takes, without its final NUL (unix(7)). */
+/** The sockaddr_un path limit, excluding the final NUL (unix(7)). */
 const SOCKET_PATH_BYTES_MAX = 107;
 
-/** The addresses that a configuration names, TCP first. `groupId` is that of unix_socket_group. */
+/** The configured listen addresses, TCP first. `groupId` is the GID of unix_socket_group. */
 export function listenAddresses(
   params: ListenerParams,
   groupId?: number | undefined,
@@ -46,8 +46,8 @@ export function listenAddresses(
 }
 
 /**
- * Opens all addresses. One that fails is only a warning if another one succeeds. It is a ConfigError when
- * none succeeds or a Unix socket cannot be made.
+ * Listens on all addresses. Throws a ConfigError if none succeeds, a port is in use, or a Unix
+ * socket cannot be created. Other failures are warnings.
  */
 export async function openListeners<Client>(
   transport: {
@@ -92,8 +92,8 @@ export async function openListeners<Client>(
 }
 
 /**
- * Leaves out Unix sockets whose path is too long, with a warning. As in Pgpool-II it is an error when none
- * would be left.
+ * Skips Unix sockets whose path is too long, with a warning. As in Pgpool-II, it is an error if
+ * none remains.
  */
 function withoutLongPaths(addresses: readonly ListenAddress[], log: Log): readonly ListenAddress[] {
   const isUnix = ({ kind }: ListenAddress): boolean => kind === "unix";
@@ -112,7 +112,7 @@ function withoutLongPaths(addresses: readonly ListenAddress[], log: Log): readon
   return possible;
 }
 
-/** The texts of strerror(3) for frequent errors. */
+/** strerror(3) messages for common errors. */
 const systemTexts: { readonly [code: string]: string } = {
   EADDRINUSE: "Address already in use",
   EADDRNOTAVAIL: "Cannot assign requested address",
@@ -126,7 +126,7 @@ function reasonOf(error: unknown): string {
   return (typeof code === "string" ? systemTexts[code] : undefined) ?? error.message;
 }
 
-/** The port is in use by another program. Without it pgpool would only seem to work. */
+/** Fatal, because pgpool would appear to work while another process owns the port. */
 function isTaken(error: unknown): boolean {
   return error instanceof Error && (error as { code?: unknown }).code === "EADDRINUSE";
 }

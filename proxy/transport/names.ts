@@ -1,7 +1,7 @@
 /**
- * Remembers the last addresses of the servers' host names. They are used while the resolver does not answer
- * or does not know a name any more, because a missing name does not show whether the server works. (In a
- * network of containers the name disappears with the container, and so does the server.)
+ * Caches the last resolved addresses of the servers, as a fallback when DNS times out or drops a
+ * name. A DNS failure does not show whether the server is up. (In a container network the name
+ * disappears together with the server.)
  */
 import { isIP } from "node:net";
 import type { Log } from "../../core/base/ports.ts";
@@ -9,7 +9,7 @@ import { clampDelay } from "../../core/base/timer.ts";
 import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 
-/** The same transport, whose connections do not depend on the resolver once a name is known. */
+/** Wraps a transport so that connects survive DNS failures once a name has resolved. */
 export function withKnownNames(transport: Transport, log: Log): Transport {
   const names = new KnownNames(resolveHost, log);
   const resolve = (host: string) => names.resolve(host);
@@ -21,16 +21,16 @@ export function withKnownNames(transport: Transport, log: Log): Transport {
 }
 
 type Name = {
-  /** Undefined until it was resolved for the first time. */
+  /** Undefined until first resolved. */
   addresses: readonly string[] | undefined;
-  /** The present look-up, which all callers share. */
+  /** The lookup in progress, shared by all callers. */
   asked: Promise<readonly string[]> | undefined;
   missing: boolean;
 };
 
-/** How long the resolver may take, in milliseconds, before the addresses of last time are used. */
+/** How long to wait for DNS before using the cached addresses. */
 const PATIENCE_MS = 1000;
-/** The same when the last question came to nothing. */
+/** The shorter timeout after a failed lookup. */
 const SHORT_PATIENCE_MS = 200;
 
 export class KnownNames {
@@ -43,7 +43,7 @@ export class KnownNames {
     this.#log = log;
   }
 
-  /** Rejects as the resolver does when the name was never resolved. */
+  /** Rejects with the resolver's error if nothing is cached. */
   async resolve(host: string): Promise<readonly string[]> {
     if (isIP(host) !== 0) return [host];
     const name = this.#names.get(host) ?? {
@@ -79,7 +79,7 @@ export class KnownNames {
     }
   }
 
-  /** Removes addresses that belong to another name now. */
+  /** Drops stale addresses that now belong to another name. */
   #takeOver(addresses: readonly string[]): void {
     for (const other of this.#names.values()) {
       if (!other.missing || other.addresses === undefined) continue;
@@ -89,7 +89,7 @@ export class KnownNames {
   }
 }
 
-/** The result of `asked`; undefined when it fails or takes longer than `ms`. */
+/** Resolves to undefined on failure or timeout. */
 function within<T>(ms: number, asked: Promise<T>): Promise<T | undefined> {
   return new Promise((resolve) => {
     const timer = setTimeout(() => resolve(undefined), clampDelay(ms));

@@ -1,9 +1,8 @@
 /**
- * Sockets by `node:net` and `node:tls`, for Deno, and as a fallback for Bun.
+ * Transport using `node:net` and `node:tls`, for Deno and as a fallback for Bun.
  *
- * It differs from the others in two ways: `send` returns false above the stream's high-water mark, and not
- * when the first byte is buffered. TLS for a server uses `tls.createServer`, because `new TLSSocket` hangs
- * under Deno.
+ * Unlike the other transports, `send` returns false only above the stream's high-water mark.
+ * Server-side TLS uses `tls.createServer`, because `new TLSSocket` hangs under Deno.
  */
 import { connect, createServer, type Server, type Socket } from "node:net";
 import {
@@ -57,13 +56,13 @@ export const nodeTransport: Transport = {
 
 const underDeno = "Deno" in globalThis;
 
-/** The present TLS handshake, with the check of the certificate. */
+/** A TLS handshake in progress. */
 type Handshake = {
   readonly resolve: () => void;
   readonly reject: (error: Error) => void;
   readonly judge: (socket: TLSSocket) => Error | undefined;
   readonly withPeerName: boolean;
-  /** The hash of this side's certificate. A client uses that of the peer. */
+  /** The local certificate's hash. A TLS client uses the peer's. */
   readonly endPoint: Uint8Array | undefined | "the peer's";
   readonly farewell?: ServerTls["farewell"];
 };
@@ -72,9 +71,9 @@ class NodeConn implements Conn {
   readonly peer: PeerAddress;
   #tls: TlsInfo | undefined;
   #socket: Socket;
-  /** The TCP or Unix socket itself; not every runtime closes it together with the TLS above it. */
+  /** The underlying socket, which some runtimes do not close with the TLS socket. */
   readonly #raw: Socket;
-  /** `ending`: what is queued still goes out, nothing else is accepted. */
+  /** `ending`: flushing queued data; new writes are ignored. */
   #phase: "open" | "ending" | "closed" = "open";
   #error: Error | undefined;
   #handshake: Handshake | undefined;
@@ -123,10 +122,7 @@ class NodeConn implements Conn {
     if (this.#handshake === undefined) this.#stopReading();
   }
 
-  /**
-   * If the peer has disconnected meanwhile, its remaining data and the end of the connection are reported
-   * now.
-   */
+  /** If the peer disconnected while paused, delivers the remaining data and then the close. */
   resume(): void {
     if (!this.#delivery.paused) return;
     this.#delivery.resume();
@@ -138,8 +134,8 @@ class NodeConn implements Conn {
     this.#phase = "ending";
     this.#delivery.mute();
     this.#failHandshake(() => new Error("connection was ended during the TLS handshake"));
-    // Further data of the peer are read and ignored: closing a socket with unread data resets the
-    // connection, and the reset may overtake the last message.
+    // Keep reading and discarding: closing with unread data sends an RST, which may overtake the
+    // last message.
     this.#startReading();
     this.#socket.end(() => this.#startLinger());
   }
@@ -152,7 +148,7 @@ class NodeConn implements Conn {
     const judge = (socket: TLSSocket) => {
       const direct = received !== undefined;
       if (direct && socket.alpnProtocol !== postgresqlAlpn) return alpnMissing();
-      // A client may have no certificate, but not an invalid one.
+      // A client certificate is optional, but must be valid if presented.
       const presented = options.ca !== undefined && peerCertificate(socket) !== undefined;
       return presented && !socket.authorized
         ? tlsFailure(asError(socket.authorizationError))
@@ -164,14 +160,14 @@ class NodeConn implements Conn {
       if (underDeno && options.crl !== undefined) {
         throw new Error("certificate revocation lists have no effect under Deno");
       }
-      // A server for one connection, so that all its events belong to that.
+      // One TLS server per connection, so that its events are unambiguous.
       const server = createTlsServer(serverOptions(options));
       server.once("secureConnection", (socket) => this.#onHandshake(socket));
       server.once("tlsClientError", (error, socket) => {
         socket.on("error", ignore);
         this.#abort(tlsFailure(error));
       });
-      // The stream must be paused, or the returned bytes would be lost.
+      // Pause first, or the unshifted bytes would be lost.
       raw.pause();
       if (received !== undefined) raw.unshift(received);
       server.emit("connection", raw);
@@ -241,7 +237,7 @@ class NodeConn implements Conn {
 
   #listenTo(socket: Socket): void {
     socket.on("data", (chunk: Buffer) => {
-      // Plain, as the interface says: a Buffer's `slice` does not copy.
+      // Handlers expect a Uint8Array; a Buffer's `slice` does not copy.
       this.#delivery.data(new Uint8Array(chunk.buffer, chunk.byteOffset, chunk.length));
     });
     socket.on("drain", () => {
@@ -255,8 +251,8 @@ class NodeConn implements Conn {
   }
 
   /**
-   * The peer sends no more. PostgreSQL's protocol has no use for half a connection, so this ends it;
-   * what is already queued for the peer still goes out, for as long as it goes on reading.
+   * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
+   * peer keeps reading, then close.
    */
   #onPeerFinished(): void {
     if (this.#phase !== "open") return;
@@ -292,14 +288,14 @@ class NodeConn implements Conn {
   }
 
   /**
-   * The runtime sends no TLS alert for an invalid certificate. But the handshake is complete, so the client
-   * can get an error message. For the owner the connection is closed, and further data are ignored.
+   * The runtime sends no TLS alert for an invalid certificate, but the handshake is complete, so
+   * send an error message. The owner sees a closed connection, and further input is discarded.
    */
   #dismiss(farewell: Uint8Array, failure: Error): void {
     this.#phase = "closed";
     this.#failHandshake(() => failure);
     this.#delivery.closeSoon(failure);
-    // further data are ignored, because closing a socket with unread data resets the connection
+    // Discard input, because closing with unread data sends an RST.
     this.#startReading();
     this.#socket.once("close", () => clearTimeout(this.#linger));
     this.#socket.end(farewell);
@@ -321,7 +317,7 @@ class NodeConn implements Conn {
     this.#raw.destroy();
   }
 
-  /** The error is created only when it is needed, as most connections end without a handshake. */
+  /** The error is created lazily, since usually no handshake is in progress. */
   #failHandshake(error: () => Error): void {
     const handshake = this.#handshake;
     this.#handshake = undefined;
@@ -330,8 +326,8 @@ class NodeConn implements Conn {
 }
 
 /**
- * Deno's TLS continues to read without a limit while its stream is paused. The internal handle of the
- * socket below can stop it.
+ * Deno's TLS keeps reading without limit while paused, so it must be stopped through the raw
+ * socket's internal handle.
  */
 function denoTls(socket: Socket): boolean {
   return underDeno && "encrypted" in socket;
@@ -343,7 +339,7 @@ function denoHandle(raw: Socket & { readonly _handle?: DenoHandle | null }) {
   return raw._handle;
 }
 
-/** Ignores errors of a socket whose end was already reported. */
+/** Ignores errors on a socket whose close was already reported. */
 function ignore(): void {}
 
 function judgeServer(options: ClientTls, socket: TLSSocket): Error | undefined {
@@ -371,7 +367,7 @@ function tlsInfo(
     version: socket.getProtocol() ?? "unknown",
     cipher: socket.getCipher().name,
     hasPeerCertificate: certificate !== undefined,
-    // Few log-ins at servers ask for it.
+    // Lazy, since few server logins need it.
     get endPoint() {
       if (endPoint !== "the peer's") return endPoint;
       const shown = peerCertificate(socket);
@@ -384,8 +380,8 @@ function tlsInfo(
 }
 
 /**
- * Certificates are requested without `rejectUnauthorized`, since that would demand one of every
- * client; `startServerTls` refuses the bad ones itself.
+ * `rejectUnauthorized` is off because it would require a certificate from every client.
+ * `startServerTls` rejects invalid ones.
  */
 function serverOptions(options: ServerTls): TlsOptions {
   return {
@@ -442,7 +438,7 @@ async function bind(
   const address = server.address();
   return {
     port: address !== null && typeof address === "object" ? address.port : undefined,
-    // The callback of `close` would wait for the last connection to leave.
+    // The `close` callback would wait for all connections to close.
     async close() {
       server.close();
     },
@@ -454,7 +450,7 @@ function listening(server: Server, place: Place | { readonly path: string }): Pr
     server.once("error", reject);
     server.listen(place, () => {
       server.off("error", reject);
-      // A failing accept (out of descriptors, say) concerns one client; the next one is tried again.
+      // A failed accept, such as EMFILE, affects only one client.
       server.on("error", ignore);
       resolve();
     });
@@ -476,7 +472,7 @@ function accept(
   try {
     onConn(conn);
   } catch {
-    // The owner could not take this connection; it must not keep the client waiting.
+    // Do not leave the client hanging if `onConn` throws.
     conn.destroy();
   }
 }

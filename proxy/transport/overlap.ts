@@ -1,6 +1,6 @@
 /**
- * Finds listen addresses that mean the same socket, such as `localhost, 127.0.0.1` or two paths of one
- * directory. The system would refuse the second one as if another program used it.
+ * Deduplicates listen addresses, such as `localhost, 127.0.0.1` or two paths to one directory.
+ * Binding the second would fail with EADDRINUSE.
  */
 import { lookup } from "node:dns/promises";
 import { realpathSync } from "node:fs";
@@ -8,18 +8,16 @@ import { isIP, isIPv4 } from "node:net";
 import { basename, dirname } from "node:path";
 import type { ListenAddress } from "./conn.ts";
 
-/** Every address that a host name stands for. */
+/** Returns all addresses of a host name. */
 type Resolve = (host: string) => Promise<readonly string[]>;
 
 type Distinct = {
   readonly addresses: readonly ListenAddress[];
-  /** The repeated addresses, as in pgpool.conf. */
+  /** As written in pgpool.conf. */
   readonly repeated: readonly string[];
 };
 
-/**
- * Removes repeated addresses. A name that cannot be resolved stays, and causes an error when it is opened.
- */
+/** An unresolvable name is retained, and fails later at bind. */
 export async function distinct(
   addresses: readonly ListenAddress[],
   resolve: Resolve = resolveHost,
@@ -67,11 +65,11 @@ async function resolveHost(host: string): Promise<readonly string[]> {
   return [...new Set(found.map(({ address }) => address))];
 }
 
-/** On Debian /var/run is another name of /run. */
+/** Resolves symlinks, such as /var/run to /run on Debian. */
 function realSocketPath(path: string): string {
   try {
     return `${realpathSync(dirname(path))}/${basename(path)}`;
   } catch {
-    return path; // there is no such directory, which causes an error when the socket is opened
+    return path; // a missing directory fails later at bind
   }
 }

@@ -1,6 +1,6 @@
 /**
- * Finds the true reason of a failed connection. A refusal proves that no server is there, but Bun reports
- * one for all immediate errors, such as a missing descriptor or route.
+ * Determines the actual cause of a failed connect. ECONNREFUSED proves that the server is down, but
+ * Bun reports it for every immediate error, such as descriptor exhaustion or a missing route.
  */
 import { isIP } from "node:net";
 import { networkInterfaces } from "node:os";
@@ -18,7 +18,7 @@ export function codeOf(error: unknown): string | undefined {
   return typeof code === "string" ? code : undefined;
 }
 
-/** The possible true errors when Bun reports ECONNREFUSED. */
+/** Errors that Bun may misreport as ECONNREFUSED. */
 const reasonsOfOurs: readonly string[] = [
   "EMFILE",
   "ENFILE",
@@ -32,8 +32,8 @@ const reasonsOfOurs: readonly string[] = [
 ];
 
 /**
- * Returns the error, or the true one. To find that, a datagram socket is connected to the address, which
- * sends nothing and fails for the same reasons.
+ * Recovers a misreported error by connecting a UDP socket to the address, which sends nothing but
+ * fails for the same local reasons.
  */
 export async function trueFailure(error: unknown, address: DialAddress): Promise<unknown> {
   if (codeOf(error) !== "ECONNREFUSED" || !("Bun" in globalThis)) return error;
@@ -52,7 +52,7 @@ export async function trueFailure(error: unknown, address: DialAddress): Promise
   }
 }
 
-/** Wraps a connect function, so that it rejects with the true error. */
+/** Wraps `dial` so that it rejects with the actual error. */
 export function truthful<T>(
   dial: (address: DialAddress, signal: AbortSignal) => Promise<T>,
 ): typeof dial {
@@ -65,12 +65,12 @@ export function truthful<T>(
   };
 }
 
-/** Any port is possible. */
+/** Any port works. */
 const DISCARD_PORT = 9;
 
 /**
- * Whether the connection failed because this machine has no address of this family, such as `::1` for
- * localhost without IPv6. Then the error is ignored, whatever the result for the other addresses is.
+ * Whether connect failed because this host has no address in the family, such as `::1` without
+ * IPv6. The results for the other addresses take precedence over such an error.
  */
 export function isForeignFamily(error: unknown, address: DialAddress): boolean {
   if (address.kind === "unix") return false;

@@ -1,17 +1,17 @@
 /**
- * Data that the kernel does not accept yet, in order. Lent chunks are copied, and small ones are copied
- * together.
+ * FIFO of data that the kernel has not yet accepted. Borrowed chunks are copied and small ones are
+ * coalesced.
  */
 import { copyOfChunk, countGarbage } from "./garbage.ts";
 import { isLent } from "./lent_memory.ts";
 
-/** Chunks below this size are copied together, as a system call costs more than the copy. */
+/** Smaller chunks are coalesced, since a system call costs more than the copy. */
 const smallBytes = 16 * 1024;
 const joinedBytesMax = 64 * 1024;
-/** Sent entries are removed when there are this many. */
+/** The array is compacted after this many consumed entries. */
 const spentMax = 1024;
 
-/** Takes the place of a sent chunk, whose memory can be freed before the entry is removed. */
+/** Replaces a sent chunk so that it can be freed before compaction. */
 const spent = new Uint8Array(0);
 
 export class SendQueue {

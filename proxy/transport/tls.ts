@@ -1,6 +1,6 @@
 /**
- * Converts the TLS parameters to the TLS options of a transport, and checks them when the configuration
- * is read, so that a bad key is not found by the first client. The caller reads the files.
+ * Converts TLS parameters to transport options. Validates them at load time, so that a bad key is
+ * detected before the first client connects. The caller reads the files.
  */
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { createSecureContext } from "node:tls";
@@ -27,16 +27,16 @@ export type TlsConfig = Pick<
   Partial<Pick<Config, Extract<keyof Config, `backend_ssl${string}`>>>;
 
 export type TlsExtras = {
-  /** What ssl_passphrase_command printed, without its line end. */
+  /** The output of ssl_passphrase_command, without the trailing newline. */
   readonly passphrase?: string | undefined;
-  /** The texts of the files in ssl_ca_cert_dir. Must be given when that parameter is set. */
+  /** The contents of the files in ssl_ca_cert_dir. Required if that parameter is set. */
   readonly caDirectory?: readonly string[] | undefined;
 };
 
-/** Returns the text of a file in the configuration. Throws when it cannot be read. */
+/** Reads a file named in the configuration. Throws on failure. */
 type ReadFile = (name: string) => string;
 
-/** TLS towards clients. Throws an Error that names the parameter at fault and its value. */
+/** Client-facing TLS. Throws an Error that names the offending parameter and its value. */
 export function serverTlsOf(
   config: TlsConfig,
   readFile: ReadFile,
@@ -65,7 +65,7 @@ export function serverTlsOf(
   return tls;
 }
 
-/** The error for a client with a refused certificate. */
+/** The error sent to a client whose certificate is rejected. */
 export const farewell = ({ message }: Error): Uint8Array =>
   errorResponse({
     severity: "FATAL",
@@ -75,9 +75,9 @@ export const farewell = ({ message }: Error): Uint8Array =>
   });
 
 /**
- * Outgoing TLS by `ssl_*` alone. As in Pgpool-II the certificate is verified if there are
- * authorities, without the host name, and pgpool has no certificate of its own. Throws like `serverTlsOf`,
- * since without the authorities all servers would be trusted.
+ * Outgoing TLS from `ssl_*` alone. As in Pgpool-II, the chain is verified if CAs are configured,
+ * the host name is not checked, and no client certificate is sent. Throws like `serverTlsOf`, since
+ * continuing without the CAs would trust any server.
  */
 export function clientTlsOf(
   config: TlsConfig,
@@ -179,7 +179,7 @@ export function backendValiditiesOf(config: TlsConfig, tls: BackendTls): readonl
   ]);
 }
 
-/** How long our own certificates and those of the authorities are valid. */
+/** Validity periods of pgpool's certificates and the CA certificates. */
 export function validitiesOf(
   config: TlsConfig,
   readFile: ReadFile,
@@ -214,7 +214,7 @@ function validitiesIn(
   );
 }
 
-/** The authorities of ssl_ca_cert and ssl_ca_cert_dir as one text; undefined when neither is set. */
+/** Concatenates ssl_ca_cert and ssl_ca_cert_dir; undefined if neither is set. */
 function authoritiesOf(
   config: TlsConfig,
   readFile: ReadFile,
@@ -225,7 +225,8 @@ function authoritiesOf(
     const found = texts.flatMap(certificatesIn);
     const misplaced = found.length > 0 ? [] : texts.flatMap(misplacedIn).map(({ pem }) => pem);
     for (const pem of [...found, ...misplaced]) certificateOf(config, parameter, pem);
-    // The TLS library trusts no certificate behind a blank. Without any text it would trust the system's authorities.
+    // The TLS library ignores indented certificates. Pass them anyway, since an empty bundle would
+    // make it trust the system CAs.
     all.push(...found, ...misplaced.map((pem) => ` ${pem}\n`));
   };
   const file = config.ssl_ca_cert === "" ? undefined : textOf(config, "ssl_ca_cert", readFile);
@@ -243,7 +244,7 @@ function authoritiesOf(
 
 const NO_CERTIFICATE = "there is no certificate in it";
 
-/** The TLS library reads only the first list of a text, and each authority has its own. */
+/** Each CA has a separate CRL, and the TLS library reads only the first in a string. */
 function revocationListsOf(text: string): string[] {
   return text.match(/-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?/g) ?? [text];
 }
@@ -260,9 +261,12 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
   }
 }
 
-/** Only these checked certificates go to the TLS library, which would find a bad file with the first client. */
+/**
+ * Validates the certificates now, since the TLS library would not fail until the first client
+ * connects.
+ */
 function chainOf(config: TlsConfig, parameter: Parameter, text: string): string {
-  // Each authority works without the others, but a chain needs all its certificates.
+  // CAs are independent of each other, but a chain must be complete.
   if (hasCutOffCertificate(text)) throw fault(config, parameter, "a certificate in it is cut off");
   const all = certificatesIn(text);
   if (all.length === 0) throw fault(config, parameter, indentationIn(text) ?? NO_CERTIFICATE);
@@ -303,8 +307,8 @@ function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undef
 }
 
 /**
- * Tests the remaining parameters one by one, so that an error can name the parameter. Some runtimes accept
- * invalid values, which then have no effect.
+ * Tests the remaining parameters individually so that errors can name them. Some runtimes silently
+ * ignore invalid values.
  */
 function checkRest(config: TlsConfig, tls: ServerTls): void {
   const attempts: readonly (readonly [Parameter, Parameters<typeof createSecureContext>[0]])[] = [
@@ -327,11 +331,11 @@ const END = /-----END (?:X509 )?CERTIFICATE-----/;
 const CERTIFICATE = new RegExp(`${BEGIN.source}[^-]*${END.source}`, BEGIN.flags);
 const MISPLACED = /(?<!^|\ufeff|-----)-----BEGIN CERTIFICATE-----[^-]*^-----END CERTIFICATE-----/gm;
 
-/** The certificates that are whole, but have something in front of them in their first line. Lines count from 1. */
+/** Complete certificates whose BEGIN marker is not at the start of a line. Lines are 1-based. */
 export const misplacedIn = (text: string): readonly { pem: string; line: number }[] =>
   [...text.matchAll(MISPLACED)].map(({ 0: pem, index }) => ({ pem, line: lineAt(text, index) }));
 
-/** Names the first certificate with a blank in front of it, which the TLS library does not read. */
+/** Reports the first indented certificate, which the TLS library would ignore. */
 export function indentationIn(text: string): string | undefined {
   const at = /^[ \t]+-----BEGIN (?:X509 )?CERTIFICATE-----/m.exec(text)?.index;
   return at === undefined
@@ -341,14 +345,14 @@ export function indentationIn(text: string): string | undefined {
 
 const lineAt = (text: string, index: number): number => text.slice(0, index).split("\n").length;
 
-/** Whether the text has a whole certificate, even a misplaced one. */
+/** Whether the text contains a complete certificate, even a misplaced one. */
 export const hasCertificate = (text: string): boolean =>
   certificatesIn(text).length + misplacedIn(text).length > 0;
 
 export const hasCutOffCertificate = (text: string): boolean =>
   certificatesIn(text).length < (text.match(BEGIN)?.length ?? 0);
 
-/** Each ends with a line end. */
+/** Each is newline-terminated. */
 function certificatesIn(text: string): readonly string[] {
   return text.match(CERTIFICATE)?.map((pem) => `${pem}\n`) ?? [];
 }

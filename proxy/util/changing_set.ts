@@ -1,19 +1,18 @@
 /**
- * A set whose members come and go all the time, such as the clients. It keeps the order in which they came.
+ * An insertion-ordered set for high churn, such as clients.
  *
- * A Set would keep its former members in memory. After some deletions JavaScriptCore gives a Set or Map a new
- * table, and the former table keeps its members and refers to the new one. Once one of these tables is in the old
- * generation, all later tables and their members survive until the next full collection. With some thousand
- * log-ins a second that is hundreds of megabytes.
+ * A Set would retain deleted members. When JavaScriptCore rehashes a Set or Map, the old table
+ * keeps its members and points to the new one. Once one table reaches the old generation, all later
+ * ones survive until a full GC: hundreds of megabytes at a few thousand logins per second.
  */
 
 export interface Member {
-  /** Its place in the one `ChangingSet` of which it is a member. Only that set uses it. */
+  /** Private to the one `ChangingSet` that contains this member. */
   indexInSet: number;
 }
 
 export class ChangingSet<T extends Member> implements Iterable<T> {
-  /** Those that have left are undefined. */
+  /** Deleted entries are undefined. */
   readonly #members: (T | undefined)[] = [];
   size = 0;
 
@@ -36,14 +35,14 @@ export class ChangingSet<T extends Member> implements Iterable<T> {
     return true;
   }
 
-  /** Yields those that are members now, apart from those that leave before their turn. */
+  /** Iterates over a snapshot, skipping members deleted meanwhile. */
   *[Symbol.iterator](): Iterator<T> {
     for (const member of this.#members.slice()) {
       if (member !== undefined && this.has(member)) yield member;
     }
   }
 
-  /** Visits the same members as the iterator, which allocates an object for each. */
+  /** Like the iterator, without an allocation per member. */
   each(work: (member: T) => void): void {
     for (const member of this.#members.slice()) {
       if (member !== undefined && this.has(member)) work(member);
@@ -62,5 +61,5 @@ export class ChangingSet<T extends Member> implements Iterable<T> {
   }
 }
 
-/** Fewer gaps than this are not worth closing. */
+/** Fewer gaps are not worth compacting. */
 const GAPS_MIN = 64;

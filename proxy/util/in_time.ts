@@ -1,7 +1,7 @@
-/** A time limit for work that cannot be aborted. */
+/** A timeout for work that cannot be aborted. */
 import { clampDelay } from "../../core/base/timer.ts";
 
-/** Resolves to the result of `work`, or to `late` after `limitMs`. */
+/** Resolves to the result of `work`, or to `fallback` on timeout. */
 export async function inTimeOr<T>(work: Promise<T>, limitMs: number, late: T): Promise<T> {
   const { promise, resolve } = Promise.withResolvers<T>();
   const timer = setTimeout(() => resolve(late), clampDelay(limitMs));

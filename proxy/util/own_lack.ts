@@ -1,12 +1,9 @@
-/**
- * Errors because this machine has no resources for another client. The client gets the reason, and no
- * server is detached.
- */
+/** Local resource exhaustion. The client gets an error, and no server is detached. */
 import { closeSync, openSync } from "node:fs";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import { lackOf } from "../../core/cluster/lack.ts";
 
-/** The error for the client. `lack` is the result of `lackOf`. */
+/** `exhaustion` is the result of `lackOf`. */
 export const ownLack = (lack: string): BackendUnavailable =>
   new BackendUnavailable("pgpool cannot open another connection now", {
     detail: lack,

@@ -1,8 +1,8 @@
-/** Random bytes for secrets. A request to the system serves many clients. */
+/** Random bytes for secrets, buffered to save system calls. */
 const stock = new Uint8Array(4096);
 let used = stock.length;
 
-/** `count` is at most the size of the stock. */
+/** `count` must not exceed the buffer size. */
 export function randomBytes(count: number): Uint8Array {
   if (used + count > stock.length) {
     crypto.getRandomValues(stock);
@@ -11,7 +11,7 @@ export function randomBytes(count: number): Uint8Array {
   const bytes = new Uint8Array(count);
   for (let at = 0; at < count; at++) {
     bytes[at] = stock[used + at] as number;
-    stock[used + at] = 0; // nobody else may learn them
+    stock[used + at] = 0; // do not retain secrets
   }
   used += count;
   return bytes;

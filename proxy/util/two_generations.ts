@@ -1,8 +1,7 @@
 /**
- * A map with a limited size that removes entries which were not used recently. Entries are in a young and
- * an old generation. When the young one is full it becomes the old one, and the entries of the old one are
- * removed unless they were used since. Finding a young entry changes nothing, which is cheaper than keeping
- * a list in order of use.
+ * A bounded, approximate LRU cache with two generations. When the young one fills, it replaces the
+ * old one; a hit in the old one promotes the entry. A young hit needs no bookkeeping, unlike an LRU
+ * list.
  */
 
 export class TwoGenerations<V> {

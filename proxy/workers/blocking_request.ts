@@ -1,20 +1,19 @@
 /**
- * A request to the main process that a session needs at once, as for SHOW pool_processes. The worker blocks
- * until the answer comes, which takes some milliseconds.
+ * A synchronous request to the main process, as for SHOW pool_processes. Blocks the worker for a
+ * few milliseconds.
  */
 import { receiveNow, sendNow } from "../transport/kernel/waiting.ts";
 import { Pieces, packed } from "./calls.ts";
 import type { AllReports, Question } from "./duties.ts";
 
-/** The time limit in milliseconds. The main process waits less than this for the other workers. */
+/** Must exceed the main process's timeout for the other workers. */
 const LIMIT_MS = 2000;
 
 export class BlockingRequest {
   readonly #descriptor: number;
   readonly #pieces = new Pieces();
-  /** Whether the last request has no answer yet. */
   #isAwaited = false;
-  /** What is left to send of that request. */
+  /** The unsent part of the pending request. */
   #unsent: Uint8Array = new Uint8Array();
 
   constructor(descriptor: number) {
@@ -22,8 +21,8 @@ export class BlockingRequest {
   }
 
   /**
-   * Undefined when there is no answer in time. Until that has come after all, further requests fail at once,
-   * or each of them would stop the worker's clients again.
+   * Undefined on timeout. Until the late response arrives, further requests fail immediately
+   * instead of blocking clients again.
    */
   ask(question: Question): AllReports | undefined {
     if (this.#isAwaited && this.#answerBy(0) === undefined) return undefined;

@@ -1,6 +1,6 @@
 /**
- * Remote calls between two processes: arguments are copied, and results come later. Messages are structured
- * clones after their length, on a pair of connected sockets.
+ * Asynchronous RPC between two processes. Messages are length-prefixed structured clones over a
+ * socket pair.
  */
 import { deserialize, serialize } from "node:v8";
 import type { Conn } from "../transport/conn.ts";
@@ -8,10 +8,9 @@ import type { Conn } from "../transport/conn.ts";
 // biome-ignore lint/suspicious/noExplicitAny: the functions of an interface take whatever they take
 type Callable = (...args: any[]) => unknown;
 
-/** What may be called: the functions of an interface. */
 export type Callables<T> = { readonly [K in keyof T]: Callable };
 
-/** The arguments that are sent. An AbortSignal at the end is not one of them, because `ask` has its own. */
+/** Excludes a trailing AbortSignal, which `call` takes separately. */
 type Said<F> = F extends (...args: infer A) => unknown
   ? A extends readonly [...infer Before, AbortSignal]
     ? Before
@@ -26,12 +25,12 @@ type Message =
   /** The caller no longer waits for the result. */
   | { readonly kind: "given up"; readonly id: number };
 
-/** One end of the connection. `Theirs` are the functions of the other process. */
+/** One end of the channel. `Remote` is the peer's interface. */
 export class Calls<Theirs extends Callables<Theirs>> {
   readonly #conn: Conn;
   readonly #own: { readonly [name: string]: Callable };
   readonly #asked = new Map<number, PromiseWithResolvers<unknown>>();
-  /** Calls of the other process that have no result yet. */
+  /** Incoming calls in progress. */
   readonly #answering = new Map<number, AbortController>();
   #lastId = 0;
   #isOver = false;
@@ -39,10 +38,10 @@ export class Calls<Theirs extends Callables<Theirs>> {
   sent = 0;
   /** The number of messages of the other process that were handled. */
   handled = 0;
-  /** Is called before each message of the other process, and after the last one that has arrived. */
+  /** Called before each incoming message and after each batch. */
   betweenMessages: () => void = () => {};
 
-  /** `onEnd` is called when the other process has ended. */
+  /** `onEnd` is called when the peer exits. */
   constructor(conn: Conn, own: object, onEnd: () => void) {
     this.#conn = conn;
     this.#own = own as { readonly [name: string]: Callable };
@@ -66,12 +65,12 @@ export class Calls<Theirs extends Callables<Theirs>> {
     };
   }
 
-  /** Whether the other process has ended or closed the connection. */
+  /** Whether the peer has exited or closed the connection. */
   get hasGone(): boolean {
     return this.#isOver;
   }
 
-  /** The bytes that wait until the other process reads again. */
+  /** Bytes queued for sending. */
   get buffered(): number {
     return this.#conn.buffered;
   }
@@ -81,7 +80,7 @@ export class Calls<Theirs extends Callables<Theirs>> {
     this.#say({ kind: "call", name, args });
   }
 
-  /** Calls a function. Rejects with its error, or when the other process has ended. */
+  /** Rejects with the remote error, or if the peer exits. */
   ask<K extends keyof Theirs & string>(
     name: K,
     args: Said<Theirs[K]>,
@@ -157,7 +156,6 @@ const gone = () => new Error("the other process has ended");
 
 const LENGTH_SIZE = 4;
 
-/** Encodes a message. */
 export function packed(message: unknown): Uint8Array {
   const body = serialize(message);
   const bytes = new Uint8Array(LENGTH_SIZE + body.length);
@@ -172,7 +170,7 @@ export class Pieces {
   #size = 0;
   #wanted = LENGTH_SIZE;
 
-  /** `chunk` may be used again by its owner when this returns. */
+  /** Copies `chunk`, so the caller may reuse it. */
   *add(chunk: Uint8Array): Generator<unknown> {
     this.#pieces.push(Buffer.from(chunk));
     this.#size += chunk.length;

@@ -1,4 +1,4 @@
-/** The functions that a worker and the main process call in each other. */
+/** RPC interfaces between the main process and workers. */
 
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { WorkerReport } from "../../core/admin/joined_view.ts";
@@ -25,11 +25,11 @@ export type WorkerSetup = {
   readonly files: FilesInForce;
   readonly state: ClusterState;
   readonly slots: readonly SlotRecord[];
-  /** Places of max_client_conn that it has of other workers; negative when they have some of its own. */
+  /** max_client_conn slots borrowed from other workers; negative if lent to them. */
   readonly sharedPlaces: number;
-  /** How far the time of day is ahead of the main engine's clock. */
+  /** Wall clock minus the main engine's clock. */
   readonly clockBehindMs: number;
-  /** The first number for clients without a slot. */
+  /** The first id for clients without a slot. */
   readonly firstNumber: number;
   /** The same in all workers, so that unknown users look the same in each of them. */
   readonly processSecret: Uint8Array;
@@ -51,12 +51,12 @@ export type WorkerLoad = {
   readonly given: number;
 };
 
-/** A drain or quiet period, which ends when `release` is called with this id. */
+/** A drain or quiesce, ended by calling `release` with this id. */
 export type Held = { readonly id: number; readonly empty: boolean };
 
 export interface WorkerDuties {
   begin(setup: WorkerSetup): Promise<WorkerLoad>;
-  /** Returns at once. A worker that hangs does not. */
+  /** Liveness ping. */
   isThere(): void;
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
@@ -69,11 +69,11 @@ export interface WorkerDuties {
   killClient(pid: number): boolean;
   report(detail: Detail): WorkerReport;
   giveSlots(count: number): readonly SlotRecord[];
-  /** Resolves when a slot is free that no client of this worker has waited for before. */
+  /** Resolves with a free slot once this worker's earlier waiters are served. */
   giveSlotInTurn(): Promise<SlotRecord>;
   takeSlots(slots: readonly SlotRecord[]): void;
   areSlotsHeldForGood(): boolean;
-  /** False when it has no place of max_client_conn to spare. */
+  /** False if it has no spare max_client_conn slot. */
   giveSharedPlace(): boolean;
   keptConcerned(facts: KeptConnectionFacts): void;
   redefined(databases: Redefined): void;
@@ -86,7 +86,7 @@ export interface WorkerDuties {
 
 export interface MainDuties extends Omit<EngineControl, "healthOf"> {
   loadChanged(load: WorkerLoad): void;
-  /** Comes each second in which the worker has counted something. */
+  /** Sent once a second while counters change. */
   counted(counts: WorkerReport): void;
   log(lines: string, severity: LogSeverity): void;
   cancel(key: CancelKey): Promise<boolean>;
@@ -104,10 +104,7 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
   areSlotsHeldForGood(): Promise<boolean>;
 }
 
-/**
- * The request of a session that needs the reports of all workers at once. `report` is that of its own
- * worker.
- */
+/** A blocking request for all workers' reports. `report` is the requester's. */
 export type Question = {
   readonly report: WorkerReport;
   readonly detail: Detail;
@@ -120,5 +117,5 @@ export type AllReports = {
   readonly readsAllStats: boolean;
 };
 
-/** The descriptors of a worker, besides those of every process. */
+/** A worker's file descriptors in addition to stdio. */
 export const descriptors = { calls: 3, clients: 4, questions: 5 } as const;

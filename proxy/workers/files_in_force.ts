@@ -8,9 +8,9 @@ import type { BackendWorld } from "../backend/backend.ts";
 import type { ServerTls } from "../transport/conn.ts";
 import { farewell } from "../transport/tls.ts";
 
-/** Plain values, which can be sent to another process. */
+/** Serializable for IPC. */
 export type FilesInForce = {
-  /** Without `farewell`, which is a function. */
+  /** Without the shutdown error callback, which cannot be serialized. */
   readonly withClients: ServerTls | undefined;
   readonly withServers: BackendWorld["tls"];
   readonly withPeers: BackendWorld["peerTls"];

@@ -1,4 +1,4 @@
-/** The drains and quiet periods that hold in all workers, also in those that start meanwhile. */
+/** Active drains and quiesces, applied to all workers including those started later. */
 import type { Drained } from "../../core/cluster/control.ts";
 import { inTimeOr } from "../util/in_time.ts";
 import type { Held } from "./duties.ts";
@@ -16,7 +16,7 @@ export class Holds {
     for (const hold of this.#holds) void this.#join(hold, worker);
   }
 
-  /** A worker that has not answered after `limitMs` counts as one with clients. */
+  /** A worker that times out counts as not empty. */
   async add(
     workers: readonly WorkerProcess[],
     begin: Hold["begin"],
@@ -35,7 +35,7 @@ export class Holds {
     };
   }
 
-  /** Resolves to false when clients were still there at the end. */
+  /** Resolves to false if clients remain. */
   async #join(hold: Hold, worker: WorkerProcess): Promise<boolean> {
     try {
       const { id, empty } = await hold.begin(worker);
@@ -43,7 +43,7 @@ export class Holds {
       else worker.calls.tell("release", id);
       return empty;
     } catch {
-      return true; // it has ended, and its clients with it
+      return true; // the worker exited, so it has no clients
     }
   }
 }

@@ -1,18 +1,18 @@
 /**
- * Passes clients' sockets from the main process to a worker. They go over a pair of sockets that the worker's event
- * loop watches, which costs much less than a call. Each client comes with the number of messages that `Calls` had sent before.
- * So the worker takes clients and calls in their order, and a client that connects after a PAUSE finds the pause.
+ * Passes client sockets to a worker over a socket pair, which is much cheaper than RPC. Each
+ * carries the count of earlier `RpcChannel` messages to preserve ordering, so a client that
+ * connects after PAUSE is paused.
  */
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { receiveDescriptor, sendDescriptor } from "../transport/kernel/passing.ts";
 
 type PassedClient = {
-  /** Undefined when the receiver has no descriptor left. */
+  /** Undefined if the receiver is out of file descriptors. */
   readonly socket: AcceptedSocket | undefined;
   readonly messagesBefore: number;
 };
 
-/** Throws when the socket `way` is full or closed. */
+/** Throws if the channel is full or closed. */
 export function passClient(way: number, socket: AcceptedSocket, messagesBefore: number): void {
   sendDescriptor(way, socket.descriptor, 2 * messagesBefore + (socket.kind === "unix" ? 1 : 0));
 }
@@ -33,7 +33,7 @@ export function receiveClient(way: number): PassedClient | undefined {
 export class PassedClients {
   readonly #way: number;
   readonly #accept: (socket: PassedClient["socket"]) => void;
-  /** The clients that have overtaken a message. */
+  /** Clients that arrived before an earlier RPC message. */
   readonly #early: PassedClient[] = [];
 
   constructor(way: number, accept: (socket: PassedClient["socket"]) => void) {

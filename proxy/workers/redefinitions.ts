@@ -1,20 +1,19 @@
 /**
- * Tells the other workers in which databases definitions have changed. A single change is told at once.
- * Frequent ones, such as DROP TABLE of temporary tables, are told together, so that they do not keep all
- * processes busy.
+ * Notifies other workers of DDL. Isolated changes are sent immediately; frequent ones, such as
+ * dropping temporary tables, are batched to save CPU.
  */
 
 /** Names of databases; undefined stands for all. */
 export type Redefined = readonly (string | undefined)[];
 
 const PERIOD_MS = 20;
-/** The number of messages in one period. A statement in a pipeline needs two: for its end and its commit. */
+/** Limit per period. A pipelined statement needs two: at completion and at commit. */
 const MESSAGES_MAX = 4;
 
 export class Redefinitions {
   readonly #tell: (databases: Redefined) => void;
   readonly #untold = new Set<string | undefined>();
-  /** The number of messages in the present period; 0 when none has begun. */
+  /** Messages sent in the current period; 0 if none is active. */
   #messages = 0;
 
   constructor(tell: (databases: Redefined) => void) {

@@ -4,7 +4,7 @@ import type { Histogram, TimesView } from "../../core/admin/view.ts";
 import { adminView } from "../engine/admin.ts";
 import type { Engine } from "../engine/engine.ts";
 
-/** A brief report lists neither places nor clients, of which there may be thousands. */
+/** A brief report omits slots and clients, which may number thousands. */
 export type Detail = "brief" | "full";
 
 export function reportOf(engine: Engine, detail: Detail): WorkerReport {
@@ -22,7 +22,7 @@ export function reportOf(engine: Engine, detail: Detail): WorkerReport {
   const processes = view.processes();
   return {
     ...brief,
-    // Copies contain the values of getters.
+    // Copying evaluates the getters.
     places: engine.slots.all.map(({ index }, at) => {
       const place = processes[at];
       if (place === undefined) throw new Error("a place has no process");
@@ -36,7 +36,7 @@ export function reportOf(engine: Engine, detail: Detail): WorkerReport {
   };
 }
 
-/** The part of a report that is kept when the worker has ended. It lists no clients, so it costs little. */
+/** The counters retained after a worker exits. Cheap, since no clients are listed. */
 export function countsOf({ state, counters, meters, loginDelays }: Engine): WorkerReport {
   const { user, system } = process.cpuUsage();
   return {
@@ -53,7 +53,7 @@ export function countsOf({ state, counters, meters, loginDelays }: Engine): Work
   };
 }
 
-/** A number that grows when there are new counts. It is cheaper than they are. */
+/** A cheap change indicator for the counters. */
 export function activityOf({ counters, meters, loginDelays }: Engine): number {
   let total = meters.activity + loginDelays.delayedCount;
   for (const count of counters.refusals.values()) total += count;

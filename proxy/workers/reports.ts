@@ -1,19 +1,19 @@
-/** The last reports of all workers, and the counts of workers that have ended. */
+/** The latest worker reports, and the counters of exited workers. */
 import { formerReport, type WorkerReport } from "../../core/admin/joined_view.ts";
 import type { Detail } from "./report.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
 type Reporter = Pick<WorkerProcess, "calls">;
 
-/** After this time without an answer, the last report of a worker is used. */
+/** On timeout, the worker's previous report is used. */
 const PATIENCE_MS = 500;
 
 export class Reports {
   readonly #full: Gathering;
   readonly #brief: Gathering;
-  /** What each worker has told by itself, for the case that it dies. */
+  /** Counters pushed by each worker, in case it crashes. */
   readonly #counts = new Map<Reporter, WorkerReport>();
-  /** The joined report of all workers that have ended; empty when there are none. */
+  /** The merged report of exited workers; empty if none. */
   #former: readonly WorkerReport[] = [];
 
   constructor(workers: () => readonly Reporter[]) {
@@ -30,8 +30,8 @@ export class Reports {
   }
 
   /**
-   * All reports, for a worker that has sent its own and is blocked until it gets them. A full report also serves as a
-   * brief one, so no two workers wait for each other.
+   * Collects all reports for a blocked worker. Its full report also serves as a brief one, so that
+   * two workers cannot deadlock.
    */
   async with(
     worker: Reporter,
@@ -50,10 +50,10 @@ export class Reports {
     this.#counts.set(worker, counts);
   }
 
-  /** The worker has ended. Its last counts are kept. */
+  /** Retains the worker's last counters. */
   forget(worker: Reporter): void {
     const sources = [this.#full.last, this.#brief.last, this.#counts];
-    // They come by different sockets, so the processor time tells which is later.
+    // Reports arrive on different sockets, so order them by CPU time.
     const [last] = sources
       .flatMap((source) => source.get(worker) ?? [])
       .sort((a, b) => b.usage.cpuSeconds - a.usage.cpuSeconds);
@@ -62,14 +62,14 @@ export class Reports {
   }
 }
 
-/** Asks the workers for reports of one detail. */
+/** Collects reports at one detail level. */
 class Gathering {
   readonly #workers: () => readonly Reporter[];
   readonly #detail: Detail;
   readonly last = new Map<Reporter, WorkerReport>();
-  /** Workers that wait for an answer themselves. Their report came with the request. */
+  /** Workers blocked on a request, which included their report. */
   readonly asking = new Set<Reporter>();
-  /** Workers whose answer is overdue. They are not asked again until it comes, since a SHOW blocks its own worker. */
+  /** Not queried again until they respond, since SHOW blocks the requesting worker. */
   readonly #late = new WeakSet<Reporter>();
   readonly #onTold = new WeakMap<Reporter, Set<() => void>>();
 
@@ -83,7 +83,7 @@ class Gathering {
   }
 
   told(worker: Reporter, report: WorkerReport): void {
-    // The request of a worker may be read after its end.
+    // A request may be read after its worker has exited.
     if (this.#workers().includes(worker)) this.last.set(worker, report);
     this.asking.add(worker);
     for (const tell of this.#onTold.get(worker) ?? []) tell();

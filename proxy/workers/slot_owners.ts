@@ -1,6 +1,6 @@
 /**
- * Distributes the slots among the workers. There are num_init_children in all. A worker with waiting
- * clients gets free slots of others, or the next that becomes free when its clients wait longer than theirs.
+ * Distributes the num_init_children slots among workers. A worker with waiting clients gets free
+ * slots from others, or their next released slot if its clients have waited longer.
  */
 import type { Clock } from "../../core/base/ports.ts";
 import type { Slot, SlotRecord } from "../pool/slots.ts";
@@ -10,11 +10,11 @@ type Worker = Pick<WorkerProcess, "load" | "calls">;
 type Workers = readonly (Worker | undefined)[];
 
 /**
- * A client waits this long for a slot of its own worker before it gets a free one of another. That worker
- * may have to open a connection for it, which takes as long.
+ * How long a client waits before a slot is moved from another worker. A moved slot may need a new
+ * connection, which takes about as long.
  */
 const PATIENCE_MS = 20;
-/** Clients may wait so much longer than those of another worker before its next slot is for them. */
+/** Beyond this difference in wait time, another worker hands over its next released slot. */
 const UNFAIR_MS = 1000;
 
 export class SlotOwners {
@@ -23,9 +23,9 @@ export class SlotOwners {
   readonly #owners: number[];
   readonly #clock: Clock;
   #isBalancing = false;
-  /** The load of a worker has changed while slots were on their way. */
+  /** A worker's load changed during a transfer. */
   #isOutdated = false;
-  /** The workers that will give the next slot which their own clients do not need. */
+  /** Workers with a pending request for their next spare slot. */
   readonly #asked = new Set<Worker>();
   #later: ReturnType<typeof setTimeout> | undefined;
 
@@ -73,11 +73,11 @@ export class SlotOwners {
       this.#hand(workers, slots, to);
       return slots.length > 0;
     } catch {
-      return false; // The other worker has ended, and its successor keeps the slots.
+      return false; // The source worker exited; its replacement inherits the slots.
     }
   }
 
-  /** If the worker has ended meanwhile, its successor gets the slots. */
+  /** If the worker has exited, its replacement gets the slots. */
   #hand(workers: Workers, slots: readonly SlotRecord[], to: number): void {
     for (const { index } of slots) this.#owners[index] = to;
     if (slots.length > 0) workers[to]?.calls.tell("takeSlots", slots);
@@ -100,7 +100,7 @@ export class SlotOwners {
       const slot = await worker.calls.ask("giveSlotInTurn", []);
       this.#hand(workers, [slot], neediest(workers) ?? from);
     } catch {
-      // The worker has ended, and its successor keeps the slot.
+      // The worker exited; its replacement inherits the slot.
     }
     this.#asked.delete(worker);
   }

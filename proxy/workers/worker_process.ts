@@ -1,4 +1,4 @@
-/** One worker in the main process, which starts it, calls its functions and sends it clients. */
+/** The main process's handle to a worker: spawning, RPC and passing clients. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { adoptDescriptor } from "../transport/bun.ts";
 import type { AcceptedSocket, Conn } from "../transport/conn.ts";
@@ -12,26 +12,22 @@ export type WorkerProgram = { readonly file: string; readonly args: readonly str
 
 type WorkerEvents = {
   readonly duties: MainDuties;
-  /** The worker has ended before it received these clients. */
+  /** The worker exited before receiving these clients. */
   readonly onReturned: (clients: readonly AcceptedSocket[]) => void;
-  /** Answers a request for which the worker is blocked. */
+  /** Handles a blocking request. */
   readonly answer: (question: Question) => Promise<AllReports>;
 };
 
-/** How often a worker is checked. */
 const LOOK_MS = 5000;
-/**
- * After this number of checks without an answer the worker is killed, since its clients would wait for
- * ever.
- */
+/** The worker is then killed, since its clients would wait forever. */
 const SILENT_LOOKS_MAX = 6;
 const TERMINATE_WITHIN_MS = 5000;
-/** A worker is late when it has not answered a check, or confirmed a client, for so long. */
+/** Time allowed to acknowledge a ping or a client. */
 const LATE_MS = 1000;
 
 export class WorkerProcess {
   readonly calls: Calls<WorkerDuties>;
-  /** Resolves when the process has ended, to a text that says how. */
+  /** Resolves to the exit reason. */
   readonly ended: Promise<string>;
   #load: WorkerLoad = {
     ...{ clients: 0, busy: 0, given: 0 },
@@ -40,14 +36,12 @@ export class WorkerProcess {
   readonly #child: ChildProcess;
   /** The socket on which clients are sent. */
   readonly #clients: number;
-  /** The worker's end of it, which still has the clients that a dead worker has not received. */
+  /** The worker's end, held open to reclaim unreceived clients if it dies. */
   readonly #clientsThere: number;
-  /** The number of clients sent so far. */
   #given = 0;
   #hasEnded = false;
-  /** The number of checks since its last answer. */
   #silentLooks = 0;
-  /** The time of the first check or client since it was last heard; undefined without one. */
+  /** Time of the oldest unacknowledged ping or client. */
   #awaitedSince: number | undefined;
 
   private constructor(
@@ -130,7 +124,7 @@ export class WorkerProcess {
     this.#awaitedSince = undefined;
   }
 
-  /** The number of its clients, including those that are on their way. */
+  /** Includes clients in transit. */
   get clientCount(): number {
     return this.load.clients + this.#given - this.load.given;
   }
@@ -142,7 +136,7 @@ export class WorkerProcess {
 
   /** Passes a client's socket to the worker. Throws when that is not possible now. */
   give(client: AcceptedSocket): void {
-    // the descriptor #clients may belong to another socket now
+    // The descriptor may have been reused.
     if (this.#hasEnded || this.calls.hasGone) throw new Error("it has ended");
     passClient(this.#clients, client, this.calls.sent);
     closeDescriptor(client.descriptor);
@@ -151,8 +145,8 @@ export class WorkerProcess {
   }
 
   /**
-   * After its end: the clients that it has not received. With the others it may have begun to talk, so they
-   * lose their connections.
+   * Returns the clients that the exited worker never received. The others may be mid-protocol and
+   * are disconnected.
    */
   #takeBack(): readonly AcceptedSocket[] {
     const clients: AcceptedSocket[] = [];
@@ -163,10 +157,7 @@ export class WorkerProcess {
     return clients;
   }
 
-  /**
-   * Checks whether the worker answers. It counts checks and not time, since the whole machine may have been
-   * suspended.
-   */
+  /** Counts missed pings instead of time, since the machine may have been suspended. */
   async #look(): Promise<void> {
     if (this.#hangs) this.kill();
     if (this.#silentLooks++ > 0) return;
@@ -176,7 +167,7 @@ export class WorkerProcess {
       this.#awaitedSince = undefined;
       this.#silentLooks = 0;
     } catch {
-      // It has ended.
+      // The worker exited.
     }
   }
 
@@ -184,7 +175,7 @@ export class WorkerProcess {
     return this.#silentLooks >= SILENT_LOOKS_MAX;
   }
 
-  /** Ends its clients for a stop. A worker that hangs is killed, which ends them too. */
+  /** Terminates its clients for shutdown. A hung worker is killed. */
   terminateAll(): void {
     const late = setTimeout(() => this.kill(), TERMINATE_WITHIN_MS);
     const done = () => clearTimeout(late);

@@ -1,6 +1,6 @@
 /**
- * Serves clients by several worker processes. This process accepts them and passes each to the worker with
- * the fewest clients. It also passes on what concerns all clients.
+ * Multi-process mode. The main process accepts clients, passes each to the worker with the fewest,
+ * and broadcasts shared state.
  */
 
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
@@ -33,7 +33,7 @@ import { WorkerProcess, type WorkerProgram } from "./worker_process.ts";
 export type WorkersOptions = {
   readonly count: number;
   readonly program: WorkerProgram;
-  /** The engine of this process. It has no clients, and its state is that for all workers. */
+  /** The main process's engine. It has no clients and holds the state shared by all workers. */
   readonly engine: Engine;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
@@ -51,18 +51,14 @@ export type WorkersOptions = {
   readonly log: Log;
 };
 
-/**
- * If a worker ends sooner than this after its start, there is a pause of the same length before the next
- * start.
- */
+/** Minimum interval between starts of a worker. */
 const RESTART_MS = 1000;
-/** The pause in milliseconds before a client is offered to the workers again. */
+/** Delay before retrying to dispatch a client. */
 const RETRY_MS = 10;
-/** The time limit in milliseconds for the end of workers. */
 const END_WITHIN_MS = 2000;
-/** How much longer than its own time limit a worker may take to answer, in milliseconds. */
+/** Added to a worker's timeout when waiting for its response. */
 const ANSWER_WITHIN_MS = 1000;
-/** The size of each worker's range of numbers for clients without a slot. */
+/** Size of each worker's id range for clients without a slot. */
 const NUMBERS_EACH = 10_000_000;
 
 export class Workers implements ClientService {
@@ -74,11 +70,11 @@ export class Workers implements ClientService {
   /** By index; undefined while one is being started. */
   readonly #workers: (WorkerProcess | undefined)[] = [];
   readonly #slots: SlotOwners;
-  /** By worker: places of max_client_conn that it has of others, less those that others have of it. */
+  /** Net max_client_conn slots borrowed, per worker. */
   readonly #sharedPlaces: number[];
   readonly #reports: Reports;
   readonly #holds = new Holds();
-  /** Quiet periods in which not all workers have confirmed yet that their clients have left. */
+  /** Quiesce requests for which not all workers have confirmed that they are empty. */
   readonly #unquiet = new Set<object>();
   /** Clients that no worker could take yet. */
   #waiting: AcceptedSocket[] = [];
@@ -156,9 +152,9 @@ export class Workers implements ClientService {
       const how = await worker.ended;
       throw hasGone ? new Error(how) : error;
     }
-    // During a stop no new worker is needed.
+    // No new worker is needed during shutdown.
     if (this.#phase !== "serving") return worker.calls.end();
-    // Passes on changes that were made during its start.
+    // Send changes made while it was starting.
     if (engine.config !== config)
       worker.calls.tell("reconfigure", engine.config, filesInForce(engine));
     if (this.#state !== state) worker.calls.tell("publish", this.#state);
@@ -212,7 +208,6 @@ export class Workers implements ClientService {
     if (gate.isPaused(undefined)) void repeat("pause", undefined);
   }
 
-  /** What the worker may ask of this process. */
   #dutiesFor(index: number): MainDuties {
     const others = (work: (calls: WorkerProcess["calls"]) => void) => {
       for (const [at, worker] of this.#workers.entries()) {
@@ -254,8 +249,8 @@ export class Workers implements ClientService {
   }
 
   /**
-   * Looks for something that another worker than `index` may have, and returns whether one has it. When one of them has
-   * ended, all are asked again as soon as its successor serves.
+   * Whether `check` succeeds for any other worker. If one has exited, retries all once its
+   * replacement is up.
    */
   async #findAt(
     index: number,
@@ -266,7 +261,7 @@ export class Workers implements ClientService {
     for (;;) {
       const asked = [...this.#workers];
       for (const [at, worker] of asked.entries()) {
-        if (this.#workers[index] !== asking) return false; // it has ended meanwhile
+        if (this.#workers[index] !== asking) return false; // the requester exited
         if (at === index || worker === undefined) continue;
         if (await look(worker, at).catch(() => false)) return true;
       }
@@ -301,7 +296,7 @@ export class Workers implements ClientService {
         worker.give(client);
         return;
       } catch {
-        // The worker has ended, or its socket is full. Another one may accept the client.
+        // The worker exited or its socket is full. Try the next.
       }
     }
     if (this.#phase !== "serving" && workers.length === 0) {
@@ -330,8 +325,8 @@ export class Workers implements ClientService {
   }
 
   /**
-   * The reported load is some milliseconds old, so clients count until all workers have confirmed that they
-   * have left.
+   * Load reports lag by milliseconds, so this stays nonzero until all workers confirm that they are
+   * empty.
    */
   get busyCount(): number {
     const told = this.#serving.reduce((sum, { load }) => sum + load.busy, this.#engine.busyCount);
@@ -418,7 +413,7 @@ export class Workers implements ClientService {
     };
   }
 
-  // ---------------------------------------------------------------- operators
+  // ---------------------------------------------------------------- admin commands
 
   async refresh(): Promise<void> {
     await this.#reports.refresh();
@@ -436,7 +431,7 @@ export class Workers implements ClientService {
   ): Promise<void> {
     await actOnDatabase(this.#engine, action, database, signal);
     const all = this.#serving.map(({ calls }) =>
-      // A worker that has ended has no clients.
+      // An exited worker has no clients.
       calls.ask("act", [action, database], signal).catch(() => {}),
     );
     await Promise.all(all);
@@ -446,7 +441,7 @@ export class Workers implements ClientService {
     return await isAnyTrue(this.#serving.map(({ calls }) => calls.ask("killClient", [pid])));
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- shutdown
 
   turnAway(): void {
     this.#tellAll((calls) => calls.tell("turnAway"));
@@ -478,7 +473,10 @@ export class Workers implements ClientService {
   }
 }
 
-/** Resolves at the first yes, so that a worker that hangs delays nobody else's client. One that has ended says no. */
+/**
+ * Resolves at the first true, so that a hung worker delays no one else. A rejection counts as
+ * false.
+ */
 function isAnyTrue(answers: readonly Promise<boolean>[]): Promise<boolean> {
   return new Promise((resolve) => {
     const heard = answers.map(async (answer) => (await answer) && resolve(true));

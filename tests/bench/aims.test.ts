@@ -4,12 +4,12 @@ import { allCases } from "./cases.ts";
 import { nativeCases } from "./native.ts";
 import type { CaseResult, Sample } from "./table.ts";
 
-test("each aim is about cases that the bench has", () => {
+test("each target refers to existing benchmark cases", () => {
   const names = [...allCases(500), ...nativeCases].map(({ name }) => name);
   for (const { cases } of aims) expect(names).toEqual(expect.arrayContaining([...cases]));
 });
 
-test("a case is run by the programs that its aims compare", () => {
+test("a case is run by the programs that its targets compare", () => {
   expect([...contendersFor("simple c=1")]).toEqual(["ours", "PgBouncer", "relay"]);
   expect([...contendersFor("copy in")]).toEqual(["ours", "PgBouncer"]);
   expect(contendersFor("tls copy in").size).toBe(0);
@@ -21,7 +21,7 @@ const resultOf = (name: string, samples: Record<string, Sample>): CaseResult => 
   failures: new Map(),
 });
 
-test("too little throughput and too much time are marked, and rows without figures are left out", () => {
+test("missed throughput and latency targets are marked, and empty rows are omitted", () => {
   const PgBouncer = { rate: 100, cpuUs: 10 };
   const table = renderAims([
     resultOf("simple c=32", { ours: { rate: 109, cpuUs: 7 }, relay: { rate: 112 }, PgBouncer }),
@@ -42,7 +42,7 @@ test("with a standby pgpool and the relay are each divided by their own figure w
   );
 });
 
-test("the last column has what pgpool would reach if only the kernel took its time", () => {
+test("the last column shows the upper bound from kernel time alone", () => {
   const ours = { rate: 95, cpuUs: 30, userUs: 10, machineUs: 200 };
   const PgBouncer = { rate: 80, cpuUs: 40, userUs: 20, machineUs: 200 };
   expect(

@@ -1,4 +1,4 @@
-/** The figures that pgpool is to reach, and a table that sets the measured ones beside them. All is pure. */
+/** Performance targets and a table comparing them with measurements. All functions are pure. */
 import type { ContenderName } from "./contenders.ts";
 import { type CaseResult, type Metric, markdown, ratios, withKernelOnly } from "./table.ts";
 

@@ -1,9 +1,10 @@
 /**
- * `npm run bench [-- --only WORDS] [--seconds N] [--rounds N] …` compares pgpool with other poolers on one
- * machine. In each round all programs work in turns (turns.ts), or one after the other where that cannot be.
- * Only values of the same round are divided, as a slow minute of the machine slows all of them. So absolute
- * rates are not printed. Without a choice of cases and programs it runs those of the aims (aims.ts). With
- * `--functions` the costs of single functions are printed too (functions.ts).
+ * `npm run bench [-- --only WORDS] [--seconds N] [--rounds N] …` compares pgpool with other poolers
+ * on one machine. In each round all programs run in time slices (time_slices.ts), or sequentially
+ * if that is impossible. Only values of the same round are divided, as a slow minute of the machine
+ * slows all of them. So absolute rates are not printed. Without a choice of cases and programs it
+ * runs those of the targets (targets.ts). With `--functions` the costs of single functions are
+ * printed too (functions.ts).
  */
 import { parseArgs } from "node:util";
 import { mustRun, Postgres, Scope } from "../cluster/harness/harness.ts";

@@ -1,6 +1,6 @@
 /**
- * Empties the processor's caches. In real life the kernel, the servers and the clients run between two steps
- * of the proxy, and fill them with other data.
+ * Flushes the CPU caches. In production the kernel, the servers and the clients run between two
+ * steps of the proxy, and fill them with other data.
  */
 
 /** Larger than the caches that belong to one core. */

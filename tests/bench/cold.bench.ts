@@ -1,7 +1,8 @@
 /**
- * Measures a query without sockets while the processor's caches hold other data, as they do in real life:
+ * Measures a query without sockets while the CPU caches hold other data, as they do in real life:
  * between two messages the kernel, the servers and the clients run on the same cores. `bun
- * tests/bench/cold.bench.ts [simple|extended|prepared] [cold|warm] [hits]`; with `hits` the query cache answers.
+ * tests/bench/cold.bench.ts [simple|extended|prepared] [cold|warm] [hits]`; with `hits` the query
+ * cache answers.
  */
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

@@ -1,7 +1,7 @@
 /**
- * The programs in a bench: PostgreSQL itself, pgpool on each kind of socket, a relay that reads nothing (and
- * beside query caches gives all requests the same answer), PgBouncer in session mode, and Pgpool-II. A second
- * PgBouncer shows by how much two equal programs differ.
+ * The programs in a bench: PostgreSQL itself, pgpool on each kind of socket, a relay that reads
+ * nothing (and beside query caches gives all requests the same response), PgBouncer in session
+ * mode, and Pgpool-II. A second PgBouncer shows by how much two equal programs differ.
  */
 import { join } from "node:path";
 import {

@@ -1,4 +1,4 @@
-/** Reads the processor time of other processes, and of the whole machine. */
+/** Reads the CPU time of other processes, and of the whole machine. */
 import { dlopen, FFIType, ptr } from "bun:ffi";
 import { readFileSync } from "node:fs";
 import { processTree } from "../cluster/harness/machine.ts";

@@ -1,4 +1,4 @@
-/** A whole data plane whose connections are functions: what clients cost the proxy without sockets. */
+/** A data plane with in-memory connections, to measure proxy overhead without sockets. */
 
 import { createLog } from "../../core/log/log.ts";
 import {

@@ -1,7 +1,7 @@
 /**
- * `npm run bench:failover` measures how long clients notice a failed server. The cluster has three servers
- * with synchronous replication, and pgpool or Pgpool-II before them. Each round makes a new cluster, and
- * the programs take turns.
+ * `npm run bench:failover` measures how long clients notice a failed server. The cluster has three
+ * servers with synchronous replication, and pgpool or Pgpool-II as the proxy. Each round creates a
+ * new cluster, and the programs take turns.
  */
 import { chmodSync, writeFileSync } from "node:fs";
 import { loadavg } from "node:os";

@@ -1,11 +1,12 @@
 /**
- * Measures a complete client without sockets: log-in, one read, Terminate, and the reset of the server
- * connection for the next client. Run it with `bun tests/bench/login.bench.ts [THOUSANDS OF CLIENTS]`.
+ * Measures a complete client without sockets: login, one read, Terminate, and the reset of the
+ * server connection for the next client. Run it with `bun tests/bench/login.bench.ts [THOUSANDS OF
+ * CLIENTS]`.
  *
- * The first figures are of clients that follow each other at once. In real life the kernel, PostgreSQL and the
- * clients run between two steps of a log-in, and the processor's caches are full of their data. So the last
- * figures are of clients where the caches are emptied before each step. They show how much code and data a
- * log-in touches, and hardly change when other programs run.
+ *  The first figures are of clients that follow each other immediately. In real life the kernel,
+ *  PostgreSQL and the clients run between two steps of a login, and the CPU caches are full of
+ *  their data. So the last figures are of clients where the caches are emptied before each step.
+ *  They show how much code and data a login touches, and hardly change when other programs run.
  */
 import { drainMicrotasks } from "bun:jsc";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

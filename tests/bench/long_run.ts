@@ -1,6 +1,6 @@
 /**
- * Measures a whole engine without sockets over a million queries. A new client logs in for each thousand, and the
- * time of the collector's and the compiler's threads counts.
+ * Measures a whole engine without sockets over a million queries. A new client logs in for each
+ * thousand, and the time of GC and JIT threads counts.
  */
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { AnsweringConn, answerTo, engineOf } from "./engine.ts";

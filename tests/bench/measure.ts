@@ -1,5 +1,5 @@
 /**
- * Measures processor time and memory of a process tree by Linux's /proc, and reads the results of pgbench
+ * Measures CPU time and memory of a process tree by Linux's /proc, and reads the results of pgbench
  * and psql.
  */
 

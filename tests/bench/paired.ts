@@ -1,7 +1,7 @@
 /**
- * Measures several pgpools before the same servers with pgbench. They are warmed up first, and then each
- * round runs all of them: in turns of a fraction of a second or, when they write the same database, one after
- * the other.
+ * Measures several pgpools against the same servers with pgbench. They are warmed up first, and
+ * then each round runs all of them: in sub-second time slices or, when they write the same
+ * database, one after the other.
  */
 import { type Postgres, superuser } from "../cluster/harness/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";

@@ -1,7 +1,7 @@
 /**
- * `npm run bench:patroni` measures how long clients cannot write when Patroni promotes another server.
- * pgpool asks Patroni and the servers; HAProxy checks `/primary` of each member. Both stand before the same
- * servers at the same time, each with its own clients.
+ * `npm run bench:patroni` measures how long clients cannot write when Patroni promotes another
+ * server. pgpool polls Patroni and the servers; HAProxy checks `/primary` of each member. Both
+ * proxy the same servers at the same time, each with its own clients.
  */
 import { writeFileSync } from "node:fs";
 import { loadavg } from "node:os";

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { sampleOf, transactionsIn } from "./pgbench_log.ts";
 
-test("a line of the log tells when its transaction began and ended", () => {
+test("a log line gives the transaction's start and end", () => {
   expect(transactionsIn("0 1 2000 0 17 5000\n1 1 500 0 18 0\n")).toEqual([
     { from: 17_003, to: 17_005 },
     { from: 17_999.5, to: 18_000 },
@@ -17,7 +17,7 @@ const outside = [
   { from: 590, to: 900 },
 ];
 
-test("what pgbench does before its first turn and after its last one does not count", () => {
+test("transactions before the first and after the last time slice are ignored", () => {
   const stopped = { from: 190, to: 501 };
   const inside = [{ from: 110, to: 112 }, stopped, { from: 510, to: 514 }];
   expect(sampleOf([...outside, ...inside], turns)).toEqual({
@@ -29,6 +29,6 @@ test("what pgbench does before its first turn and after its last one does not co
   });
 });
 
-test("a program that has done nothing in its turns has no latency", () => {
+test("a program that has done nothing in its time slices has no latency", () => {
   expect(sampleOf(outside, turns)).toMatchObject({ rate: 0, p50Ms: undefined, p99Ms: undefined });
 });

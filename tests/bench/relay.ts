@@ -1,15 +1,18 @@
 /**
- * Measures the least cost of a proxy on pgpool's own sockets: it passes bytes between a client and a server
- * connection without reading them. So the bench shows which part of a figure belongs to the session, and
- * which to the kernel, the servers and the clients.
+ * Measures the minimum cost of a proxy on pgpool's own sockets: it passes bytes between a client
+ * and a server connection without reading them. So the bench shows which part of a figure belongs
+ * to the session, and which to the kernel, the servers and the clients.
  *
- *   bun tests/bench/relay.ts --port PORT --server PORT [--server PORT] [--repeat | --share CONNECTIONS | --replicate]
  *
- * Several servers get the same number of connections. With `--repeat` each client's first request is passed
- * on, and the following ones get the same answer at once: no query cache can do less. With `--share` a client
- * has a connection only from its request to the next ReadyForQuery: no pooling by transaction can do less.
- * With `--replicate` two servers get the simple queries of TPC-B in the order of native replication. The first one is
- * also asked for the time with the INSERT, which the second one gets with that time.
+ *   bun tests/bench/relay.ts --port PORT --server PORT [--server PORT] [--repeat | --share
+ *   CONNECTIONS | --replicate]
+ *
+ *  Several servers get the same number of connections. With `--repeat` each client's first request
+ *  is passed on, and the following ones get the same response immediately: no query cache can do
+ *  less. With `--share` a client has a connection only from its request to the next ReadyForQuery:
+ *  no transaction pooler can do less. With `--replicate` two servers get the simple queries of
+ *  TPC-B in the order of native replication. The first one is also asked for the time with the
+ *  INSERT, which the second one gets with that time.
  */
 import { parseArgs } from "node:util";
 import { encodeFrontend } from "../../core/wire/frontend.ts";

@@ -1,10 +1,11 @@
 /**
- * `bun tests/bench/route.bench.ts` measures how long a session takes to find the node for a statement: it
- * decodes the message, gets the facts, decides, and notes the result. The aim is 2 µs for a known
- * statement. A new text must be reduced to its shape, and a new shape must be parsed.
+ * `bun tests/bench/route.bench.ts` measures how long a session takes to find the node for a
+ * statement: it decodes the message, analyzes it, routes it, and records the result. The target is
+ * 2 µs for a cached statement. New SQL must be normalized, and a new normalized query must be
+ * parsed.
  *
- * It measures the CPU time of this process with all its threads, so that a busy machine shows about the
- * same as an idle one. The result is the best and the median of many rounds.
+ *  It measures the CPU time of this process with all its threads, so that a busy machine shows
+ *  about the same as an idle one. The result is the best and the median of many rounds.
  */
 
 import { Buffer } from "node:buffer";

@@ -1,6 +1,6 @@
 /**
- * Measures a session without sockets for one query: from the client's bytes to those for the node, and the
- * answer back. Run it with `bun tests/bench/session.bench.ts`.
+ * Measures a session without sockets for one query: from the client's bytes to those for the node,
+ * and the response back. Run it with `bun tests/bench/session.bench.ts`.
  */
 
 import { bench, group, run } from "mitata";

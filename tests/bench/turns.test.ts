@@ -4,7 +4,7 @@ import { fileURLToPath } from "node:url";
 import { eventually, isRunning } from "../cluster/harness/machine.ts";
 import { Turns } from "./turns.ts";
 
-test("a program that fails keeps no other from working", async () => {
+test("a failing program does not block the others", async () => {
   const [early, late, sound] = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
   const turns = new Turns(3);
   const take = (program: typeof sound) => turns.take(program?.pid ?? 0, 200);
@@ -17,7 +17,7 @@ test("a program that fails keeps no other from working", async () => {
   sound?.kill("SIGKILL");
 });
 
-test("no stopped program stays behind when the bench ends before its turn", async () => {
+test("no suspended process remains if the benchmark ends early", async () => {
   const turns = fileURLToPath(new URL("./turns.ts", import.meta.url));
   const script = `
     const { Turns } = await import(${JSON.stringify(turns)});
@@ -31,7 +31,7 @@ test("no stopped program stays behind when the bench ends before its turn", asyn
   await eventually(() => !isRunning(pid));
 });
 
-test("processor time counts only in a program's own turns", async () => {
+test("CPU time counts only in a program's own time slices", async () => {
   const programs = [0, 1].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
   const turns = new Turns(2, { turnMs: 20, pauseMs: 0 });
   // Each reading of this clock takes a second, whoever reads it.
@@ -43,7 +43,7 @@ test("processor time counts only in a program's own turns", async () => {
   expect(new Set(taken.flat().map(({ cpuSeconds }) => cpuSeconds))).toEqual(new Set([1]));
 });
 
-test("all programs get the same number of turns, and none is shorter than its share", async () => {
+test("all programs get the same number of time slices, and none is shorter than its share", async () => {
   const programs = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
   const turns = new Turns(3, { turnMs: 5, pauseMs: 0 });
   const taken = await Promise.all(programs.map(({ pid = 0 }) => turns.take(pid, 100)));

@@ -1,6 +1,6 @@
 /**
- * Lets programs work in turns of a fraction of a second, while the others are stopped. What else happens on
- * the machine then slows all of them alike, so that their figures can be compared.
+ * Runs programs in alternating sub-second time slices while the others are suspended, so that
+ * background load affects all equally.
  */
 import { machineSeconds } from "./cpu_clock.ts";
 

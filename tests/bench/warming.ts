@@ -1,4 +1,4 @@
-/** Runs a program until it is as fast as it gets, before it is measured. */
+/** Warms up a program before it is measured. */
 import type { Sample } from "./table.ts";
 
 const RUNS_MAX = 12;

@@ -1,8 +1,8 @@
 /**
- * `npm run bench:workers [-- --seconds N --rounds N --clients N]`: processor time and memory of one pgpool
- * with 1, 2 and 4 `workers`. Each worker has the same number of clients, as the cost of a query falls with
- * the number of messages that a worker finds when it wakes up. As many processes of PgBouncer on one port
- * show what several processes cost on this machine.
+ * `npm run bench:workers [-- --seconds N --rounds N --clients N]`: CPU time and memory of one
+ * pgpool with 1, 2 and 4 `workers`. Each worker has the same number of clients, as the cost of a
+ * query falls with the number of messages that a worker finds when it wakes up. As many processes
+ * of PgBouncer on one port show what several processes cost on this machine.
  */
 import { parseArgs } from "node:util";
 import {

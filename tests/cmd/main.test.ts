@@ -43,7 +43,7 @@ describe("choose()", () => {
     expect([choice.program, choice.args]).toEqual([program, rest]);
   });
 
-  test("every classic name is a tool of its own, under its words too", () => {
+  test("every classic name is a separate tool and a subcommand", () => {
     const classic = choose("pgpool", []).run;
     for (const name of classicNames) {
       expect(choose(name, []).run).not.toBe(classic);
@@ -65,7 +65,7 @@ describe("main()", () => {
     expect(await say("pgpool", "version")).toEqual({ out: text, err: "", exitCode: 0 });
   });
 
-  test("--help speaks of both ways on stderr, help on stdout", async () => {
+  test("--help describes both forms on stderr, help on stdout", async () => {
     const { out, err, exitCode } = await say("pgpool", "--help");
     expect([out, exitCode]).toEqual(["", 0]);
     expect(err).toContain("-D, --discard-status");
@@ -81,7 +81,7 @@ describe("main()", () => {
     [["--no-such"], "pgpool: illegal option -- no-such\n"],
     [["-f"], "pgpool: option requires an argument -- f\n"],
     [["-m", "quickly", "stop"], 'pgpool: unknown mode "quickly"\n'],
-  ])("%p is refused with the usage and exit code 1", async (args, message) => {
+  ])("%p is rejected with the usage and exit code 1", async (args, message) => {
     const { out, err, exitCode } = await say("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);
     expect(err).toBe(message + (await say("pgpool", "--help")).err);
@@ -98,7 +98,7 @@ describe("main()", () => {
     [["improt"], 'Perhaps "pgpool import" is meant.\n'],
     [["watchdog", "inof"], 'Perhaps "pgpool watchdog info" is meant.\n'],
     [["pcp", "nodeinfo"], 'Perhaps "pgpool pcp node_info" is meant.\n'],
-  ])("%p names the word, and the nearest command", async (args, said) => {
+  ])("%p reports the unknown command and the closest match", async (args, said) => {
     const { out, err, exitCode } = await say("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);
     expect(err).toContain(said);
@@ -131,7 +131,7 @@ describe("main()", () => {
   test.each([
     ["pcp_fly", [], "pcp_fly"],
     ["pgpool", ["pcp", "fly"], "pcp_fly"],
-  ])("%s %p is no PCP utility", async (argv0, args, name) => {
+  ])("%s %p is not a PCP utility", async (argv0, args, name) => {
     expect(await say(argv0, ...args)).toEqual({
       out: "",
       err: `${name} is a invalid PCP utility\n`,
@@ -140,7 +140,7 @@ describe("main()", () => {
   });
 });
 
-test("the -d of import asks for no stack trace", async () => {
+test("import -d does not enable stack traces", async () => {
   const { err } = await say("pgpool", "import", "-d", "/nowhere", "/nowhere/ini");
   expect(err).toBe('pgpool import: could not read "/nowhere/ini": No such file or directory\n');
 });

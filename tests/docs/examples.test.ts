@@ -1,4 +1,4 @@
-/** What the manual tells people to write is read by the program as it is meant. */
+/** Checks that the examples in the manual are valid. */
 import { describe, expect, test } from "bun:test";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -34,7 +34,7 @@ describe("pgpool.conf", () => {
     }
   }
 
-  test("examples are read without a complaint", () => {
+  test("examples load without warnings", () => {
     const configurations = examples.filter(({ language }) => language === "ini");
     expect(configurations.length).toBeGreaterThan(10);
     const wrong = configurations.flatMap((example) =>
@@ -57,7 +57,7 @@ describe("pgpool.conf", () => {
     expect(told(wrong)).toEqual([]);
   });
 
-  test("tables of parameters name parameters", () => {
+  test("parameter tables list only existing parameters", () => {
     const names = pages.flatMap(({ lines }) =>
       lines.flatMap((head, at) => {
         if (!head.text.startsWith("| parameter |")) return [];
@@ -77,7 +77,7 @@ describe("pgpool.conf", () => {
   });
 });
 
-test("lines of pool_hba.conf are read without a complaint", () => {
+test("pool_hba.conf lines load without warnings", () => {
   const rules = examples.filter(({ language }) => language === "hba");
   expect(rules.length).toBeGreaterThan(0);
   const wrong = rules.flatMap((example) => {
@@ -117,7 +117,7 @@ describe("commands", () => {
     return said.startsWith(`${choice.program} - `) ? "" : said;
   }
 
-  test("have options that their programs know", async () => {
+  test("use only supported options", async () => {
     const shell = examples.filter(({ language }) => language === "sh");
     const inText = spans.filter(({ text }) => text.includes(" ") && !text.includes("…"));
     const commands = [...shell, ...inText].flatMap((found) =>
@@ -144,7 +144,7 @@ describe("commands", () => {
   });
 });
 
-test("statements for pgpool are such", () => {
+test("pgpool statements are recognized", () => {
   const lines = examples.flatMap((example) =>
     example.text.split("\n").map((text) => ({ ...example, text })),
   );

@@ -35,7 +35,7 @@ test("every page can be reached from the README", () => {
   expect(lost).toEqual(["ARCHITECTURE.md"]); // it is where people look for it, and leads on
 });
 
-test("the pages that are read first are short", () => {
+test("introductory pages are short", () => {
   const lineCount = (path: string) => byPath.get(path)?.lineCount;
   expect(lineCount("README.md")).toBeLessThanOrEqual(150);
   expect(lineCount("docs/developing/architecture.md")).toBeLessThanOrEqual(150);

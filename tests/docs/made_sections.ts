@@ -1,7 +1,7 @@
 /**
- * Generates parts of the manual from the source, so that they are always right. Each part stands between
- * two comments on its page. `npm run docs` writes them, and made_sections.test.ts fails when one is
- * outdated.
+ * Generates parts of the manual from the source, so that they are always current. Each part is
+ * between two comments on its page. `npm run docs` writes them, and generated_sections.test.ts
+ * fails when one is outdated.
  */
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";

@@ -1,6 +1,6 @@
 /**
- * Fuzzers of core/config and of the code that prints it. Any input must lead to a result or to a clear
- * refusal.
+ * Fuzzers of core/config and of the code that prints it. Any input must lead to a result or to a
+ * clear error.
  */
 
 import { ok, strictEqual } from "node:assert";

@@ -1,4 +1,4 @@
-/** The type of a fuzzer, and the functions that change valid input slightly. */
+/** The fuzzer type and input mutators. */
 
 import fc from "fast-check";
 

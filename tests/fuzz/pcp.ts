@@ -1,4 +1,4 @@
-/** Fuzzers of PCP: of messages to the server, and of the server's answers to the programs. */
+/** Fuzzers of PCP: of messages to the server, and of the server's responses to the programs. */
 
 import { deepStrictEqual, ok } from "node:assert";
 import fc from "fast-check";

@@ -1,4 +1,4 @@
-/** Fuzzers of statement analysis: every text must give facts, and the right ones. */
+/** Fuzzers of statement analysis: every input must yield a correct analysis. */
 
 import fc from "fast-check";
 import { shapeOf } from "../../core/sql/syntax/shape.ts";

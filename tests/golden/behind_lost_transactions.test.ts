@@ -1,4 +1,4 @@
-/** What a client sends behind the end of a lost transaction runs on the next primary. */
+/** What a client sends after the end of a lost transaction runs on the next primary. */
 import { describe, expect, test } from "bun:test";
 import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
 import { messageOf } from "./conversation.ts";
@@ -71,7 +71,7 @@ describe.each([
     [[`${run("ROLLBACK")} | C S "w" | P "w" SELECT 1 | S | B "" "w" | E "" | S`]],
     [[`${run("ROLLBACK")} | H`, `${run(write)} | H`, "S"]],
     [[`${run(write)} | ${run("ROLLBACK")} | S | ${run("ROLLBACK")} | ${run(write)} | S`]],
-  ])("%j is answered as behind any failed transaction", (chunks) => {
+  ])("%j is answered as after any failed transaction", (chunks) => {
     const { stage, say, told } = afterLoss(nodes, shares);
     for (const chunk of chunks) say(chunk);
     replacePrimary(stage);
@@ -81,7 +81,7 @@ describe.each([
     expect(stage.store.rows).toBe(expected.rows);
   });
 
-  test("a request does not belong to the transaction that a lost COMMIT in front of it ends", () => {
+  test("a request does not belong to the transaction that a lost COMMIT before it ends", () => {
     const { stage, say } = inTransaction(nodes, shares);
     stage.say(bytesOf('P "" COMMIT'));
     lose(stage);
@@ -107,7 +107,7 @@ describe.each([
     }
 
     test.each([run("BEGIN"), `B "" "b" | E "" | ${run(write)}`, "Q BEGIN"])(
-      "no write is committed behind %j, which the error of a COMMIT skips",
+      "no write is committed after %j, which the error of a COMMIT skips",
       (begin) => {
         const stage = play(begin);
         expect(stage.ended).toBeUndefined();
@@ -115,13 +115,13 @@ describe.each([
       },
     );
 
-    test("a transaction that is skipped as a whole does not concern the next requests", () => {
+    test("a transaction that is skipped as a whole does not affect the next requests", () => {
       const stage = play(["BEGIN", write, "ROLLBACK"].map(run).join(" | "));
       expect(Buffer.from(stage.seen).toString()).not.toContain("25P02");
     });
   });
 
-  test("a Sync behind an answered ROLLBACK needs no primary", () => {
+  test("a Sync after an answered ROLLBACK needs no primary", () => {
     const { say, told } = afterLoss(nodes, shares);
     const chunks = [`${run("ROLLBACK")} | H`, "S"];
     for (const chunk of chunks) say(chunk);

@@ -1,6 +1,6 @@
 /**
- * A cancel request hits a BEGIN that a shared connection gets late. The client sees what it would see if the request
- * had hit its statement on PostgreSQL alone, and the connection stays.
+ * A cancel request hits a deferred BEGIN. The client sees what it would see if the request had hit
+ * its statement on a direct connection, and the connection stays.
  */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
@@ -116,7 +116,7 @@ test.each([
   `Q BEGIN | Q SAVEPOINT a | ${run(write)} | S`,
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | S | Q BEGIN | Q ${write} | Q ${read}`,
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | ${run("BEGIN")} | ${run(write)} | S`,
-])("the BEGIN of %s goes to the primary at once, and may be cancelled like any message", (said) => {
+])("the BEGIN of %s goes to the primary immediately, and may be cancelled like any message", (said) => {
   for (const after of said.startsWith("Q") ? [0, 2, 4] : [0, 1, 2, 3, 5, 6, 7, 8]) {
     const { stage, say } = newStage(true);
     say(first);
@@ -128,7 +128,7 @@ test.each([
   }
 });
 
-test("the connection is given up when the repeated BEGIN is cancelled too", () => {
+test("the connection is closed if the retried BEGIN is also cancelled", () => {
   const { stage, say } = newStage(true);
   say([...first, "Q BEGIN"]);
   const [primary] = stage.nodes as [StageNode];

@@ -1,27 +1,32 @@
 /**
- * The language of tests/golden/*.txt. A line says who does something; what follows from it, up to
- * an empty line, is the record: what each node was sent and what the client was told, in order, as
- * PQtrace prints it. `GOLDEN=write bun test tests/golden` writes the records anew, for review.
+ * The language of tests/golden/*.txt. A line is an action; its result, up to an empty line, is the
+ * record: what each node was sent and what the client received, in order, as PQtrace prints it.
+ * `GOLDEN=write bun test tests/golden` writes the records again, for review.
  *
- *     nodes 2, setting = value, …    a new session; node 0 is the primary, reads go to node 1; `mode`
- *                                    is the clustering mode; `connections = shared`: others use them, too
- *     client Q SELECT 1 | S          what the client says, in one chunk
+ *
+ *     nodes 2, setting = value, …    a new session; node 0 is the primary, reads go to node 1;
+ *     `mode`
+ *                                    is the clustering mode; `connections = shared`: others use
+ *                                    them, too
+ *     client Q SELECT 1 | S          what the client sends, in one chunk
  *     client/3 Q SELECT 1            the same in pieces of three bytes
  *     client cancels                 by a request on another connection
- *     node 1                         a node answers what it has received
+ *     node 1                         a node responds to what it has received
  *     node 1/3, node 1 one           in pieces of three bytes; one message only
- *     node 1 says Notice text        what nobody asked for
+ *     node 1 says Notice text        an asynchronous message
  *     node 1 returns 20              a column of another type from now on: its table was altered
- *     node 1 cancels 2               a cancel request hits it after two more messages of its answers
+ *     node 1 cancels 2               a cancel request hits it after two more messages of its
+ *     responses
  *     node 1 is detached             by an operator, while it works
- *     node 1 is lent                 the connection served others, who left nothing there
+ *     node 1 is lent                 the connection served others, who left no state
  *     node 0 is gone, is back        its connection is closed; there is a new one
- *     node 0 is alive, is down       whether the server that said goodbye still takes connections
+ *     node 0 is alive, is down       whether the server that sent a shutdown error still accepts
+ *     connections
  *     failover, primary 1            the control plane looks for a primary; it has found one
- *     nodes                          all of them, until nobody has anything to say
+ *     nodes                          all of them, until all are idle
  *
- * Messages: Q sql, P name sql, B portal statement values…, D S|P name, E portal rows, C S|P name,
- * S, H, X, d data, c, f reason, F, raw hex. A name is in quotes: "" is the unnamed one.
+ *  Messages: Q sql, P name sql, B portal statement values…, D S|P name, E portal rows, C S|P name,
+ *  S, H, X, d data, c, f reason, F, raw hex. A name is in quotes: "" is the unnamed one.
  */
 
 import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";

@@ -7,7 +7,7 @@ import { perform } from "./conversation.ts";
 const directory = join(import.meta.dirname, "conversations");
 
 for (const file of readdirSync(directory).sort()) {
-  test(`${file.replace(/\.txt$/, "").replaceAll("_", " ")} go as written`, () => {
+  test(`${file.replace(/\.txt$/, "").replaceAll("_", " ")} match the golden file`, () => {
     const path = join(directory, file);
     const text = readFileSync(path, "utf8");
     const performed = perform(text);

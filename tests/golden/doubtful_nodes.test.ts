@@ -1,4 +1,6 @@
-/** Where pgpool replicates, a connection has ended, and it is not known yet whether its node leaves the cluster. */
+/**
+ * In replication modes, a connection is lost before it is known whether its node will be detached.
+ */
 import { describe, expect, test } from "bun:test";
 import { Cluster, insert, run } from "./replicating_pair.ts";
 import type { StageNode } from "./stage.ts";
@@ -17,7 +19,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
       return { cluster, link, early: cluster.answer(line) };
     }
 
-    test.each([0, 1])("no node commits when node %d lives", (id) => {
+    test.each([0, 1])("no node commits when node %d is alive", (id) => {
       const { cluster, link, early } = afterLoss(id);
       cluster.stage.session.verdict(link, true);
       expect([early + cluster.answer(), cluster.rows]).toEqual(["E", [0, 0]]);

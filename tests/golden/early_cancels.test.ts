@@ -7,7 +7,7 @@ const unknown = "SELECT f(n) FROM u";
 const requests = { Query: `Q ${unknown}`, Execute: `${run(unknown)} | S` };
 
 describe.each(["streaming_replication", "native_replication"] as const)("%s", (mode) => {
-  describe.each(Object.entries(requests))("%s behind pgpool's question", (_, request) => {
+  describe.each(Object.entries(requests))("%s after pgpool's internal query", (_, request) => {
     test.each([
       ["Q SHOW application_name", "Ei", "Ci"],
       ["Q BEGIN", "Ee", "Ee"],
@@ -28,7 +28,7 @@ describe.each(["streaming_replication", "native_replication"] as const)("%s", (m
   });
 });
 
-test("a Query behind a COMMIT without a Sync is not told a failed transaction", async () => {
+test("a Query after a COMMIT without a Sync does not report a failed transaction", async () => {
   const cluster = new Cluster("streaming_replication");
   cluster.answer(`Q BEGIN | ${run("COMMIT")} | H`);
   cluster.say(requests.Query);
@@ -57,7 +57,7 @@ test("in snapshot isolation a cancel request during the query for the snapshot f
 });
 
 describe.each(Object.entries({ Query: `Q ${insert(1)}`, Execute: `${run(insert(1))} | S` }))(
-  "in snapshot isolation, %s that waits for its turn",
+  "in snapshot isolation, %s that waits for the snapshot lock",
   (_, request) => {
     test.each([
       ["Q SHOW application_name", "Ei"],

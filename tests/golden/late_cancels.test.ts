@@ -1,6 +1,7 @@
 /**
- * Where pgpool replicates, a cancel request ends a message that the server has answered already, as happens while
- * it logs the duration. The server then discards everything up to a Sync, a Query too.
+ * In replication modes, a cancel request ends a message that the server has answered already, as
+ * happens while it logs the duration. The server then discards everything up to a Sync, a Query
+ * too.
  */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, run } from "./replicating_pair.ts";
@@ -10,7 +11,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   /** Parse, Bind and Execute of pgpool's BEGIN, and those of its query for the snapshot. */
   const opening = mode === "snapshot_isolation" ? 6 : 3;
 
-  test.each([0, 1])("pgpool's Parse in front of a Query on node %d: the Query fails", (id) => {
+  test.each([0, 1])("an internal Parse before a Query on node %d: the Query fails", (id) => {
     const cluster = new Cluster(mode);
     // The nodes need a statement of this name for the DEALLOCATE.
     cluster.answer("P s SHOW pool_version | S");
@@ -22,7 +23,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([cluster.answer(query), cluster.rows]).toEqual(["CCi", [1, 1]]);
   });
 
-  test.each([0, 1])("pgpool's COMMIT on node %d: all nodes commit", (id) => {
+  test.each([0, 1])("an internal COMMIT on node %d: all nodes commit", (id) => {
     const cluster = new Cluster(mode);
     // The messages of the write come before Parse and Bind of the COMMIT.
     cluster.stage.nodes[id]?.server.failBehind(opening + 5, cancelled);
@@ -47,7 +48,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     ["COMMIT AND CHAIN", 3],
     ["ROLLBACK AND CHAIN", 1],
     ["ROLLBACK TO a", 2],
-  ])("%s: the transaction behind it goes on on all nodes", (end, rows) => {
+  ])("%s: the transaction after it continues on all nodes", (end, rows) => {
     for (const ids of [[0], [1], [0, 1]]) {
       const cluster = new Cluster(mode);
       cluster.answer(`Q BEGIN | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(1)}`);
@@ -58,9 +59,9 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     }
   });
 
-  describe.each([0, 1])("outside of a block, on node %d", (id) => {
+  describe.each([0, 1])("outside a block, on node %d", (id) => {
     test.each(["CREATE DATABASE d", "DROP DATABASE d", "ALTER DATABASE d SET TABLESPACE s"])(
-      "%s lasts on all nodes",
+      "%s commits on all nodes",
       (sql) => {
         const cluster = new Cluster(mode);
         const { server } = cluster.stage.nodes[id] as StageNode;
@@ -76,7 +77,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
       ["CREATE INDEX CONCURRENTLY ON t (n)", "Ci", 1],
       [`${insert(1)}; ${insert(1)}; COMMIT`, "CCNCi", 2],
       ["PREPARE q AS INSERT INTO t VALUES (1); LISTEN c", "CCi", 0],
-    ])("the query string %s lasts on all nodes", (sql, answer, rows) => {
+    ])("the query string %s commits on all nodes", (sql, answer, rows) => {
       const cluster = new Cluster(mode);
       cluster.stage.nodes[id]?.server.failAfter(answer.match(/C/g)?.length ?? 0, cancelled);
       expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
@@ -108,7 +109,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     ["S", `${run(insert(1))} | S`, "12Ci"],
     ["Q BEGIN", `Q ${insert(1)} | Q COMMIT`, "CtCi"],
   ])(
-    "no node commits while a cancel request is on its way: %s, %s",
+    "no node commits while a cancel request is in flight: %s, %s",
     async (begin, line, answer) => {
       const cluster = new Cluster(mode);
       cluster.answer(begin);
@@ -124,7 +125,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   );
 
   test.each(["S", "H | S", "D S s | S", 'B "" s | S'])(
-    "a Parse outside of a block with %s, on the other node: the session goes on",
+    "a Parse outside a block with %s, on the other node: the session continues",
     (rest) => {
       const cluster = new Cluster(mode);
       cluster.other.server.failAfter(0, cancelled);

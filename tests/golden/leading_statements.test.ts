@@ -1,6 +1,6 @@
 /**
- * Where pgpool replicates, a BEGIN, a savepoint or a SET goes to the nodes with the statement behind it.
- * A cancel request may end it on any node.
+ * In replication modes, a BEGIN, a savepoint or a SET goes to the nodes with the statement after
+ * it. A cancel request may end it on any node.
  */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, read, run } from "./replicating_pair.ts";
@@ -36,7 +36,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   });
 
   test.each(works)(
-    "a cancelled BEGIN in front of a Query commits nothing of it, nor of %s",
+    "a cancelled BEGIN before a Query commits nothing of it, nor of %s",
     (work) => {
       for (const id of [0, 1]) {
         const cluster = new Cluster(mode);
@@ -50,12 +50,12 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   const [begin, savepoint, set] = ["BEGIN", "SAVEPOINT a", "SET statement_timeout = '7'"].map(
     (sql) => run(sql),
   );
-  describe.each([run(insert(1)), run(read), run("SAVEPOINT b")])("in front of %s", (work) => {
+  describe.each([run(insert(1)), run(read), run("SAVEPOINT b")])("before %s", (work) => {
     test.each([
       ["", `${begin} | ${savepoint} | ${set}`],
       ["", `Q BEGIN | ${set} | ${savepoint}`],
       [saved, `${run("RELEASE a")} | ${savepoint} | ${set}`],
-    ])("%# a cancel request among several statements leaves the nodes the same", (before, lead) => {
+    ])("%# a cancel request among several statements leaves the nodes consistent", (before, lead) => {
       for (const id of [0, 1]) {
         for (const how of ["failAfter", "failBehind"] as const) {
           for (const at of how === "failAfter" ? [0, 3, 4, 6, 7] : [2, 5, 8]) {
@@ -77,7 +77,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     });
   });
 
-  test("a savepoint outlasts the error of the statement behind it, and no snapshot is taken", () => {
+  test("a savepoint survives the error of the statement after it, and no snapshot is taken", () => {
     const cluster = new Cluster(mode);
     const line = `${begin} | ${savepoint} | ${run("RELEASE b")} | ${run(insert(1))} | S`;
     expect(cluster.answer(`${line} | Q ROLLBACK TO a`)).toBe("12C12C12EeCt");
@@ -85,7 +85,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([group.hasSnapshot, runs.hasSavepoint("a")]).toEqual([false, true]);
   });
 
-  test("a second cancel request leaves no node outside of the failed transaction", () => {
+  test("a second cancel request leaves no node outside the failed transaction", () => {
     const cluster = new Cluster(mode);
     cluster.answer(saved);
     // The answers to the SAVEPOINT, to pgpool's ROLLBACK and to two Close messages come before the Parse of its BEGIN.
@@ -94,7 +94,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect(cluster.statuses).toBe("EE");
   });
 
-  test("the node without the read behind a BEGIN gets a Sync", () => {
+  test("the node without the read after a BEGIN gets a Sync", () => {
     const cluster = new Cluster(mode);
     const { main } = cluster;
     const { feed } = main.server;
@@ -113,7 +113,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect(cluster.answer(`Q RELEASE b | Q ${read} | Q ROLLBACK TO a`)).toBe("EeEeCt");
   });
 
-  test.each(works)("a cancelled DISCARD ALL has its own error, and %s runs behind it", (work) => {
+  test.each(works)("a cancelled DISCARD ALL has its own error, and %s runs after it", (work) => {
     const cluster = new Cluster(mode);
     cluster.answer("Q DISCARD ALL");
     for (const { server } of cluster.stage.nodes) server.failAfter(0, cancelled);
@@ -141,7 +141,7 @@ test.each([
 });
 
 test.each(["native_replication", "snapshot_isolation"] as const)(
-  "in %s a statement that is parsed among the leading ones runs on all nodes behind the Parse of a read",
+  "in %s a statement that is parsed among the leading ones runs on all nodes after the Parse of a read",
   (mode) => {
     const cluster = new Cluster(mode);
     const lead = `${run("BEGIN")} | P s SET work_mem = '7' | ${run("SET work_mem = '8'")}`;
@@ -151,7 +151,7 @@ test.each(["native_replication", "snapshot_isolation"] as const)(
   },
 );
 
-describe("the first read above READ COMMITTED in native replication, behind leading statements", () => {
+describe("the first read above READ COMMITTED in native replication, after leading statements", () => {
   const begin = "Q BEGIN ISOLATION LEVEL SERIALIZABLE | Q SAVEPOINT a";
   const line = `${run("SET work_mem = '7'")} | ${run("SET work_mem = '8'")} | ${run(read)} | S`;
   const cancelledOn = (...ids: readonly number[]): Cluster => {
@@ -181,7 +181,7 @@ test("no snapshot is taken when the SET between a savepoint and a write fails", 
   expect(cluster.requests.group.hasSnapshot).toBe(false);
 });
 
-test("all nodes get a query in front of a new isolation level behind a read and leading statements", () => {
+test("all nodes get a query before a new isolation level after a read and leading statements", () => {
   const cluster = new Cluster();
   cluster.answer(`Q BEGIN ISOLATION LEVEL READ COMMITTED | Q ${read}`);
   const level = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE";

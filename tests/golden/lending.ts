@@ -1,7 +1,6 @@
 /**
- * Lends the connections of a stage's servers to its session, as proxy/pooling does where clients share
- * them: for a transaction, or for a statement outside of one. Whoever gets one next finds only the
- * statements with names of pgpool there.
+ * Mock transaction pool: leases the fixture's connections to its session for one transaction or
+ * statement. Only pgpool's named statements survive a release.
  */
 
 import { Unbegun } from "../../proxy/session/forwarding/unbegun.ts";

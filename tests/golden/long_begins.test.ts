@@ -1,4 +1,7 @@
-/** A query string that begins a transaction is refused while it waits, and is too long for pgpool to read or to analyse. */
+/**
+ * A query string that begins a transaction is rejected while it waits, and is too long for pgpool
+ * to read or to analyse.
+ */
 import { describe, expect, test } from "bun:test";
 import { query } from "./model/model_scripts.ts";
 import { concat, Stage, type StageNode } from "./stage.ts";
@@ -10,7 +13,7 @@ describe.each(["a connection", "the next primary"])("a BEGIN waits for %s", (awa
     ["is long", `BEGIN; ${values}`],
     ["is not analysed", `-- a\n/* b */ begin; ${values.repeat(12)}`],
     ["passes in pieces", `START TRANSACTION; ${values.repeat(50)}`],
-  ])("no write runs behind a query that %s", (_, sql) => {
+  ])("no write runs after a query that %s", (_, sql) => {
     const stage = new Stage({ nodes: 1, shares: awaited === "a connection" });
     const [primary] = stage.nodes as [StageNode];
     if (stage.lending) stage.lending.setFull(true, stage.session);

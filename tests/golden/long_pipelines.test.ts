@@ -1,6 +1,6 @@
 /**
- * A server passes over what follows an error up to the Sync, however much that is, and the session
- * over its record of it: work that grows with the square of the length would hold up every client.
+ * After an error the server skips to the Sync, and the session discards the pending responses.
+ * Quadratic work here would block every client.
  */
 import { expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/base/state.ts";
@@ -26,7 +26,7 @@ test.each<readonly [ClusteringMode, string]>([
   ["streaming_replication", 'P "s" SELECT 1 | B "p" "s" | E "p" | C P "p" | C S "s"'],
   ["native_replication", 'P "" SELECT 1 | B "" "" | E ""'],
 ])(
-  "%s: %s, a hundred thousand times behind an error",
+  "%s: %s, a hundred thousand times after an error",
   (mode, line) => {
     const stage = new Stage({ nodes: 2, mode });
     const answered = (bytes: Uint8Array) => {
@@ -53,7 +53,7 @@ test.each<readonly [ClusteringMode, string]>([
 test.each([
   ["reads", 'P "" SELECT 1'],
   ["writes behind a BEGIN", 'P "" BEGIN | B "" "" | E "" | P "" INSERT INTO t VALUES (1)'],
-])("the client is not read while the answers to very many %s are due", (_, first) => {
+])("the client is not read while the responses to very many %s are pending", (_, first) => {
   const stage = new Stage({ nodes: 2, mode: "streaming_replication" });
   const thousand = concat(Array(1000).fill(concat(messages('B "" "" | E ""'))));
   stage.say(concat(messages(first)));

@@ -1,6 +1,6 @@
 /**
- * Where pgpool replicates, a node is lost at each message boundary of its answers. The client receives each message
- * once, and has a prepared statement exactly when it was told so.
+ * In replication modes, a node is lost at each message boundary of its responses. The client
+ * receives each message once, and has a prepared statement exactly when it was acknowledged.
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/base/state.ts";
@@ -209,7 +209,7 @@ test("a failed transaction refuses the name of a statement that only the lost no
   expect(trio.answer("P s ROLLBACK | S")).toBe("Ee");
 });
 
-test("a query string that is cut waits for the commit in front of it, whose main node is lost", () => {
+test("a query string that is split waits for the commit before it, whose main node is lost", () => {
   const trio = new Trio("native_replication");
   const main = trio.stage.nodes[0] as StageNode;
   trio.answer(`Q BEGIN | Q ${write}`);
@@ -223,7 +223,7 @@ test("a query string that is cut waits for the commit in front of it, whose main
 
 const naming = "SET application_name = 'app'";
 test.each([`${unnamed(naming)} | ${unnamed(read)} | S`, `Q ${naming}`])(
-  "the client is told the parameter that the next main node has reported before the loss, in %s",
+  "the client receives the parameter that the next main node has reported before the loss, in %s",
   (work) => {
     const trio = new Trio("native_replication");
     const main = trio.stage.nodes[0] as StageNode;

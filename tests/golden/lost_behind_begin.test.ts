@@ -58,7 +58,7 @@ test.each([false, true])(
   },
 );
 
-test("a read that is lost before the primary has answered the BEGIN is told to fail the transaction", () => {
+test("a read that is lost before the primary has answered the BEGIN reports a failed transaction", () => {
   for (const earlier of [1, 6]) {
     const { told, send, say, loseStandby } = client(false);
     const opening = ["Q BEGIN", ...run(read), "S"];

@@ -1,4 +1,4 @@
-/** The primary is lost while a BEGIN or a COMMIT is under way. */
+/** The primary is lost while a BEGIN or a COMMIT is in progress. */
 import { describe, expect, test } from "bun:test";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { messageOf } from "./conversation.ts";
@@ -48,11 +48,11 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     return Buffer.concat(told).toString();
   }
 
-  test("writes behind an answered COMMIT leave no transaction", () => {
+  test("writes after an answered COMMIT leave no transaction", () => {
     expect(toldOf(["Q COMMIT", `Q ${write}`, `Q ${write}`], 1, 2)).toEndWith("I");
   });
 
-  test("the client hears that a write behind an unanswered COMMIT may have run", () => {
+  test("the client is informed that a write after an unanswered COMMIT may have run", () => {
     const told = toldOf([...run(write), ...run("COMMIT"), "S", ...run(write), "S"], 0, 1);
     expect(told.match(/may have been executed/g)).toHaveLength(2);
   });
@@ -71,7 +71,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     [[`Q ${write}`], ["Q BEGIN"]],
     [[`Q ${write}`], [...run("BEGIN"), "S"]],
     [[...run("BEGIN"), "H"], ["S"]],
-  ])("%j, %j leaves a failed transaction only for requests behind it", (answered, begin) => {
+  ])("%j, %j leaves a failed transaction only for requests after it", (answered, begin) => {
     const rest = ["Q SELECT n FROM t", `Q ${write}`, "Q ROLLBACK"];
     expect(statusesOf(answered, begin)).toBe("I");
     expect(statusesOf(answered, [...begin, ...rest])).toBe("EEEI");

@@ -1,4 +1,4 @@
-/** A transaction cannot go on when the standby with its snapshot is lost. */
+/** A transaction cannot continue when the standby with its snapshot is lost. */
 import { describe, expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
@@ -61,7 +61,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     expect(say(...["COMMIT", read].map(request))).toEqual(["ROLLBACK", "SELECT 1"]);
   });
 
-  test("the next transaction goes on when the COMMIT was sent", () => {
+  test("the next transaction continues when the COMMIT was sent", () => {
     const { say, loseDuring } = client(shares);
     say(extended(begin), extended(read));
     const told = loseDuring(run("COMMIT"), run("BEGIN"), extended("INSERT INTO t VALUES (1)"));
@@ -69,7 +69,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     expect(say(extended("COMMIT"))).toEqual(["COMMIT"]);
   });
 
-  test("each request under way gets an error", () => {
+  test("each request in progress gets an error", () => {
     const { say, loseDuring } = client(shares);
     say(...[begin, read, "COMMIT"].map(extended));
     const told = loseDuring(run(begin), ...[read, read, "ROLLBACK"].map(extended));

@@ -1,10 +1,10 @@
-/** What the log and the counters hear of a session. */
+/** Session events recorded in the log and counters. */
 import { expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { messageOf } from "./conversation.ts";
 import { Stage, type StageNode } from "./stage.ts";
 
-test("a Query that pgpool refuses in a failed transaction is noted", () => {
+test("a Query that pgpool refuses in a failed transaction is recorded", () => {
   const stage = new Stage({ nodes: 2 });
   for (const sql of ["BEGIN", "SELECT 1/0", "SELECT 2"]) {
     stage.say(messageOf(`Q ${sql}`));
@@ -15,7 +15,7 @@ test("a Query that pgpool refuses in a failed transaction is noted", () => {
 
 const terminating = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
 for (const mode of ["streaming_replication", "native_replication"] as const) {
-  test.each([false, true])(`${mode}: a FATAL is noted once; during a statement: %p`, (isBusy) => {
+  test.each([false, true])(`${mode}: a FATAL is recorded once; during a statement: %p`, (isBusy) => {
     const stage = new Stage({ nodes: 2, mode });
     if (isBusy) stage.say(messageOf("Q BEGIN"));
     stage.session.fromNode((stage.nodes[0] as StageNode).link, terminating);

@@ -1,7 +1,4 @@
-/**
- * A statement that pgpool answers itself has its name as any other does. The client is told what one server would
- * tell it of a SHOW of its own under that name.
- */
+/** Names of internal statements behave like that of a prepared SHOW on a single server. */
 import { describe, expect, test } from "bun:test";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { alone, traceOf } from "./model/model_play.ts";

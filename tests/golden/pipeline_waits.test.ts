@@ -1,6 +1,7 @@
 /**
- * The exchanges with servers for pipelines that mix reads, writes, settings and transaction statements. PostgreSQL alone
- * needs one for each. docs/developing/session.md and replication.md give the reasons for the others.
+ * Server round trips for pipelines that mix reads, writes, settings and transaction statements. A
+ * direct connection needs one for each. docs/developing/session.md and replication.md give the
+ * reasons for the others.
  */
 import { describe, expect, test } from "bun:test";
 import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache.ts";
@@ -159,13 +160,13 @@ test.each([
   ["-a S | a=read S !a S !a S", "1 2 1 2"],
   ["q=read S | DEALLOCATE read S", "1 1 1 3"],
   ["PREPARE; | -a DEALLOCATE S", "1 1 1 1"],
-])("where the servers replicate: %s", (line, exchanges) => {
+])("with server-side replication: %s", (line, exchanges) => {
   const counts = clusters.slice(0, 4).map((cluster) => exchangesOf(line, cluster));
   expect(counts.join(" ")).toBe(exchanges);
 });
 
 test.each(["write read write S", "write S write S read S", "BEGIN; | write; write; read;"])(
-  "%s takes one exchange with the last node in native replication",
+  "%s takes one round trip to the last node in native replication",
   (line) => expect(exchangesOf(line, { nodes: 1, mode: "native_replication" })).toBe(1),
 );
 
@@ -173,7 +174,7 @@ test.each([
   ["BEGIN LEVEL read S", "1 1"],
   ["BEGIN LEVEL LOCAL read S", "1 1"],
   ["BEGIN; | LEVEL read S", "2 2"],
-])("where pgpool replicates: %s", (line, exchanges) => {
+])("in replication modes: %s", (line, exchanges) => {
   const counts = clusters.slice(4).map((cluster) => exchangesOf(line, cluster));
   expect(counts.join(" ")).toBe(exchanges);
 });
@@ -216,7 +217,7 @@ describe.each<readonly [string, () => Partial<StageOptions>]>([
   });
 });
 
-test("a read behind DISCARD ALL asks for no temporary table, until the client may have made another", () => {
+test("a read after DISCARD ALL looks up no temporary table, until the client may have created another", () => {
   const asked = (line: string) => {
     let count = 0;
     const onNode = (_: number, bytes: Uint8Array) => {

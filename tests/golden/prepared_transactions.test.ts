@@ -1,4 +1,4 @@
-/** The definitions that a prepared transaction has changed become visible with COMMIT PREPARED. */
+/** DDL in a prepared transaction becomes visible at COMMIT PREPARED. */
 import { describe, expect, spyOn, test } from "bun:test";
 import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
 import { bind, execute, parse, query, sync } from "./model/model_scripts.ts";
@@ -49,7 +49,7 @@ describe.each([
     ["has changed definitions, and has the name of an earlier one", [...written, ...altered]],
     ["was prepared elsewhere with the name of a committed one", [...written, commit]],
     ["was prepared elsewhere with the name of one that was rolled back", [...written, rollback]],
-  ])("is emptied by the commit of a transaction that %s", (_, before) => {
+  ])("is cleared by the commit of a transaction that %s", (_, before) => {
     expect(keepsFacts(before, commit)).toBe(false);
   });
 

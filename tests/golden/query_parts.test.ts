@@ -1,4 +1,4 @@
-/** Where pgpool replicates, something happens between or in the parts of a query string. */
+/** Events during and between the parts of a split query string in replication modes. */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, left } from "./replicating_pair.ts";
 import { parser } from "./stage.ts";
@@ -21,7 +21,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([cluster.answer("Q COMMIT"), cluster.rows]).toEqual(["Ci", [0, 0]]);
   });
 
-  test("the client leaves at once, and the nodes stay the same", () => {
+  test("the client leaves immediately, and the nodes stay identical", () => {
     const cluster = new Cluster(mode);
     cluster.say(`Q ${block}; ${block}`);
     cluster.stage.session.end(left);
@@ -37,7 +37,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     expect([cluster.answer(`Q ${block}`), cluster.rows]).toEqual(["CCCCi", [2, 2]]);
   });
 
-  test("a write behind a semicolon goes to all nodes", () => {
+  test("a write after a semicolon goes to all nodes", () => {
     const cluster = new Cluster(mode);
     expect([cluster.answer(`Q ;${insert(1)}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
   });

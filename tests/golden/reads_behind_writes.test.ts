@@ -1,4 +1,6 @@
-/** Which node gets a read behind a write or a BEGIN, for each value of disable_load_balance_on_write. */
+/**
+ * Which node gets a read after a write or a BEGIN, for each value of disable_load_balance_on_write.
+ */
 import { describe, expect, test } from "bun:test";
 import { messageOf } from "./conversation.ts";
 import { concat, Stage } from "./stage.ts";

@@ -1,4 +1,4 @@
-/** pgpool repeats the answer to a reset only while the client reads its answers. */
+/** pgpool replays a cached reset response only while the client is reading. */
 import { expect, test } from "bun:test";
 import { messageOf } from "./conversation.ts";
 import { Stage } from "./stage.ts";

@@ -1,4 +1,4 @@
-/** A session in front of two model servers where pgpool replicates, and what the tests say to it. */
+/** A session with two model servers in a replication mode, and common test messages. */
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";

@@ -50,7 +50,7 @@ test(
 );
 
 test.each([false, true])(
-  "a standby keeps its portal behind a ROLLBACK TO that repairs nothing (shared connections: %p)",
+  "a standby keeps its portal after a ROLLBACK TO that repairs nothing (shared connections: %p)",
   (shares) => {
     const steps = [
       ...["Q BEGIN", 'P "" SELECT generate_series(1, 5) | B p "" | E p 2 | S', "Q SAVEPOINT a"],

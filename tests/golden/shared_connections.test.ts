@@ -1,4 +1,4 @@
-/** What pgpool asks on connections that clients share does not disturb the client's own work there. */
+/** Internal queries on shared connections do not interfere with the client's work. */
 import { expect, spyOn, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
@@ -33,7 +33,7 @@ test.each([
       ...['P "" DEALLOCATE a', 'B "" ""', 'E ""', "S"],
     ],
   ],
-])("a transaction goes on in which a statement is prepared and forgotten %s", (_, messages) => {
+])("a transaction continues after a statement is prepared and deallocated %s", (_, messages) => {
   const stage = new Stage({ nodes: 1, statements });
   const statusAfter = (...said: readonly string[]) => {
     stage.say(concat(said.map(messageOf)));
@@ -48,7 +48,7 @@ test.each([
 test.each([
   ["later", false],
   ["without waiting", true],
-])("a name is taken though another Parse of it was discarded behind an error, %s", (_, atOnce) => {
+])("a name is taken though another Parse of it was discarded after an error, %s", (_, atOnce) => {
   const stage = new Stage({ nodes: 1, statements });
   const say = (...said: readonly string[]) => {
     stage.say(concat(said.map(messageOf)));
@@ -72,7 +72,7 @@ function talk(stage: Stage): (...said: readonly string[]) => string {
 }
 const statement = (name: string, sql: string) => [`P "${name}" ${sql}`, `B "" "${name}"`, 'E ""'];
 
-test("a name is taken though a Close of it was discarded behind an error", () => {
+test("a name is taken though a Close of it was discarded after an error", () => {
   const say = talk(new Stage({ nodes: 2, statements, shares: true }));
   say(...statement("s", "SELECT 1"), "S");
   say("Q SELECT 1; INSERT INTO t VALUES (2)");
@@ -80,14 +80,14 @@ test("a name is taken though a Close of it was discarded behind an error", () =>
   expect(say(...discarded, "Q PREPARE s AS SELECT 2")).toContain("42P05");
 });
 
-test("a statement of SQL's PREPARE is found behind a PREPARE of the same name", () => {
+test("a statement of SQL's PREPARE is found after a PREPARE of the same name", () => {
   const say = talk(new Stage({ nodes: 2, statements, shares: true }));
   say("Q PREPARE s AS SELECT 1");
   const told = say("Q PREPARE s AS SELECT 2", 'B "" "s"', 'E ""', "S");
   expect(told.match(/42P05/g)).toHaveLength(1);
 });
 
-test("what the client sends while a read waits for a connection goes on behind that read", () => {
+test("what the client sends while a read waits for a connection continues after that read", () => {
   const stage = new Stage({ nodes: 2, shares: true });
   const { leases } = stage.session.ports;
   if (leases === undefined) throw new Error("the session has its own connections");
@@ -107,7 +107,7 @@ test("what the client sends while a read waits for a connection goes on behind t
   expect(told).toContain("INSERT 0 1");
 });
 
-test("a connection that ends behind an answer is no concern of the next statement", () => {
+test("a connection closed after a response does not affect the next statement", () => {
   const stage = new Stage({ nodes: 2, shares: true });
   const [, standby] = stage.nodes;
   if (standby === undefined) throw new Error("there is no standby");
@@ -154,7 +154,7 @@ test("an isolation level is accepted in a transaction that has only described a 
   expect(say("Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")).toContain("SET\0");
 });
 
-test("a server is asked once for the description of a text that means the same for all", () => {
+test("SQL that means the same for all clients is described once", () => {
   const asked: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) =>
     asked.push(Buffer.from(bytes).toString("latin1"));
@@ -165,7 +165,7 @@ test("a server is asked once for the description of a text that means the same f
   expect(asked.join("").match(/D\0\0\0.Spgpool/g)).toHaveLength(1);
 });
 
-test("what a transaction sees of its own change of a table is not told to others", () => {
+test("a transaction's uncommitted DDL is not visible to others", () => {
   const kept = { ...remembering(), find: () => ({ columns: undefined }) };
   const asked: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) =>
@@ -178,7 +178,7 @@ test("what a transaction sees of its own change of a table is not told to others
   expect(asked.join("")).toMatch(/D\0\0\0.Spgpool/);
 });
 
-test("a statement is shared behind a text that may have prepared others", () => {
+test("a statement is shared after a query string that may have prepared others", () => {
   const sent: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) => sent.push(Buffer.from(bytes).toString("latin1"));
   const say = talk(new Stage({ nodes: 1, statements, onNode }));
@@ -197,7 +197,7 @@ test("a statement of SQL's PREPARE without columns is described in a failed tran
   expect(say('D S "s"', "S")).toStartWith(description);
 });
 
-test("a statement that reads a table is described before a transaction has looked at data", () => {
+test("a statement that reads a table is described before a transaction has taken a snapshot", () => {
   const shared = remembering();
   const stage = new Stage({ nodes: 2, statements: shared, shares: true, mindsQueries: true });
   const say = talk(stage);
@@ -211,7 +211,7 @@ test("a statement that reads a table is described before a transaction has looke
 });
 
 test.each(["EXECUTE s", "CREATE TABLE copy AS EXECUTE s"])(
-  "%s is refused when the columns have changed since the Parse, and then only",
+  "%s is rejected when the columns have changed since the Parse, and then only",
   (sql) => {
     const sent: string[] = [];
     const onNode = (_: number, bytes: Uint8Array) =>
@@ -232,7 +232,7 @@ test.each(["EXECUTE s", "CREATE TABLE copy AS EXECUTE s"])(
   },
 );
 
-test("what a text returns for one client is not told to another who has other tables", () => {
+test("a description is not shared with a client that sees other tables", () => {
   const shared = remembering();
   const [one, other] = [1, 2].map(() => new Stage({ nodes: 2, statements: shared, shares: true }));
   if (one === undefined || other === undefined) throw new Error("there are two clients");
@@ -244,7 +244,7 @@ test("what a text returns for one client is not told to another who has other ta
   expect(say('D S "s"', "S")).toStartWith(told.slice(told.indexOf("t\0"), told.indexOf("Z")));
 });
 
-test("a statement is found though a Close of it was discarded behind an error", () => {
+test("a statement is found though a Close of it was discarded after an error", () => {
   const say = talk(new Stage({ nodes: 2, statements, shares: true }));
   say('P "s" SELECT 1', "S");
   for (const use of ['B "" "s"', 'D S "s"']) {
@@ -254,7 +254,7 @@ test("a statement is found though a Close of it was discarded behind an error", 
   }
 });
 
-test("EXECUTE right behind a failed segment finds a statement that was parsed in it", () => {
+test("EXECUTE right after a failed segment finds a statement that was parsed in it", () => {
   const say = talk(new Stage({ nodes: 1, statements, shares: true }));
   say("Q BEGIN");
   say('P "" COMMIT', 'B "" ""', 'E ""');
@@ -305,7 +305,7 @@ function typesIn(bytes: Uint8Array): string {
 }
 
 test.each(["SET work_mem = '1MB'", "COMMIT"])(
-  "a Parse of %s with types of parameters has one answer",
+  "a Parse of %s with parameter types gets one response",
   (sql) => {
     const stage = new Stage({ nodes: 2, statements: remembering(), shares: true });
     stage.say(encodeFrontend({ kind: "Parse", statement: "s", sql, parameterTypes: [25] }));
@@ -322,7 +322,7 @@ test.each([
   ["goes on", ["Q BEGIN", "Q SET work_mem = '1MB'"]],
   ["goes on", ["Q BEGIN", "Q SET work_mem = '1MB'", "Q ROLLBACK", "Q BEGIN"]],
   ["goes on", ["Q INSERT INTO t VALUES (1)", "Q BEGIN"]],
-])("a session %s that loses its connection behind %j", (outcome, said) => {
+])("a session %s that loses its connection after %j", (outcome, said) => {
   const stage = new Stage({ nodes: 1, shares: true });
   const say = talk(stage);
   say(...said);
@@ -331,7 +331,7 @@ test.each([
   expect(Buffer.from(stage.seen).includes("FATAL")).toBe(outcome === "ends");
 });
 
-test("a session goes on that loses its connection when its settings are known", () => {
+test("a session with known settings survives connection loss", () => {
   const stage = new Stage({ nodes: 1, shares: true });
   const say = talk(stage);
   say("Q SET work_mem = '1MB'");
@@ -340,7 +340,7 @@ test("a session goes on that loses its connection when its settings are known", 
   expect(stage.ended).toBeUndefined();
 });
 
-test("a text that begins with EXECUTE is refused when the columns have changed", () => {
+test("a query string that begins with EXECUTE is rejected when the columns have changed", () => {
   const stage = new Stage({ nodes: 1, statements: remembering(), shares: true });
   const say = talk(stage);
   say("Q PREPARE s AS SELECT n FROM t");
@@ -378,7 +378,7 @@ test("a Parse finds a name of SQL's PREPARE taken, though that statement is not 
 });
 
 test.each(['B "" "s" | E "" | S', 'D S "s" | S', "Q EXECUTE s"])(
-  "a statement that was too long to be kept holds its name, and is missing for %s",
+  "a statement that was too long to be cached keeps its name, and is missing for %s",
   (use) => {
     const stage = new Stage({ nodes: 1, shares: true, wholeSizeMax: 64 });
     const long = [`P "s" INSERT INTO t VALUES (${"1".repeat(200)})`, "S"];
@@ -406,7 +406,7 @@ test.each([
   ['C P ""', false],
   ['P "l" LISTEN c', true],
 ])(
-  "behind %s no question for the Parse of a COPY takes the snapshot; shared: %p",
+  "after %s no internal query for the Parse of a COPY takes the snapshot; shared: %p",
   (first, shares) => {
     const stage = new Stage({ nodes: 2, shares });
     const questions: string[] = [];

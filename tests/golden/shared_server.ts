@@ -1,6 +1,6 @@
 /**
- * A model server behind a shared connection. It also understands what proxy/pooling asks between clients, and it
- * has a table and a sequence for each client, so that what a client sees does not depend on the others' writes.
+ * A model server for shared connections. It supports the pool's internal queries and has a table
+ * and a sequence per client, so results do not depend on other clients' writes.
  */
 
 import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire/backend.ts";

@@ -1,6 +1,6 @@
 /**
- * A session on a stage: real routing and real parsing, but clients and servers are lists of frames.
- * Whoever directs says which server works when, and in which pieces what it said arrives.
+ * A session fixture with real routing and parsing, and frame lists for clients and servers. The
+ * test controls server scheduling and response chunking.
  */
 
 import type { Random } from "../../core/base/ports.ts";

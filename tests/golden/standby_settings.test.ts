@@ -183,7 +183,7 @@ test(
   timeoutMs,
 );
 
-test("a cancel request that ends a query of pgpool within a segment fails that segment", () => {
+test("a cancel request that ends an internal query within a segment fails that segment", () => {
   const stage = new Stage({ nodes: 2 });
   // The primary gets such a query, as the standby has read in front of the SET.
   const script = `${run("SELECT 1")} | ${run(set)} | ${run("INSERT INTO t VALUES (1)")} | S`;
@@ -213,7 +213,7 @@ test.each([
   },
 );
 
-test("reads stay on the primary after a SET in a text that is too long to be parsed", () => {
+test("reads stay on the primary after a SET in a query string that is too long to be parsed", () => {
   const stage = new Stage({ nodes: 2, wholeSizeMax: 32 });
   const long = messageOf(`Q ${set}; SELECT 1; SELECT 2`);
   for (const piece of [long.slice(0, -1), long.slice(-1)]) stage.say(piece);
@@ -235,7 +235,7 @@ test.each([
   expect(play(steps)).toBe("same");
 });
 
-test("a standby is left out that has run a DISCARD ALL which a cancel request made the primary skip", () => {
+test("a standby is excluded if it ran a DISCARD ALL that the primary skipped after a cancel request", () => {
   const parsed = 'P "" SELECT 1 | P d DISCARD ALL | B "" d | H';
   // The request ends the query that shows the primary that the standby has looked at data.
   expect(play([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
@@ -253,7 +253,7 @@ test.each([
   expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
 });
 
-test("reads stay on the primary with its setting when a segment fails behind its RESET ALL", () => {
+test("reads stay on the primary with its setting when a segment fails after its RESET ALL", () => {
   const stage = new Stage({ nodes: 2 });
   for (const step of [
     `Q ${set}; SELECT 1`,
@@ -375,7 +375,7 @@ test("a session keeps its standby as the next primary after a DO block that only
   expect(stage.session.primaryLink).toBe(standby.link);
 });
 
-test("a session goes on that was waiting for an advisory lock when its primary was lost", () => {
+test("a session waiting for an advisory lock survives the loss of its primary", () => {
   const stage = new Stage({ nodes: 2 });
   const [primary, standby] = stage.nodes as [StageNode, StageNode];
   stage.say(query("/* on the primary */ SELECT pg_advisory_lock(1)"));
@@ -387,7 +387,7 @@ test("a session goes on that was waiting for an advisory lock when its primary w
   expect(stage.session.primaryLink).toBe(standby.link);
 });
 
-test("a session whose settings are unknown does not go on writing to a former primary that still runs", () => {
+test("a session whose settings are unknown does not continue writing to a former primary that still runs", () => {
   const stage = new Stage({ nodes: 3, random: () => 0 });
   for (const sql of ["BEGIN", set, "SAVEPOINT a", failing, "ROLLBACK"])
     settles(stage, [query(sql)]);

@@ -51,7 +51,7 @@ test("the standby stays when a BEGIN follows a COMMIT that the primary has skipp
   checkInTurn({ nodes: 3, shares: true }, turns, [0]);
 });
 
-test("a BEGIN that waits for the next primary is not read again and again", () => {
+test("a BEGIN that waits for the next primary is not decoded repeatedly", () => {
   const stage = new Stage({ nodes: 2, shares: true });
   const [primary] = stage.nodes as [StageNode];
   primary.gone = true;

@@ -1,7 +1,6 @@
 /**
- * The login dialogues of core/auth against those who speak them best: ours as a client of real
- * PostgreSQL servers, and libpq as a client of ours. Passwords are ones on which SASLprep has an
- * opinion, so that both ends must prepare them to the same bytes.
+ * Tests core/auth as a client of real PostgreSQL servers and as a server for libpq. The passwords
+ * are affected by SASLprep, so both ends must normalize them identically.
  */
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { once } from "node:events";
@@ -149,7 +148,7 @@ for (const install of await everyPostgres()) {
     }, 300_000);
     afterAll(() => scope.close());
 
-    postgresTest("SCRAM with every password, and never with another", async () => {
+    postgresTest("SCRAM accepts every correct password and no other", async () => {
       for (const [at, [title, password]] of passwords.entries()) {
         if (at === 0) continue; // user0 is asked for clear text
         const login = await logIn(server, userOf(at), clear(password));
@@ -159,7 +158,7 @@ for (const install of await everyPostgres()) {
       }
     });
 
-    postgresTest("our keys are those in the verifier that PostgreSQL made", async () => {
+    postgresTest("our keys match PostgreSQL's verifier", async () => {
       expect(verifiers.size).toBe(passwords.length);
       for (const [at, [title, password]] of passwords.entries()) {
         const verifier = verifiers.get(userOf(at));
@@ -181,7 +180,7 @@ for (const install of await everyPostgres()) {
       ["password", "user0", "secret"],
     ];
     for (const [demand, user, password] of others) {
-      postgresTest(`${demand}, and never with another password`, async () => {
+      postgresTest(`${demand} accepts only the correct password`, async () => {
         expect((await logIn(server, user, clear(password))).demand).toBe(demand);
         await expect(logIn(server, user, clear("wrong"))).rejects.toThrow(BackendRefused);
       });
@@ -259,7 +258,7 @@ describe("psql logging in to us", () => {
   }
 
   for (const method of methods) {
-    psqlTest(`${method} with every password, and never with another`, async () => {
+    psqlTest(`${method} accepts every correct password and no other`, async () => {
       for (const [title, password] of passwords) {
         const proof = await serveOnce(method, password, async (port) => {
           const { code, stderr } = await psql(port, password);

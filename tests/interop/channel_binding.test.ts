@@ -1,6 +1,6 @@
 /**
- * Drivers log in over TLS, to each major of PostgreSQL that this machine has, without a list of passwords:
- * bound to pgpool's certificate where they know how to, as pgpool is to the server's.
+ * Drivers log in over TLS to each installed PostgreSQL without a password file. They use channel
+ * binding where supported, as pgpool does to the server.
  */
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { join } from "node:path";

@@ -1,6 +1,6 @@
 /**
- * Generated configuration files, read by the real Pgpool-II and by us: both accept a value, or both
- * refuse it in the same words. Where we differ on purpose the generator stays away, and says why.
+ * Pgpool-II and pgpool must both accept a generated configuration or reject it with the same
+ * message. The generator skips and documents intentional differences.
  */
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
@@ -126,7 +126,7 @@ const lines = fc
 
 describe("a configuration file", () => {
   pgpoolTest(
-    "with a parameter set to anything is judged as by Pgpool-II",
+    "with any parameter value is validated as by Pgpool-II",
     async () => {
       await fc.assert(fc.asyncProperty(setting, sameAnswer), { seed, numRuns: 300 });
     },
@@ -134,7 +134,7 @@ describe("a configuration file", () => {
   );
 
   pgpoolTest(
-    "that is written in any of many ways has the same value",
+    "yields the same value in any syntax variant",
     async () => {
       await fc.assert(fc.asyncProperty(lines, sameAnswer), { seed, numRuns: 200 });
     },

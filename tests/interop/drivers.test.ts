@@ -1,6 +1,6 @@
 /**
- * Drivers run one script each, straight and through pgpool: what they get must be equal, line by
- * line. On each major of PostgreSQL that this machine has.
+ * Each driver's script must produce identical output directly and through pgpool, on each installed
+ * PostgreSQL.
  */
 // No second run: a driver may have got other rows than from PostgreSQL.
 
@@ -44,22 +44,22 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     }
   }
 
-  test("node-postgres gets the same answers", async () => {
+  test("node-postgres gets the same responses", async () => {
     await compare(({ port }) => nodePostgres(port));
   }, 300_000);
 
-  test("postgres.js gets the same answers", async () => {
+  test("postgres.js gets the same responses", async () => {
     await compare(({ port }) => postgresJs(port, () => untilAsleep(topology)));
   }, 300_000);
 
   psycopgTest(
-    "psycopg 3 gets the same answers",
+    "psycopg 3 gets the same responses",
     () => compare(python("psycopg", "psycopg3.py")),
     90_000,
   );
 
   psycopg2Test(
-    "psycopg 2 gets the same answers",
+    "psycopg 2 gets the same responses",
     () => compare(python("psycopg2", "psycopg2_script.py")),
     90_000,
   );

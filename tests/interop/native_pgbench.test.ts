@@ -1,4 +1,4 @@
-/** What Pgpool-II's manual shows of native replication: createdb and pgbench through pgpool. */
+/** The native replication example from Pgpool-II's manual: createdb and pgbench through pgpool. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";

@@ -1,6 +1,6 @@
 /**
- * Programs of object-relational mappers, which read what they have just written. With `read_consistency`
- * they find it, although the standby that serves reads lags. `ROUNDS` says how often each does it.
+ * ORM applications read their own writes with `read_consistency`, despite a lagging standby.
+ * `ROUNDS` sets the number of iterations.
  */
 // No second run: a read may have missed what was committed before it.
 

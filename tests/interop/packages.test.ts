@@ -1,4 +1,4 @@
-/** What is given to others, installed as its users do it, and started: npm's package and Debian's. */
+/** Installs and starts the npm and Debian packages as a user would. */
 import { expect } from "bun:test";
 import { mkdirSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";

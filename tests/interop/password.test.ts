@@ -1,6 +1,7 @@
 /**
- * pg_md5 and pg_enc of the real Pgpool-II beside ours: the same output for the same input, each
- * reads the files that the other wrote, and the real pgpool lets users in by ours.
+ * pg_md5 and pg_enc of the real Pgpool-II compared with ours: the same output for the same input,
+ * each reads the files that the other wrote, and the real pgpool authenticates users from our
+ * files.
  */
 import { afterAll, beforeAll, beforeEach, describe, expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";
@@ -147,7 +148,7 @@ toolTest(
 );
 
 loginTest(
-  "the real pgpool lets in who is in the file that we wrote, and nobody else",
+  "Pgpool-II accepts exactly the users in the file that we wrote",
   async () => {
     const postgres = await Postgres.create(scope, {
       hba: [

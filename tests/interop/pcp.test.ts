@@ -1,6 +1,6 @@
 /**
- * PCP in both directions: the programs of the real Pgpool-II and ours, each against the server of
- * the real one and against ours. The same question to the same server prints the same, to the byte.
+ * PCP interoperability: Pgpool-II's tools and ours against both servers. The same request to the
+ * same server prints identical bytes.
  */
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { symlinkSync, writeFileSync } from "node:fs";
@@ -156,7 +156,7 @@ for (const server of servers) {
     }
 
     pcpTest(
-      "tells both programs of its processes, ours what later releases tell as well",
+      "reports its processes to both tools, and newer fields to ours",
       async () => {
         for (const args of [[], ["-a"]]) {
           const call: Call = ["pcp_proc_info", ...args];
@@ -182,7 +182,7 @@ for (const server of servers) {
       }
     });
 
-    pcpTest("lets neither program in with a wrong password", async () => {
+    pcpTest("rejects a wrong password from both tools", async () => {
       const wrong = join(scope.dir, "wrong");
       writeFileSync(wrong, "*:*:*:Secret\n", { mode: 0o600 });
       for (const name of [join(bin, "pcp_node_count"), "pcp_node_count"]) {
@@ -245,7 +245,7 @@ async function untilNodeIs(server: Server, ...numbers: readonly string[]): Promi
   }
 }
 
-describe("both servers refuse in the same words", () => {
+describe("both servers return the same error messages", () => {
   const refused: readonly Call[] = [
     ["pcp_node_info", "-n", "99"],
     ["pcp_health_check_stats", "2"],
@@ -269,7 +269,7 @@ describe("both servers refuse in the same words", () => {
   }
 });
 
-describe("what the original lacks", () => {
+describe("features missing in Pgpool-II", () => {
   pcpTest("our server refuses to attach or detach a node that does not exist", async () => {
     for (const by of tools) {
       const attached = await run(by, "our server", ["pcp_attach_node", "-n", "7"]);
@@ -298,7 +298,7 @@ describe("what the original lacks", () => {
     }
   });
 
-  pcpTest("programs of 4.4 and later get their fields when the server is told to", async () => {
+  pcpTest("tools of 4.4 and later get their fields if configured", async () => {
     const server = pgpoolOf("our server");
     const count = async () => {
       const { stdout } = await run("our programs", "our server", ["pcp_node_info", "0", "-d"]);

@@ -1,7 +1,7 @@
 /**
- * Upstream's own set-up script, as Debian's pgpool2 ships it, with our binary in the place of its own:
- * it builds a cluster by online recovery, and the scripts that it leaves serve a failover. Only ssh is
- * a stub, which runs the command here.
+ * Upstream's own setup script, as Debian's pgpool2 ships it, with our binary in place of its own:
+ * it builds a cluster by online recovery, and the scripts that it leaves serve a failover. Only ssh
+ * is a stub, which runs the command here.
  */
 import { expect } from "bun:test";
 import { appendFileSync, existsSync, writeFileSync } from "node:fs";

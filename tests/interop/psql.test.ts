@@ -49,7 +49,7 @@ async function same(script: string, ...options: string[]): Promise<string> {
   return expected;
 }
 
-psqlTest("\\d and its kin show the same", async () => {
+psqlTest("\\d and related commands give the same output", async () => {
   const output = await same(
     `\\d\n\\d fruit\n\\d+ dear\n\\df twice\n\\di\n\\dt *.fruit\n\\l\n\\du\n\\dn\n`,
   );
@@ -57,7 +57,7 @@ psqlTest("\\d and its kin show the same", async () => {
   expect(output).toContain("exit 0");
 });
 
-psqlTest("queries, errors and variables go the same way", async () => {
+psqlTest("queries, errors and variables behave the same", async () => {
   const output = await same(
     `SELECT * FROM fruit ORDER BY id;
      SELECT 1/0;
@@ -87,7 +87,7 @@ psqlTest("-1 stops at the first error and leaves nothing", async () => {
   expect(await topology.primary.value("SELECT count(*) FROM fruit WHERE name = 'kiwi'")).toBe("0");
 });
 
-psqlTest("\\copy goes in and out, and an error within it is told", async () => {
+psqlTest("\\copy goes in and out, and an error within it is reported", async () => {
   const file = join(scope.dir, "rows");
   writeFileSync(file, Array.from({ length: 3_000 }, (_, i) => `${i}\tvalue ${i}\n`).join(""));
   const output = await same(
@@ -140,7 +140,7 @@ psqlTest("Ctrl-C cancels the statement and not the session", async () => {
   expect(await sleeping(topology)).toBe(0);
 });
 
-psqlTest("tables are read whose names are in another encoding than UTF-8", async () => {
+psqlTest("tables with non-UTF-8 names can be read", async () => {
   await topology.primary.sql('CREATE TABLE "社員" AS SELECT 1 AS a; CREATE TABLE "größe" (a int)');
   const file = join(scope.dir, "names.sql");
   const statements = [

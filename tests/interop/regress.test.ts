@@ -1,7 +1,7 @@
 /**
  * Transparency, proved by tests that we did not write: PostgreSQL's regression tests (the fast part
  * of them; `bun tests/interop/regress.ts --all` runs the whole) and libpq_pipeline give the same
- * through pgpool as straight from PostgreSQL. What may differ, and why, is in regress_accepted.json.
+ * results through pgpool as directly. What may differ, and why, is in regress_accepted.json.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { missing, Scope } from "../cluster/harness/harness.ts";
@@ -50,7 +50,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
     return { run, pipelines: await runPipelines(scope, suite, place) };
   }
 
-  test("run straight on PostgreSQL as their authors expect", () => {
+  test("pass on a direct connection", () => {
     const passed = [...direct.run.outcomes].filter(([, { ok }]) => ok);
     // Some know a neighbouring minor version: its source may be the newest that a mirror has.
     expect(passed.length).toBeGreaterThan(direct.run.outcomes.size * 0.8);
@@ -62,7 +62,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
 
   for (const way of ["raw", "streaming", "native"] as const) {
     test(
-      `give the same in ${way} mode`,
+      `give the same results in ${way} mode`,
       async () => {
         const { run, pipelines } = await runAll(await startPlace(scope, way));
         const found = await compareRuns(scope, way, direct.run, run);
@@ -75,7 +75,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
   }
 });
 
-test("whatever differs and is not accepted is told, be it a line like the head of a diff", async () => {
+test("every unexpected difference is reported, even a line resembling a diff header", async () => {
   await using scope = new Scope();
   const runOf = (output: string, ok = false): SuiteRun => ({
     outcomes: new Map([["transactions", { ok, output }]]),

@@ -1,7 +1,7 @@
 /**
- * Gets PostgreSQL's regression tests from Debian's source package. apt-get fetches it with its own lists,
- * sources and cache, so that the machine's configuration does not change. The tests are compiled in a cache
- * directory outside of the repository, and used again.
+ * Gets PostgreSQL's regression tests from Debian's source package. apt-get fetches it with its own
+ * lists, sources and cache, so that the machine's configuration does not change. The tests are
+ * compiled in a cache directory outside the repository, and used again.
  */
 import {
   copyFileSync,

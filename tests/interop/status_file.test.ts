@@ -1,6 +1,4 @@
-/**
- * pgpool_status goes from our server to the real Pgpool-II and back, and each takes it for its own.
- */
+/** pgpool_status is interchangeable with Pgpool-II's. */
 import { expect } from "bun:test";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
@@ -28,7 +26,7 @@ const options = {
 };
 
 interopTest(
-  "who is down stays down when the other program takes over, and comes back by its order",
+  "a down node stays down under the other implementation, which can reattach it",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -1,7 +1,7 @@
 /**
- * The cluster on which drivers are compared: a primary, and a standby that has always applied what was
- * committed (synchronous, remote_apply). So the answers do not depend on the node of a SELECT, and must be
- * the same through pgpool as from the primary.
+ * The cluster on which drivers are compared: a primary, and a standby that has always applied what
+ * was committed (synchronous, remote_apply). So the responses do not depend on the node of a
+ * SELECT, and must be the same through pgpool as from the primary.
  */
 import {
   eventually,

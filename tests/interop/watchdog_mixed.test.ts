@@ -1,6 +1,6 @@
 /**
- * Clusters of three in which real Pgpool-II 4.3.5 nodes and ours guard each other: whoever leads, the
- * others join, vote, take over what was decided, and go on when a node leaves or dies.
+ * Mixed three-node clusters with Pgpool-II 4.3.5: under any leader, the others join, vote, apply
+ * decisions, and survive the shutdown or failure of a node.
  */
 import { expect } from "bun:test";
 import { script, untilStatuses } from "../cluster/harness/failover_stage.ts";

@@ -1,7 +1,4 @@
-/**
- * wd_cli of the real Pgpool-II and ours, asking and informing the watchdog of either: the same call
- * prints the same, to the byte.
- */
+/** Pgpool-II's wd_cli and ours against both watchdogs: the same call prints identical bytes. */
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { symlinkSync } from "node:fs";
 import { join } from "node:path";
@@ -126,7 +123,7 @@ for (const server of servers) {
   describe(server, () => {
     for (const [place, args] of calls) {
       cliTest(
-        `\`wd_cli ${args.join(" ")}\` (place: ${place}) says what the original says`,
+        `\`wd_cli ${args.join(" ")}\` (location: ${place}) matches Pgpool-II`,
         async () => {
           const words = placed(server, place, ...args);
           // A node may be lost or found between the two.
@@ -158,7 +155,7 @@ for (const server of servers) {
     }
 
     cliTest(
-      "the directory of the socket may be given by hand, which crashes the original",
+      "the socket directory can be given explicitly, which crashes Pgpool-II's tool",
       async () => {
         const { pgpool, wdPort } = clusterOf(server).node(0);
         const place = ["-s", pgpool.dir, "-p", String(wdPort), "-k", AUTH_KEY];
@@ -174,7 +171,7 @@ for (const server of servers) {
       },
     );
 
-    cliTest("by its words, with JSON for programs", async () => {
+    cliTest("works as a subcommand, with JSON output", async () => {
       const binary = ourBinary()?.path ?? "";
       const run = (...words: string[]) =>
         runCommand([binary, "watchdog", ...placed(server, "file", ...words)]);
@@ -198,7 +195,7 @@ for (const server of servers) {
   });
 }
 
-cliTest("nobody's death is reported without saying whose", async () => {
+cliTest("reporting a dead node requires naming it", async () => {
   const said = await say(ours, ["-I", "DEAD", "-p", "20000"]);
   expect(said.code).toBe(1);
   expect(said.stderr).toContain("Missing node search criteria");

@@ -1,4 +1,4 @@
-/** What each request comes to: the deed, the answer, or the refusal in Pgpool's words. */
+/** The action, response or Pgpool-II error message for each request. */
 
 import { describe, expect, test } from "bun:test";
 import { ConfigError } from "../../core/base/errors.ts";
@@ -59,7 +59,7 @@ const deeds: [PcpRequest, Given, Deed, string][] = [
   [{ kind: "stop", scope: "local", mode: "i" }, {}, ["stop", "immediate", "local"], "t"],
 ];
 
-test.each(deeds)("%j with %j is done: %j", async (request, given, deed, letter) => {
+test.each(deeds)("%j with %j is executed: %j", async (request, given, deed, letter) => {
   const stage = stageOf(given);
   const peer = await stage.logIn();
   await peer.say(request);
@@ -153,7 +153,7 @@ const refusals: [PcpRequest, Given, string][] = [
   ],
 ];
 
-test.each(refusals)("%j with %j is refused: %s", async (request, given, said) => {
+test.each(refusals)("%j with %j is rejected: %s", async (request, given, said) => {
   const stage = stageOf(given);
   const peer = await stage.logIn();
   await peer.say(request);
@@ -162,7 +162,7 @@ test.each(refusals)("%j with %j is refused: %s", async (request, given, said) =>
   expect(peer.ended).toBe(said.startsWith("FATAL"));
 });
 
-test("what the services refuses is told, and the connection goes on", async () => {
+test("a service error is reported, and the connection stays open", async () => {
   const refuse = async () => {
     throw new PcpError("clients did not leave in time", { detail: "one is left" });
   };
@@ -178,7 +178,7 @@ test("what the services refuses is told, and the connection goes on", async () =
   ]);
 });
 
-test("a refusal that is FATAL ends the connection, whoever made it", async () => {
+test("any FATAL error closes the connection", async () => {
   const message = "pgpool-II is already processing another recovery request.";
   const recoverNode = async () => {
     throw new RecoveryFailed(message, undefined, "FATAL");
@@ -189,7 +189,7 @@ test("a refusal that is FATAL ends the connection, whoever made it", async () =>
   expect(peer.ended).toBe(true);
 });
 
-describe("facts", () => {
+describe("information requests", () => {
   async function ask(stage: Stage, request: PcpRequest): Promise<PcpReply | undefined> {
     const peer: Peer = await stage.logIn();
     await peer.say(request);
@@ -219,7 +219,7 @@ describe("facts", () => {
     expect(reply?.records.map(decodeNodeRecord)).toMatchObject([{ port: 25_002 }]);
   });
 
-  test("every place of every process, or of one", async () => {
+  test("every slot of every process, or of one", async () => {
     const all = await ask(new Stage(), { kind: "process_info", argument: "0" });
     expect(all?.records.length).toBe(2 * 2 * 2);
     const one = await ask(new Stage(), { kind: "process_info", argument: "500" });
@@ -243,7 +243,7 @@ describe("facts", () => {
     expect(JSON.stringify(reply?.records)).not.toContain("secret");
   });
 
-  test("what only ours tells: its life and the last events", async () => {
+  test("our extensions: uptime and recent events", async () => {
     const events = [
       { at: AT, node: nodeId(1), text: "node 1 is down, was up" },
       { at: AT + 1999, node: undefined, text: "no primary" },

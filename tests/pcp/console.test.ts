@@ -1,4 +1,4 @@
-/** Who may do what on the console (CVE-2026-6667: PgBouncer let everybody there end clients). */
+/** Console authorization (CVE-2026-6667: PgBouncer let any console user terminate clients). */
 import { expect, test } from "bun:test";
 import { consoleShows, databaseActions } from "../../core/admin/console_command.ts";
 import { consoleAnswer } from "../../pcp/console.ts";

@@ -9,8 +9,8 @@ const count: PcpRequest = { kind: "node_count" };
 const mismatch =
   'FATAL | authentication failed for user "pcpadm" | username and/or password does not match';
 
-describe("log-in", () => {
-  test("with the right password is answered, and requests after it are", async () => {
+describe("login", () => {
+  test("with the correct password succeeds and allows requests", async () => {
     const peer = new Stage().connect();
     await peer.say({ kind: "salt" }, { kind: "authenticate", ...login }, count);
     const [salt, ok, counted] = peer.received();
@@ -58,7 +58,7 @@ describe("log-in", () => {
     expect(stage.logged.some((line) => line.startsWith("FATAL "))).toBe(true);
   });
 
-  test("nothing but a salt and a log-in is done for whoever is not logged in", async () => {
+  test("only salt and login requests are allowed before authentication", async () => {
     const bytes = Array.from({ length: 256 }, (_, letter) => letter);
     const others = bytes.filter((letter) => ![0x4d, 0x52, 0x58].includes(letter)); // M, R, X
     for (const letter of others) {
@@ -78,7 +78,7 @@ describe("log-in", () => {
     expect(peer.heard()).toEqual(["E FATAL | authentication failed"]);
   });
 
-  test("with a wrong password is answered after a pause, with the right one at once", async () => {
+  test("with a wrong password is answered after a pause, with the right one immediately", async () => {
     const stage = new Stage();
     await stage.logIn();
     expect(stage.pauses).toBe(0);
@@ -92,14 +92,14 @@ describe("log-in", () => {
     expect(peer.heard()).toEqual(["m", "r", "l"]);
   });
 
-  test("a second log-in that fails takes the first one away", async () => {
+  test("a failed second login revokes the first", async () => {
     const peer = await new Stage().logIn();
     await peer.say({ kind: "salt" }, { kind: "authenticate", user: "x", response: "" }, count);
     expect(peer.heard().length).toBe(2);
     expect(peer.ended).toBe(true);
   });
 
-  test("without a readable pcp.conf nobody gets in", async () => {
+  test("fails without a readable pcp.conf", async () => {
     const passwords = async () => {
       const detail = "could not open /etc/pcp.conf. reason: No such file or directory";
       throw new PcpError("failed to authenticate PCP user", { severity: "FATAL", detail });
@@ -112,7 +112,7 @@ describe("log-in", () => {
     expect(peer.ended).toBe(true);
   });
 
-  test("that takes too long is not waited for", async () => {
+  test("times out", async () => {
     const stage = new Stage();
     const peer = stage.connect();
     const [timer] = stage.timers;
@@ -124,7 +124,7 @@ describe("log-in", () => {
     expect(peer.ended).toBe(true);
   });
 
-  test("ends the waiting", async () => {
+  test("cancels the timeout", async () => {
     const stage = new Stage();
     await stage.logIn();
     expect(stage.timers.size).toBe(0);
@@ -132,7 +132,7 @@ describe("log-in", () => {
 });
 
 describe("requests", () => {
-  test("are served one after the other, however they are cut", async () => {
+  test("are served in order for any chunking", async () => {
     const stage = new Stage();
     const peer = await stage.logIn();
     const bytes = Buffer.concat(
@@ -143,7 +143,7 @@ describe("requests", () => {
     expect(peer.heard()).toEqual(["l", "n", "l"]);
   });
 
-  test("wait while one is being carried out, and nothing more is read", async () => {
+  test("wait while one is running, and nothing more is read", async () => {
     const detached = Promise.withResolvers<void>();
     const stage = new Stage({ services: { detachNode: () => detached.promise } });
     const peer = await stage.logIn();
@@ -183,7 +183,7 @@ describe("requests", () => {
     expect(peer.sends).toBe(10);
   });
 
-  test("of nobody: a peer that has gone while it was waited for is forgotten", async () => {
+  test("of a peer that disconnected meanwhile are discarded", async () => {
     const detached = Promise.withResolvers<void>();
     const stage = new Stage({ services: { detachNode: () => detached.promise } });
     const peer = await stage.logIn();
@@ -195,7 +195,7 @@ describe("requests", () => {
     expect(stage.logged.filter((line) => line.startsWith("ERROR"))).toEqual([]);
   });
 
-  test("that make no sense end the connection", async () => {
+  test("that are malformed close the connection", async () => {
     const peer = await new Stage().logIn();
     await peer.sendBytes(Uint8Array.fromHex("4b00000004"));
     expect(peer.heard()).toEqual([
@@ -218,7 +218,7 @@ describe("requests", () => {
     },
   );
 
-  test("a mistake of ours is told without its inside, and ends this connection alone", async () => {
+  test("an internal error is reported without details and closes only this connection", async () => {
     const stage = new Stage({
       services: {
         detachNode: async () => {
@@ -235,7 +235,7 @@ describe("requests", () => {
     expect(other.heard()).toEqual(["l"]);
   });
 
-  test("goodbye is not answered", async () => {
+  test("a terminate request gets no response", async () => {
     const peer = await new Stage().logIn();
     await peer.say({ kind: "disconnect" });
     expect(peer.heard()).toEqual([]);
@@ -247,7 +247,7 @@ describe("client_min_messages", () => {
   const set = (value: string, name = "client_min_messages"): PcpRequest => {
     return { kind: "set", name, value };
   };
-  test("lets the client hear what is logged, from then on", async () => {
+  test("sends later log messages to the client", async () => {
     const peer = await new Stage().logIn();
     await peer.say(set("LOG"), count, set("debug1"), count);
     expect(peer.heard()).toEqual([
@@ -273,7 +273,7 @@ describe("client_min_messages", () => {
 });
 
 describe("many connections", () => {
-  test("who has not logged in makes room for who comes later", async () => {
+  test("an unauthenticated peer is evicted for a new one", async () => {
     const stage = new Stage();
     const operator = await stage.logIn();
     const idlers = Array.from({ length: 300 }, () => stage.connect());
@@ -284,7 +284,7 @@ describe("many connections", () => {
     expect(idlers.filter((peer) => peer.ended).length).toBe(174);
   });
 
-  test("who has left makes room, too", async () => {
+  test("a disconnect frees a slot", async () => {
     const stage = new Stage();
     for (let i = 0; i < 200; i++) (await stage.logIn()).handler.onClose();
     const late = await stage.logIn();
@@ -292,7 +292,7 @@ describe("many connections", () => {
     expect(late.heard()).toEqual(["l"]);
   });
 
-  test("who has logged in is not sent away", async () => {
+  test("an authenticated peer is not evicted", async () => {
     const stage = new Stage();
     const peers = [];
     for (let i = 0; i < 128; i++) peers.push(await stage.logIn());
@@ -303,7 +303,7 @@ describe("many connections", () => {
     expect(peers.some((peer) => peer.ended)).toBe(false);
   });
 
-  test("a peer that does not go when it is told to is cut off", async () => {
+  test("a peer that ignores a close is disconnected forcibly", async () => {
     const stage = new Stage();
     const peer = await stage.logIn();
     await peer.say({ kind: "disconnect" });
@@ -311,7 +311,7 @@ describe("many connections", () => {
     expect(peer.destroyed).toBe(true);
   });
 
-  test("log_pcp_processes tells of their begin and end", async () => {
+  test("log_pcp_processes logs their start and end", async () => {
     const stage = new Stage();
     stage.connect().handler.onClose();
     expect(stage.logged).toEqual([

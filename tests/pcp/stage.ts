@@ -1,4 +1,4 @@
-/** A PCP server without sockets. Tests send it messages and read its answers. */
+/** A PCP server without sockets. Tests send it messages and read its responses. */
 
 import type { AdminView } from "../../core/admin/view.ts";
 import type { Log, LogFields, LogSeverity } from "../../core/base/ports.ts";

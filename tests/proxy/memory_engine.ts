@@ -1,4 +1,4 @@
-/** An engine whose connections are functions. Nobody watches the cluster. */
+/** An engine with in-memory connections and no cluster monitoring. */
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";

@@ -1,7 +1,7 @@
 /**
- * PostgreSQL refuses a client certificate of a foreign authority within the handshake, by the alert
- * "unknown ca". Bun's TLS tells of such a certificate when the handshake is over, so that the client can
- * only be told in words. Should this test fail, then Bun has learnt it, and pgpool can send the alert.
+ * PostgreSQL rejects a client certificate from an untrusted CA during the handshake, with the alert
+ * "unknown ca". Bun reports it only afterwards, so pgpool can only send an error message. If this
+ * test fails, Bun has gained support and pgpool can send the alert.
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { spawn } from "node:child_process";
@@ -52,11 +52,11 @@ async function answers(rejectUnauthorized: boolean) {
   return all;
 }
 
-test("a foreign certificate is not refused within the handshake", async () => {
+test("an untrusted certificate is not rejected during the handshake", async () => {
   expect(await answers(false)).toEqual(["welcome", "welcome", "welcome"]);
 });
 
-test("to insist on certificates refuses whoever has none, and says nothing to who has a foreign one", async () => {
+test("requiring certificates rejects a missing one and sends no alert for an untrusted one", async () => {
   const [none, alice, stranger] = await answers(true);
   expect(none).toStartWith("alert number ");
   expect(alice).toBe("welcome");

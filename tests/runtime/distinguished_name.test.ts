@@ -1,4 +1,4 @@
-/** Names of certificates, held against those that openssl writes. */
+/** Compares distinguished names with openssl's output. */
 import { expect, test } from "bun:test";
 import { execFileSync } from "node:child_process";
 import { X509Certificate } from "node:crypto";
@@ -39,6 +39,6 @@ test.each(subjects)("%s", (subject) => {
   }
 });
 
-test("what is no certificate has no name", () => {
+test("an invalid certificate has no name", () => {
   expect(subjectDistinguishedName(new Uint8Array(20))).toBeUndefined();
 });

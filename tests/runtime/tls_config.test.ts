@@ -54,7 +54,7 @@ function read(name: string): string {
 }
 
 describe("serverTlsOf", () => {
-  test("the initial parameters with a good pair make a context", () => {
+  test("default parameters and a valid key pair create a context", () => {
     const tls = serverTlsOf(initial, read);
     expect(tls.cert).toBe(certificates.server.cert);
     expect(tls.key).toBe(certificates.server.key);
@@ -62,7 +62,7 @@ describe("serverTlsOf", () => {
     expect(tls.honorCipherOrder).toBe(false);
   });
 
-  test("authorities and revocations are passed on", () => {
+  test("CAs and CRLs are passed on", () => {
     const tls = serverTlsOf({ ...initial, ssl_ca_cert: "ca", ssl_crl_file: "crl" }, read);
     expect(tls.ca).toBe(certificates.ca);
     expect(tls.crl).toEqual([certificates.crl.trimEnd(), certificates.crl.trimEnd()]);
@@ -117,23 +117,23 @@ describe("serverTlsOf", () => {
     ["a curve nobody knows", { ssl_ecdh_curve: "nonsense" }, 'ssl_ecdh_curve "nonsense": '],
     ["a directory nobody read", { ssl_ca_cert_dir: "ca.d" }, "ssl_ca_cert_dir"],
   ];
-  test.each(faults)("%s is refused by name", (_, wrong, text) => {
+  test.each(faults)("%s is rejected by name", (_, wrong, text) => {
     expect(() => serverTlsOf({ ...initial, ...wrong }, read)).toThrow(text);
   });
 });
 
 describe("clientTlsOf", () => {
-  test("without authorities any server is taken, and our own pair is not presented", () => {
+  test("without CAs any server is accepted, and our certificate is not presented", () => {
     expect(clientTlsOf(initial, read)).toEqual({ ca: undefined, isDirect: false });
   });
 
-  test("authorities come from the file and from the directory", () => {
+  test("CAs come from the file and from the directory", () => {
     const config = { ...initial, ssl_ca_cert: "ca", ssl_ca_cert_dir: "ca.d" };
     const extras: TlsExtras = { caDirectory: [certificates.otherCa, "README"] };
     expect(clientTlsOf(config, read, extras).ca).toBe(certificates.ca + certificates.otherCa);
   });
 
-  test("the system's authorities do not replace one that is passed over", () => {
+  test("the system's CAs do not replace one that is skipped", () => {
     const system = join(directory, "system.crt");
     writeFileSync(system, certificates.ca);
     const { ca } = clientTlsOf({ ...initial, ssl_ca_cert: "indented" }, read);
@@ -153,7 +153,7 @@ describe("clientTlsOf", () => {
     expect([verdicts(undefined), verdicts(ca)]).toEqual(["true\ntrue\n", "false\nfalse\n"]);
   });
 
-  test("authorities that cannot be read are an error, not trust in everyone", () => {
+  test("CAs that cannot be read are an error, not trust in everyone", () => {
     expect(() => clientTlsOf({ ...initial, ssl_ca_cert: "nowhere" }, read)).toThrow("ssl_ca_cert");
     expect(() => clientTlsOf({ ...initial, ssl_ca_cert_dir: "ca.d" }, read)).toThrow();
   });

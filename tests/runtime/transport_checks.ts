@@ -1,6 +1,6 @@
 /**
- * Checks for every transport, as plain functions. bun:test runs them for both implementations, and a script
- * runs them under Deno. Each one takes free ports and leaves nothing behind.
+ * Checks for every transport, as plain functions. bun:test runs them for both implementations, and
+ * a script runs them under Deno. Each one takes free ports and cleans up.
  */
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";

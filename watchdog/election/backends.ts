@@ -1,6 +1,6 @@
 /**
- * Decides how a standby pgpool takes over the status of the backends from the leader, and which backends in
- * quarantine the leader attaches when the quorum is back.
+ * Decides how a standby pgpool syncs backend status from the leader, and which quarantined backends
+ * the leader attaches when quorum is restored.
  */
 
 import { type BackendStatus, REQUEST_FLAGS } from "../protocol/bodies.ts";
@@ -10,7 +10,7 @@ export type OwnBackends = {
   /** By node id, as in BackendStatus. A backend in quarantine has the status 3. */
   readonly statuses: readonly number[];
   readonly quarantined: readonly number[];
-  /** -1 none. */
+  /** -1 if none. */
   readonly primary: number;
 };
 
@@ -46,7 +46,7 @@ export function syncBackends(
   return { statuses, primary, sessions };
 }
 
-/** If the leader knows no primary, a live primary of this pgpool stays. */
+/** If the leader knows no primary, a live local primary is retained. */
 function primaryAfter(own: OwnBackends, leader: Pick<BackendStatus, "primary">): number {
   const isLive = own.primary >= 0 && own.statuses[own.primary] !== DOWN;
   return leader.primary < 0 && isLive ? own.primary : leader.primary;

@@ -1,7 +1,6 @@
 /**
- * Collects the answers to this node's messages. A "command" is a message whose answers are counted. This
- * decides when it is complete, and what the program that waits for it gets. outcomes.ts handles the
- * commands of elections.
+ * Tracks commands: sent messages whose responses are counted. Decides when one is complete and what
+ * the waiting IPC client receives. outcomes.ts handles election commands.
  */
 
 import type { FailoverResult } from "../protocol/bodies.ts";
@@ -16,8 +15,8 @@ export type Finished = { readonly command: Command; readonly outcome: CommandOut
 type ClientPurpose = Extract<CommandPurpose, { readonly client: number }>;
 
 /**
- * Adds the packet to the answers of its command. Undefined when it is not an answer. A rejection completes
- * the command at once; `nextFinished` finds the others.
+ * Records a response to a command, or returns undefined if the packet is not one. A rejection
+ * completes the command immediately; `nextFinished` detects other completions.
  */
 export function takeReply(
   turn: Turn,
@@ -33,10 +32,10 @@ export function takeReply(
   if (purpose.kind === "failover" || purpose.kind === "leader_data") {
     return takeForwarded(turn, command, purpose, message);
   }
-  // A node of 4.3.5 that is in recovery already sends this answer.
+  // Pgpool-II 4.3.5 sends REJECT when it is already in recovery.
   const isHeld = purpose.kind === "recovery_check" && message.kind === "reject";
   if (purpose.kind === "recovery" && message.kind === "reject" && isSaidAgain(turn.node)) {
-    return "taken"; // and one that still has clients accepts when they have left
+    return "taken"; // a node that still has clients accepts once they disconnect
   }
   const said: ReceivedMessage = isHeld ? { kind: "accept" } : message;
   switch (said.kind) {
@@ -59,8 +58,8 @@ export function takeReply(
 }
 
 /**
- * Only the answer of a standby confirms the leader (see `Lease`). If a node believes that it has joined,
- * but the leader does not count it, its message was lost with a connection, and it must join again.
+ * Only a standby's response confirms the leader (see `Lease`). If the leader does not list that
+ * standby, its join message was lost with a connection and it must rejoin.
  */
 function noteBeaconReply(
   turn: Turn,
@@ -74,7 +73,7 @@ function noteBeaconReply(
   if (turn.isTrueLeader && !turn.node.standbys.includes(remote.id)) requireReload(turn, remote);
 }
 
-/** The answer to a request that a local program has sent to the leader. */
+/** Handles the leader's response to a forwarded IPC request. */
 function takeForwarded(
   turn: Turn,
   command: Command,
@@ -110,7 +109,7 @@ function forwardedResult(message: ReceivedMessage): FailoverResult | undefined {
   }
 }
 
-/** Removes and returns a finished command. Commands of programs are answered here. */
+/** Removes and returns a finished command. */
 export function nextFinished(turn: Turn): Finished | undefined {
   for (const command of turn.node.commands) {
     const outcome = outcomeOf(turn, command);
@@ -129,12 +128,12 @@ function outcomeOf(turn: Turn, command: Command): CommandOutcome | undefined {
   return deadline !== undefined && turn.now >= deadline ? { kind: "timeout" } : undefined;
 }
 
-/** Answers a program whose command to other nodes has finished. */
+/** Responds to the IPC client whose command has finished. */
 export function finishForClient(turn: Turn, purpose: ClientPurpose, outcome: CommandOutcome): void {
-  // The request or its answer was lost, so it is sent again.
+  // The request or its response was lost, so retry.
   if (purpose.kind === "leader_data" && outcome.kind === "timeout") turn.notify("sync_backends");
-  // A recovery goes on without nodes that were lost meanwhile. A request to the leader fails if the leader
-  // is lost.
+  // Recovery continues without nodes that were lost. A request to the leader fails if the leader is
+  // lost.
   const isOver = outcome.kind === "all_replied" || outcome.kind === "nobody_left";
   const isRecovery = purpose.kind === "recovery" || purpose.kind === "recovery_check";
   const refusing = outcome.kind === "rejected" ? turn.remote(outcome.by) : undefined;

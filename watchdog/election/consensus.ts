@@ -1,6 +1,6 @@
 /**
- * Votes on failovers. The leader has a record for each question with the votes on it. A node votes by
- * sending the same request.
+ * Failover voting. The leader keeps one vote record per proposal. A node votes by sending the same
+ * request.
  */
 
 import { type FailoverFunction, type FailoverResult, REQUEST_FLAGS } from "../protocol/bodies.ts";
@@ -30,7 +30,7 @@ export type ConsensusRules = {
   readonly quorum: QuorumStatus;
 };
 
-/** Three questions for each possible backend. With more the oldest one is removed. */
+/** Three proposals per possible backend. Beyond that, the oldest is evicted. */
 const QUESTIONS_MAX = 3 * 128;
 
 export type Verdict = {
@@ -91,14 +91,14 @@ export function expireVotes(
   return { open: votes.filter(isOpen), expired: votes.filter((vote) => !isOpen(vote)) };
 }
 
-/** What the pgpool that has sent the request does with the answer. */
+/** What the requesting pgpool does with the response. */
 export type RequesterAction =
   | "do_it"
-  /** It does not use the backend until there is a quorum or the backend answers again. */
+  /** Stop using the backend until quorum is restored or the backend recovers. */
   | "quarantine"
-  /** Another pgpool does it, or may still agree. The result comes with the leader's status. */
+  /** A peer executes it, or may still agree. The result arrives with the leader's status. */
   | "wait"
-  /** It asks again after a second, at most ten times. */
+  /** Retry after a second, at most ten times. */
   | "retry"
   | "cancelled"
   /** The operator gets an error. */

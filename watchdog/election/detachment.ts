@@ -1,7 +1,7 @@
 /**
- * The leader tells the other nodes that it has detached the primary, before it promotes another server. It
- * sends its status of the backends without a request, which Pgpool-II and earlier releases ignore. A standby
- * answers ACCEPT when its pgpool has stopped using that backend.
+ * Before a promotion, the leader notifies its peers that it detached the primary. It sends an
+ * unsolicited backend status, which Pgpool-II and earlier releases ignore. A standby responds with
+ * ACCEPT once it has stopped using that backend.
  */
 
 import { type BackendStatus, isDown } from "../protocol/bodies.ts";
@@ -9,7 +9,7 @@ import { isNewDetachment } from "./backends.ts";
 import type { BackendView, Remote, Watchdog } from "./node.ts";
 import { isReachable, TIMES, type Turn } from "./turn.ts";
 
-/** Takes note of this pgpool's status of the backends. */
+/** Records the local backend status. */
 export function showBackends(turn: Turn, view: BackendView): void {
   const isNew = isNewDetachment(turn.node.backends, view);
   turn.node.backends = view;
@@ -20,7 +20,9 @@ export function showBackends(turn: Turn, view: BackendView): void {
   turn.command({ kind: "detachment" }, { kind: "backend_status", status }, to, TIMES.reply);
 }
 
-/** The standby asks for the status as usual, so that an older answer cannot overtake this one. */
+/**
+ * The standby requests the status as usual, so that an older response cannot overwrite this one.
+ */
 export function hearStatus(turn: Turn, remote: Remote, id: number, status: BackendStatus): void {
   const { node } = turn;
   if (status.detached === undefined || node.state !== "STANDBY" || node.leader !== remote.id)
@@ -38,7 +40,7 @@ function confirm(turn: Turn): void {
   if (leader !== undefined) turn.send(leader, { kind: "accept" }, unconfirmed.id);
 }
 
-/** The names of the nodes that have not answered yet. */
+/** Names of the nodes that have not acknowledged the detach. */
 export function uninformedNodes({ commands, remotes }: Watchdog): readonly string[] {
   const { waiting = [] } = commands.findLast(({ purpose }) => purpose.kind === "detachment") ?? {};
   return remotes.filter(({ id }) => waiting.includes(id)).map(({ nodeName }) => nodeName);

@@ -1,8 +1,7 @@
 /**
- * The state machine of the watchdog. It takes the node, an event and the time, and returns the new node and
- * the effects to carry out. On its way to LEADER or STANDBY a node passes LOADING, JOINING and
- * INITIALIZING. There is one timer for the state. packets.ts handles received packets, and outcomes.ts the
- * answers to the node's own messages.
+ * The watchdog state machine: maps a node, an event and the time to a new node and its effects. A
+ * node passes through LOADING, JOINING and INITIALIZING to LEADER or STANDBY, using a single state
+ * timer. packets.ts handles received packets; outcomes.ts handles responses to commands.
  */
 
 import { isActive, type StateName } from "../protocol/states.ts";
@@ -15,10 +14,9 @@ import { admit, askUnsettled, callDoubted, loseRemote, resync, watchRemotes } fr
 import { answerRecovery, tellRecovery, watchRecovery } from "./recovery.ts";
 import { TIMES, Turn } from "./turn.ts";
 
-/** Final states. */
 const OVER: readonly StateName[] = ["LOST", "IN NETWORK TROUBLE", "SHUTDOWN"];
 
-/** Handles one event, without changing its arguments. The effects must be carried out in order. */
+/** Handles one event without mutating its arguments. Effects must be executed in order. */
 export function stepWatchdog(
   rules: WatchdogRules,
   before: Watchdog,
@@ -119,7 +117,7 @@ function connectionChanged(turn: Turn, event: ConnectionEvent): void {
       turn.send(remote, { kind: "add_node", info: turn.info() });
       resync(turn, remote);
       tellRecovery(turn, remote);
-      // Nodes of Pgpool-II answer this message of a new node, but not its ADD NODE.
+      // Pgpool-II responds to this message from a new node, but not to its ADD NODE.
       if (!isActive(remote.state) && turn.node.state !== "LOADING") {
         turn.send(remote, { kind: "request_info" });
       }
@@ -143,8 +141,8 @@ function connectionChanged(turn: Turn, event: ConnectionEvent): void {
 }
 
 /**
- * When a node has closed its connection, this connects to it at once, unless that was just tried: the
- * result shows whether the node is still there.
+ * Reconnects immediately after a peer closes, unless just tried. The result shows whether the peer
+ * is alive.
  */
 function callAgain(turn: Turn, remote: Remote): void {
   if (turn.since(remote.dialledAt) > TIMES.dialPause * 1000) remote.dialledAt = undefined;
@@ -218,7 +216,7 @@ function outlook(turn: Turn) {
   return isContested ? "another one stands" : "nobody stands";
 }
 
-/** Asks a silent leader, and gives it up as Pgpool-II 4.3.17 does. */
+/** Polls an unresponsive leader and eventually marks it lost, as Pgpool-II 4.3.17 does. */
 function watchLeader(turn: Turn): void {
   const { leader, node } = turn;
   if (leader === undefined) {
@@ -236,13 +234,13 @@ function watchLeader(turn: Turn): void {
   turn.send(leader, { kind: "request_info" });
 }
 
-/** With a lease there is a beacon each second, and promises end soon. */
+/** With a lease, beacons arrive every second and promises expire quickly. */
 const giveUpMs = ({ rules: { lease } }: Turn): number =>
   lease === undefined ? TIMES.leaderSilentGiveUp * 1000 : lease.promiseMs;
 
 // ---------------------------------------------------------------- quorum
 
-/** The leader counts its standbys again. It has the delegate IP only with a quorum. */
+/** Recounts the leader's standbys. It holds the delegate IP only with a quorum. */
 function refreshQuorum(turn: Turn): void {
   const { node } = turn;
   if (!turn.isTrueLeader) return;

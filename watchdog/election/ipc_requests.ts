@@ -1,7 +1,4 @@
-/**
- * Handles requests of local programs, including this pgpool, and requests that other nodes pass on for
- * their programs.
- */
+/** Handles requests from IPC clients, including this pgpool, and those forwarded by other nodes. */
 
 import {
   type ClusterCommand,
@@ -21,7 +18,7 @@ import { findRemote, loseRemote } from "./peers.ts";
 import { askRecovery } from "./recovery.ts";
 import { TIMES, type Turn } from "./turn.ts";
 
-/** Answers at once, or when other nodes have answered. */
+/** Responds immediately, or once the other nodes have responded. */
 export function ask(turn: Turn, client: number, command: IpcCommand): void {
   const answer = answerOf(turn, client, command);
   if (answer !== undefined) turn.answer(client, answer);
@@ -58,7 +55,7 @@ function answerOf(turn: Turn, client: number, command: IpcCommand): Answer | und
 
 const failed = (result: FailoverResult): Answer => ({ kind: "failover_result", result });
 
-/** Handles a report of the life check. */
+/** Handles a lifecheck report. */
 export function reportStatus(
   turn: Turn,
   id: number,
@@ -85,7 +82,7 @@ export function reportStatus(
   return "silence";
 }
 
-// ---------------------------------------------------------------- what is the case
+// ---------------------------------------------------------------- status queries
 
 function variableOf(turn: Turn, variable: "state" | "quorum" | "escalated"): Answer {
   switch (variable) {
@@ -167,7 +164,7 @@ function askFailover(turn: Turn, client: number, call: FunctionCall): Answer | u
   return answer;
 }
 
-/** Handles a failover request that another node has passed on. */
+/** Handles a failover request forwarded by another node. */
 export function receiveFailover(turn: Turn, remote: Remote, call: FunctionCall, id: number): void {
   if (!turn.isTrueLeader) {
     turn.send(remote, { kind: "error" }, id);
@@ -177,7 +174,7 @@ export function receiveFailover(turn: Turn, remote: Remote, call: FunctionCall, 
   turn.send(remote, { kind: "failover_result", result }, id);
 }
 
-/** Decides on a failover request, as the leader, and carries it out if possible. */
+/** On the leader: decides on a failover request and executes it if approved. */
 function decide(turn: Turn, call: FunctionCall, voter: number): FailoverResult {
   if (!isFailoverFunction(call.name)) return "INVALID_FUNCTION";
   const { rules, node } = turn;
@@ -207,7 +204,6 @@ function decide(turn: Turn, call: FunctionCall, voter: number): FailoverResult {
   return "WILL_BE_DONE";
 }
 
-/** The log message about the decision, and its detail. */
 function reasonsOf(
   rules: WatchdogRules,
   result: Verdict["result"],
@@ -242,8 +238,8 @@ function reasonsOf(
 }
 
 /**
- * Removes expired votes. A leader that cannot reach the primary, and gets no votes from the others, has a
- * problem of its own: it resigns, and is the last candidate in the next election.
+ * Removes expired votes. A leader that cannot reach the primary and gets no supporting votes is
+ * itself at fault: it resigns and takes the lowest priority in the next election.
  */
 export function dropOldVotes(turn: Turn): void {
   const { node } = turn;
@@ -273,7 +269,7 @@ type Passed =
       readonly request: { readonly type: string } & typeof NO_SECRETS;
     };
 
-/** Passes a request on to the leader. Only a standby can do this. */
+/** Only a standby can forward a request. */
 function toLeader(
   turn: Turn,
   purpose: { readonly kind: "failover" | "leader_data"; readonly client: number },
@@ -286,7 +282,7 @@ function toLeader(
   return undefined;
 }
 
-// ---------------------------------------------------------------- commands for all
+// ---------------------------------------------------------------- cluster commands
 
 export const FOLLOW_LOCK = "APPLY_LOCK_ON_STANDBY";
 export const CLUSTER_COMMANDS = [
@@ -296,7 +292,7 @@ export const CLUSTER_COMMANDS = [
   FOLLOW_LOCK,
 ];
 
-/** The program that sends the command carries it out on this host itself. */
+/** The sender executes the command locally itself. */
 function passOn(turn: Turn, command: ClusterCommand): "ok" | "bad" | "unknown_command" {
   if (!CLUSTER_COMMANDS.includes(command.name)) return "unknown_command";
   if (command.name === FOLLOW_LOCK && !turn.isTrueLeader) return "bad";
@@ -306,7 +302,7 @@ function passOn(turn: Turn, command: ClusterCommand): "ok" | "bad" | "unknown_co
 
 const STOP_MODES = { s: "smart", f: "fast", i: "immediate" } as const;
 
-/** The action for a command to all nodes; undefined for an unknown one. */
+/** Returns undefined for an unknown cluster command. */
 export function effectOf({ name, args }: ClusterCommand): CommandEffect | undefined {
   switch (name) {
     case "SHUTDOWN_CLUSTER": {
@@ -330,7 +326,7 @@ type CommandEffect =
 export const argumentOf = (args: ClusterCommand["args"], name: string): string | undefined =>
   args.find((each) => each.name.toLowerCase() === name.toLowerCase())?.value;
 
-/** Carries out the EXECUTE COMMAND of another node. */
+/** Handles EXECUTE COMMAND from another node. */
 export function obey(turn: Turn, remote: Remote, command: ClusterCommand): void {
   const name = turn.nameOf(remote);
   const effect = effectOf(command);
@@ -358,7 +354,7 @@ export function obey(turn: Turn, remote: Remote, command: ClusterCommand): void 
   }
 }
 
-/** Tells a new standby that follow_primary_command is running. */
+/** Notifies a new standby that follow_primary_command is running. */
 export function tellFollowLock(turn: Turn, remote: Remote): void {
   if (turn.node.followLock.holder !== "local") return;
   const args = [

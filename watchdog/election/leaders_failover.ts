@@ -1,4 +1,4 @@
-/** Decides what a pgpool does when the leader falls silent during the failover of the primary. */
+/** Decides what to do when the leader stops responding during a primary failover. */
 
 import { nodeId } from "../../core/base/state.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
@@ -7,10 +7,10 @@ import type { DetachedPrimary } from "../protocol/bodies.ts";
 /** A failover that another pgpool has begun. */
 export type LeadersFailover = {
   readonly detached: DetachedPrimary;
-  /** The leader's last status as a text, and when it came, in milliseconds. */
+  /** The leader's last status, serialized, and its arrival time in milliseconds. */
   readonly told: string;
   readonly heardAt: number;
-  /** What this pgpool has begun since. */
+  /** The request that this pgpool has started since. */
   readonly begun?: FailoverRequest["kind"];
 };
 

@@ -1,21 +1,23 @@
 /**
- * Moves a node to another process of its host, for `pgpool upgrade`. For the other nodes it stays the same
- * node, with the same age and state, which has connected again.
+ * Hands a node over to another process on the same host, for `pgpool upgrade`. Peers see the same
+ * node reconnect, with unchanged uptime and state.
  */
 
 import { ConfigError } from "../../core/base/errors.ts";
 import { initialWatchdog, type NodeSettings, type Watchdog, type WatchdogRules } from "./node.ts";
 import { isInRecovery } from "./recovery.ts";
 
-/** The data for the new process, which can be sent as JSON. */
+/** Sent to the new process as JSON, so property names must stay compatible across releases. */
 export type Moved<Node> = {
   readonly self: Identity;
   readonly node: Node;
-  /** The time of the move, by the clock of the node's other times. */
+  /** Handover time, on the same clock as the node's other timestamps. */
   readonly now: number;
   /** The same time in milliseconds since the epoch. */
   readonly movedAt: number;
-  /** What heartbeats add to the node's times. Missing with etcd, and from older versions. */
+  /**
+   * Offset from the node's clock to heartbeat timestamps. Absent with etcd and from older releases.
+   */
   readonly origin?: number;
 };
 
@@ -24,7 +26,7 @@ export type MovedNode = Moved<Watchdog>;
 /** The properties by which the other nodes know this node. */
 type Identity = NodeSettings & {
   readonly delegateIp: string;
-  /** Where its cluster's keys begin in etcd; undefined without etcd. */
+  /** The etcd key prefix; undefined without etcd. */
   readonly prefix?: string | undefined;
 };
 
@@ -50,7 +52,7 @@ export const leaving = <Node>(
   ...times,
 });
 
-/** Why the node must stay in its process for now; undefined when it may go. */
+/** Returns why a handover is not possible now, or undefined if it is. */
 export function reasonToStay({ self }: WatchdogRules, node: Watchdog): string | undefined {
   const leads = node.state === "LEADER" && node.leader === self.id;
   const follows = node.state === "STANDBY" && node.leader !== undefined;
@@ -63,11 +65,11 @@ export function reasonToStay({ self }: WatchdogRules, node: Watchdog): string | 
     : "standbys are being led to a new primary";
 }
 
-/** By how much the new process's clock is behind that of the node's times. */
+/** Offset from the new process's clock to the node's clock. */
 export const clockShiftMs = ({ now, movedAt }: Moved<unknown>, own: number): number =>
   now + (Date.now() - movedAt) - own;
 
-/** @throws ConfigError when this configuration is that of another node */
+/** @throws ConfigError if the configuration changes the node's identity */
 export function checkIdentity<Node>(
   rules: Named,
   moved: Moved<unknown>,
@@ -81,7 +83,7 @@ export function checkIdentity<Node>(
   });
 }
 
-/** The parameter with which this would be another node; undefined when it is the same. */
+/** Returns the identity parameter that changed, if any. */
 export function changedIdentity(
   rules: Named,
   { self }: Moved<unknown>,
@@ -98,8 +100,8 @@ export function changedIdentity(
 }
 
 /**
- * The node in its new process, without connections. Requests to other nodes are sent again by those who
- * need the answers. The life check begins again, so its reports are removed.
+ * Restores the node without connections. Callers retry their pending requests. The lifecheck
+ * restarts, so its reports are cleared.
  */
 export function movedIn(rules: WatchdogRules, { node, now }: MovedNode): Watchdog {
   const initial = initialWatchdog(rules, now);

@@ -1,6 +1,7 @@
 /**
- * The state of a watchdog node as a value, and its events and effects. The transitions are in election.ts.
- * Times are milliseconds of this host's monotonic clock.
+ * State, events and effects of a watchdog node; transitions are in election.ts. Times are monotonic
+ * milliseconds. The state is serialized for `pgpool upgrade`, so its property names must not
+ * change.
  */
 
 import type { BackendStatus, FailoverFunction, FailoverResult } from "../protocol/bodies.ts";
@@ -47,11 +48,11 @@ export type WatchdogRules = {
 };
 
 /**
- * A stricter rule than that of Pgpool-II (`wd_leader_lease`), for clusters in which all nodes are pgpool. A
- * standby that answers a beacon promises to answer no other leader for `promiseMs`. The leader counts a
- * standby for `leaseMs` from the time when it sent the beacon. As long as the speeds of the clocks differ
- * by less than promiseMs / leaseMs, each standby counts for one leader only, so that there cannot be two
- * majorities, whatever happens in the network.
+ * `wd_leader_lease`: stricter than Pgpool-II, for clusters without Pgpool-II nodes. By
+ * acknowledging a beacon, a standby promises not to acknowledge another leader for `promiseMs`. The
+ * leader counts it for `leaseMs` from sending the beacon. While clock rates differ by less than
+ * promiseMs / leaseMs, each standby counts for one leader only, so no network failure can create
+ * two majorities.
  */
 export type Lease = {
   readonly beaconMs: number;
@@ -64,17 +65,17 @@ export const STRICT_LEASE: Lease = { beaconMs: 1000, leaseMs: 3000, promiseMs: 5
 export type LinkState = "closed" | "dialling" | "open";
 
 /**
- * The process of another pgpool. `startedAt` is its start by this node's clock, as computed from the
- * message with the least delay. `heardAt` is the time of the last message.
+ * One run of a peer's process. `startedAt` is its start on the local clock, derived from the least
+ * delayed message. `heardAt` is the time of its last message.
  */
 export type Life = {
   readonly startedAt: number;
   readonly heardAt: number;
-  /** Its age in that message, in seconds. */
+  /** Its uptime in that message, in seconds. */
   readonly age: number;
 };
 
-/** The knowledge about another node. */
+/** The local view of a peer. */
 export type Remote = NodeSettings & {
   state: StateName;
   lostReason: LostReason | undefined;
@@ -87,8 +88,8 @@ export type Remote = NodeSettings & {
   priority: number;
   startedAt: number | undefined;
   /**
-   * The process that has sent the last message. After a restart of that pgpool it is another one. Undefined
-   * before it has sent its age.
+   * The process that sent the last message; changes when the peer restarts. Undefined until it
+   * reports its uptime.
    */
   life: Life | undefined;
   stateSince: number | undefined;
@@ -103,28 +104,28 @@ export type Remote = NodeSettings & {
   /** When the last connection with it was opened. */
   connectedAt: number;
   dialledAt: number | undefined;
-  /** The last connection to it was refused: its host is there, but the watchdog does not run. */
+  /** The last connection attempt was refused: the host is up but its watchdog is not. */
   refusedUs: boolean;
   sendFailures: number;
   missedBeacons: number;
   receivedAt: number;
-  /** When a request was sent to it, after which it has sent no message. */
+  /** When a request was sent, if nothing has been received since. */
   functionSentAt: number | undefined;
-  /** It has sent that this node appears lost to it. */
+  /** It reported this node as lost. */
   hasLostUs: boolean;
-  /** The time of the last beacon that it has answered. Only used with a lease. */
+  /** Send time of the last beacon it acknowledged. Used only with a lease. */
   confirmedAt: number | undefined;
   config: PoolConfig | undefined;
 };
 
-/** A message of this node whose answers are counted. */
+/** A sent message whose responses are counted. */
 export type Command = {
   readonly id: number;
   readonly purpose: CommandPurpose;
   readonly sentAt: number;
-  /** Undefined when there is no time limit except the loss of the nodes. */
+  /** If undefined, waits until the nodes respond or are lost. */
   readonly deadline: number | undefined;
-  /** The number of nodes to which it was sent. If it is 0, the command ends with its deadline. */
+  /** Number of recipients. If 0, the command ends at its deadline. */
   readonly asked: number;
   readonly waiting: readonly number[];
   readonly replied: readonly number[];
@@ -165,7 +166,7 @@ export type OwnRecovery = {
   /** When START RECOVERY was last sent to all nodes. */
   readonly saidAt: number;
   readonly told: readonly Told[];
-  /** The name of a node that may have let clients in, after which the backend must not be attached. */
+  /** A node that may have admitted clients, in which case the backend must not be attached. */
   readonly doubt: string | undefined;
   readonly isOver: boolean;
 };
@@ -174,30 +175,30 @@ export type OwnRecovery = {
 export type Told = {
   readonly node: number;
   /**
-   * When it was first sent to the node. It is sent again with each new connection until the node has
-   * answered that its clients wait.
+   * When it was first sent. It is resent on each new connection until the node confirms that its
+   * clients are blocked.
    */
   readonly since: number;
   readonly isHeld: boolean;
 };
 
-/** The state while clients of this node wait for the online recovery of another node. */
+/** A peer's online recovery, during which local clients are blocked. */
 export type Hold = {
   readonly by: number;
   /** The number of the recovery; 0 when that node is Pgpool-II 4.3.5. */
   readonly number: number;
-  /** The number of the last one that has ended, which is never accepted again. */
+  /** The number of the last finished recovery, which is never accepted again. */
   readonly former: number | undefined;
   /**
-   * Whether that node repeats START RECOVERY while it goes on. Pgpool-II and the first release of pgpool do
+   * Whether the peer resends START RECOVERY periodically. Pgpool-II and the first pgpool release do
    * not.
    */
   readonly isRenewed: boolean;
-  /** The remaining time without a repetition, after which the clients are let in. */
+  /** Time until clients are unblocked, unless renewed. */
   readonly leftMs: number;
   /** When `leftMs` was updated. */
   readonly seenAt: number;
-  /** The message to answer when the clients have left, or their time limit is reached. */
+  /** The request to respond to once clients have disconnected or the deadline passes. */
   readonly answer: { readonly id: number; readonly deadline: number } | undefined;
   readonly isOver: boolean;
 };
@@ -211,7 +212,7 @@ export type WatchdogNode = {
   priority: number;
   leader: number | undefined;
   /**
-   * The last leader was lost without a proof that it has ended, so it may still be the leader for others.
+   * The previous leader was lost without proof that it exited, so it may still lead other nodes.
    */
   mayStillLead: boolean;
   /** On the leader: the standbys that have joined it. */
@@ -226,19 +227,19 @@ export type WatchdogNode = {
   votes: readonly VoteObject[];
   voteTimeoutMs: number;
   lastService: { readonly service: Service; readonly at: number } | undefined;
-  /** Messages of candidates during INITIALIZING, at most one from each, which are answered later. */
+  /** Candidate messages deferred during INITIALIZING, at most one per node. */
   postponed: readonly Postponed[];
   askedLeaderAt: number;
   beaconAt: number;
   promise: { readonly to: number; readonly until: number } | undefined;
   backends: BackendView;
-  /** The leader's message about a detached primary, which is answered when this pgpool has left that. */
+  /** The leader's detach notification, acknowledged once this pgpool stops using that primary. */
   unconfirmed:
     | { readonly leader: number; readonly id: number; readonly backend: number }
     | undefined;
-  /** The present or last online recovery of this node. */
+  /** This node's current or last online recovery. */
   recovery: OwnRecovery | undefined;
-  /** The present or last online recovery of another node. */
+  /** A peer's current or last online recovery. */
   hold: Hold | undefined;
   clientCount: number;
   followLock: FollowLock;
@@ -251,9 +252,7 @@ export type Watchdog = Readonly<Omit<WatchdogNode, "remotes">> & {
 export type WatchdogEvent =
   /** The sockets are listening. */
   | { readonly kind: "start" }
-  /**
-   * The sockets are listening, and the node was moved from another process. There are no connections yet.
-   */
+  /** The sockets are listening after a handover. There are no connections yet. */
   | { readonly kind: "moved" }
   /** Comes about once a second. */
   | { readonly kind: "tick" }
@@ -277,8 +276,8 @@ export type WatchdogEvent =
       readonly node: number;
     }
   /**
-   * A connection that claims to be this node has sent questions with these ids. The answers must go to the
-   * node itself.
+   * An unverified connection claiming to be `node` sent challenges with these ids. Responses must
+   * go to the real node.
    */
   | { readonly kind: "doubted"; readonly node: number; readonly ids: readonly number[] }
   /** `refused` is true when the host has refused the connection. */
@@ -290,7 +289,7 @@ export type WatchdogEvent =
    * has the delegate IP.
    */
   | { readonly kind: "network"; readonly up: boolean; readonly hasDelegateIp: boolean }
-  /** A request of a local program or of this pgpool. It gets one answer, with the number `client`. */
+  /** A request from an IPC client or this pgpool. It gets one response, tagged with `client`. */
   | { readonly kind: "ask"; readonly client: number; readonly command: IpcCommand }
   | { readonly kind: "client_gone"; readonly client: number }
   | { readonly kind: "backends"; readonly view: BackendView }
@@ -316,7 +315,7 @@ export type Answer =
   | { readonly kind: "node_list"; readonly list: NodeList }
   | { readonly kind: "follow_lock"; readonly granted: boolean };
 
-/** The effects are carried out in order. Their results come as later events. */
+/** Executed in order. Results arrive as later events. */
 export type WatchdogEffect =
   /** Sends a message on a connection with that node, preferably the outgoing one. */
   | {
@@ -326,7 +325,7 @@ export type WatchdogEffect =
       readonly message: WatchdogMessage;
     }
   | { readonly kind: "dial"; readonly node: number }
-  /** Closes both connections after their data have been sent. There is no event about it. */
+  /** Flushes and closes both connections without emitting an event. */
   | { readonly kind: "close"; readonly node: number }
   | { readonly kind: "close_outbound"; readonly node: number }
   /** Accepts the connection as that node's incoming one, and closes an older one. */
@@ -335,7 +334,7 @@ export type WatchdogEffect =
   | { readonly kind: "hang_up"; readonly connection: number }
   | { readonly kind: "escalate" | "de_escalate" | "restore_delegate_ip" }
   | { readonly kind: "notify"; readonly notice: Notice }
-  /** Carries out a failover on which the cluster has decided. */
+  /** Executes a failover that the cluster approved. */
   | {
       readonly kind: "failover";
       readonly name: FailoverFunction;
@@ -352,7 +351,7 @@ export type WatchdogEffect =
       readonly message: string;
       readonly detail?: string | undefined;
     }
-  /** Ends this pgpool. The watchdog of Pgpool-II exits with code 3. */
+  /** Terminates this pgpool. Pgpool-II's watchdog exits with code 3. */
   | { readonly kind: "fatal"; readonly why: string };
 
 /** The effects on this host, which are the same with etcd. */
@@ -377,7 +376,7 @@ export function initialWatchdog(rules: WatchdogRules, now: number): Watchdog {
     escalated: false,
     lifecheckStarted: false,
     remotes: rules.remotes.map((settings) => initialRemote(settings, now)),
-    // Each node has its own range of ids, so that a message of another node never looks like an answer.
+    // Each node has its own id range, so a peer's message is never mistaken for a response.
     lastId: (rules.self.id % 128) * 2 ** 24 + 1,
     commands: [],
     votes: [],

@@ -1,6 +1,6 @@
 /**
- * The decisions of an observer: a pgpool in a smart stop, which has left the cluster and still has clients. It takes over
- * the leader's status of the backends, but has no vote and does not count for the quorum.
+ * Logic for an observer: a pgpool in smart shutdown that has left the cluster but still has
+ * clients. It syncs backend status from the leader, but neither votes nor counts toward the quorum.
  */
 
 import type { ClusterState } from "../../core/base/state.ts";
@@ -8,18 +8,18 @@ import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { BackendStatus, Beacon } from "../protocol/bodies.ts";
 import { adoptionOf } from "./requests.ts";
 
-/** Resolves when that status is in force in this pgpool. Never rejects. */
+/** Resolves once the status is applied locally. Never rejects. */
 export type Adopt = (status: BackendStatus) => Promise<void>;
 
 /** The last beacon of a node, and when it came, in milliseconds. */
 export type HeardBeacon = { readonly beacon: Beacon; readonly at: number };
 
-/** A node answers each second. */
+/** Nodes respond every second. */
 export const SILENT_MS = 3000;
 
 /**
- * Whether the status of this leader counts. One that is cut off from the other nodes leads on for a while with an old
- * status, so a quorum decides between two, and then the later election.
+ * Whether to accept this leader's status. A partitioned leader keeps a stale status for a while, so
+ * prefer the one with a quorum, then the most recently elected.
  */
 export function isFollowed(leader: HeardBeacon, all: Iterable<HeardBeacon>, now: number): boolean {
   const hasQuorum = ({ beacon }: HeardBeacon) => Number(beacon.quorumStatus >= 0);

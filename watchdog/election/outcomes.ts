@@ -1,4 +1,4 @@
-/** The transitions after a message of this node was answered, or after its deadline. */
+/** State transitions after a command completes or times out. */
 
 import { type Finished, finishForClient, nextFinished } from "./commands.ts";
 import { releaseOrTake } from "./ipc_requests.ts";
@@ -110,7 +110,7 @@ function beaconAnswered(turn: Turn, silent: readonly number[], outcome: CommandO
   }
 }
 
-/** Sends the beacon of the leader, and counts missing answers. */
+/** Sends the leader's beacon and counts missed responses. */
 export function sendBeacon(turn: Turn, to: readonly Remote[]): void {
   turn.node.beaconAt = turn.now;
   turn.command({ kind: "beacon" }, { kind: "beacon", beacon: beaconOf(turn) }, to, TIMES.reply);

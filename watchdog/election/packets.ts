@@ -1,6 +1,6 @@
 /**
- * The transitions after received messages, by the state of this node. No message of another node ends this
- * pgpool, except a refusal by the cluster that it tries to join.
+ * Handles received messages by node state. No peer message terminates this pgpool, except a
+ * rejection by the cluster it is joining.
  */
 
 import { isBackendStatusRequest } from "../protocol/bodies.ts";
@@ -94,7 +94,7 @@ function receiveInState(turn: Turn, remote: Remote, id: number, message: Receive
   }
 }
 
-/** Another node stands for leader, or says that it leads. */
+/** A peer stands for election or declares itself leader. */
 function hearRival(turn: Turn, packet: Postponed): void {
   const { node, leader } = turn;
   const { from, id, message } = packet;
@@ -112,7 +112,7 @@ function hearRival(turn: Turn, packet: Postponed): void {
 }
 
 /**
- * Whether this node comes before the other one: by priority, then by the earlier start, in whole seconds.
+ * Whether the peer outranks this node: by priority, then by earlier start time in whole seconds.
  */
 function isBetter({ node }: Turn, remote: Remote, stands: boolean): boolean {
   if (node.state === "STANDBY") return node.leader === (stands ? undefined : remote.id);
@@ -140,9 +140,9 @@ function beforeElection(turn: Turn, remote: Remote, id: number, message: Receive
 }
 
 /**
- * Delays the answer to a candidate until INITIALIZING is over. Pgpool-II 4.3.5 does not answer at all, and
- * the candidate waits four seconds. That also happens here when the old leader may still be the leader for
- * others: it needs the time to take down the delegate IP.
+ * Defers the response to a candidate until INITIALIZING ends. Pgpool-II 4.3.5 never responds, so
+ * the candidate waits four seconds. We do the same if the old leader may still be active, since it
+ * needs that time to release the delegate IP.
  */
 function postpone({ node }: Turn, packet: Postponed): void {
   if (node.mayStillLead) return;
@@ -194,7 +194,7 @@ function receiveJoin(turn: Turn, remote: Remote, id: number): void {
     node.standbys = [...node.standbys, remote.id];
     turn.log("LOG", `adding watchdog node "${turn.nameOf(remote)}" to the standby list`);
   }
-  // With a lease a standby counts from its first answer to a beacon, so one is sent at once.
+  // With a lease, a standby counts only after it acknowledges a beacon, so send one now.
   if (turn.rules.lease !== undefined) sendBeacon(turn, [remote]);
 }
 
@@ -213,7 +213,7 @@ function compareConfig(
   node.voteTimeoutMs = consensusTimeoutS([rules.config, ...others]) * 1000;
 }
 
-/** Handles messages in the same way for all states without a rule of their own. */
+/** Handles messages that have no state-specific rule. */
 function receiveAnywhere(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
   const { node } = turn;
   switch (message.kind) {
@@ -260,7 +260,7 @@ function receiveAnywhere(turn: Turn, remote: Remote, id: number, message: Receiv
       logUnreadable(turn, remote, message);
       return;
     default:
-      // Late answers, and messages that are not used any more.
+      // Late responses and obsolete messages.
       return;
   }
 }
@@ -288,7 +288,7 @@ function receiveBeacon(turn: Turn, remote: Remote, id: number, message: BeaconMe
     const { promise } = node;
     const isBound = promise !== undefined && promise.to !== remote.id && turn.now < promise.until;
     const isYoung = turn.since(node.startedAt) < rules.lease.promiseMs;
-    // There is no answer, because this node may have made a promise to another leader that has not ended.
+    // Do not respond: a promise to another leader may still be in effect.
     if (isBound || isYoung || node.state !== "STANDBY") return;
     node.promise = { to: remote.id, until: turn.now + rules.lease.promiseMs };
   }

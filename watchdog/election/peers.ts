@@ -1,7 +1,4 @@
-/**
- * The other nodes: which connections are accepted, what their descriptions change, when a node is lost, and
- * when it is found again.
- */
+/** Peer management: accepting connections, applying node info, and marking nodes lost or found. */
 
 import { isAuthSum, nodeClaim } from "../protocol/auth_key.ts";
 import type { NodeInfo } from "../protocol/bodies.ts";
@@ -12,7 +9,7 @@ import { compareLeaders, type LeaderClaim } from "./quorum.ts";
 import { lostInRecovery, restartedInRecovery, tellRecovery } from "./recovery.ts";
 import { isReachable, MISSES_MAX, TIMES, type Turn } from "./turn.ts";
 
-// ---------------------------------------------------------------- lost and found
+// ---------------------------------------------------------------- failure detection
 
 /** Marks a node as lost or shut down, and closes its connections. */
 export function loseRemote(turn: Turn, remote: Remote, reason: LostReason): void {
@@ -53,7 +50,10 @@ function stopWaitingFor({ node }: Turn, id: number): void {
   );
 }
 
-/** A lost node has sent a message again, or the life check has found it. Without a connection the next tick would lose it again. */
+/**
+ * A lost node sent a message or passed the lifecheck. Reconnects, or the next tick would mark it
+ * lost again.
+ */
 export function findRemote(turn: Turn, remote: Remote): void {
   remote.lostReason = undefined;
   remote.lostAt = undefined;
@@ -119,9 +119,9 @@ function isInWant(turn: Turn): boolean {
 }
 
 /**
- * A node tells each change of its state only once, and a lost connection or node misses that. So a standby asks the
- * nodes that it sees as neither leader nor standby, as its life check may leave these out. The leader hears of all nodes
- * in the answers to its beacon.
+ * State changes are sent only once and can be lost with a connection. A standby therefore polls
+ * peers it sees as neither leader nor standby, since its lifecheck may skip them. The leader gets
+ * all states from beacon responses.
  */
 export function askUnsettled(turn: Turn): void {
   for (const remote of turn.active()) {
@@ -141,7 +141,7 @@ function lossOf(turn: Turn, remote: Remote): LostReason | undefined {
   return remote.missedBeacons > MISSES_MAX ? "MISSING BEACON REPLIES" : undefined;
 }
 
-// ---------------------------------------------------------------- who may come in
+// ---------------------------------------------------------------- admission
 
 export type UnknownPeer = {
   readonly connection: number;
@@ -176,8 +176,8 @@ export function admit(turn: Turn, { connection, address, id, message }: UnknownP
 }
 
 /**
- * Answers the questions of a connection that claims to be this node, on an outgoing connection to that
- * node.
+ * Responds to an unverified connection's challenges on the outgoing connection to the node it
+ * claims to be.
  */
 export function callDoubted(turn: Turn, node: number, ids: readonly number[]): void {
   const remote = turn.remote(node);
@@ -186,7 +186,10 @@ export function callDoubted(turn: Turn, node: number, ids: readonly number[]): v
   if (remote.outbound === "open") for (const id of ids) turn.tellInfo(remote, id);
 }
 
-/** The node that describes itself so; undefined for another one, and without the right wd_authkey. */
+/**
+ * Returns the configured node that matches `info`; undefined if there is none or wd_authkey is
+ * wrong.
+ */
 export const memberOf = (turn: Turn, info: NodeInfo, address: string): Remote | undefined =>
   knowsKey(turn, info) ? configured(turn, info, address) : undefined;
 
@@ -206,16 +209,16 @@ const configured = (turn: Turn, info: NodeInfo, address: string): Remote | undef
       (hostname === address || hostname === info.hostName),
   );
 
-/** Start times are computed from ages in whole seconds, so they vary by less than this. */
+/** Start times derive from uptimes in whole seconds, so they vary by less than this. */
 const SAME_START_MS = 2000;
 
-/** The largest difference between the speeds of two clocks. Usually it is much smaller. */
+/** Upper bound on relative clock drift. Real drift is usually much smaller. */
 const DRIFT_MAX = 0.125;
 
 /**
- * Handles the age of another pgpool, in seconds, from a message. A much lower age than expected means that
- * the pgpool was restarted. A delayed message makes it look younger too, but usually by no more than the
- * age of its connection, and never younger than at its last message.
+ * Records a peer's reported uptime in seconds. A value far below the expected one means it
+ * restarted. A delayed message also lowers it, but usually by at most the connection's age, and
+ * never below the previous report.
  */
 export function noteAge(turn: Turn, remote: Remote, age: number): void {
   const { now } = turn;
@@ -252,8 +255,8 @@ function greet(turn: Turn, remote: Remote, info: NodeInfo, id: number): void {
   remote.sendFailures = 0;
   remote.membership = "MEMBER";
   tellRecovery(turn, remote);
-  // Pgpool-II 4.3.5 answers only nodes that it had lost. Here the leader also answers new nodes. Other
-  // nodes must not: a new node that knows some nodes, but not the leader, would become a candidate.
+  // Pgpool-II 4.3.5 responds only to nodes it had lost. Here the leader also responds to new nodes.
+  // Others must not: a new node that knows some peers but no leader would become a candidate.
   if (before === "SHUTDOWN") {
     answerAdd(turn, remote, id);
     return;
@@ -281,35 +284,35 @@ function recordLeader(turn: Turn, remote: Remote): void {
 }
 
 /**
- * Ends LOADING when the leader or all nodes have answered. Pgpool-II 4.3.5 goes on after the first answer,
- * and may become a candidate before the leader has answered.
+ * Ends LOADING once the leader or all nodes have responded. Pgpool-II 4.3.5 proceeds after the
+ * first response, and may become a candidate before the leader responds.
  */
 export function endLoading(turn: Turn): void {
   if (turn.node.state !== "LOADING") return;
   const isHeard = ({ state }: Remote) => state !== "DEAD" && state !== "ADD MESSAGE SENT";
   if (turn.node.leader === undefined && !turn.remotes.every(isHeard)) return;
   turn.meet("the leader was heard, or everybody");
-  // The others send no changes of their state to a node in LOADING, so this asks for them.
+  // Peers do not send state changes to a LOADING node, so request them.
   turn.broadcast({ kind: "request_info" });
 }
 
 /**
- * After a lost connection the leader's message about the end of a failover may be missing, which it sends
- * only once.
+ * The leader announces the end of a failover only once, and that message may be lost with a
+ * connection.
  */
 export function resync(turn: Turn, remote: Remote): void {
   const { state, leader } = turn.node;
   if (state === "STANDBY" && leader === remote.id) turn.notify("sync_backends");
 }
 
-/** Answers ADD NODE of a known node, which has been restarted. */
+/** Handles ADD NODE from a known node that restarted. */
 export function answerAdd(turn: Turn, remote: Remote, id: number): void {
   if (turn.node.state === "LEADER") turn.dropStandby(remote.id);
   turn.tellInfo(remote, id);
   if (turn.node.leader === remote.id) turn.meet("its leader is lost");
 }
 
-// ---------------------------------------------------------------- what they say of themselves
+// ---------------------------------------------------------------- node info
 
 export function copyInfo(turn: Turn, remote: Remote, info: NodeInfo): void {
   const { age } = info;
@@ -337,7 +340,7 @@ export function applyInfo(turn: Turn, remote: Remote, info: NodeInfo, id: number
   const before = { ...remote };
   copyInfo(turn, remote, info);
   if (!isActive(info.state)) {
-    // This is the last message of the node, and it will answer no requests. A report of the life check
+    // This is the node's final message, so it will not respond to requests. A lifecheck report
     // stays valid.
     const isReported = before.lostReason === "REPORTED BY LIFECHECK" && info.state !== "SHUTDOWN";
     const said = info.state === "SHUTDOWN" ? "SHUTDOWN" : "UNKNOWN REASON";
@@ -345,8 +348,7 @@ export function applyInfo(turn: Turn, remote: Remote, info: NodeInfo, id: number
     return;
   }
   if (before.state === "LOST") {
-    // A report of the life check is valid until the life check withdraws it, or the node sends ADD NODE
-    // again.
+    // A lifecheck report stays valid until it is withdrawn or the node sends ADD NODE again.
     if (before.lostReason !== "REPORTED BY LIFECHECK") findRemote(turn, remote);
     remote.state = before.lostReason === "REPORTED BY LIFECHECK" ? "LOST" : info.state;
     if (remote.state === "LOST") return;
@@ -358,8 +360,8 @@ export function applyInfo(turn: Turn, remote: Remote, info: NodeInfo, id: number
   }
   if (node.leader !== remote.id) return;
   node.leader = undefined;
-  // A candidate stays one. In Pgpool-II 4.3.5 it gives up here, and two candidates may do so again and
-  // again.
+  // A candidate keeps standing. In Pgpool-II 4.3.5 it withdraws here, so two candidates can
+  // livelock.
   turn.meet("its leader leads no more");
 }
 
@@ -380,7 +382,7 @@ function applyLeader(turn: Turn, remote: Remote, before: Remote, id: number): vo
   if (before.quorumStatus !== remote.quorumStatus) turn.notify("quorum_changed");
 }
 
-/** Handles two leaders, of which one must give up. */
+/** One of the two leaders must step down. */
 export function settleSplitBrain(turn: Turn, remote: Remote, id: number): void {
   const { node } = turn;
   const local: LeaderClaim = {

@@ -2,7 +2,6 @@
 
 import type { QuorumStatus, StateName } from "../protocol/states.ts";
 
-/** The facts on which the quorum depends. */
 export type QuorumFacts = {
   /** The number of other nodes that are members. */
   readonly remotes: number;
@@ -39,9 +38,9 @@ export type LeaderClaim = {
 };
 
 /**
- * Compares two leaders. The first difference decides, and the local node stays if there is none. In
- * Pgpool-II 4.3.5 both give up while it is unknown how long the other one has been the leader, and then a
- * node without standbys may win. Here that time counts only when everything else is equal.
+ * The first difference decides, and the local node wins a tie. In Pgpool-II 4.3.5 both step down
+ * while the other's tenure is unknown, so a node without standbys may win. Here tenure is only the
+ * final tiebreaker.
  */
 export function compareLeaders(local: LeaderClaim, other: LeaderClaim): "local" | "other" | "open" {
   if (other.state !== "LEADER") return "open";

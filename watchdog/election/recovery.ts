@@ -1,11 +1,10 @@
 /**
- * Online recovery in native replication with a watchdog. While one node recovers a backend, the clients of
- * all nodes must wait, because the backend would miss their writes.
+ * Online recovery in native replication with a watchdog. While one node recovers a backend, all
+ * nodes must block clients, or the backend would miss their writes.
  *
- * The recovering node sends START RECOVERY again and again. A node that receives it keeps its clients
- * waiting ("holds" them) until END RECOVERY, or until there was no START RECOVERY for some time. After that
- * it refuses the same recovery. So at the end START RECOVERY is sent once more, and a refusal means that a
- * node has let clients in.
+ * The recovering node resends START RECOVERY periodically. A peer blocks clients until END RECOVERY
+ * or a timeout, and then rejects that recovery. A final START RECOVERY therefore verifies it: a
+ * rejection means that a peer admitted clients.
  */
 import { type FunctionCall, NO_SECRETS } from "../protocol/bodies.ts";
 import type { ReceivedMessage } from "../protocol/wire.ts";
@@ -20,12 +19,9 @@ export const isInRecovery = ({ recovery, hold }: Pick<Watchdog, "recovery" | "ho
 export const isSaidAgain = ({ recovery }: Pick<Watchdog, "recovery">): boolean =>
   recovery?.isOver === false && recovery.saidAt > recovery.since;
 
-// ---------------------------------------------------------------- of this node
+// ---------------------------------------------------------------- local recovery
 
-/**
- * Handles the requests of this pgpool: it begins to recover a backend, is about to attach it, or has
- * finished.
- */
+/** Handles local requests to start, confirm (before the attach) or end a recovery. */
 export function askRecovery(turn: Turn, client: number, call: FunctionCall): Answer | undefined {
   switch (call.name) {
     case "START_RECOVERY":
@@ -60,15 +56,15 @@ function start(turn: Turn, client: number, number: number): Answer | undefined {
   return others.length > 0 ? undefined : over(turn);
 }
 
-/** Removes the last command, because it was sent to no node. */
+/** Drops the last command, which had no recipients. */
 function over({ node }: Turn): Answer {
   node.commands = node.commands.slice(0, -1);
   return { kind: "ok" };
 }
 
 /**
- * Sends START RECOVERY once more. A node that has let clients in refuses it, and a lost node does not
- * answer.
+ * Resends START RECOVERY. A node that admitted clients rejects it, and a lost node does not
+ * respond.
  */
 function confirm(turn: Turn, client: number): Answer | undefined {
   const { recovery } = turn.node;
@@ -87,7 +83,7 @@ function end(turn: Turn, client: number): Answer | undefined {
   const others = turn.remotes.filter(isReachable);
   const message = messageOf("END_RECOVERY", number);
   turn.command({ kind: "recovery", client }, message, others, TIMES.reply);
-  // A node that does not answer gets END RECOVERY again with its next connection.
+  // An unresponsive node gets END RECOVERY again on reconnect.
   const told = turn.remotes.map(({ id }) => ({ node: id, since: turn.now, isHeld: true }));
   node.recovery = { ...node.recovery, id: node.lastId, told, isOver: true };
   return others.length > 0 ? undefined : over(turn);
@@ -120,8 +116,8 @@ function note({ node }: Turn, id: number, told: Told | undefined): void {
 }
 
 /**
- * Sends the state of the recovery to a node after a new connection. A node of Pgpool-II 4.3.5 that has
- * missed END RECOVERY would keep its clients waiting for ever.
+ * Called on each new connection. A Pgpool-II 4.3.5 node that missed END RECOVERY would block its
+ * clients forever.
  */
 export function tellRecovery(turn: Turn, remote: Remote): void {
   const { recovery } = turn.node;
@@ -138,9 +134,8 @@ export function tellRecovery(turn: Turn, remote: Remote): void {
 }
 
 /**
- * Handles answers about the recovery: the clients of the node wait, or it has received END RECOVERY. The
- * first release of pgpool sends START RECOVERY once, and then asks for the state of the others every five
- * seconds.
+ * Handles acknowledgments of START RECOVERY and END RECOVERY. The first pgpool release sends START
+ * RECOVERY once, then REQUEST INFO every five seconds.
  */
 export function heardInRecovery(
   turn: Turn,
@@ -157,7 +152,7 @@ export function heardInRecovery(
   note(turn, remote.id, recovery.isOver ? undefined : { ...told, isHeld: true });
 }
 
-/** A node is lost. With `isGone` its pgpool has probably ended, so it has no clients. */
+/** Called when a node is lost. `isGone`: its process has probably exited, so it has no clients. */
 export function lostInRecovery(turn: Turn, remote: Remote, isGone: boolean): void {
   const { hold, recovery } = turn.node;
   if (hold?.by === remote.id && (isGone || hold.number === 0)) letIn(turn);
@@ -167,18 +162,18 @@ export function lostInRecovery(turn: Turn, remote: Remote, isGone: boolean): voi
   note(turn, remote.id, undefined);
 }
 
-/** Whether the node has not answered yet that its clients have left. */
+/** Whether the node has yet to confirm that its clients disconnected. */
 const isDue = ({ node }: Turn, { id }: Remote): boolean =>
   node.commands.some(({ purpose, waiting }) => purpose.kind === "recovery" && waiting.includes(id));
 
-/** Records that the node may have let clients in, after which the backend must not be attached. */
+/** Records that the node may have admitted clients, so the backend must not be attached. */
 export function doubt(turn: Turn, remote: Remote): void {
   const { recovery } = turn.node;
   if (recovery === undefined) return;
   turn.node.recovery = { ...recovery, doubt: recovery.doubt ?? turn.nameOf(remote) };
 }
 
-/** The pgpool of the node was restarted, so earlier messages to it and from it do not count. */
+/** The peer restarted, which invalidates earlier messages to and from it. */
 export function restartedInRecovery(turn: Turn, remote: Remote): void {
   const { node, now } = turn;
   if (node.hold?.by === remote.id) letIn(turn);
@@ -191,7 +186,7 @@ export function restartedInRecovery(turn: Turn, remote: Remote): void {
   );
 }
 
-/** The name of a node that may have let clients in since this node's recovery began. */
+/** Returns the name of a node that may have admitted clients during the local recovery. */
 export function recoveryDoubt({ recovery, remotes }: Watchdog): string | undefined {
   if (recovery === undefined || recovery.doubt !== undefined) return recovery?.doubt;
   const doubtful = remotes.find((remote) => {
@@ -205,9 +200,9 @@ export function recoveryDoubt({ recovery, remotes }: Watchdog): string | undefin
   return doubtful && (doubtful.nodeName || doubtful.hostname);
 }
 
-// ---------------------------------------------------------------- of another node
+// ---------------------------------------------------------------- remote recovery
 
-/** Another node recovers a backend: new clients wait, and the present ones must leave. */
+/** A peer is recovering a backend: new clients are blocked and existing ones must disconnect. */
 export function receiveRecovery(turn: Turn, remote: Remote, call: FunctionCall, id: number): void {
   const { node } = turn;
   const { hold } = node;
@@ -232,14 +227,10 @@ export function receiveRecovery(turn: Turn, remote: Remote, call: FunctionCall, 
   }
 }
 
-/** Whether the recovery with this number has ended already. */
 const isOld = (hold: Hold | undefined, number: number): boolean =>
   hold?.former === number || (hold?.isOver === true && hold.number === number);
 
-/**
- * A node of Pgpool-II 4.3.5 sends REJECT when it is in recovery already, so a refusal by pgpool is another
- * message.
- */
+/** Pgpool-II 4.3.5 uses REJECT for "already in recovery", so pgpool nodes refuse with ERROR. */
 function refuse(turn: Turn, remote: Remote, number: number, id: number): void {
   turn.send(remote, { kind: number === 0 ? "reject" : "error" }, id);
 }
@@ -262,18 +253,18 @@ function holdClients(turn: Turn, remote: Remote, number: number, id: number): vo
   if (isQuiet) turn.send(remote, { kind: "accept" }, id);
   if (before !== undefined) return;
   turn.log("LOG", `"${turn.nameOf(remote)}" recovers a backend`, "new clients wait");
-  // The answer waits for a new count of the clients, as some may have connected since the last one.
+  // Respond only after recounting clients, since more may have connected.
   turn.act({ kind: "enter_recovery" });
 }
 
 /**
- * How long clients wait without another message. Pgpool-II 4.3.5 sends START RECOVERY only once, so then
- * any message of that node counts.
+ * How long clients stay blocked without a renewal. Pgpool-II 4.3.5 sends START RECOVERY only once,
+ * so any message from it renews.
  */
 const leftFor = (number: number): number =>
   1000 * (number === 0 ? TIMES.recoverySilence : TIMES.recoveryHold);
 
-/** Answers the recovering node when the clients have left, or their time limit is reached. */
+/** Responds to the recovering node once clients have disconnected, or on timeout. */
 export function answerRecovery(turn: Turn): void {
   const { hold, clientCount } = turn.node;
   if (hold?.answer === undefined || (clientCount > 0 && turn.now < hold.answer.deadline)) return;
@@ -295,8 +286,7 @@ function letIn(turn: Turn): void {
 // ---------------------------------------------------------------- time
 
 /**
- * Called on each tick: repeats START RECOVERY, and lets clients in when that of another node was not
- * repeated.
+ * On each tick: resends START RECOVERY, and unblocks clients if a peer stopped resending its own.
  */
 export function watchRecovery(turn: Turn): void {
   const { recovery, hold } = turn.node;
@@ -312,7 +302,8 @@ export function watchRecovery(turn: Turn): void {
 }
 
 /**
- * A suspended process receives no messages, and lets in no clients. At most this much of its pause counts.
+ * A suspended process neither receives messages nor admits clients, so at most this much of a pause
+ * counts.
  */
 const PAUSE_MAX_MS = 2000;
 
@@ -326,8 +317,8 @@ function watchHold(turn: Turn, hold: Hold): void {
     letIn(turn);
     return;
   }
-  // Asks for a sign of life, since the life check pauses during a recovery, and standbys send each other no
-  // messages.
+  // Poll for liveness: the lifecheck pauses during recovery, and standbys do not message each
+  // other.
   const isTimeToAsk = rounds(leftMs) < rounds(hold.leftMs);
   if (hold.number !== 0 || !isTimeToAsk || remote === undefined || !isReachable(remote)) return;
   turn.send(remote, { kind: "request_info" });

@@ -62,15 +62,15 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
 const ORDER_RETRIED_MS = 7500;
 
 /**
- * Whether the request is not put to the cluster again. An order that no leader takes must be refused before it is
- * acknowledged. Afterwards the operator relies on it, so it is tried as long as any request.
+ * Whether to stop retrying. An admin command that no leader accepts must fail before it is
+ * acknowledged. After that the operator relies on it, so it is retried like any request.
  */
 export function isOverdue({ isAwaited, gracefully }: RequestDetails, elapsedMs: number): boolean {
   if (isAwaited !== true || gracefully === true) return false;
   return elapsedMs >= ORDER_RETRIED_MS && elapsedMs < ORDER_WAIT_MS;
 }
 
-/** The requests to the control plane for a decision of the cluster. */
+/** Converts a cluster decision to control plane requests. */
 export function requestsOf(
   name: FailoverFunction,
   nodes: readonly number[],
@@ -95,10 +95,7 @@ export function requestsOf(
   }
 }
 
-/**
- * Whether the request has been carried out according to the status in this pgpool. `former` was the primary
- * when the request was made.
- */
+/** Whether the local status reflects the request. `former` was the primary at request time. */
 export function isCarriedOut(
   { name, nodes, flags }: Call,
   state: ClusterState,
@@ -117,8 +114,8 @@ export function isCarriedOut(
 }
 
 /**
- * Whether a request counts as done only when the leader has said so. A client that does not write to an attached
- * server would make it differ, and the clients of a drained primary would return to it.
+ * Whether completion requires the leader's confirmation. An attached server would diverge if a
+ * client skipped it, and clients would return to a drained primary.
  */
 export const needsConfirmation = ({ name }: Call, { gracefully }: RequestDetails): boolean =>
   name === "FAILBACK_REQUEST" || gracefully === true;
@@ -158,7 +155,7 @@ export function verdictText(
 /** `up` and `waiting` are the same for other pgpools. */
 export const kindOf = (status: NodeStatus): string => (status === "up" ? "waiting" : status);
 
-/** The status code for other pgpools. A quarantine concerns only this one. */
+/** The status code sent to peers. A quarantine is local. */
 const toldStatus = (status: NodeStatus): number =>
   status === "quarantine" ? STATUS_NUMBERS.waiting : STATUS_NUMBERS[status];
 
@@ -183,8 +180,8 @@ export function viewOf(
 }
 
 /**
- * The detached primary that has no successor yet. `heard` is the leader's word on it: only the pgpool that has
- * detached a node knows whether an operator gave the order.
+ * The detached primary that has no successor yet. The leader's `reported` value takes precedence:
+ * only the pgpool that detached a node knows whether an operator requested it.
  */
 export function detachmentOf(
   state: ClusterState,
@@ -195,13 +192,13 @@ export function detachmentOf(
   return heard?.node === lost.id ? heard : { node: lost.id, byOperator: lost.isRetired === true };
 }
 
-/** A text that changes whenever the other pgpools need the new status. */
+/** A fingerprint that changes whenever peers need a status update. */
 export function summaryOf(state: ClusterState): string {
   const kinds = state.nodes.map(({ status }) => kindOf(status));
   return JSON.stringify([kinds, state.primary, unreplacedPrimary(state)?.id]);
 }
 
-/** The request that takes over the status from another pgpool. */
+/** Builds the request that applies a peer's backend status. */
 export function adoptionOf(
   state: ClusterState,
   told: BackendView["status"],
@@ -220,7 +217,7 @@ export function adoptionOf(
     const search = { isSearching: true, lostPrimary: nodeId(lost.node), ...ongoing };
     return { kind: "adopt", statuses, primary: undefined, ...search };
   }
-  // The leader knows no primary while it has that in quarantine too.
+  // The leader reports no primary while it has also quarantined it.
   const { quarantinedPrimary: former } = state;
   const restored = former !== undefined && statuses.get(former) === "waiting" ? former : undefined;
   return { kind: "adopt", statuses, primary: sync.primary < 0 ? restored : nodeId(sync.primary) };

@@ -26,7 +26,7 @@ export function receiveService(turn: Turn, remote: Remote, service: Service, id:
       if (node.leader === remote.id) turn.meet("its leader resigns");
       return;
     case "invalid_version":
-      // Pgpool-II's watchdog stops its pgpool here. In pgpool no message of another node does that.
+      // Pgpool-II shuts down here. We do not let a peer's message cause that.
       turn.log("WARNING", `"${remote.nodeName}" could not read a message of ours`);
       return;
     case "reload_state":
@@ -44,11 +44,11 @@ export function receiveService(turn: Turn, remote: Remote, service: Service, id:
 
 function hearSplitBrain(turn: Turn): void {
   for (const remote of turn.remotes) turn.dialUnconnected(remote);
-  // By the answers to beacons, leaders learn of each other.
+  // Leaders discover each other through beacon responses.
   if (turn.isTrueLeader) sendBeacon(turn, turn.remotes);
 }
 
-/** Sends the beacon of the leader without waiting for answers. */
+/** Sends the leader's beacon without tracking responses. */
 function sendBeacon(turn: Turn, to: readonly Remote[]): void {
   for (const remote of to) {
     if (isReachable(remote)) turn.send(remote, { kind: "beacon", beacon: beaconOf(turn) });

@@ -117,11 +117,10 @@ function poolConfigOf(config: Config, nodes: readonly NodeSettings[], selfId: nu
 /** In the order of Pgpool's enumeration. */
 const STRATEGIES = ["aggressive", "gentle", "lazy"];
 
-/** Where one of our heartbeats goes. */
 export type HeartbeatTarget = {
   readonly host: string;
   readonly port: number;
-  /** The network device it must leave by; empty is any. */
+  /** The outgoing network interface; empty for any. */
   readonly device: string;
 };
 
@@ -135,7 +134,7 @@ export function heartbeatTargets(config: Config): readonly HeartbeatTarget[] {
     });
 }
 
-/** The default, as a file of 4.1 may not set the port. */
+/** A Pgpool-II 4.1 configuration may omit the port. */
 const HEARTBEAT_PORT = 9694;
 
 /** The addresses at which this node receives heartbeats. Undefined stands for all addresses. */

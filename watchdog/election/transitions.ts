@@ -1,12 +1,12 @@
 /**
- * What becomes of a watchdog node, as a table: in which state it is, what happens there, its next state, and
- * what it answers to another node that stands for leader or says that it leads. `Turn.meet` obeys it, and
- * the manual shows it. What a node does when it comes into a state is in `ENTRIES` (turn.ts).
+ * The watchdog state transition table: state, event, next state, and the response to a candidate or
+ * declared leader. `ElectionStep.transition` applies it, and the manual shows it. Entry actions are
+ * in `ENTRY_ACTIONS` (election_step.ts).
  */
 
 import type { StateName } from "../protocol/states.ts";
 
-/** `any` is each state without a row of its own. */
+/** `any` matches states that have no specific row. */
 export type Row<State extends string> = readonly [
   state: State | "any",
   event: string,

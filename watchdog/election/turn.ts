@@ -1,6 +1,6 @@
 /**
- * The state during one event: the new node, and the effects in order. This class has what several
- * transitions need: sending messages, counting answers, and changing the state.
+ * Accumulates the new node state and ordered effects for one event. Provides shared helpers to send
+ * messages, track responses and change state.
  */
 
 import { authSum, nodeClaim } from "../protocol/auth_key.ts";
@@ -21,11 +21,14 @@ import type {
 import { type QuorumFacts, quorumStatus, votesNeeded } from "./quorum.ts";
 import { type Event, transitionOf } from "./transitions.ts";
 
-/** Seconds, those of Pgpool-II's watchdog. */
+/** In seconds, following Pgpool-II's watchdog. */
 export const TIMES = {
   elect: 5,
   initialize: 1,
-  /** The wait for the others after a new leader was declared, when the old one has certainly ended. */
+  /**
+   * How long to wait for peers after a new leader is declared, if the old one is known to have
+   * exited.
+   */
   followDeclared: 0.3,
   standbyCheck: 10,
   isolation: 10,
@@ -44,9 +47,7 @@ export const TIMES = {
   recoveryNewborn: 4,
   sameService: 5,
 } as const;
-/**
- * The most beacons without an answer, and the most messages that could not be sent, before a node is lost.
- */
+/** Missed beacons or send failures tolerated before a node is marked lost. */
 export const MISSES_MAX = 3;
 
 const ID_RANGE = 2 ** 24;
@@ -146,8 +147,8 @@ export class Turn {
   }
 
   /**
-   * Sends NODE INFO to all nodes. Nodes in LOADING get it only from the leader, because a node of Pgpool-II
-   * 4.3.5 ends LOADING with the first one. They ask for it later.
+   * Only the leader sends NODE INFO to LOADING nodes, because Pgpool-II 4.3.5 leaves LOADING on the
+   * first one. They request it later.
    */
   tellInfoToAll(): void {
     const message = { kind: "node_info", info: this.info() } as const;
@@ -199,7 +200,7 @@ export class Turn {
 
   // ---------------------------------------------------------------- commands
 
-  /** Sends a message and counts its answers. Without `seconds` it has no deadline. */
+  /** Sends a message and tracks its responses. Without `seconds` there is no deadline. */
   command(
     purpose: CommandPurpose,
     message: WatchdogMessage,
@@ -254,12 +255,11 @@ export class Turn {
     return votesNeeded(this.quorumFacts);
   }
 
-  /** The quorum of this leader at present. */
   currentQuorum(): QuorumStatus {
     const { lease } = this.rules;
     const { standbys, promise, startedAt } = this.node;
     if (lease === undefined) return quorumStatus(this.quorumFacts, standbys.length);
-    // This node may have made a promise before its restart, so it waits until that would have ended.
+    // A promise made before a restart may still be in effect, so wait until it would have expired.
     const isBound = promise !== undefined && promise.to !== this.self && this.now < promise.until;
     if (isBound || this.since(startedAt) < lease.promiseMs) return -1;
     const confirmed = standbys.filter(
@@ -279,7 +279,7 @@ export class Turn {
 
   // ---------------------------------------------------------------- states
 
-  /** Something has happened that may change the state; `asker` has asked by that packet, and is answered. */
+  /** Applies `event` to the transition table, and sends the row's response to `requester`. */
   meet(event: Event, asker?: { readonly remote: Remote; readonly id: number }): void {
     const row = transitionOf(this.node.state, event);
     if (row === undefined) return;
@@ -290,7 +290,7 @@ export class Turn {
     if (next !== "stays") this.#enter(next);
   }
 
-  /** Changes the state, or enters the same one again, and tells the other nodes. */
+  /** Enters or re-enters a state and notifies the peers. */
   #enter(state: StateName): void {
     const { node } = this;
     if (node.state === "LEADER") this.#leaveLeadership();
@@ -335,7 +335,7 @@ export class Turn {
 
 type Entry = {
   readonly first?: (turn: Turn) => void;
-  /** The answers end the state, or the timer does. */
+  /** The state ends when this request completes or the timer fires. */
   readonly asks?: {
     readonly purpose: "request_info" | "stand" | "declare" | "join";
     readonly message:
@@ -346,13 +346,12 @@ type Entry = {
     readonly whom: (turn: Turn) => readonly Remote[];
     readonly seconds: number;
   };
-  /** When its time is up. */
+  /** The state's timeout. */
   readonly seconds?: number;
 };
 
 const active = (turn: Turn) => turn.active();
 
-/** What a node does when it comes into a state. */
 export const ENTRIES: { readonly [State in StateName]?: Entry } = {
   LOADING: { first: introduce, seconds: TIMES.elect },
   JOINING: {
@@ -426,7 +425,7 @@ function beginToLead({ node, rules }: Turn): void {
 
 function beginToFollow({ node, rules, leader, now }: Turn): void {
   node.priority = rules.self.priority;
-  // The time limit for a message of the leader begins now.
+  // Restart the leader timeout.
   if (leader !== undefined) leader.receivedAt = Math.max(leader.receivedAt, now);
 }
 

@@ -1,6 +1,6 @@
 /**
- * The client for etcd. It uses the JSON gateway of etcd's members (v3, etcd 3.4 and later), and tries the
- * next member when one does not answer soon. Answers have only a few fields, with numbers as text.
+ * Client for the etcd v3 JSON gateway (etcd 3.4 and later). Fails over to the next endpoint on
+ * timeout. Responses have few fields and encode numbers as strings.
  */
 
 import type { Change, Condition, Contents, StoreAnswer, StoreRequest } from "./store.ts";
@@ -21,9 +21,9 @@ export type EtcdSettings = {
     | undefined;
 };
 
-/** The time limit for an answer of one member. */
+/** Per endpoint. */
 const ANSWER_MS = 1000;
-/** A log-in costs etcd much work, since it keeps passwords well. */
+/** Longer, because etcd's password hashing is slow. */
 const LOGIN_MS = 2000;
 const WATCH_PAUSE_MS = 500;
 
@@ -50,7 +50,7 @@ type Json = {
 };
 
 class EtcdError extends Error {
-  /** The error code of gRPC; undefined without an answer. */
+  /** The gRPC status code; undefined if there was no response. */
   readonly code: number | undefined;
   constructor(message: string, code?: number) {
     super(message);
@@ -73,7 +73,7 @@ export class EtcdClient {
   readonly #end: string;
   #at = 0;
   #token: string | undefined;
-  /** One at a time, whoever needs it. */
+  /** Shared by concurrent requests. */
   #login: Promise<void> | undefined;
 
   constructor(settings: EtcdSettings) {
@@ -121,7 +121,7 @@ export class EtcdClient {
     }
   }
 
-  /** Ends the lease, and so removes its keys. */
+  /** Revokes the lease, which deletes its keys. */
   async revoke(lease: string): Promise<void> {
     try {
       await this.#call("lease/revoke", { ID: lease });
@@ -130,7 +130,7 @@ export class EtcdClient {
     }
   }
 
-  /** Calls whenever something below the prefix has changed, or may have; until it is aborted. */
+  /** Calls `changed` whenever a key under the prefix may have changed, until `signal` aborts. */
   async watch(changed: () => void, signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
       const endpoint = this.#endpoint;
@@ -157,7 +157,10 @@ export class EtcdClient {
     return endpoints[this.#at % endpoints.length] ?? "";
   }
 
-  /** Tries each member once, and once more after a new log-in. An answer without `field` is not etcd's. */
+  /**
+   * Tries each endpoint, with one extra attempt for a new login. A response without `field` is not
+   * from etcd.
+   */
   async #call(method: string, body: object, field?: keyof Json): Promise<Json> {
     const { endpoints } = this.#settings;
     let last: unknown;
@@ -267,7 +270,7 @@ const text = (encoded: unknown): string =>
 
 function reasonOf(error: unknown): string {
   const reason = error instanceof Error ? error.message : String(error);
-  // A server that wants another certificate of its client says no more than this.
+  // This is the only error reported when the server rejects the client certificate.
   const isEnded = reason.includes("TLS handshake failed");
   return isEnded ? "etcd has ended the TLS handshake: does it accept wd_etcd_cert?" : reason;
 }

@@ -26,12 +26,12 @@ export function uninformedMembers({ store }: Member, self: number): readonly str
   return [...others, ...observers].map(({ nodeName }) => nodeName);
 }
 
-/** What an observer remembers of the store. */
+/** An observer's cached view of the store. */
 export type Observed = Pick<Member, "adopted" | "hasLed"> & { readonly revision: number };
 
 /**
- * The status that an observer takes over from this store, if any. As a member does, it prefers its own to that of an etcd which
- * has lost data, and that of the next leader to what it could not write as the leader.
+ * Returns the status that an observer should apply, if any. Like a member, it prefers its local
+ * status to an etcd that lost data, and the next leader's status to its own unpublished changes.
  */
 export function observeStore(
   before: Observed,

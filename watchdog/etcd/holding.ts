@@ -1,8 +1,8 @@
 /**
- * Online recovery in native replication. While there is a record of a recovery in etcd, clients of all
- * pgpools must wait. Each pgpool writes a record when its clients have left. It is removed if the pgpool
- * lets clients in, and with its lease, so that the recovering pgpool can check at the end that all records
- * are still the same.
+ * Online recovery in native replication. All pgpools block clients while etcd has a recovery
+ * record. Each writes a quiesce record once its clients have disconnected. That record is deleted
+ * if it admits clients or its lease expires, so the recovering pgpool can verify at the end that
+ * none changed.
  */
 
 import type { MemberRecovery } from "./member.ts";
@@ -10,14 +10,14 @@ import type { Step } from "./step.ts";
 import { KEYS, type Store } from "./store.ts";
 
 /**
- * Clients are let in after this many lease times without etcd. By then the record of the recovery has
- * certainly expired.
+ * Clients are unblocked after this many lease TTLs without etcd. By then the recovery record has
+ * expired.
  */
 const HOLD_LEASES = 4;
-/** The additional time for the records of the other pgpools. */
+/** Extra time for peers to write their records. */
 const ANSWER_MS = 5000;
 
-// ---------------------------------------------------------------- of this pgpool
+// ---------------------------------------------------------------- local recovery
 
 export function startRecovery(step: Step, client: number, number: number): void {
   const { placed, node, self } = step;
@@ -48,7 +48,7 @@ export function startedRecovery(step: Step, client: number, number: number): voi
   }
 }
 
-/** Answers the request when all pgpools have written their record, or the time limit is reached. */
+/** Responds once all peers have written their records, or on timeout. */
 export function watchOwnRecovery(step: Step, store: Store): void {
   const { node, now } = step;
   const { recovery } = node;
@@ -75,7 +75,7 @@ const heldFor = ({ self }: Step, { nodes, held }: Store, number: number) =>
     .filter(({ id }) => id !== self)
     .map(({ id }) => held.find((each) => each.key === KEYS.held(id) && each.number === number));
 
-/** Checks that no pgpool has let clients in since the beginning, and that no other pgpool has joined. */
+/** Verifies that no pgpool admitted clients or joined since the recovery started. */
 export function confirmRecovery(step: Step, client: number, store: Store): void {
   const { recovery } = step.node;
   if (recovery?.isOver !== false || recovery.doubt !== undefined) {
@@ -110,7 +110,7 @@ function endRecord(step: Step, { recovery }: Store): void {
   step.write({ kind: "end" }, [{ key, modified }], [{ kind: "delete", key }]);
 }
 
-// ---------------------------------------------------------------- of another one
+// ---------------------------------------------------------------- remote recovery
 
 export function holdClients(step: Step, store: Store): void {
   const { node, self, now, rules } = step;
@@ -147,7 +147,7 @@ export function holdClients(step: Step, store: Store): void {
   );
 }
 
-/** Lets clients in after a long time without etcd, as this pgpool cannot see the end of the recovery. */
+/** Unblocks clients after a long etcd outage, since the end of the recovery cannot be observed. */
 export function holdNoLonger(step: Step): void {
   const { node, rules, now } = step;
   if (node.hold === undefined || node.place !== undefined) return;

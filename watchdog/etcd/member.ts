@@ -1,6 +1,7 @@
 /**
- * The state of a pgpool in a cluster with etcd ("member") as a value, and its events and effects. The
- * transitions are in steps.ts. Times are milliseconds of this host's monotonic clock.
+ * State, events and effects of a member: a pgpool in an etcd-backed cluster. Transitions are in
+ * steps.ts. Times are monotonic milliseconds. The state is serialized for `pgpool upgrade`, so its
+ * property names must not change.
  */
 
 import type { BackendView, HostEffect, WatchdogRules } from "../election/node.ts";
@@ -20,15 +21,15 @@ export type MemberRules = Pick<
   | "recoveryTimeoutS"
   | "config"
 > & {
-  /** The lease time: etcd removes the records of a pgpool that has not renewed its lease for this long. */
+  /** Lease TTL. etcd deletes a pgpool's records when its lease expires. */
   readonly leaseSeconds: number;
-  /** pgpool was started with -D: when no other one is there, the status of the backends begins anew. */
+  /** Started with -D: the backend status is reset if there is no other member. */
   readonly discardsStatus: boolean;
 };
 
 /**
- * In JOINING the member has no record in etcd yet. In NETWORK ISOLATION it has lost etcd, and goes on
- * serving clients like a standby.
+ * JOINING: not yet registered in etcd. NETWORK ISOLATION: etcd is lost, but clients are still
+ * served as on a standby.
  */
 export type MemberState = Extract<
   StateName,
@@ -43,7 +44,7 @@ export type HeldLease = {
   readonly askedAt: number;
 };
 
-/** The purpose of a request to etcd, which decides what happens with the answer. */
+/** Determines how the response to an etcd request is handled. */
 export type Purpose =
   | {
       readonly kind:
@@ -85,13 +86,13 @@ export type MemberRecovery = {
   /** The request that waits until all clients have left; undefined after that. */
   readonly client: number | undefined;
   readonly deadline: number;
-  /** The records of the other pgpools about their clients when the recovery began. */
+  /** The peers' quiesce records at the start of the recovery. */
   readonly held: readonly { readonly key: string; readonly modified: number }[];
   readonly doubt: string | undefined;
   readonly isOver: boolean;
 };
 
-/** The state while clients of this pgpool wait for the online recovery of another one. */
+/** A peer's online recovery, during which local clients are blocked. */
 export type MemberHold = {
   readonly number: number;
   readonly deadline: number;
@@ -105,18 +106,18 @@ export type MemberNode = {
   state: MemberState;
   since: number;
   lease: HeldLease | undefined;
-  /** The revision of this pgpool's record in etcd, which identifies it; undefined without one. */
+  /** The revision that identifies this pgpool's registration in etcd; undefined if unregistered. */
   place: number | undefined;
   /** Since when another pgpool has had the same node id; undefined when none has. */
   refusedSince: number | undefined;
   /** The records in etcd at the last read. */
   store: Store | undefined;
   readAt: number;
-  /** When the last answer of etcd arrived. */
+  /** When the last etcd response arrived. */
   heardAt: number;
-  /** The time before which no request is sent after a refused one. */
+  /** End of the backoff after a failed request. */
   retryAt: number;
-  /** When the last warning was logged that this pgpool has no record in etcd. */
+  /** When the last warning about being unregistered was logged. */
   complainedAt: number | undefined;
   /** The records of all pgpools that have been members since this one was started. */
   known: readonly NodeRecord[];
@@ -124,31 +125,31 @@ export type MemberNode = {
   lastId: number;
   /** Since when there has been no leader. */
   vacantSince: number | undefined;
-  /** The time before which it does not become a candidate. */
+  /** End of the cooldown before it may stand for election. */
   restsUntil: number;
   /** Whether it has been the leader since it last followed another one. */
   hasLed: boolean;
   /** It has resigned as leader, and the delegate IP is still up. */
   isResigning: boolean;
   quorum: QuorumStatus;
-  /** Orders that this leader may have removed: the answer of etcd was lost. */
+  /** Tasks that this leader may have claimed, because etcd's response was lost. */
   doubtful: readonly Kept<OrderRecord>[];
-  /** The votes, orders and commands in etcd, with a time before which they were not written. */
+  /** Earliest possible write time of each vote, task and command in etcd. */
   seen: readonly { readonly key: string; readonly at: number }[];
   /** Commands and votes up to this revision have been handled. */
   heardUpTo: number;
   backends: BackendView;
-  /** By backend, how often it has been detached and attached; of a leader, or one that led until it lost etcd. */
+  /** Detach and attach count per backend. Maintained by the leader, even after it loses etcd. */
   changes: readonly number[];
   /** Whether this pgpool is running follow_primary_command. */
   follows: boolean;
-  /** Whether a failover is under way in this pgpool. The status is written afterwards, unless it names a detached primary. */
+  /**
+   * A local failover is in progress. Publishing the status is deferred, unless it names a detached
+   * primary.
+   */
   isMoving: boolean;
   hasNews: boolean;
-  /**
-   * The revision of the status of the backends that this pgpool has taken over, and that of the last one
-   * about which it was notified.
-   */
+  /** The backend status revisions last applied (`adopted`) and last notified (`mentioned`). */
   adopted: number;
   mentioned: number;
   recovery: MemberRecovery | undefined;
@@ -175,7 +176,7 @@ export type MemberEvent =
 
 export type MemberEffect =
   | HostEffect
-  /** A request to etcd. It gets one answer, with this id. */
+  /** An etcd request. It gets one response with this id. */
   | { readonly kind: "request"; readonly id: number; readonly request: StoreRequest };
 
 export function initialMember(now: number): Member {

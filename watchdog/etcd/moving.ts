@@ -1,11 +1,14 @@
-/** A pgpool that goes on in another process of its host: it keeps its lease, and with it its place in etcd. */
+/**
+ * Hands a member over to another process on the same host. It keeps its lease, and thus its etcd
+ * registration.
+ */
 
 import { leaving, type Moved } from "../election/moving.ts";
 import type { Member, MemberRules, Purpose } from "./member.ts";
 
 export type MovedMember = Moved<Member>;
 
-/** Why the member must stay in its process for now; undefined when it may go. */
+/** Returns why a handover is not possible now, or undefined if it is. */
 export function reasonToStay({ state, place, ...member }: Member): string | undefined {
   const hasPlace = place !== undefined && (state === "LEADER" || state === "STANDBY");
   if (!hasPlace || member.isResigning) return "it is looking for its place in the cluster";
@@ -15,7 +18,7 @@ export function reasonToStay({ state, place, ...member }: Member): string | unde
   return isFollowing ? "standbys are being led to a new primary" : undefined;
 }
 
-/** What it has asked of etcd is answered to nobody, and is asked again in the new process. */
+/** Pending etcd requests are dropped, and the new process retries them. */
 export function leavingMember(
   rules: MemberRules,
   prefix: string,

@@ -1,6 +1,6 @@
 /**
- * An observer (../election/observation.ts) of a cluster in etcd. It takes over each new record of the backends. Its own record, under
- * a lease of its own, says which one that was, so that the leader can wait for it.
+ * An observer (../election/observation.ts) of an etcd-backed cluster. Applies each new backend
+ * status and records its revision under a separate lease, so that the leader can wait for it.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -10,7 +10,7 @@ import { type Observed, observeStore } from "./detachment.ts";
 import type { MemberRules } from "./member.ts";
 import { type Change, KEYS, type ObserverRecord, type Store, storeOf } from "./store.ts";
 
-/** The pause between two renewals of the lease, and after a request without an answer. */
+/** Lease renewal interval and retry delay. */
 const PAUSE_MS = 500;
 
 export class EtcdObserver {
@@ -24,7 +24,7 @@ export class EtcdObserver {
     this.#rules = rules;
   }
 
-  /** Goes on until `signal` is aborted. Never rejects. */
+  /** Runs until `signal` aborts. Never rejects. */
   async observe(start: Observed, adopt: Adopt, signal: AbortSignal): Promise<void> {
     void this.#client.watch(() => this.#changed.resolve(), signal);
     void this.#keepLease(signal);
@@ -43,7 +43,7 @@ export class EtcdObserver {
     }
   }
 
-  /** Removes the record. Rejects when etcd does not answer. */
+  /** Deletes the record. Rejects if etcd is unreachable. */
   async leave(): Promise<void> {
     if (this.#lease !== undefined) await this.#client.revoke(this.#lease);
   }
@@ -64,7 +64,7 @@ export class EtcdObserver {
     }
   }
 
-  /** None without a store: after a write that has failed the records are only read. */
+  /** Empty without a store, so a failed write is followed by a plain read. */
   #changesOf(store: Store | undefined, { adopted: revision }: Observed): readonly Change[] {
     const lease = this.#lease;
     if (store === undefined || lease === undefined) return [];

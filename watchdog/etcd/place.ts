@@ -1,7 +1,4 @@
-/**
- * The transitions by which a member joins the cluster and a leader is chosen: its lease, its record, and
- * the record of the leader.
- */
+/** Membership and leader election in etcd: the lease, the member record and the leader record. */
 
 import type { HeldLease } from "./member.ts";
 import { type Step, safeUntil } from "./step.ts";
@@ -9,22 +6,21 @@ import { hasLiveBackend, KEYS, type LeaderRecord, type NodeRecord, type Store } 
 
 const RENEW_MS = 1000;
 /**
- * The pause after a renewal without an answer. While etcd elects its leader it holds a renewal for a second,
- * whereas one that comes after the election is answered at once.
+ * Retry delay for a pending renewal. During its own election etcd stalls a renewal for a second,
+ * but serves one sent after the election immediately.
  */
 const RENEW_AGAIN_MS = 200;
 export const READ_MS = 2000;
 const RETRY_MS = 500;
-/** The delay between two candidates, in the order of their priority. */
+/** Staggers candidates by priority. */
 const RANK_MS = 300;
 /**
- * After this many lease times, a record with the same node id cannot be this pgpool's own from before a
- * restart.
+ * After this many lease TTLs, a record with the same node id cannot be left over from a restart.
  */
 const REFUSED_LEASES = 3;
 
 const COMPLAIN_MS = 60_000;
-/** The pause after a refused request when this pgpool is not a member. */
+/** Backoff after a failed request while unregistered. */
 const REFUSED_MS = 1000;
 
 /** The record of a leader. `place` differs after a restart. */
@@ -33,7 +29,7 @@ type Leading = LeaderRecord & { readonly place: number };
 export const isMine = ({ node, self }: Step, leader: LeaderRecord | undefined): boolean =>
   leader?.node === self && (leader as Leading).place === node.place && node.place !== undefined;
 
-/** Leaves the cluster when the lease may end soon. */
+/** Leaves the cluster before the lease can expire. */
 export function leaveInTime(step: Step): void {
   const { lease } = step.node;
   if (lease !== undefined && step.now >= safeUntil(lease)) loseEtcd(step, "it does not answer");
@@ -49,7 +45,7 @@ export function loseEtcd(step: Step, why: string): void {
     const doubt = step.rules.self.nodeName;
     node.recovery = { ...node.recovery, client: undefined, doubt };
   }
-  // A late answer, for example after the process was suspended, must not cause a failover.
+  // A late response, for example after the process was suspended, must not trigger a failover.
   for (const { purpose } of node.pending) {
     if (purpose.kind !== "vote") continue;
     const answer = { kind: "failover_result", result: "TRANSITION" } as const;
@@ -66,8 +62,8 @@ export function loseEtcd(step: Step, why: string): void {
 }
 
 /**
- * etcd has lost data: it was created again or restored from a backup. The members' own knowledge of the
- * backends counts more than its records.
+ * etcd lost data: it was recreated or restored from a backup. The members' backend status takes
+ * precedence over its records.
  */
 export function beginAnew(step: Step, store: Store): void {
   const { node } = step;
@@ -84,7 +80,6 @@ export function beginAnew(step: Step, store: Store): void {
   node.restsUntil = step.now + step.rules.leaseSeconds * 1000;
 }
 
-/** Warns the operator why this pgpool cannot join. */
 export function complain(step: Step, why: string): void {
   const { node, now } = step;
   if (node.place !== undefined || now - (node.complainedAt ?? -COMPLAIN_MS) < COMPLAIN_MS) return;
@@ -108,7 +103,7 @@ export function keepUp(step: Step): void {
       step.request({ kind: "grant" }, { kind: "grant", seconds: rules.leaseSeconds });
     }
   } else if (isRenewalDue(lease, now)) {
-    // An earlier renewal may still wait for a member of etcd that does not answer.
+    // An earlier renewal may still be stuck on an unresponsive endpoint.
     node.lease = { ...lease, askedAt: now };
     step.request({ kind: "renew", lease: lease.id }, { kind: "renew", lease: lease.id });
   }
@@ -124,7 +119,7 @@ export function comeIn(step: Step): void {
   if (node.place !== undefined || lease === undefined || step.isPending("register")) return;
   const present = store?.nodes.find(({ id }) => id === self);
   if (store !== undefined && present?.lease === lease.id) {
-    cameIn(step, store); // the answer about the write was lost
+    cameIn(step, store); // the response to the write was lost
     return;
   }
   if (present !== undefined) {
@@ -147,13 +142,12 @@ export function comeIn(step: Step): void {
   );
 }
 
-/** This pgpool has a record now, and is a member. */
 export function cameIn(step: Step, store: Store): void {
   const { node, self, rules } = step;
   const own = store.nodes.find(({ id }) => id === self);
   if (own === undefined || own.lease !== node.lease?.id) return;
   const isFirst = node.heardUpTo === 0 && store.nodes.length === 1;
-  // The last leader's status of the backends counts, but a status without a live backend would be useless.
+  // Use the last leader's backend status, unless it has no live backend.
   if (isFirst && (rules.discardsStatus || !hasLiveBackend(store))) {
     node.adopted = store.backends?.modified ?? 0;
     node.hasNews = true;
@@ -180,7 +174,7 @@ export function takePlace(step: Step): void {
     return;
   }
   node.isResigning = false;
-  step.meet("nobody leads"); // another program has removed the record
+  step.meet("nobody leads"); // the record was deleted externally
   node.vacantSince ??= now;
   const isDue = now >= node.vacantSince + RANK_MS * rankOf(step, store) && now >= node.restsUntil;
   if (!isDue || step.isPending("stand")) return;
@@ -202,8 +196,8 @@ function rankOf({ self }: Step, { nodes }: Store): number {
 }
 
 /**
- * Takes over the new leader's status of the backends, even if this pgpool has written or read that record
- * before: as the leader it may have changed a backend since, without etcd.
+ * Syncs the new leader's backend status even if that record was seen before: as leader, this pgpool
+ * may have changed a backend while etcd was unreachable.
  */
 function follow(step: Step, store: Store): void {
   const { node } = step;

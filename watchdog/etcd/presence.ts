@@ -1,7 +1,7 @@
 /**
- * Notices at once when the leader's process has died, which etcd knows only when the lease has ended. Each
- * pgpool listens at its wd_port, and the others keep a connection to the leader. When that closes, and a
- * new one is refused, the process has died.
+ * Detects a dead leader process immediately, whereas etcd must wait for the lease to expire. Each
+ * pgpool listens on its wd_port, and standbys keep a connection to the leader. If it closes and a
+ * reconnect is refused, the process is dead.
  */
 
 import { connect, createServer, type Server, type Socket } from "node:net";
@@ -21,9 +21,9 @@ export type PresenceOptions = {
 };
 
 const RETRY_MS = 1000;
-/** The time in which the guard on that host takes the delegate IP down. */
+/** Time for the guard process on that host to release the delegate IP. */
 const GUARD_MS = 200;
-/** The most connections, which is more than the possible number of pgpools. */
+/** Exceeds the maximum number of pgpools. */
 const CONNECTIONS_MAX = 256;
 
 export class Presence {
@@ -50,11 +50,11 @@ export class Presence {
     server.once("error", reject);
     server.listen({ host, port }, resolve);
     await promise;
-    server.on("error", () => {}); // an accept that failed concerns one caller
+    server.on("error", () => {}); // a failed accept affects only one connection
     this.#server = server;
   }
 
-  /** Another process of this host is to listen. Whoever is connected stays, and does not miss this one. */
+  /** Frees the port for a handover. Existing connections stay open, so peers see no failure. */
   shut(): void {
     this.watch(undefined);
     this.#server?.close();
@@ -73,7 +73,7 @@ export class Presence {
     for (const socket of this.#peers) socket.destroy();
   }
 
-  /** Whoever was never reached may be behind a wall. */
+  /** A refusal counts only after a successful connection, since a firewall may cause it. */
   #call(watched: Watched, before: "unknown" | "connected" | "refused"): void {
     const isMeant = () => this.#watched === watched;
     const socket = connect(watched.port, watched.host);
@@ -99,7 +99,7 @@ export class Presence {
       const isRefused =
         before !== "unknown" && failure && (await this.#options.provesAbsence(failure));
       if (!isMeant()) return;
-      // In an upgrade nobody listens for a moment.
+      // The port is briefly closed during an upgrade.
       if (isRefused && before === "refused") this.#options.gone(watched);
       const next = isRefused ? "refused" : before;
       const again = () => isMeant() && this.#call(watched, next);

@@ -1,7 +1,4 @@
-/**
- * Runs the watchdog of a cluster with etcd: the state machine (steps.ts), a clock, and the modules that
- * carry out its effects.
- */
+/** Runs the etcd-backed watchdog: drives the state machine (steps.ts) and executes its effects. */
 
 import { once } from "node:events";
 import { connect } from "node:net";
@@ -43,11 +40,10 @@ export type EtcdOptions = Omit<HostSideOptions, "authKey"> & {
 };
 
 const TICK_MS = 250;
-/** The number of ticks between checks of the host. */
 const LOOK = 4;
-/** The time limit for telling etcd about a stop. Without that the lease ends later. */
+/** Timeout for revoking the lease at shutdown. Otherwise it expires later. */
 const LEAVE_MS = 2000;
-/** For so long a process that has failed waits for the one before it to listen again. */
+/** How long the new process of a failed upgrade waits for the old one to listen again. */
 const LISTEN_MS = 3000;
 const LOOK_MS = 10;
 
@@ -62,11 +58,11 @@ export class EtcdService implements ClusterService {
   #ticker: ReturnType<typeof setInterval> | undefined;
   #ticks = 0;
   #isOver = false;
-  /** Ends the stream of changes; undefined while this process does not take part. */
+  /** Cancels the etcd watch; undefined while this process is inactive. */
   #stream: AbortController | undefined;
-  /** The member as another process has it now. */
+  /** Set once the member is handed over to another process. */
   #moved: MovedMember | undefined;
-  /** The clock of a member that has moved goes on as it was. */
+  /** Keeps the member's clock continuous across a handover. */
   #clockShiftMs = 0;
 
   constructor(options: EtcdOptions) {
@@ -74,7 +70,7 @@ export class EtcdService implements ClusterService {
     this.#client = new EtcdClient(options.etcd);
     this.#presence = new Presence({
       provesAbsence: options.provesAbsence,
-      gone: (leader) => void this.#client.revoke(leader.lease).catch(() => {}), // the lease ends by itself
+      gone: (leader) => void this.#client.revoke(leader.lease).catch(() => {}), // the lease expires anyway
     });
     this.#member = initialMember(options.now());
     this.#host = new HostSide(
@@ -114,7 +110,7 @@ export class EtcdService implements ClusterService {
     clearInterval(this.#ticker);
   }
 
-  // ---------------------------------------------------------------- another process
+  // ---------------------------------------------------------------- handover
 
   get reasonToStay(): string | undefined {
     if (!this.#host.delegateIp.isSettled) return "the delegate IP is about to come or to go";
@@ -147,7 +143,7 @@ export class EtcdService implements ClusterService {
     pgpool.notify("state_changed");
   }
 
-  /** The other process may have renewed the lease since, so this asks etcd whether it is still valid. */
+  /** The other process may have renewed the lease, so check its validity with etcd. */
   async #renewed(moved: MovedMember): Promise<MovedMember> {
     const { lease } = moved.node;
     if (lease === undefined) return moved;
@@ -164,13 +160,13 @@ export class EtcdService implements ClusterService {
   async giveBack(tell: () => void): Promise<void> {
     if (this.#moved === undefined) this.handOver();
     tell();
-    // Whoever is connected would take the member for dead if nobody listened.
+    // Connected peers would consider the member dead if the port had no listener.
     const { host = "127.0.0.1", port } = this.#options.listen;
     await untilListening(host, port, LISTEN_MS);
     this.#leave();
   }
 
-  /** Another process has the member, and the delegate IP. */
+  /** Another process now owns the member and the delegate IP. */
   #leave(): void {
     this.#isOver = true;
     this.#host.delegateIp.leave();
@@ -181,7 +177,7 @@ export class EtcdService implements ClusterService {
     return this.#options.now() + this.#clockShiftMs;
   }
 
-  // ---------------------------------------------------------------- this one
+  // ---------------------------------------------------------------- normal operation
 
   async untilJoined(): Promise<"joined" | "over"> {
     return await this.#host.untilJoined();
@@ -214,7 +210,7 @@ export class EtcdService implements ClusterService {
     }
     this.#isOver = true;
     clearInterval(this.#ticker);
-    // An effect may have called this function: the remaining effects must be carried out first.
+    // This may be called from an effect, so let the remaining effects run first.
     await Promise.resolve();
     this.#options.log.write("LOG", "Watchdog is shutting down");
     const { lease } = this.#member;
@@ -241,13 +237,13 @@ export class EtcdService implements ClusterService {
     return await this.#host.ask(command);
   }
 
-  /** The leader always has the lock, and its record tells the others. */
+  /** The leader always holds the lock, and publishes it in a record. */
   async followLock(): Promise<boolean> {
     return this.isTrueLeader;
   }
 
   showBackends(view: BackendView): void {
-    // Before it takes part it asks nothing of etcd.
+    // Send no etcd requests before activation.
     if (this.#stream === undefined) this.#member = { ...this.#member, backends: view };
     else this.#happen({ kind: "backends", view });
   }
@@ -306,7 +302,7 @@ export class EtcdService implements ClusterService {
   }
 }
 
-/** Resolves when somebody listens there, or after that time. */
+/** Resolves once the port accepts connections, or on timeout. */
 async function untilListening(host: string, port: number, limitMs: number): Promise<void> {
   const end = performance.now() + limitMs;
   const isListening = async () => {

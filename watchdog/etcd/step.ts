@@ -1,4 +1,4 @@
-/** The state during one event: the new member, and the effects in order. */
+/** Accumulates the new member state and ordered effects for one event. */
 
 import type { Answer, Notice } from "../election/node.ts";
 import { type QuorumFacts, quorumStatus, votesNeeded } from "../election/quorum.ts";
@@ -15,7 +15,7 @@ import type {
 } from "./member.ts";
 import { type Change, type Condition, KEYS, type Store, type StoreRequest } from "./store.ts";
 
-/** What becomes of a member, as `TRANSITIONS` (transitions.ts) has it for a node. */
+/** The member's state transition table; compare `TRANSITIONS` (transitions.ts). */
 export const MEMBER_TRANSITIONS = [
   ["JOINING", "it leads", "LEADER"],
   ["JOINING", "another one leads", "STANDBY"],
@@ -37,14 +37,14 @@ export const MEMBER_TRANSITIONS = [
 const transitionOf = finderIn(MEMBER_TRANSITIONS);
 
 /**
- * The part of the lease time for which a member stays leader, counted from the renewal. In the rest it
- * takes down the delegate IP.
+ * Fraction of the lease TTL, from the last renewal, for which a member stays leader. The rest is
+ * reserved for releasing the delegate IP.
  */
 const SAFE_PART = 2 / 3;
 
 export const safeUntil = ({ sentAt, ms }: HeldLease): number => sentAt + ms * SAFE_PART;
 
-/** The facts about a member with a record and a valid lease. */
+/** A member with a record and a valid lease. */
 export type Placed = { readonly store: Store; readonly place: number; readonly lease: HeldLease };
 
 export class Step {
@@ -86,10 +86,7 @@ export class Step {
     return votesNeeded(this.quorumFacts);
   }
 
-  /**
-   * Whether this pgpool has the present status of the backends. A leader without it could repeat a
-   * failover.
-   */
+  /** Whether the latest backend status is applied. A stale leader could repeat a failover. */
   get isInformed(): boolean {
     return (this.node.store?.backends?.modified ?? 0) <= this.node.adopted;
   }
@@ -110,7 +107,7 @@ export class Step {
     this.act({ kind: "answer", client, answer });
   }
 
-  /** Whether it changes the state. The leader has the virtual address, and nobody else. */
+  /** Returns whether the state changed. Only the leader holds the delegate IP. */
   meet(event: (typeof MEMBER_TRANSITIONS)[number][1]): boolean {
     const { node } = this;
     const state = transitionOf(node.state, event)?.[2];

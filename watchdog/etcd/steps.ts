@@ -1,6 +1,6 @@
 /**
- * The state machine of a pgpool that keeps its cluster's state in etcd: one member, one event, the time;
- * out come the member as it is then and what is to be done. Its states are in `MEMBER_TRANSITIONS` (step.ts).
+ * The state machine of an etcd-backed watchdog: maps a member, an event and the time to a new
+ * member and its effects. States are in `MEMBER_TRANSITIONS` (step.ts).
  */
 
 import { isNewDetachment } from "../election/backends.ts";
@@ -54,7 +54,7 @@ import {
 } from "./store.ts";
 import { hearVotes, takeOrders, tidy, triedOrder, vote, voted, watchAges } from "./votes.ts";
 
-/** Handles one event, without changing its arguments. The effects must be carried out in order. */
+/** Handles one event without mutating its arguments. Effects must be executed in order. */
 export function stepMember(
   rules: MemberRules,
   before: Member,
@@ -94,7 +94,7 @@ function happen(step: Step, event: MemberEvent): void {
       ask(step, event.client, event.command);
       return;
     case "client_gone":
-      return; // nobody waits for the answer any more
+      return; // the response will be discarded
     case "backends":
       showBackends(step, event.view);
       return;
@@ -110,7 +110,7 @@ function happen(step: Step, event: MemberEvent): void {
   }
 }
 
-/** Begins what is necessary in the present state, except what is already under way. */
+/** Starts whatever the current state requires and is not already in progress. */
 function settle(step: Step): void {
   keepUp(step);
   comeIn(step);
@@ -118,7 +118,7 @@ function settle(step: Step): void {
   const { placed } = step;
   if (placed === undefined) return;
   const { store } = placed;
-  // During a recovery a new member must keep its clients waiting from the beginning.
+  // A member that joins during a recovery must block clients from the start.
   holdClients(step, store);
   takePlace(step);
   if (step.placed === undefined) return;
@@ -129,7 +129,7 @@ function settle(step: Step): void {
   tidy(step, store);
 }
 
-// ---------------------------------------------------------------- what etcd says
+// ---------------------------------------------------------------- etcd responses
 
 function answered(step: Step, { purpose, sentAt }: Pending, answer: StoreAnswer): void {
   const { node } = step;
@@ -156,7 +156,7 @@ function answered(step: Step, { purpose, sentAt }: Pending, answer: StoreAnswer)
     const store = isKnown && node.store ? node.store : storeOf(answer.contents);
     const isOlder = store.revision < (node.store?.revision ?? 0);
     if (isOlder && sentAt > node.heardAt) beginAnew(step, store);
-    // Answers may arrive in another order.
+    // Responses may arrive out of order.
     if (!isOlder) node.store = store;
     if (!isOlder) node.heardAt = step.now;
     if (!isOlder) watchAges(step, store, lastReadAt, purpose);
@@ -223,7 +223,7 @@ function hear(step: Step, store: Store): void {
   step.notify("sync_backends");
 }
 
-// ---------------------------------------------------------------- what this host asks
+// ---------------------------------------------------------------- local requests
 
 function ask(step: Step, client: number, command: IpcCommand): void {
   const { node } = step;
@@ -287,7 +287,7 @@ function askRecovery(step: Step, client: number, name: string, number: number): 
 
 type ClusterCommand = Extract<IpcCommand, { readonly kind: "cluster_command" }>["command"];
 
-/** The program that sends the command carries it out on this host itself. */
+/** The sender executes the command locally itself. */
 function tellAll(step: Step, client: number, { name, args }: ClusterCommand): void {
   const { placed, node, self } = step;
   if (!CLUSTER_COMMANDS.includes(name)) {
@@ -368,19 +368,19 @@ function showBackends(step: Step, view: BackendView): void {
   const before = node.backends.status.statuses;
   if (isNewDetachment(node.backends, view)) noteNews(step);
   node.backends = view;
-  if (node.state === "JOINING" || node.state === "STANDBY") return; // the leader counts
+  if (node.state === "JOINING" || node.state === "STANDBY") return; // only the leader counts changes
   node.changes = view.status.statuses.map((status, id) => {
     const isChanged = isDown(status) !== isDown(before[id]);
     return (node.changes[id] ?? 0) + (isChanged ? 1 : 0);
   });
 }
 
-/** Without the last leader's status the leader would write an old one over that. */
+/** A leader that has not applied its predecessor's status would overwrite it with a stale one. */
 function noteNews(step: Step): void {
   if (step.isLeader) step.node.hasNews = step.isInformed || isWriting(step);
 }
 
-/** The record in etcd may be this leader's own, the answer to which has not arrived yet. */
+/** The record in etcd may be this leader's own write, with the response still pending. */
 const isWriting = (step: Step): boolean => step.node.hasNews || step.isPending("publish");
 
 /** The leader writes the status of the backends after each failover, and when it has detached the primary. */
@@ -408,7 +408,7 @@ const isAlike = (told: BackendsRecord, { backends: { status }, changes }: Member
   told.statuses.length === status.statuses.length &&
   status.statuses.every(
     (own, id) =>
-      // Whether it waits for its first client or has had one is the same to others.
+      // "waiting" and "up" are equivalent for peers.
       (own === told.statuses[id] || (isLive(own) && isLive(told.statuses[id]))) &&
       changes[id] === told.changes[id],
   );
@@ -433,8 +433,8 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     backends === undefined ||
     (step.isLeader && (backends.modified <= node.adopted || isWriting(step)))
   ) {
-    // What the leader knows is what counts. It may have learnt it when it had lost etcd, or since it wrote the
-    // record.
+    // The leader's status is authoritative. It may have changed during an etcd outage or since the
+    // last write.
     node.hasNews ||= step.isLeader;
     step.answer(client, { kind: "ok" });
   } else {
@@ -444,7 +444,8 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     const { statuses, nodeName, detached, unreplaced } = backends;
     const isOld = isFromBefore(step, store);
     const primary = isOld ? NO_PRIMARY : backends.primary;
-    // The former primary may be starting too, so an old failover is not repeated, like an operator's order.
+    // The former primary may also be starting, so treat an old failover like an admin command and
+    // do not repeat it.
     const age = isOld && { byOperator: true };
     const status = {
       ...{ statuses, primary, nodeName },

@@ -1,6 +1,6 @@
 /**
- * The records of a cluster in etcd, and the requests to it. Each write is a transaction that also returns
- * all records, so that a member always sees the state of one moment.
+ * The cluster's etcd records and requests. Each write is a transaction that also returns all
+ * records, so a member always sees a consistent snapshot.
  */
 
 import type { VoteObject } from "../election/consensus.ts";
@@ -10,7 +10,7 @@ export type Entry = {
   /** The key without the prefix. */
   readonly key: string;
   readonly value: string;
-  /** The revision of its last change; no two changes of the store have the same. */
+  /** The key's mod_revision, unique to each change of the store. */
   readonly modified: number;
 };
 
@@ -41,10 +41,10 @@ export type StoreRequest =
 
 export type StoreAnswer =
   | { readonly kind: "granted"; readonly lease: string; readonly seconds: number }
-  /** 0 when the lease has ended. */
+  /** 0 if the lease has expired. */
   | { readonly kind: "renewed"; readonly seconds: number }
   | { readonly kind: "written"; readonly isDone: boolean; readonly contents: Contents }
-  /** There was no answer, so the request may have been carried out or not. */
+  /** No response, so the request may or may not have been executed. */
   | { readonly kind: "failed"; readonly why: string };
 
 // ---------------------------------------------------------------- the keys
@@ -76,26 +76,26 @@ export type NodeRecord = {
 export type LeaderRecord = { readonly node: number; readonly delegateIp: string };
 export type RecoveryRecord = { readonly by: number; readonly number: number };
 /**
- * The record of a pgpool during an online recovery of another one. `isEmpty`: its clients have left, and
- * new ones wait. `isNew`: it has just started, and had no clients yet.
+ * Written during a peer's online recovery. `isEmpty`: all clients have disconnected and new ones
+ * are blocked. `isNew`: this pgpool just started and has had no clients.
  */
 export type HeldRecord = {
   readonly number: number;
   readonly isEmpty: boolean;
   readonly isNew: boolean;
 };
-/** The last word of the leader on the backends. */
+/** The backend status last published by the leader. */
 export type BackendsRecord = BackendStatus & {
-  /** By backend, how often it has been detached and attached: a vote is about one of these times. */
+  /** Detach and attach count per backend. A vote applies to one value of this counter. */
   readonly changes: readonly number[];
 };
-/** A pgpool has left the detached primary that the record of the backends named at this revision. */
+/** Acknowledges that a pgpool stopped using the primary detached at this status revision. */
 export type InformedRecord = { readonly revision: number };
-/** A pgpool in a smart stop, which is no member, has taken over the record of the backends of this revision. */
+/** The backend status revision applied by a non-member in smart shutdown. */
 export type ObserverRecord = { readonly nodeName: string; readonly revision: number };
-/** A failover with enough votes, which the leader has to carry out. */
+/** An approved failover for the leader to execute. */
 export type OrderRecord = {
-  /** As the votes were written down; undefined in an order of an earlier version. */
+  /** The proposal key; undefined in records from earlier releases. */
   readonly question?: string;
   readonly name: FailoverFunction;
   readonly nodes: readonly number[];
@@ -153,7 +153,7 @@ export function storeOf({ revision, entries }: Contents): Store {
   };
 }
 
-/** Whether a backend waits for its first client (1) or has had one (2). */
+/** Whether the status is waiting (1) or up (2). */
 export const isLive = (status: number | undefined): boolean => status === 1 || status === 2;
 
 export const hasLiveBackend = ({ backends }: Store): boolean =>

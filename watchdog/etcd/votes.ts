@@ -1,7 +1,7 @@
 /**
- * Votes on failovers in etcd. One record has a question and the pgpools that have voted. The pgpool that
- * completes the majority removes the record, which only one can do. If that is a standby, it writes an
- * order for the leader, who removes it before carrying it out.
+ * Failover voting in etcd. One record holds a proposal and its voters. The pgpool that completes
+ * the majority deletes the record, which only one can do. A standby then writes a task, which the
+ * leader deletes before executing it.
  */
 
 import { judge } from "../election/consensus.ts";
@@ -20,16 +20,15 @@ import {
   type Store,
 } from "./store.ts";
 
-/** How long a pgpool does not become the leader after it has resigned. */
 const REST_MS = 10_000;
 
 const say = (step: Step, client: number, result: FailoverResult): void =>
   step.answer(client, { kind: "failover_result", result });
 
 /**
- * What is asked, about the backends as they are: when one has been detached or attached since, whoever asks
- * the same again asks something else. About a backend that has not changed it is what pgpools of earlier
- * versions ask, who do not count, so that their votes and ours add up.
+ * The key includes each backend's change counter, so the same request after a detach or attach is a
+ * new proposal. For an unchanged backend it matches the key of earlier releases, which have no
+ * counter, so their votes and ours add up.
  */
 function questionOf({ node, isLeader }: Step, { name, nodes }: Asked): string {
   const changes = isLeader ? node.changes : (node.store?.backends?.changes ?? []);
@@ -41,9 +40,9 @@ function questionOf({ node, isLeader }: Step, { name, nodes }: Asked): string {
 type Asked = { readonly name: string; readonly nodes: readonly number[] };
 
 /**
- * Notes how old votes, orders and commands may be. A new record was written after the last request whose answer
- * did not have it. Votes and orders that were there before this pgpool have an unknown age, and count as
- * expired. An order is as old as the votes that it came from.
+ * Tracks the maximum age of votes, tasks and commands. A new record was written after the last
+ * request whose response lacked it. Votes and tasks that predate this pgpool have an unknown age
+ * and count as expired. A task inherits the age of its votes.
  */
 export function watchAges(step: Step, store: Store, lastReadAt: number, answered: Purpose): void {
   const { node, now } = step;
@@ -61,7 +60,10 @@ export function watchAges(step: Step, store: Store, lastReadAt: number, answered
   node.seen = [...ages].map(([key, at]) => ({ key, at }));
 }
 
-/** For so long votes and commands are valid. The last read may be a while ago when they are written. */
+/**
+ * Lifetime of votes and commands. Includes the read interval, since ages count from the previous
+ * read.
+ */
 const voteLimitMs = ({ rules }: Step): number => consensusTimeoutS([rules.config]) * 1000 + READ_MS;
 
 function isExpired(step: Step, { key }: Kept<object>): boolean {
@@ -69,7 +71,7 @@ function isExpired(step: Step, { key }: Kept<object>): boolean {
   return step.now - at >= voteLimitMs(step);
 }
 
-/** Votes for the request. The answer comes when the vote is in etcd. */
+/** Votes for the request, and responds once the vote is stored in etcd. */
 export function vote(step: Step, client: number, call: FunctionCall): void {
   const { placed, rules, node, self, now } = step;
   const { name, nodes, flags } = call;
@@ -84,7 +86,7 @@ export function vote(step: Step, client: number, call: FunctionCall): void {
     return;
   }
   if (!step.isInformed) {
-    say(step, client, "TRANSITION"); // the leader may already have carried out this request
+    say(step, client, "TRANSITION"); // the leader may already have executed this request
     return;
   }
   const asked = { name, nodes, flags };
@@ -92,7 +94,7 @@ export function vote(step: Step, client: number, call: FunctionCall): void {
   const key = KEYS.votes(question);
   const before = placed.store.votes.find((each) => each.key === key);
   if (step.isLeader && before !== undefined && isExpired(step, before)) {
-    say(step, client, "TRANSITION"); // tidy() removes these votes
+    say(step, client, "TRANSITION"); // cleanUp() removes these votes
     return;
   }
   const quorum = { votesNeeded: step.votesNeeded, quorum: quorumOf(step, placed.store) };
@@ -112,7 +114,7 @@ export function vote(step: Step, client: number, call: FunctionCall): void {
       return;
     case "BUILDING_CONSENSUS": {
       const [vote] = verdict.votes;
-      // The record ends with the lease of the last voter: no leader may be there to remove an old vote.
+      // The record expires with the last voter's lease, since there may be no leader to delete it.
       changes.splice(0, 1, step.put(key, { ...asked, voters: vote?.voters ?? [self], since: 0 }));
       write("BUILDING_CONSENSUS");
       return;
@@ -132,7 +134,7 @@ export function vote(step: Step, client: number, call: FunctionCall): void {
 
 const quorumOf = (step: Step, store: Store) => step.quorumWith(store.nodes.length - 1);
 
-/** `isDone` is undefined when the answer of etcd was lost. */
+/** `isDone` is undefined if etcd's response was lost. */
 export function voted(
   step: Step,
   { client, question, call, result }: Extract<Purpose, { readonly kind: "vote" }>,
@@ -148,7 +150,7 @@ export function voted(
   else say(step, client, "TRANSITION");
 }
 
-/** The leader removes and carries out orders. */
+/** The leader claims each task by deleting it, then executes it. */
 export function takeOrders(step: Step, store: Store): void {
   if (!step.isLeader || !isMine(step, store.leader) || !step.isInformed) return;
   const { doubtful } = step.node;
@@ -168,10 +170,9 @@ export function takeOrders(step: Step, store: Store): void {
 }
 
 /**
- * Handles the result of removing an order. `isDone` is undefined when it is unknown, and then this tries
- * again. If the order is gone while this pgpool is the leader, its earlier try has removed it, or the
- * pgpool that wrote it was lost. Then it is carried out unless the backends have changed since it was
- * written.
+ * Retries if the result is unknown (`isDone` is undefined). If the task is gone while this pgpool
+ * is still leader, an earlier attempt deleted it or its author was lost. It is then executed,
+ * unless the backends have changed since it was written.
  */
 export function triedOrder(
   step: Step,
@@ -192,8 +193,8 @@ export function triedOrder(
 }
 
 /**
- * Nothing is done when the votes are too old, or the backend has been detached or attached since most pgpools
- * voted. If it is still down, they vote again.
+ * Skipped if the votes expired, or the backend was detached or attached since. If it is still down,
+ * the pgpools vote again.
  */
 function tookOrder(step: Step, order: Kept<OrderRecord>): void {
   const { name, nodes, flags, requestedBy, question, modified } = order;
@@ -208,7 +209,7 @@ function tookOrder(step: Step, order: Kept<OrderRecord>): void {
   step.act({ kind: "failover", name, nodes, flags: all, requestedBy });
 }
 
-/** After votes of others, a pgpool with a backend in quarantine votes on it again. */
+/** New peer votes trigger a revote on quarantined backends. */
 export function hearVotes(step: Step, store: Store): void {
   const isNew = store.votes.some(
     ({ modified, voters }) => modified > step.node.heardUpTo && voters.at(-1) !== step.self,
@@ -217,8 +218,8 @@ export function hearVotes(step: Step, store: Store): void {
 }
 
 /**
- * The leader removes expired votes, and commands that all pgpools have read. If it cannot reach the
- * primary, and gets no votes from the others, it has a problem of its own, and resigns.
+ * The leader deletes expired votes and commands that all pgpools have read. If it cannot reach the
+ * primary and gets no supporting votes, it is itself at fault and resigns.
  */
 export function tidy(step: Step, store: Store): void {
   const { node } = step;

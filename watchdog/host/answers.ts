@@ -1,4 +1,4 @@
-/** Converts answers of the state machine to replies on the watchdog's Unix socket. */
+/** Converts state machine responses to IPC replies. */
 
 import type { Answer } from "../election/node.ts";
 import { encodeBackendStatus, encodeFailoverResult } from "../protocol/bodies.ts";
@@ -13,9 +13,9 @@ import {
 } from "../protocol/ipc.ts";
 
 /**
- * Undefined when nothing is sent and the connection stays open: Pgpool-II 4.3.5 promises later messages
- * there, and never sends any. The status of the backends is passed on as it was received, without the NUL
- * at the end of other bodies.
+ * Undefined means send nothing and keep the connection open: Pgpool-II 4.3.5 accepts such
+ * subscriptions but never sends notifications. The backend status is forwarded as received, without
+ * the trailing NUL of other bodies.
  */
 export function replyOf(answer: Answer): IpcReply | undefined {
   switch (answer.kind) {
@@ -40,7 +40,7 @@ export function replyOf(answer: Answer): IpcReply | undefined {
     case "node_list":
       return okReply(nodeListBody(answer.list));
     case "follow_lock":
-      // Only this pgpool asks for the lock. On the socket this is APPLY_LOCK_ON_STANDBY.
+      // Only this pgpool requests the lock. The IPC equivalent is APPLY_LOCK_ON_STANDBY.
       return answer.granted ? okReply() : IN_TRANSITION;
   }
 }

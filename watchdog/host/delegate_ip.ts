@@ -1,6 +1,6 @@
 /**
- * The delegate IP (virtual address). Escalation brings it up on this host, and de-escalation takes it down.
- * Their commands run in the background, one after the other, and the last request decides the final state.
+ * Manages the delegate (virtual) IP. Escalation brings it up on this host and de-escalation takes
+ * it down. Commands run serially in the background, and the last request wins.
  */
 
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
@@ -28,15 +28,15 @@ export type EscalationSettings = Pick<
 > &
   Partial<Pick<Config, "wd_leader_lease" | "wd_store" | "wd_etcd_lease">>;
 
-/** The most words of a command in 4.x. */
+/** Pgpool-II 4.x's limit, including the program name. */
 const WORDS_MAX = 23;
 /** How long an escalation waits for the end of a de-escalation, and vice versa. */
 const TURN_LIMIT_MS = 5000;
 const PING_ROUNDS = 3;
-/** The pause between two announcements of the address. Neighbours ignore those in the second after a change. */
+/** Delay between gratuitous ARPs. Neighbors ignore them for a second after a change. */
 const ANNOUNCEMENT_MS = 1000;
 
-/** The program and arguments of a command. It is split at blanks, and runs without a shell. */
+/** Splits a command on spaces. It runs without a shell. */
 export function interfaceCommand(
   text: string,
   directory: string,
@@ -55,8 +55,8 @@ export function interfaceCommand(
 const SYSTEM_DIRECTORIES = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /**
- * Replaces the path of a system program by the one on this machine: `arping` is in /usr/bin in Debian, and
- * in /usr/sbin in Red Hat. It may follow `sudo`, so all words are examined.
+ * System paths vary: `arping` is in /usr/bin on Debian and /usr/sbin on Red Hat. Applied to all
+ * arguments, since the program may follow `sudo`.
  */
 function whereItIs(word: string, exists: (path: string) => boolean): string {
   const name = /^(?:\/usr)?\/s?bin\/([^/]+)$/.exec(word)?.[1];
@@ -83,7 +83,7 @@ export function checkInterfaceCommands(settings: EscalationSettings): void {
   }
 }
 
-/** Whether an interface of this host has the address. True also when there is no file descriptor to find out. */
+/** Whether a local interface has the address. Assumes so if file descriptors are exhausted. */
 export function hasAddress(address: string): boolean {
   return viewNetworkIfPossible([])?.addresses.includes(address) ?? true;
 }
@@ -106,7 +106,7 @@ export class DelegateIp {
   readonly #log: Log;
   readonly #turnLimitMs: number;
   #wanted: "up" | "down" = "down";
-  /** Is aborted when the address is not wanted any more. */
+  /** Aborted when the desired state becomes "down". */
   #wish = new AbortController();
   /** Whether the commands have brought the address up and not taken it down since. */
   #isUp = false;
@@ -170,7 +170,9 @@ export class DelegateIp {
     });
   }
 
-  /** Nobody waits for the end of an escalation that has only to announce and check the address. */
+  /**
+   * Aborts an escalation's remaining arping and ping, so that de-escalation need not wait for them.
+   */
   #want(wanted: "up" | "down"): void {
     this.#wanted = wanted;
     if (wanted === "down") this.#wish.abort();
@@ -190,7 +192,7 @@ export class DelegateIp {
     this.#postGuard();
   }
 
-  /** Leaves the address to another process of this host. */
+  /** Hands the address over to another process on this host. */
   leave(): void {
     this.#want("down");
     this.#isUp = false;
@@ -207,13 +209,13 @@ export class DelegateIp {
     await this.#job;
   }
 
-  /** For the end of the process, when asynchronous work is no longer possible. */
+  /** Synchronous, for process exit. */
   releaseNow(): void {
     if (!this.#isUp) return;
     this.#isUp = false;
     const { file, args } = this.#downCommand();
     const ended = spawnSync(file, args, { encoding: "utf8", timeout: TURN_LIMIT_MS });
-    // When the command cannot be started, as without file descriptors, the guard runs it after the exit.
+    // If the spawn fails, for example with EMFILE, the guard runs the command after exit.
     if (!ended.pid && this.#guard !== undefined) return;
     if (ended.status !== 0 && hasAddress(this.#settings().delegate_ip)) {
       const why = ended.error?.message ?? `${ended.stdout}${ended.stderr}`.trim();
@@ -312,16 +314,16 @@ export class DelegateIp {
   }
 
   /**
-   * A neighbour that has just heard from the last host of the address ignores the first announcement
-   * (locktime in arp(7)), and would go on writing to that host for seconds.
+   * A neighbor that just updated its ARP entry from the previous owner ignores the first
+   * announcement (locktime in arp(7)), and would keep sending there for seconds.
    */
   async #announceAgain(arping: Program): Promise<void> {
     const { signal } = this.#wish;
-    await delay(ANNOUNCEMENT_MS, undefined, { signal }).catch(() => {}); // it is not wanted any more
+    await delay(ANNOUNCEMENT_MS, undefined, { signal }).catch(() => {}); // aborted by de-escalation
     if (!signal.aborted) await runProgram(arping, signal);
   }
 
-  /** Undefined when the address answers, else the output of ping. */
+  /** Returns undefined on success, else ping's output. */
   async #silence(address: string, directory: string): Promise<string | undefined> {
     let why = "";
     for (let round = 0; round < PING_ROUNDS && this.#wanted === "up"; round++) {
@@ -370,8 +372,8 @@ export class DelegateIp {
   }
 
   /**
-   * Starts a shell that reads from a pipe of this process. If the pipe closes without a word, this process
-   * was killed, and the shell takes the address down.
+   * Starts a shell that reads a pipe from this process. EOF without input means this process was
+   * killed, and the shell takes the address down.
    */
   #postGuard(): void {
     if (this.#guard !== undefined) return;

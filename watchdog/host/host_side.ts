@@ -1,6 +1,6 @@
 /**
- * The part of a watchdog that concerns its own host, with or without etcd: the delegate IP, requests of
- * local programs, and calls to this pgpool.
+ * The host-local part of the watchdog, with or without etcd: the delegate IP, IPC requests and
+ * callbacks into this pgpool.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -15,7 +15,7 @@ import { IpcServer } from "./ipc_server.ts";
 /** The functions of this pgpool that the watchdog calls. They must not throw. */
 export interface LocalPgpool {
   notify(notice: Notice): void;
-  /** Carries out a failover on which the cluster has decided. */
+  /** Executes a failover that the cluster approved. */
   failover(decided: Extract<HostEffect, { readonly kind: "failover" }>): void;
   stopPgpool(mode: "smart" | "fast" | "immediate"): void;
   reload(): void;
@@ -25,7 +25,7 @@ export interface LocalPgpool {
   clientCount(): number;
   /** This node has become the leader with a quorum. */
   escalated(): void;
-  /** This node cannot be a member of the cluster any more, so pgpool must end. */
+  /** This node can no longer be a cluster member, so pgpool must exit. */
   giveUp(why: string): void;
 }
 
@@ -34,20 +34,20 @@ export type HostSideOptions = {
   readonly ipcPath: string;
   readonly pgpool: LocalPgpool;
   readonly log: Log;
-  /** The key for local programs that this process starts. It is not 0. */
+  /** Nonzero IPC key for programs that this process starts. */
   readonly sharedKey: number;
   readonly authKey: () => string;
 };
 
 type Asking = {
-  /** Passes a request on. `act` gets the answer with the number `client`. */
+  /** Forwards a request. The response reaches `applyEffect`, tagged with `client`. */
   readonly ask: (client: number, command: IpcCommand) => void;
   readonly clientGone: (client: number) => void;
-  /** Passes the number of clients on. */
+  /** Reports the client count. */
   readonly countClients: (count: number) => void;
 };
 
-/** The watchdog cluster for its members, with or without etcd. */
+/** The common interface of the native and etcd-backed watchdogs. */
 export interface ClusterService {
   /** Resolves when this node takes part in the cluster. Rejects with the system's error. */
   start(): Promise<void>;
@@ -57,32 +57,34 @@ export interface ClusterService {
   /** When this node became the leader; undefined when it is not. */
   readonly leaderSince: number | undefined;
   readonly view: ClusterView;
-  /** Sends a request as a local program does, and resolves to the answer. */
+  /** Sends a request as an IPC client would. */
   ask(command: IpcCommand): Promise<Answer>;
-  /** Takes or releases the lock for follow_primary_command. Resolves to whether it was free. */
+  /** Acquires or releases the follow_primary_command lock. Resolves to whether it was granted. */
   followLock(wanted: boolean): Promise<boolean>;
   showBackends(view: BackendView): void;
-  /** Leaves the cluster, and gives up the delegate IP. */
+  /** Leaves the cluster and releases the delegate IP. */
   stop(): Promise<void>;
-  /** Passes the leader's status on until `signal` is aborted, also after `stop`. Resolves then, and never rejects. */
+  /**
+   * Forwards the leader's status, even after `stop`. Resolves when `signal` aborts. Never rejects.
+   */
   observe(adopt: Adopt, signal: AbortSignal): Promise<void>;
 
-  /** Why another process cannot go on as this node now; undefined when it can. */
+  /** Why a handover is not possible now; undefined if it is. */
   readonly reasonToStay: string | undefined;
-  /** Another process goes on as this node, which hears nothing any more. */
+  /** Stops handling events and returns the state for the new process. */
   handOver(): MovedPlace;
   /**
-   * Goes on as the node that another process has handed over. Resolves when it takes part; rejects with the
-   * system's error, or ConfigError when the configuration is that of another node.
+   * Resumes a node handed over by another process, and resolves once it is active. Rejects with a
+   * system error, or ConfigError if the node's identity changed.
    */
   goOn(moved: MovedPlace): Promise<void>;
-  /** The other process did not come to serve. Rejects with the system's error. */
+  /** Resumes here after the new process failed to start. Rejects with a system error. */
   takeBack(): Promise<void>;
-  /** Leaves the node, and the delegate IP, to the process that it came from: `tell` has that take it back. */
+  /** Returns the node and the delegate IP to the old process. `notify` signals it to resume. */
   giveBack(tell: () => void): Promise<void>;
 }
 
-/** A node that is handed over, as its own kind of cluster knows it. */
+/** Handover state of either watchdog implementation. */
 export type MovedPlace = Moved<{ readonly backends: BackendView }>;
 
 export type ClusterView = {
@@ -92,7 +94,7 @@ export type ClusterView = {
   readonly quarantined: readonly number[];
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
-  /** The name of a node that may have let clients in during this pgpool's recovery of a backend. */
+  /** A node that may have admitted clients during the local online recovery. */
   readonly recoveryDoubt: string | undefined;
   /** After this leader has detached the primary: the names of the nodes that may still use it. */
   readonly uninformed: readonly string[];
@@ -133,7 +135,7 @@ export class HostSide {
 
   readonly releaseNow = (): void => this.delegateIp.releaseNow();
 
-  // ---------------------------------------------------------------- questions
+  // ---------------------------------------------------------------- requests
 
   newClient(answer: (answer: Answer) => void): number {
     const client = ++this.#clients;
@@ -141,7 +143,7 @@ export class HostSide {
     return client;
   }
 
-  /** Sends a request as a local program does, and resolves to the answer. */
+  /** Sends a request as an IPC client would. */
   async ask(command: IpcCommand): Promise<Answer> {
     const { promise, resolve } = Promise.withResolvers<Answer>();
     this.#ask(command, resolve);

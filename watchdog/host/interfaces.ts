@@ -11,7 +11,7 @@ export type NetworkView = {
    * False when all monitored links are down, or when the host has no IPv4 address except the loopback's.
    */
   readonly up: boolean;
-  /** A text about all interfaces, which differs after a change. */
+  /** A fingerprint of all interfaces, for change detection. */
   readonly signature: string;
   readonly addresses: readonly string[];
 };
@@ -35,7 +35,7 @@ export function viewNetwork(names: readonly string[]): NetworkView {
   };
 }
 
-/** Undefined while this process has no file descriptor left to ask the kernel. */
+/** Returns undefined if file descriptors are exhausted. */
 export function viewNetworkIfPossible(names: readonly string[]): NetworkView | undefined {
   try {
     return viewNetwork(names);

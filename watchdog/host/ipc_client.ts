@@ -1,26 +1,20 @@
-/**
- * The client's side of the watchdog's Unix socket: one command, one answer, and the connection is
- * over.
- */
+/** Client for the watchdog's Unix socket: one command and one response per connection. */
 
 import { connect } from "node:net";
 import { clampDelay } from "../../core/base/timer.ts";
 import { type IpcFrame, ipcCutter, ipcFrameOf } from "../protocol/ipc.ts";
 
-/** The time limit for a reply in milliseconds, as in Pgpool-II's programs. */
+/** Same as in Pgpool-II's tools. */
 const IPC_TIMEOUT_MS = 8000;
 
 export type IpcAnswer =
   | { readonly kind: "frame"; readonly frame: IpcFrame }
-  /** The connection was closed without a reply, which is the answer to a report of a node's status. */
+  /** Closed without a response, which is normal for a node status report. */
   | { readonly kind: "silence" }
   /** No watchdog listens, or the reply is invalid. */
   | { readonly kind: "unreachable"; readonly reason: string };
 
-/**
- * Sends the command in one write, because the watchdog of Pgpool-II stops while it waits for the rest of
- * one.
- */
+/** Sends the command in one write, because Pgpool-II's watchdog blocks on a partial command. */
 export function askOverIpc(
   path: string,
   request: Uint8Array,

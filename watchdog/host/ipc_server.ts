@@ -1,6 +1,6 @@
 /**
- * The server of the watchdog's Unix socket, for local programs. Each connection has one command. A program
- * that sends only a part of one does not delay the others.
+ * Server for the watchdog's Unix socket, with one command per connection. A partial command does
+ * not block other clients.
  */
 
 import { chmodSync, rmSync } from "node:fs";
@@ -21,14 +21,14 @@ export type IpcServerOptions = {
   readonly path: string;
   readonly keys: () => IpcKeys;
   /**
-   * Passes a command on. `answer` is called at most once. Call the returned function when the program has
-   * disconnected.
+   * Forwards a command. The callback is called at most once. Call the returned function when the
+   * client disconnects.
    */
   readonly ask: (command: IpcCommand, answer: (answer: Answer) => void) => () => void;
 };
 
 const COMMAND_LIMIT_MS = 10_000;
-/** The most connections, including those that wait for messages which are never sent. */
+/** Includes subscribers waiting for notifications, which are never sent. */
 const CONNECTIONS_MAX = 128;
 
 export class IpcServer {
@@ -50,8 +50,7 @@ export class IpcServer {
       server.once("error", reject);
       server.once("listening", resolve);
     });
-    // Only the owner may connect. The mode must be right from the beginning, as the file is made before
-    // `listen` returns.
+    // Only the owner may connect. Set the umask, since the file is created before `listen` returns.
     const umask = process.umask(0o077);
     server.listen({ path, backlog: 32 });
     process.umask(umask);
@@ -114,7 +113,7 @@ export class IpcServer {
   }
 }
 
-/** How long the program may take to read the reply and to close the connection. */
+/** How long the client has to read the response and close. */
 const LINGER_MS = 5000;
 
 function reply(socket: Socket, answer: IpcReply): void {

@@ -10,20 +10,17 @@ export type Outcome = {
   readonly code: number;
   /** Its output on stdout and stderr, up to a limit. */
   readonly output: string;
-  /** Why it failed: its output, or how it ended when there was none. */
+  /** Failure reason: the output, or the exit status if there was none. */
   readonly why: string;
   readonly wasStarted: boolean;
 };
 
 const TIME_LIMIT_MS = 30_000;
 const OUTPUT_MAX = 8192;
-/**
- * How long to wait for more output after the program has ended. A program that it has started may keep the
- * pipes open.
- */
+/** How long to wait for output after exit, since a child process may keep the pipes open. */
 const LAST_WORDS_MS = 300;
 
-/** Runs it to its end, or until it has taken too long or `signal` aborts. Never rejects. */
+/** Runs a program until exit, timeout or abort. Never rejects. */
 export function runProgram({ file, args }: Program, signal?: AbortSignal): Promise<Outcome> {
   return new Promise((resolve) => {
     const child = spawn(file, args, { stdio: ["ignore", "pipe", "pipe"], signal });

@@ -1,4 +1,4 @@
-/** Sends and receives the heartbeats of the life check. */
+/** Sends and receives lifecheck heartbeats. */
 
 import { createSocket, type Socket } from "node:dgram";
 import { isIPv4 } from "node:net";
@@ -18,12 +18,9 @@ export type HeartbeatOptions = {
   readonly everyMs: number;
   readonly key: () => string;
   readonly hear: (beat: Heartbeat, address: string) => void;
-  /**
-   * Milliseconds since the epoch, by a clock that never goes back, because heartbeats with an earlier time
-   * are ignored.
-   */
+  /** Milliseconds since the epoch. Must be monotonic, because receivers ignore older timestamps. */
   readonly now: () => number;
-  /** The addresses of a host name, or its last ones while the name server does not answer. */
+  /** Resolves a host name, falling back to cached addresses while DNS is unavailable. */
   readonly resolve: (host: string) => Promise<readonly string[]>;
   readonly complain: (message: string, detail: string) => void;
 };
@@ -38,7 +35,7 @@ export class Heartbeats {
     this.#options = options;
   }
 
-  /** Rejects with the system's error when the port cannot be had. */
+  /** Rejects with a system error if the port cannot be bound. */
   async start(): Promise<void> {
     const { places, targets, everyMs } = this.#options;
     for (const host of places.hosts) await this.#receive(host, places.port);
@@ -104,7 +101,7 @@ export class Heartbeats {
       else this.#complainOnce(to, error.message);
     };
     try {
-      // The socket for a host name is one of IPv4.
+      // Host names use an IPv4 socket.
       const address = (await resolve(host)).find(isIPv4) ?? host;
       if (!this.#sockets.includes(socket)) return;
       const beat: Heartbeat = { ...from, ...timeOf(now()) };
@@ -114,7 +111,7 @@ export class Heartbeats {
     }
   }
 
-  /** A missing network fails each heartbeat, but is logged only once until it is back. */
+  /** A network outage fails every heartbeat, so log once until it recovers. */
   #complainOnce(what: string, reason: string): void {
     if (this.#complaints.has(what)) return;
     this.#complaints.add(what);

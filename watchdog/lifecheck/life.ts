@@ -1,6 +1,6 @@
 /**
- * Runs the life check: every wd_interval it uses lifecheck.ts to decide which other nodes are alive, and
- * reports changes to the watchdog.
+ * Runs the lifecheck (lifecheck.ts) every wd_interval and reports changes in peer liveness to the
+ * watchdog.
  */
 
 import type { Log } from "../../core/base/ports.ts";
@@ -25,30 +25,32 @@ export type LifeOptions = {
   readonly lifePoints: number;
   /** The other nodes. */
   readonly nodes: readonly LifecheckNode[];
-  /** Whether that pgpool answers wd_lifecheck_query. Never rejects. */
+  /** Whether the peer responds to wd_lifecheck_query. Never rejects. */
   readonly query: (node: LifecheckNode) => Promise<boolean>;
   readonly trustedServers: readonly string[];
   /** Resolves to undefined when the server can be reached, else to the reason. Never rejects. */
   readonly reach: (server: string) => Promise<string | undefined>;
   readonly inRecovery: () => boolean;
-  /** Whether the failover of the primary is under way, during which log-ins wait at all pgpools. */
+  /** Whether a primary failover is in progress, which blocks logins on all pgpools. */
   readonly isFailingOver: () => boolean;
-  /** Whether heartbeats have a hash with wd_authkey. */
+  /** Whether heartbeats are signed with wd_authkey. */
   readonly isSigned: () => boolean;
   /** Whether the node is known to be the leader or a standby. Only then does it send heartbeats. */
   readonly isPlaced: (id: number) => boolean;
   readonly report: (report: LifeReport) => void;
-  /** Called when all nodes have sent a heartbeat or answered a query. Then the check begins. */
+  /**
+   * Called once all nodes have sent a heartbeat or responded to a query, which starts the check.
+   */
   readonly started: () => void;
   /** Called when this host has lost its network. */
   readonly cutOff: () => void;
-  /** Milliseconds of a clock that no one sets. */
+  /** Monotonic time in milliseconds. */
   readonly now: () => number;
   readonly log: Log;
 };
 
 /**
- * If a round is later than this, this process was suspended, and the round says nothing about other nodes.
+ * A round delayed by more than this means the process was suspended, so its results are unreliable.
  */
 const LATE_MS = 1000;
 

@@ -1,6 +1,5 @@
 /**
- * Decides whether other pgpools are alive, by their heartbeats or by queries to them. life.ts receives
- * heartbeats, runs queries, and waits for wd_interval.
+ * Decides peer liveness from heartbeats or queries. lifecheck_runner.ts handles I/O and scheduling.
  */
 
 import { type Heartbeat, isNewer } from "../protocol/heartbeat.ts";
@@ -33,10 +32,9 @@ export const unheard = (nodes: readonly LifecheckNode[]): readonly HeardNode[] =
   nodes.map((node) => ({ ...node, last: undefined, heardAt: undefined, dead: false }));
 
 /**
- * Handles a valid heartbeat. It belongs to the node with the port in it, and with the host in it or the
- * host from which it came. A signed heartbeat is ignored when it is repeated or older than the last one.
- * Without wd_authkey the time in it does not matter: a forged one with a time in the future would make all
- * later ones look old.
+ * Matches a valid heartbeat to a node by port, and by host name or source address. Replayed or
+ * older signed heartbeats are ignored. Without wd_authkey the timestamp is not checked, since a
+ * forged future one would make all later heartbeats look stale.
  */
 export const hear = (
   nodes: readonly HeardNode[],
@@ -58,8 +56,8 @@ export const allHeard = (nodes: readonly HeardNode[]): boolean =>
   nodes.every(({ heardAt }) => heardAt !== undefined);
 
 /**
- * Resets a node that has not joined the cluster yet, and so sends no heartbeats. After it has joined, its
- * silence counts from that moment, and the clock of its host may have been set back.
+ * Resets nodes that have not joined and so send no heartbeats. Their timeout starts when they join,
+ * and their clock may have been set back.
  */
 export const excuse = (
   nodes: readonly HeardNode[],

@@ -25,7 +25,7 @@ import {
 } from "../protocol/wire.ts";
 import { type Caller, type Refusal, UnverifiedPeers } from "./unverified_peers.ts";
 
-/** PEM texts. With them all connections use TLS, and both ends show a certificate. */
+/** PEM contents. If set, all connections use mutual TLS. */
 export type WatchdogTls = { readonly cert: string; readonly key: string; readonly ca: string };
 
 export type LinksOptions = {
@@ -34,7 +34,7 @@ export type LinksOptions = {
   readonly port: number;
   readonly remotes: readonly NodeSettings[];
   readonly tls: WatchdogTls | undefined;
-  /** Receives the events. It can be called at any time, also while an effect is carried out. */
+  /** May be called at any time, including from within an effect. */
   readonly happen: (event: WatchdogEvent) => void;
   /** Takes over the connection of an observer, or closes it. */
   readonly observedBy: (socket: Socket, info: NodeInfo, address: string) => void;
@@ -46,7 +46,7 @@ export type LinksOptions = {
   readonly complain: (message: string, detail: string) => void;
 };
 
-/** The effects that this module carries out. */
+/** The effects that this module executes. */
 export type LinkEffect = Extract<
   WatchdogEffect,
   {
@@ -56,16 +56,16 @@ export type LinkEffect = Extract<
 
 const DIAL_LIMIT_MS = 10_000;
 /**
- * The pause before a connection is opened. A process that was killed closes its connections some milliseconds
- * before it stops listening, and whoever calls at once does not hear that it is gone.
+ * A killed process closes its connections a few milliseconds before its listener, so an immediate
+ * reconnect would not be refused.
  */
 export const BEFORE_DIAL_MS = 50;
-/** The time limit for the first message of a connection. Pgpool-II has none. */
+/** Timeout for a connection's first message. Pgpool-II has none. */
 const STRANGER_LIMIT_MS = 10_000;
-/** The largest first message. A NodeInfo has some 600 bytes and its names. */
+/** Size limit for the first message. A NodeInfo is about 600 bytes plus names. */
 const STRANGER_BODY_MAX = 16 * 1024;
 const STRANGERS_MAX = 64;
-/** A node counts as lost when it does not read and more bytes than this are waiting for it. */
+/** A peer is considered lost if its send buffer exceeds this many bytes. */
 export const UNSENT_MAX = 1024 * 1024;
 const LINGER_MS = 2000;
 
@@ -75,7 +75,7 @@ type Link = {
   node: number | undefined;
   readonly number: number;
   readonly address: string;
-  /** This side has closed the connection, so there is no event about its end. */
+  /** Closed locally, so no close event is emitted. */
   isOver: boolean;
 };
 
@@ -91,7 +91,7 @@ export class Links {
   #server: Server | undefined;
   #count = 0;
 
-  /** By node: the connection will be opened soon. */
+  /** Pending connect timers by node. */
   readonly #dialling = new Map<number, ReturnType<typeof setTimeout>>();
 
   constructor(options: LinksOptions) {
@@ -194,7 +194,7 @@ export class Links {
     await Promise.all(closed);
   }
 
-  // ---------------------------------------------------------------- who dials, and who is dialled
+  // ---------------------------------------------------------------- connecting and accepting
 
   #dialSoon(node: number): void {
     const remote = this.#options.remotes.find(({ id }) => id === node);
@@ -251,7 +251,7 @@ export class Links {
   #welcome(socket: Socket): void {
     const link = this.#newLink(socket, plainAddress(socket.remoteAddress ?? ""), undefined);
     const { number } = link;
-    // The oldest connection without a message gives way.
+    // Evict the oldest unidentified connection.
     for (const older of this.#strangers.values()) {
       if (this.#strangers.size < STRANGERS_MAX) break;
       this.#strangers.delete(older.number);
@@ -317,12 +317,12 @@ export class Links {
       link.socket.destroy();
       return;
     }
-    // The certificate has proved which node it is.
+    // The certificate has authenticated the node.
     if (link.socket instanceof TLSSocket) this.#admit(link, [{ id, message }]);
     else this.#unverified.hear(link, { id, message });
   }
 
-  /** The state machine decides by the first packet. The others have arrived since. */
+  /** The state machine decides on the first packet. The rest were buffered during verification. */
   #admit({ number, address }: Caller, [first, ...others]: readonly Packet[]): void {
     const { happen } = this.#options;
     const link = this.#strangers.get(number);
@@ -417,7 +417,7 @@ export function connectTo(remote: NodeSettings, tls: WatchdogTls | undefined): S
   return connectTls({ ...place, ...tls, minVersion: "TLSv1.2", servername: nameOf(remote) });
 }
 
-/** For the connection of an observer, which ends with a message above the limit. */
+/** Reads an observer connection, closing it on an oversized message. */
 export function readPackets(socket: Socket, hear: (packet: Packet) => void): void {
   const cutter = packetCutter();
   socket.on("data", (chunk: Buffer) => {

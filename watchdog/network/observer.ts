@@ -1,6 +1,6 @@
 /**
- * The connections of an observer (observation.ts). It has one with each other node, so that it is connected with the next
- * leader before that is elected. observers.ts is their other end.
+ * The client side of an observer (observation.ts). Connects to every peer, so it is already
+ * connected to the next leader. observers.ts is the server side.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -21,9 +21,12 @@ export type ObserverOptions = {
 };
 
 const ASK_MS = 1000;
-/** The first pause is short, since the leader may have moved to another process. */
+/** The initial backoff is short, since the leader may just have been upgraded. */
 const REDIAL_MS = 25;
-/** The longest pause, by how far a connection has come. Pgpool-II and earlier releases hang up, and may log that. */
+/**
+ * Maximum backoff by the phase reached. Pgpool-II and earlier releases disconnect, and may log each
+ * attempt.
+ */
 const REDIAL_MS_MAX = { dialling: 1000, introduced: 5000, admitted: REDIAL_MS } as const;
 type Phase = keyof typeof REDIAL_MS_MAX;
 
@@ -42,7 +45,7 @@ export async function observeNodes(options: ObserverOptions): Promise<void> {
   await Promise.all(remotes.map(observe));
 }
 
-/** Resolves at the end of the connection. */
+/** Resolves when the connection closes. */
 async function converse(
   { tls, info, adopt, now, signal }: ObserverOptions,
   remote: NodeSettings,

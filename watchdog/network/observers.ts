@@ -1,7 +1,7 @@
 /**
- * The observers (observation.ts) that are connected with this node. Each REQUEST INFO is answered with a beacon. The leader
- * adds its status of the backends, and sends both after each change too. An observer answers ACCEPT when it has taken that
- * status over.
+ * Serves the observers (observation.ts) connected to this node. Each REQUEST INFO gets a beacon.
+ * The leader adds its backend status, and also pushes both on every change. An observer sends
+ * ACCEPT once it has applied the status.
  */
 
 import type { Socket } from "node:net";
@@ -18,19 +18,19 @@ export type Report = {
 type Observer = {
   readonly socket: Socket;
   readonly name: string;
-  /** The id of the last status that it has taken over. */
+  /** The id of the last status it applied. */
   confirmed: number;
   heardAt: number;
 };
 
-/** An observer asks each second. */
+/** Observers poll every second. */
 const GONE_MS = 10_000;
 
 export class Observers {
   readonly #report: () => Report;
   readonly #now: () => number;
   readonly #byNode = new Map<number, Observer>();
-  /** The last status as a text, and the id of the messages with it. */
+  /** The last status, serialized, and its message id. */
   #told: { readonly text: string | undefined; readonly id: number } = { text: undefined, id: 0 };
 
   constructor(report: () => Report, now: () => number) {
@@ -38,7 +38,7 @@ export class Observers {
     this.#now = now;
   }
 
-  /** The names of those that have not confirmed the present status. */
+  /** Names of the observers that have not confirmed the current status. */
   get uninformed(): readonly string[] {
     const behind = [...this.#byNode.values()].filter(({ confirmed }) => confirmed < this.#told.id);
     return behind.map(({ name }) => name);
@@ -60,7 +60,7 @@ export class Observers {
     if (!this.tellChange()) this.#tell(observer);
   }
 
-  /** Tells all of a new status, or that this node leads no more. Returns whether there was such a change. */
+  /** Broadcasts a new status or the loss of leadership. Returns whether anything changed. */
   tellChange(): boolean {
     if (this.#byNode.size === 0) return false;
     const text = JSON.stringify(this.#report().status);

@@ -1,17 +1,17 @@
 /**
- * Checks the identity of nodes that connect without a certificate. Anybody could send a node's name and
- * ports, or replay a recorded hash. So the connection must come from an address of the node's host. If it
- * comes from another address, as with NAT, pgpool sends a question to the node's own host and port. The
- * real node answers on the connection that it has made itself.
+ * Verifies peers that connect without a certificate. A node's name and ports can be spoofed and its
+ * hash replayed, so the connection must come from an address of the node's host. Otherwise, as with
+ * NAT, pgpool sends a challenge to the configured host and port. The real node responds on the
+ * connection that it opened.
  */
 
 import { randomInt } from "node:crypto";
 import type { NodeSettings } from "../election/node.ts";
 import { claimOf, type Packet } from "../protocol/wire.ts";
 
-/** The most messages of a node before it is accepted. It does not know that it has to wait. */
+/** Messages buffered during verification, since the peer does not know to wait. */
 const PACKETS_MAX = 32;
-/** A single number could be guessed in days of attempts. */
+/** A single id could be brute-forced within days. */
 const QUESTIONS = 2;
 const ID_MAX = 2 ** 31;
 
@@ -28,7 +28,7 @@ export type UnverifiedPeersOptions = {
   readonly sendAway: (caller: Caller, refusal: Refusal) => void;
   /** Sends REQUEST INFO with these ids on the outgoing connection to the node. */
   readonly question: (node: number, ids: readonly number[]) => void;
-  /** The connection must be checked: connect to the node, and answer its questions with these ids. */
+  /** Connects to the node and responds to its challenges with these ids. */
   readonly doubt: (node: number, ids: readonly number[]) => void;
 };
 
@@ -36,16 +36,18 @@ type Waiting = {
   readonly caller: Caller;
   readonly remote: NodeSettings;
   readonly packets: Packet[];
-  /** The ids of questions without an answer; undefined while the addresses of the host are looked up. */
+  /** Pending challenge ids; undefined during the DNS lookup. */
   questions: Set<number> | undefined;
 };
 
 export class UnverifiedPeers {
   readonly #options: UnverifiedPeersOptions;
   readonly #waiting = new Map<number, Waiting>();
-  /** The addresses to which the outgoing connections have led. */
   readonly #places = new Map<number, string>();
-  /** The addresses from which nodes have answered the questions. As observers they listen no more, and could not. */
+  /**
+   * Addresses that passed a challenge. Cached because an observer no longer listens and cannot be
+   * challenged.
+   */
   readonly #origins = new Map<number, string>();
 
   constructor(options: UnverifiedPeersOptions) {
@@ -88,7 +90,7 @@ export class UnverifiedPeers {
   }
 
   /**
-   * The time limit of the connection is reached. Returns the reason for the refusal if it claims to be a
+   * Called on handshake timeout. Returns the rejection reason if the connection claimed to be a
    * node.
    */
   giveUp(number: number): Refusal | undefined {
@@ -118,7 +120,9 @@ export class UnverifiedPeers {
     this.#ask(waiting, waiting.questions);
   }
 
-  /** Asks the node. It may be checking this node too, and wait for an answer on the outgoing connection. */
+  /**
+   * The peer may be verifying this node too, and waiting for a response on the outgoing connection.
+   */
   #ask({ remote, packets }: Waiting, questions: ReadonlySet<number>): void {
     const asked = packets.filter(({ message }) => message.kind === "request_info");
     this.#options.doubt(

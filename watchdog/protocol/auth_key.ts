@@ -27,7 +27,7 @@ export function authSum(key: string, claim: string, form: AuthForm = "hmac"): st
 
 const md5 = (bytes: Uint8Array): string => createHash("md5").update(bytes).digest("hex");
 
-/** Whether the hash is right. The time of the comparison does not reveal the first difference. */
+/** Compares in constant time. */
 export function isAuthSum(
   sum: string | undefined,
   key: string,

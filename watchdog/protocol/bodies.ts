@@ -7,7 +7,7 @@
 import { type Fields, readJson, writeJson } from "./json.ts";
 import { type QuorumStatus, type StateName, stateNumber, stateOf } from "./states.ts";
 
-/** Backends and watchdog nodes alike. */
+/** Applies to both backends and watchdog nodes. */
 const NODES_MAX = 128;
 
 /** The description that a node sends of itself. Times are in seconds. */
@@ -28,7 +28,7 @@ export type NodeInfo = {
   readonly escalated: boolean;
   /** Undefined from nodes before 4.8, which ignore it. */
   readonly lifecheckStarted: boolean | undefined;
-  /** The hash of auth_key.ts. */
+  /** See auth_key.ts. */
   readonly authKey: string | undefined;
 };
 
@@ -63,7 +63,7 @@ export const encodeNodeInfo = (info: NodeInfo): Uint8Array =>
 export const decodeNodeInfo = (bytes: Uint8Array): NodeInfo | undefined =>
   sound(readJson(bytes, readNodeInfo));
 
-/** Fields with numbers that must have a known meaning. Otherwise the whole message is invalid. */
+/** Numeric enum fields. An unknown value invalidates the message. */
 type Sound = { readonly state: StateName; readonly quorumStatus: QuorumStatus };
 type Unsound = { readonly [K in keyof Sound]: Sound[K] | undefined };
 
@@ -147,8 +147,8 @@ export const decodeBeacon = (bytes: Uint8Array): Beacon | undefined =>
   );
 
 /**
- * The credentials with which a program has called its own watchdog. Pgpool-II sends them on to other nodes
- * by mistake, with wd_authkey in clear text. No node reads them there, and pgpool sends a zero.
+ * An IPC client's credentials. Pgpool-II leaks them to peers, including wd_authkey in clear text.
+ * No peer reads them, so pgpool sends zero.
  */
 export type LocalSecrets = {
   readonly sharedKey: number | undefined;
@@ -179,7 +179,7 @@ export const REQUEST_FLAGS = {
   switchover: 1,
   /** The watchdog cluster has decided already. */
   watchdog: 2,
-  /** An operator has given the order: neither quorum nor consensus is needed. */
+  /** An admin command, which needs neither quorum nor consensus. */
   confirmed: 4,
   /** The status of a quarantined backend. */
   update: 8,
@@ -253,7 +253,7 @@ export const decodeFailoverResult = (bytes: Uint8Array): FailoverResult | undefi
   return number === undefined ? undefined : FAILOVER_RESULTS[number];
 };
 
-/** Some texts are sent with their terminating NUL, which the length includes. */
+/** Some bodies include a terminating NUL in their length. */
 export function endingInNul(bytes: Uint8Array): Uint8Array {
   const ended = new Uint8Array(bytes.length + 1);
   ended.set(bytes);
@@ -276,7 +276,7 @@ export const isBackendStatusRequest = ({ type }: DataRequest): boolean =>
 export type BackendStatus = {
   /** By node id: 0 unused, 1 waiting or in quarantine, 2 up, 3 down. */
   readonly statuses: readonly number[];
-  /** -1 none, -2 not looked for yet. */
+  /** -1 if none, -2 if not yet searched for. */
   readonly primary: number;
   readonly nodeName: string;
   /** Set during the failover of the primary. Pgpool-II and earlier releases neither send nor read it. */

@@ -62,7 +62,7 @@ export function decodeHeartbeat(bytes: Uint8Array, key: string): Heartbeat | und
   return isAuthSum(sum, key, claim) ? beat : undefined;
 }
 
-/** Whether `beat` was sent after `last`; an equal time is a repetition. */
+/** Whether `beat` was sent after `last`. An equal timestamp is a replay. */
 export const isNewer = (beat: Heartbeat, last: Heartbeat): boolean =>
   beat.seconds > last.seconds ||
   (beat.seconds === last.seconds && beat.microseconds > last.microseconds);

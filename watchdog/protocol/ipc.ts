@@ -1,7 +1,6 @@
 /**
- * The protocol on the watchdog's Unix socket, for programs of the same host: a letter, a length, and JSON.
- * Each connection has one command. Life checks, wd_cli and the pcp_* programs of Pgpool-II and of pgpool
- * use it.
+ * The IPC protocol on the watchdog's Unix socket: a type byte, a length and JSON, with one command
+ * per connection. Used by lifechecks, wd_cli and the pcp_* tools of both Pgpool-II and pgpool.
  */
 
 import { StreamCutter } from "../../core/wire/cutter.ts";
@@ -85,7 +84,7 @@ export type IpcRefusal = { readonly kind: "refused"; readonly reply: IpcReply };
 
 export type IpcReply =
   | { readonly kind: "ok" | "bad" | "in_transition" | "timeout"; readonly body: Uint8Array }
-  /** The connection is closed without a reply. This is the answer to a report of a node's status. */
+  /** Close without a response, as for a node status report. */
   | { readonly kind: "silence" };
 
 const REPLY_LETTERS = { ok: "7", bad: "6", in_transition: "5", timeout: "8" } as const;
@@ -114,9 +113,9 @@ export const messageOf = (body: Uint8Array): string | undefined =>
 export type IpcKeys = { readonly sharedKey: number; readonly authKey: string };
 
 /**
- * The key that each command needs: one of the two when wd_authkey is set, or always the shared one. In
- * Pgpool-II 4.3.5 the command `i` needs none, which is a defect. Here it needs the shared key, which the
- * only program that sends it has.
+ * The key each command requires: either key when wd_authkey is set, or always the shared key.
+ * Pgpool-II 4.3.5 requires none for `i`, which is a bug. We require the shared key, which its only
+ * sender has.
  */
 const NEEDS: { readonly [letter: string]: "either" | "shared" } = {
   "0": "either",
@@ -220,7 +219,7 @@ export type ListedNode = {
   readonly wdPort: number;
   readonly pgpoolPort: number;
   readonly priority: number;
-  /** Programs of 4.8 need it. Undefined in lists of older releases. */
+  /** Required by Pgpool-II 4.8 tools. Undefined from older releases. */
   readonly lifecheckStarted: boolean | undefined;
 };
 
@@ -287,7 +286,7 @@ const NOBODY = {
   LifecheckStarted: 0,
 };
 
-/** The body of a request by pgpool's own programs. `keys` has the keys that they know. */
+/** Encodes a request from pgpool's command-line tools, including `authKey` if set. */
 export function encodeIpcRequest(
   letter: "2" | "3" | "v",
   fields: { readonly [name: string]: number | string },

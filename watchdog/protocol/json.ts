@@ -1,8 +1,7 @@
 /**
- * Reads and writes JSON as Pgpool-II's watchdog does: names are case-insensitive, the first of equal names
- * counts, and integers, floats and texts are not converted. The input may come from anybody, so its size
- * and depth are limited, and memory is allocated only for received bytes. Any mistake makes the result
- * `undefined`.
+ * Reads and writes JSON as Pgpool-II's watchdog does: keys are case-insensitive, the first
+ * duplicate wins, and types are not coerced. Input is untrusted, so size and depth are limited and
+ * memory is allocated only for received bytes. Any error yields `undefined`.
  */
 
 import { decodeText, encodeText } from "../../core/wire/text.ts";
@@ -12,15 +11,15 @@ export type JsonValue = null | boolean | number | string | readonly JsonValue[] 
 /** Names in lower case. */
 export type JsonObject = ReadonlyMap<string, JsonValue>;
 
-/** The deepest nesting. Messages have three levels. */
+/** Real messages nest three levels deep. */
 const DEPTH_MAX = 8;
 
-/** The text is invalid. Only the decoders of this folder throw and catch this. */
+/** Internal to the decoders in this folder. */
 class MalformedJson extends Error {}
 
 /**
- * The object in `bytes`, after which there may be NULs. Undefined for anything else, and for an empty
- * object, which no message has.
+ * Parses an object, allowing trailing NULs. Returns undefined for anything else, including an empty
+ * object, which no message uses.
  */
 export function parseJsonObject(bytes: Uint8Array): JsonObject | undefined {
   let end = bytes.length;
@@ -41,7 +40,7 @@ function refusing<T>(act: () => T): T | undefined {
   try {
     return act();
   } catch (error) {
-    // Other errors are mistakes in the program, and must not be hidden.
+    // Other errors are bugs and must propagate.
     if (error instanceof MalformedJson) return undefined;
     throw error;
   }
@@ -257,7 +256,7 @@ export type JsonField =
   | readonly number[]
   | readonly JsonFields[];
 
-/** Writes exactly the bytes of Pgpool-II: the only blank is between a colon and a list. */
+/** Matches Pgpool-II byte for byte: the only space is between a colon and an array. */
 export const writeJson = (fields: JsonFields): Uint8Array => encodeText(objectText(fields));
 
 function objectText(fields: JsonFields): string {

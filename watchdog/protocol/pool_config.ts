@@ -155,7 +155,7 @@ function readProcessItems(fields: Fields): PoolConfig["processItems"] {
 
 export type ConfigDifference = { readonly message: string; readonly detail: string };
 
-/** The warnings of a leader with the configuration `ours` about another node. */
+/** The warnings that the leader logs about a peer's configuration. */
 export function configDifferences(
   ours: PoolConfig,
   theirs: PoolConfig,

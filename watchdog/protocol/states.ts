@@ -21,14 +21,14 @@ export type StateName = (typeof STATE_NAMES)[number];
 
 export const stateNumber = (name: StateName): number => STATE_NAMES.indexOf(name);
 
-/** Undefined for a number that is no state. */
+/** Returns undefined for an unknown state number. */
 export const stateOf = (number: number): StateName | undefined => STATE_NAMES[number];
 
-/** Whether a node in this state sends heartbeats. It does not while it starts or after it has left. */
+/** A node sends none during startup or after leaving. */
 export const hasPlace = (state: StateName): boolean => isActive(state) && !unplaced.has(state);
 const unplaced: ReadonlySet<StateName> = new Set(["LOADING", "ADD MESSAGE SENT", "INITIALIZING"]);
 
-/** Whether messages for all nodes are sent to a node in this state. */
+/** Whether a node in this state receives broadcasts. */
 export const isActive = (state: StateName): boolean =>
   state !== "DEAD" && state !== "LOST" && state !== "SHUTDOWN";
 
@@ -44,9 +44,9 @@ export const MEMBERSHIPS = [
 ] as const;
 export type Membership = (typeof MEMBERSHIPS)[number];
 
-/** Why a node was lost, in the words of the log. */
+/** Why a node was lost, as logged. */
 export type LostReason =
-  /** The node's own message. */
+  /** Reported by the node itself. */
   | "UNKNOWN REASON"
   | "REPORTED BY LIFECHECK"
   | "SEND MESSAGE FAILURES"

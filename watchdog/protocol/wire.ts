@@ -1,6 +1,6 @@
 /**
- * The messages between watchdogs over TCP: a letter, an id, a length, and a body. A reply has the id of the
- * request, and may come on either of the two connections between two nodes.
+ * The watchdog TCP protocol: a type byte, an id, a length and a body. A response carries the
+ * request's id and may arrive on either connection between two nodes.
  */
 
 import { StreamCutter } from "../../core/wire/cutter.ts";
@@ -30,13 +30,11 @@ import {
 import { decodePoolConfig, encodePoolConfig, type PoolConfig } from "./pool_config.ts";
 
 const HEADER_SIZE = 9;
-/**
- * The largest body. With 128 backends and the longest names it has half this size. Pgpool-II has no limit.
- */
+/** Twice the size needed for 128 backends with maximum-length names. Pgpool-II has no limit. */
 export const BODY_SIZE_MAX = 256 * 1024;
 const EMPTY = new Uint8Array(0);
 
-/** The letters of messages whose body is empty or not used. */
+/** Type bytes of messages whose body is empty or unused. */
 const BARE = {
   B: "request_info",
   C: "declare_coordinator",
@@ -74,7 +72,7 @@ export type Service = (typeof SERVICE_BYTES)[keyof typeof SERVICE_BYTES];
 export type WatchdogMessage =
   | { readonly kind: BareKind }
   | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
-  /** The first message of an observer, in place of ADD NODE. Pgpool-II and earlier releases hang up. */
+  /** An observer sends this instead of ADD NODE. Pgpool-II and earlier releases disconnect. */
   | { readonly kind: "observe"; readonly info: NodeInfo }
   | { readonly kind: "beacon"; readonly beacon: Beacon }
   | { readonly kind: "backend_status"; readonly status: BackendStatus }
@@ -85,14 +83,14 @@ export type WatchdogMessage =
   | { readonly kind: "data_request"; readonly request: DataRequest }
   | { readonly kind: "failover_function" | "online_recovery"; readonly call: FunctionCall };
 
-/** A received message, or the letter and the body of an unknown or invalid one. */
+/** A decoded message, or the type byte and body of an unknown or invalid one. */
 export type ReceivedMessage =
   | WatchdogMessage
   | { readonly kind: "unreadable"; readonly letter: string; readonly body: Uint8Array };
 
 export type Packet<M = ReceivedMessage> = { readonly id: number; readonly message: M };
 
-/** The node as which a new connection comes with this message. */
+/** The identity that a new connection claims in this message. */
 export const claimOf = (message: ReceivedMessage): NodeInfo | undefined =>
   message.kind === "add_node" || message.kind === "observe" ? message.info : undefined;
 
@@ -100,8 +98,8 @@ export const claimOf = (message: ReceivedMessage): NodeInfo | undefined =>
 export class OversizedMessage extends Error {}
 
 /**
- * Splits the received bytes into messages. At most about twice the received bytes are allocated. `sizeMax`
- * returns the present limit for a body, which is lower before the node is accepted. `next()` throws
+ * Splits the stream into messages, allocating at most about twice the bytes received. `sizeMax`
+ * returns the current body limit, which is lower for unverified peers. `next()` throws
  * OversizedMessage.
  */
 export const packetCutter = (sizeMax: () => number = () => BODY_SIZE_MAX): StreamCutter =>
@@ -114,7 +112,7 @@ export const packetCutter = (sizeMax: () => number = () => BODY_SIZE_MAX): Strea
 const uint32At = (bytes: Uint8Array, at: number): number =>
   new DataView(bytes.buffer, bytes.byteOffset).getUint32(at);
 
-/** Decodes a message. The result has no views of `piece`, except for an unreadable body. */
+/** The result does not alias the input, except for an unreadable body. */
 export function decodePacket(piece: Uint8Array): Packet {
   const letter = String.fromCharCode(piece[0] ?? 0);
   const body = piece.subarray(HEADER_SIZE);

@@ -1,7 +1,7 @@
 /**
- * Reads pool_hba.conf, and pool_ident.conf where a rule names a map. A copy of the last file without a
- * mistake lies beside pgpool_status. A start with a broken file uses the copy, as a reload keeps the rules
- * that are in force.
+ * Reads pool_hba.conf, and pool_ident.conf if a rule uses a map. The last valid version is backed
+ * up next to pgpool_status. Startup with an invalid file uses the backup, just as a failed reload
+ * keeps the current rules.
  */
 import { closeSync, constants, fstatSync, openSync, readdirSync, readFileSync } from "node:fs";
 import { basename, dirname } from "node:path";
@@ -19,13 +19,13 @@ import { replaceFile } from "../process/status_store.ts";
 
 type HbaOnDisk = {
   readonly rules: HbaRules;
-  /** Warnings about a file without mistakes. */
+  /** Warnings only. */
   readonly messages: readonly ConfigMessage[];
-  /** The texts of the file and of those that it includes, by their paths. */
+  /** Contents of the file and its includes, by path. */
   readonly texts: Readonly<Record<string, string>>;
 };
 
-/** @throws ConfigError that names every mistake of the file, each with its line */
+/** @throws ConfigError listing every error with its line number */
 export function readHbaFile(
   path: string,
   machine: Pick<HbaMachine, "tlsEnabled" | "knowsRoles">,
@@ -84,7 +84,7 @@ function rulesIn(text: string, source: HbaSource & HbaMachine): Read {
   return { rules: ident.ok ? new HbaRules(file.rules, ident.lines) : undefined, messages };
 }
 
-/** The first mistake is the message, so that it is seen wherever only that is shown. */
+/** The first error is the primary message, since the detail is not always shown. */
 function refusalOf(messages: readonly HbaMessage[]): ConfigError {
   const mistakes = messages.filter(({ fatal }) => fatal);
   const told = mistakes.map(({ message, context }) =>
@@ -104,10 +104,10 @@ const remark = ({ message, hint, context }: HbaMessage): ConfigMessage => ({
   context,
 });
 
-/** The copy of pool_hba.conf and of the files that it includes, by their paths. */
+/** Contents of pool_hba.conf and its includes, by path. */
 const keptHba = z.object({ path: z.string(), texts: z.record(z.string(), z.string()) });
 
-/** Writes the copy. An error is ignored: without a copy, a start with a broken file lets nobody in. */
+/** Errors are ignored. Without a backup, startup with an invalid file rejects all logins. */
 export function keepHba(copy: string, path: string, { texts }: HbaOnDisk): void {
   try {
     replaceFile(copy, JSON.stringify({ path, texts }), 0o600);
@@ -116,7 +116,7 @@ export function keepHba(copy: string, path: string, { texts }: HbaOnDisk): void 
   }
 }
 
-/** The rules that `keepHba` kept for this path; undefined when there are none that can be trusted. */
+/** The rules saved by `saveHbaBackup` for this path. Undefined without a trusted backup. */
 export function recallHba(
   copy: string,
   path: string,
@@ -136,11 +136,11 @@ export function recallHba(
     const source = { path, readFile, listFiles, ...options };
     return rulesIn(kept.texts[path] ?? "", source).rules;
   } catch {
-    return undefined; // no copy, or one that was damaged
+    return undefined; // missing or corrupt backup
   }
 }
 
-/** Empty unless only this user can have written the file: others could put rules of theirs into /tmp. */
+/** Empty unless only this user can have written the file. Others could plant rules in /tmp. */
 function readOwnFile(path: string): string {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
   try {

@@ -1,4 +1,4 @@
-/** Log-ins that others decide: the operating system (peer), the client's machine (ident), LDAP and PAM. */
+/** External authentication methods: peer, ident, LDAP and PAM. */
 import { decodeUtf8 } from "../../../core/auth/bytes.ts";
 import type { HbaOptions } from "../../../core/auth/hba_options.ts";
 import { defaultPamService, type PamQuestion } from "../../../core/auth/pam.ts";
@@ -14,7 +14,7 @@ export function loginChecksOf(
   transport: Transport,
   settings: {
     readonly port: number;
-    /** Certificates of the authorities for LDAP servers. */
+    /** CA certificates for LDAP servers. */
     readonly ca: string | undefined;
     readonly pam: PamHelpers;
     readonly loginLimitMs: number;
@@ -45,7 +45,7 @@ export function loginChecksOf(
   };
 }
 
-/** Where `authentication_timeout` sets no limit. */
+/** Used if `authentication_timeout` is disabled. */
 const HELPER_LIMIT_MS = 60_000;
 
 async function pamQuestion(

@@ -1,4 +1,4 @@
-/** pool_passwd and its key for the server, which reads the file again when it has changed. */
+/** The server's pool_passwd and its key. The file is reloaded when it changes. */
 import { existsSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { type Credential, openStoredPassword } from "../../../core/auth/password.ts";
 import {
@@ -28,7 +28,6 @@ function readPasswordEntries(path: string): PasswordEntries {
   }
 }
 
-/** Warnings about lines that are probably mistakes. */
 const remarksOnEntries = (path: string, entries: PasswordEntries): ConfigMessage[] =>
   entries.remarks.map(({ line, message, hint }) => ({
     severity: "WARNING",
@@ -40,7 +39,7 @@ type KeyOnDisk = {
   readonly key: PoolKey | undefined;
   /** Why there is no key. */
   readonly missing: string | undefined;
-  /** What is unusual in its text, and may be why it does not decrypt the passwords. */
+  /** Anything unusual in the key text that may explain a decryption failure. */
   readonly oddity?: string | undefined;
   readonly messages: readonly ConfigMessage[];
 };
@@ -75,7 +74,7 @@ export class PasswordFile {
   #entries = noEntries;
   /** Why the file cannot be read. */
   #problem: string | undefined;
-  /** Of the file that was read last; undefined before that. */
+  /** Of the last file read. Undefined before the first read. */
   #version: string | undefined;
 
   /** `builtIn` has further entries, for users that the file lacks. */
@@ -85,8 +84,8 @@ export class PasswordFile {
   }
 
   /**
-   * Reads both files and logs warnings about them. A missing pool_passwd is created, empty. Warnings
-   * about pool_passwd after later changes go to `later`.
+   * Reads both files, and creates an empty pool_passwd if it is missing. Warnings go to `log` now,
+   * and to `refreshLog` after later changes.
    */
   open(log: Log, keyFile: string | undefined, later = log): void {
     this.#log = log;
@@ -127,7 +126,7 @@ export class PasswordFile {
     );
   }
 
-  /** Why the file could not be read at the last log-in. */
+  /** Why the file could not be read at the last login. */
   get problem(): string | undefined {
     return this.#problem;
   }
@@ -153,7 +152,7 @@ export class PasswordFile {
       if (this.#log !== undefined) tell(this.#log, messages);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
-      if (lackOf(error) !== undefined) this.#version = undefined; // the next log-in tries again
+      if (lackOf(error) !== undefined) this.#version = undefined; // retry at the next login
       this.#problem = error.message;
       this.#log?.write("WARNING", error.message, { hint: error.hint });
     }
@@ -178,7 +177,7 @@ export class PasswordFile {
 
 const noEntries = new PasswordEntries(new Uint8Array(0));
 
-/** A text that differs when the file has changed; empty when there is no file. */
+/** A fingerprint for change detection. Empty if there is no file. */
 function versionOf(path: string): string {
   if (path === "") return "";
   try {

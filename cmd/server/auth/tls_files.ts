@@ -37,8 +37,8 @@ export type TlsOnDisk = {
 };
 
 /**
- * Undefined without any TLS. `pathOf` returns the path of a file that pgpool.conf names. `inForce` is what a
- * running server has read before.
+ * Undefined if TLS is disabled. `pathOf` resolves paths from pgpool.conf. `current` is the previous
+ * result, on a reload.
  *
  * @throws ConfigError that names the parameter, the file and the cause
  */
@@ -140,7 +140,7 @@ const onlyServers: ConfigMessage = {
   hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
 };
 
-/** Warns of a certificate in the text of ssl_cert that clients do not get. */
+/** Warns about a certificate in ssl_cert that is not sent to clients. */
 function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
   const indentation = indentationIn(text);
   if (indentation === undefined) return [];
@@ -148,7 +148,7 @@ function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
   return [{ severity: "WARNING", message }];
 }
 
-/** Warns of what is passed over in the text of ssl_ca_cert. */
+/** Warns about ignored certificates in ssl_ca_cert. */
 function remarksOnAuthorities(text: string, name: string): readonly ConfigMessage[] {
   const file = `ssl_ca_cert "${name}"`;
   if (!hasCertificate(text)) {
@@ -224,12 +224,12 @@ function namesIn(directory: string): readonly string[] {
   }
 }
 
-/** How long ssl_passphrase_command may take at a reload, in milliseconds. */
+/** Applies to ssl_passphrase_command on a reload only. */
 const RELOAD_COMMAND_MS = 5000;
 
 /**
- * The output of ssl_passphrase_command, in which `%p` is the prompt and `%%` a percent sign. The process stands
- * still while the command runs, so a reload runs it only for a key with another passphrase.
+ * Runs ssl_passphrase_command, where `%p` is the prompt and `%%` a percent sign. It blocks the
+ * event loop, so a reload runs it only if the cached passphrase fails.
  */
 function passphraseOf(
   { ssl_passphrase_command }: TlsParameters,

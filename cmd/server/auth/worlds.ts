@@ -1,6 +1,6 @@
 /**
- * Reads the files that decide who can log in: certificates, pool_hba.conf and passwords. `LoginWorld` is
- * made of them for log-ins of clients, and `BackendWorld` for connections to PostgreSQL.
+ * Loads certificates, pool_hba.conf and passwords. From them it builds `LoginWorld` for client
+ * logins and `BackendWorld` for connections to PostgreSQL.
  */
 import { randomBytes } from "node:crypto";
 import type { HbaRules } from "../../../core/auth/hba_index.ts";
@@ -31,7 +31,7 @@ type Tls = Pick<TlsOnDisk, "withClients" | "withServers" | "withPeers">;
 
 export type WorldsOptions = {
   readonly config: () => Config;
-  /** The path of a file that pgpool.conf names. */
+  /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
   readonly hbaFile: string;
   /** Replaces the contents of `hbaFile`. */
@@ -46,7 +46,7 @@ export type WorldsOptions = {
 
 export class Worlds {
   readonly passwords: PasswordFile;
-  /** Asks PostgreSQL for passwords that pool_passwd does not have. */
+  /** Queries PostgreSQL for passwords that are not in pool_passwd. */
   serverPasswords: AuthQuery | undefined;
   readonly #options: WorldsOptions;
   readonly #pam = new PamHelpers(pamHelperProgram());
@@ -70,12 +70,12 @@ export class Worlds {
     return this.#options.config();
   }
 
-  /** `later` gets the warnings about pool_passwd when it has changed. */
+  /** `refreshLog` receives warnings after later changes to pool_passwd. */
   openPasswords(log: Log, later = log): void {
     this.passwords.open(log, this.#options.keyFile, later);
   }
 
-  /** For a reload: forgets all that was computed from the old passwords. */
+  /** Also clears all caches derived from the old passwords. */
   renewSecrets(log: Log, later = log): void {
     this.openPasswords(log, later);
     this.#scramKeys.clear();
@@ -126,7 +126,7 @@ export class Worlds {
     this.#nextLook.unref();
   }
 
-  /** @throws ConfigError for a file with a mistake */
+  /** @throws ConfigError if the file is invalid */
   hbaRules(log: Log): HbaRules | undefined {
     const { enable_pool_hba, ssl } = this.#config;
     if (!enable_pool_hba) return undefined;
@@ -140,7 +140,9 @@ export class Worlds {
     return file.rules;
   }
 
-  /** With a mistake in the file, a start uses the rules of the last good one. Without these nobody can log in. */
+  /**
+   * Falls back to the last valid rules if the file is invalid. Without a backup, all logins fail.
+   */
   hbaRulesAtStart(log: Log): LoginWorld["hba"] {
     try {
       return this.hbaRules(log);

@@ -1,7 +1,7 @@
 /**
- * Starts the server in the background. A process with threads cannot fork, so this program runs a second
- * time, in a session of its own. The first process shows the errors of the second until the server has
- * started, and exits then.
+ * Starts the server in the background. A multithreaded process cannot fork, so the program is
+ * spawned again in a new session. The parent forwards its errors until startup completes, and then
+ * exits.
  */
 import { spawn } from "node:child_process";
 import { closeSync, openSync, writeSync } from "node:fs";
@@ -12,8 +12,8 @@ const startedFdVariable = "PGPOOL_STARTED_FD";
 const startedFd = 3;
 
 /**
- * Runs this program with `args` detached. Resolves to 0 when it says that it has started, or
- * to its exit code when it ends before that.
+ * Spawns this program detached. Resolves to 0 once it reports startup, or to its exit code if it
+ * exits first.
  */
 export async function startDaemon(
   args: readonly string[],
@@ -44,17 +44,17 @@ export function isDaemon(env: NodeJS.ProcessEnv = process.env): boolean {
 }
 
 /**
- * Tells the waiting process that the server has started, and closes the stderr that both share: from now
- * on messages go to the destinations of the log only. The current directory becomes `/`, so that its
- * disk can be unmounted, unless relative paths depend on it.
+ * Notifies the parent and closes the shared stderr, so that messages go only to the log
+ * destinations. Changes to `/` to allow unmounting, unless relative paths need the working
+ * directory.
  */
 export function reportStarted(needsDirectory: boolean): void {
   if (!needsDirectory) process.chdir("/");
   delete process.env[startedFdVariable]; // the server's commands must not inherit it
-  // Output that is still queued for the pipe fails now, which must not end the server.
+  // Writes still queued for the pipe will fail, which must not crash the server.
   process.stderr.on("error", () => {});
   closeSync(2);
-  openSync("/dev/null", "w"); // takes the lowest free number, which is 2
+  openSync("/dev/null", "w"); // gets the lowest free descriptor, 2
   writeSync(startedFd, "\n");
   closeSync(startedFd);
 }

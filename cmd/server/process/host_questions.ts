@@ -1,4 +1,4 @@
-/** The networks of this machine and the names of hosts, for rules of pool_hba.conf. */
+/** Local interfaces and host name lookups for pool_hba.conf rules. */
 import { lookup, lookupService } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
 import type { HostQuestion, LocalInterface } from "../../../core/auth/hba_match.ts";
@@ -9,7 +9,7 @@ export function localInterfaces(): readonly LocalInterface[] {
   );
 }
 
-/** Empty when the look-up fails, so that the rule does not match. */
+/** Empty if the lookup fails, so that the rule does not match. */
 export async function resolveHostQuestion(question: HostQuestion): Promise<readonly string[]> {
   try {
     // Both functions also read /etc/hosts, as PostgreSQL does.

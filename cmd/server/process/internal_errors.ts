@@ -1,4 +1,4 @@
-/** Logs exceptions that nothing has caught, instead of ending the server and all of its clients. */
+/** Logs uncaught exceptions, since a crash would disconnect every client. */
 import type { Log } from "../../../core/base/ports.ts";
 
 export function surviveInternalErrors(log: Log): void {

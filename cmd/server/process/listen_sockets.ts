@@ -1,4 +1,4 @@
-/** The sockets at which the server listens, and the clients that connect before it can serve them. */
+/** Listening sockets, and a queue for clients that connect during startup. */
 
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
@@ -16,7 +16,7 @@ import { groupId } from "../../cli/account.ts";
 
 const IN_USE_HINT = "Stop the process that uses this port, or choose another with -c port=NUMBER.";
 
-/** What can be done with a client that is not served yet. */
+/** Operations on a queued client. */
 type Holding<Client> = {
   readonly [action in "pause" | "resume" | "destroy"]: (client: Client) => void;
 };
@@ -27,7 +27,7 @@ export const holdingConns: Holding<Conn> = {
   destroy: (conn) => conn.destroy(),
 };
 
-/** New clients, who wait here until the server can serve them. */
+/** Queues new clients until the server is ready. */
 class NewClients<Client> {
   readonly #holding: Holding<Client>;
   #waiting: Client[] = [];
@@ -47,7 +47,7 @@ class NewClients<Client> {
     }
   };
 
-  /** `accept` gets those who wait, and from now on every new client. */
+  /** Passes queued and future clients to `accept`. */
   serve(accept: (client: Client) => void): void {
     this.#accept = accept;
     for (const client of this.#waiting.splice(0)) {
@@ -56,7 +56,10 @@ class NewClients<Client> {
     }
   }
 
-  /** Disconnects those who wait. After `serve` new clients still go to `accept`, which refuses them. */
+  /**
+   * Disconnects queued clients. After `serve`, new clients still go to `accept`, which rejects
+   * them.
+   */
   close(): void {
     this.#closed = true;
     for (const client of this.#waiting.splice(0)) this.#holding.destroy(client);
@@ -94,13 +97,13 @@ export class ListenSockets<Client = Conn> {
     await closeAll(listeners);
   }
 
-  /** The sockets for another process that listens too; undefined when one of them cannot be shared. */
+  /** The sockets to pass to another process. Undefined if any cannot be shared. */
   get shared(): readonly SharedSocket[] | undefined {
     const all = this.#listeners.map(({ sockets }) => sockets);
     return all.includes(undefined) ? undefined : all.flatMap((sockets) => sockets ?? []);
   }
 
-  /** Accepts no more clients here. The sockets stay open for the process that shares them. */
+  /** The sockets stay open for the process that shares them. */
   async leave(): Promise<void> {
     const listeners = this.#listeners;
     this.#listeners = [];

@@ -48,7 +48,7 @@ type DestinationOptions = {
   /** The directory of pgpool.conf, to which a relative log_directory refers. */
   readonly directory: string;
   readonly clock: Clock;
-  /** See `roomOnStandardError`. */
+  /** See `stderrWritableCheck`. */
   readonly stderrHasRoom?: (() => boolean) | undefined;
   /** Replaces standard error in tests. */
   readonly stderr?: (lines: string) => void;
@@ -57,11 +57,11 @@ type DestinationOptions = {
 export interface LogDestination {
   /** Writes the lines of one message. Never throws: messages that cannot be written are lost, and counted. */
   write(lines: string, severity?: LogSeverity): void;
-  /** Until this call all messages go to standard error, where an operator looks at a start. */
+  /** Until this call all messages go to stderr, where operators expect startup errors. */
   announce(log: Log): void;
   /** Begins a new file now (`pcp_log_rotate`). False when there are no log files. */
   rotate(): boolean;
-  /** Resolves when syslog and the reader of standard error have all messages. */
+  /** Flushes syslog and stderr. */
   close(): Promise<void>;
 }
 
@@ -142,7 +142,7 @@ type LogFile = {
   sizeBytes: number;
 };
 
-/** The current log file, and its successors. */
+/** The current log file and its rotation. */
 class LogFiles {
   readonly #options: DestinationOptions;
   #file: LogFile;
@@ -208,7 +208,7 @@ class LogFiles {
     }
   }
 
-  /** With log_truncate_on_rotation an old file of the new name is emptied, but only when the reason is age. */
+  /** log_truncate_on_rotation applies only to time-based rotation. */
   #replace(why: "age" | "size" | "request"): void {
     const now = this.#options.clock();
     const path = this.#pathAt(
@@ -228,7 +228,7 @@ class LogFiles {
     }
     closeSync(this.#file.fd);
     this.writer.isTorn = endsWithinLine(path);
-    // When the name has not changed the file goes on. Its size counts from 0, or each line would rotate it.
+    // If the name is unchanged, reset the size, or every line would trigger a rotation.
     this.#file = path === this.#file.path ? { ...next, sizeBytes: 0 } : next;
   }
 
@@ -238,7 +238,7 @@ class LogFiles {
 
   #open(path: string, flags: "a" | "w"): LogFile {
     mkdirSync(directoryOf(path), { recursive: true, mode: 0o700 });
-    // pgpool must be able to write to it, whatever the mode says.
+    // The owner always needs write permission.
     const mode = (this.#settings.log_file_mode & 0o777) | 0o200;
     const fd = openSync(path, flags, mode);
     const sizeBytes = fstatSync(fd).size;
@@ -278,13 +278,13 @@ class Syslog {
   #logger: ChildProcess | undefined;
   /** The syslog_ident of the last message. A `logger` keeps the one with which it was started. */
   #ident: string | undefined;
-  /** There is no program `logger`, so it is not started for every message. */
+  /** `logger` is not installed. Avoids a spawn attempt per message. */
   #missing = false;
-  /** Why the last start of `logger` has failed. It is reported once. */
+  /** The last spawn error, which is reported only once. */
   #failure: string | undefined;
   #hasWarned = false;
   #sequence = 0;
-  /** The bytes that the present `logger` has not read yet. */
+  /** Bytes that the current `logger` has not read yet. */
   #queuedBytes = 0;
   readonly writer = new LogWriter("syslog", (bytes) => this.#put(bytes));
 
@@ -345,7 +345,7 @@ class Syslog {
     return child;
   }
 
-  /** When the machine lacks file descriptors, memory or processes, the next message tries again. */
+  /** After resource exhaustion (descriptors, memory, processes), the next message retries. */
   #noteFailure(error: NodeJS.ErrnoException): void {
     this.#missing = lackOf(error) === undefined && error.code !== "EAGAIN";
     if (this.#failure === undefined)
@@ -353,7 +353,7 @@ class Syslog {
     this.#failure = error.message;
   }
 
-  /** Ends the input of `logger`, and waits for its end at most READER_EXIT_MS. */
+  /** Closes the input of `logger`, and waits up to `FLUSH_TIMEOUT_MS` for it to exit. */
   async close(): Promise<void> {
     const child = this.#logger;
     if (child === undefined || child.exitCode !== null) return;

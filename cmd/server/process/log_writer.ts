@@ -1,6 +1,6 @@
 /**
- * Writes log lines to standard error or to a file. Messages that cannot be written, as on a full disk, are
- * lost and counted. The next message that can be written follows a warning with their number.
+ * Writes log lines to stderr or a file. Messages that cannot be written, as on a full disk, are
+ * dropped and counted. The next successful write is preceded by a warning with the count.
  */
 import type { Log } from "../../../core/base/ports.ts";
 
@@ -14,9 +14,9 @@ export class LogWriter {
   isTorn = false;
   /** Whether it is logging its warning, which concerns no other destination. */
   isWarning = false;
-  /** Messages lost since the last one that could be written. */
+  /** Since the last successful write. */
   #lost = 0;
-  /** Why the last write has failed; undefined when it has not. */
+  /** Undefined if the last write succeeded. */
   #why: string | undefined;
 
   /** `name` is the name of the destination in warnings. */

@@ -4,7 +4,7 @@ import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { sharesConnections } from "../../../core/config/pool_modes.ts";
 import { type Config, isUsed } from "../../../core/config/schema.ts";
 
-/** Files of the log and the status, the sockets for new clients, PCP, health checks, the runtime's own. */
+/** Reserve for log and status files, listeners, PCP, health checks and the runtime. */
 const OTHER_FILES = 64;
 
 /** Descriptors in use when all clients are served and all pools are full. */

@@ -1,6 +1,6 @@
 /**
- * Stop, reload and log rotation, by a signal or by PCP. After a stop in one mode a stop in a harder mode
- * (smart, fast, immediate) can follow.
+ * Shutdown, reload and log rotation, by signal or PCP. A shutdown can escalate from smart to fast
+ * to immediate.
  */
 
 import { PgpoolError } from "../../../core/base/errors.ts";
@@ -8,16 +8,15 @@ import type { Log, ProcessControl, StopMode } from "../../../core/base/ports.ts"
 import { ConfigFileError, contextOf } from "../../../core/config/conf_file.ts";
 import { onInterrupt } from "./interrupt.ts";
 
-/** What is stopped, reloaded and rotated. */
 type Server = {
   readonly log: Log;
   /** New clients are refused with an error. */
   readonly refuseClients: (mode: StopMode) => Promise<void>;
-  /** Resolves when the last client has left. */
+  /** Resolves when the last client has disconnected. */
   readonly untilEmpty: () => Promise<void>;
-  /** Ends all sessions with the error that the server stops. */
+  /** Terminates all sessions with a shutdown error. */
   readonly endClients: () => void;
-  /** Throws for a mistake in the files, and the old configuration stays in force. */
+  /** Throws if a file is invalid, leaving the old configuration in effect. */
   readonly reload: () => void;
   readonly onReloadResult?: (error: Error | undefined) => void;
   /** False without log files (logging_collector). */
@@ -27,7 +26,7 @@ type Server = {
 const signalNumbers = { smart: 15, fast: 2, immediate: 3 } as const;
 
 export class ServerControl implements ProcessControl {
-  /** Resolves when the server may end. */
+  /** Resolves when the process may exit. */
   readonly stopped: Promise<void>;
   readonly #server: Server;
   #mode: StopMode | undefined;
@@ -46,14 +45,14 @@ export class ServerControl implements ProcessControl {
     return this.#mode;
   }
 
-  /** Whether a stop has been asked for. */
+  /** Whether shutdown was requested. */
   get stopping(): boolean {
     return this.#mode !== undefined;
   }
 
   /**
-   * Smart waits until all clients have left. Fast ends their sessions and waits until they know it.
-   * Immediate does not wait. A second fast stop is an immediate one.
+   * Smart waits for clients to disconnect. Fast terminates their sessions and waits until they are
+   * notified. Immediate does not wait. A second fast request escalates to immediate.
    */
   stop(mode: StopMode): void {
     const before = this.#mode;
@@ -67,7 +66,7 @@ export class ServerControl implements ProcessControl {
     const closed = before === undefined ? refuseClients(now) : Promise.resolve();
     closed
       .then(async () => {
-        // Meanwhile a harder stop may have been asked for, which then does the rest.
+        // If the shutdown has escalated meanwhile, that call finishes it.
         if (this.#mode !== now) return;
         if (now !== "smart") endClients();
         if (now !== "immediate") await untilEmpty();
@@ -77,8 +76,7 @@ export class ServerControl implements ProcessControl {
   }
 
   /**
-   * After `pgpool upgrade`: the new process accepts clients, and this one ends when its own clients have
-   * left, or by a harder stop.
+   * After `pgpool upgrade`: exits when the remaining clients disconnect, or on a faster shutdown.
    */
   retire(successor: number, socketsLeft: Promise<unknown>): void {
     if (this.#mode !== undefined) return;
@@ -102,7 +100,7 @@ export class ServerControl implements ProcessControl {
       this.#server.onReloadResult?.(undefined);
       return undefined;
     } catch (thrown) {
-      // A mistake in a file must not end the server.
+      // A configuration error must not crash the server.
       const error = thrown instanceof Error ? thrown : new Error(String(thrown));
       this.#server.log.write("WARNING", "reload failed", whatIsWrong(error));
       this.#server.onReloadResult?.(error);
@@ -126,8 +124,8 @@ export class ServerControl implements ProcessControl {
 }
 
 /**
- * Keeps the signals for a reload and a log rotation from ending a server that starts. The returned function
- * sends again those that came meanwhile.
+ * Prevents SIGHUP and SIGUSR1 from killing the server during startup. The returned function raises
+ * the deferred signals again.
  */
 export function deferSignals(): () => void {
   const received = new Set<NodeJS.Signals>();

@@ -1,24 +1,24 @@
 /**
- * Writes to standard error without waiting for its reader, as a reader that hangs would stop all sessions. The
- * descriptor cannot be made non-blocking for that: each child process that inherits it makes it blocking again.
+ * Writes to stderr without blocking, since a hung reader would stall all sessions. O_NONBLOCK does
+ * not work: every child process that inherits the descriptor clears it.
  */
 import { fstatSync, writeSync } from "node:fs";
 
-/** So many bytes may wait for a slow reader; further messages are lost. */
+/** Bytes queued for a slow reader. Further messages are dropped. */
 export const QUEUE_MAX = 16 * 1024 * 1024;
-/** How long pgpool waits at its end for a slow reader, in milliseconds. */
+/** How long to wait for a slow reader at exit. */
 export const READER_EXIT_MS = 2000;
-/** A pipe that has room takes so many bytes without waiting (pipe(7)). */
+/** A writable pipe accepts this many bytes without blocking (pipe(7)). */
 const PIPE_BUF = 4096;
 const RETRY_MS = 10;
 const STDERR = 2;
 
-/** Returns a function that tells whether standard error takes data now; undefined when it always does, or nothing can tell. */
+/** Returns a function that polls stderr. Undefined if it is always writable or cannot be polled. */
 export async function roomOnStandardError(): Promise<(() => boolean) | undefined> {
   try {
     if (fstatSync(STDERR).isFile()) return undefined;
     const { takesDataNow } = await import("../../../proxy/transport/kernel/waiting.ts");
-    takesDataNow(STDERR); // it throws where libc cannot be called
+    takesDataNow(STDERR); // throws if libc is unavailable
     return () => takesDataNow(STDERR);
   } catch {
     return undefined;
@@ -35,7 +35,10 @@ export class StandardError {
     this.#hasRoom = hasRoom;
   }
 
-  /** Writes synchronously while there is room, so that no message before an exit is lost. Returns how many bytes it has taken. */
+  /**
+   * Writes synchronously if possible, so that messages just before exit are not lost. Returns the
+   * number of bytes accepted.
+   */
   put(bytes: Uint8Array): number {
     if (this.#queuedBytes > 0) this.#writeQueued();
     const written = this.#queuedBytes === 0 ? this.#write(bytes) : 0;
@@ -47,7 +50,7 @@ export class StandardError {
     return bytes.length;
   }
 
-  /** Returns 0 when there is no room. */
+  /** Returns 0 if the write would block. */
   #write(bytes: Uint8Array): number {
     if (this.#hasRoom?.() === false) return 0;
     try {
@@ -83,7 +86,7 @@ export class StandardError {
     }, RETRY_MS);
   }
 
-  /** Resolves when the reader has taken all messages, or has taken too long. */
+  /** Resolves when the queue is empty, or on timeout. */
   async drain(): Promise<void> {
     const until = performance.now() + READER_EXIT_MS;
     while (this.#queuedBytes > 0 && performance.now() < until)

@@ -38,11 +38,11 @@ export function readText(path: string): string | undefined {
   }
 }
 
-/** Replaces a file as a whole: after a full disk or a crash it still has the old text. */
+/** Replaces a file atomically, so that a full disk or a crash leaves the old contents. */
 export function replaceFile(path: string, text: string, mode = 0o644): void {
   const draft = `${path}.new`;
   try {
-    // Removed first, as in a directory like /tmp it could be a link that another user has made.
+    // Remove it first: in a directory like /tmp it could be another user's symlink.
     rmSync(draft, { force: true });
     const file = openSync(draft, "wx", mode);
     try {

@@ -1,6 +1,6 @@
 /**
- * The clients of this process, and those that older processes still serve after `pgpool upgrade`. An operator's order holds
- * for all of them.
+ * Applies admin commands to the clients of this process, and to those that older processes still
+ * serve after `pgpool upgrade`.
  */
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
 import type { NodeId } from "../../../core/base/state.ts";
@@ -11,7 +11,7 @@ import { inTimeOr } from "../../../proxy/util/in_time.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 
-/** How much longer than its own time limit the old process may take to answer, in milliseconds. */
+/** Added to the old process's timeout when waiting for its response. */
 const ANSWER_WITHIN_MS = 2000;
 const never = new AbortController().signal;
 
@@ -30,7 +30,7 @@ export class AllClients {
     void predecessor.gone.then(own.doubtWrites());
   }
 
-  /** All processes have the same databases paused, so the error of this one stands for all. */
+  /** All processes have the same databases paused, so the local error is representative. */
   async act(action: DatabaseAction, database: string | undefined, signal = never): Promise<void> {
     const { gate } = this.own;
     const isPausing = action === "pause" && !gate.isPaused(database);
@@ -48,7 +48,7 @@ export class AllClients {
     if (isPausing) requirePaused(gate, database);
   }
 
-  /** Undoes a PAUSE whose operator no longer waits. The old process of an earlier version knows only `resume`. */
+  /** For a cancelled PAUSE. Older versions support only `resume`. */
   #takeBack(database: string | undefined): void {
     const leavesSome = database === undefined && this.own.gate.pausedByName.length > 0;
     this.act(leavesSome ? "withdraw_pause" : "resume", database).catch(() => {});
@@ -73,7 +73,7 @@ export class AllClients {
     return { empty: own.empty && isOlderEmpty, release };
   }
 
-  /** Tells the other processes what a client of one has changed. */
+  /** Notifies the other processes of a change made by a client. */
   changed(change: Change, where: "older" | "here" | "newer"): void {
     if (where !== "older") this.predecessor?.send(change);
     if (where !== "newer") this.successor?.send(change);

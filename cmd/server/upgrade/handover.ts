@@ -1,6 +1,5 @@
 /**
- * The messages between the old and the new process of `pgpool upgrade`: lines of JSON on a pair of
- * connected sockets.
+ * The protocol between the old and new process of `pgpool upgrade`: JSON lines over a socket pair.
  */
 
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
@@ -12,7 +11,7 @@ import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { BackendView } from "../../../watchdog/election/node.ts";
 import type { MovedPlace } from "../../../watchdog/host/host_side.ts";
 
-/** What an operator or a client asks of the new process, and the old one must do too. */
+/** An admin or client request that the new process forwards to the old one. */
 export type Order =
   | {
       readonly kind: "act";
@@ -23,51 +22,54 @@ export type Order =
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
   | { readonly kind: "cancel"; readonly processId: number; readonly secret: string };
 
-/** What either process tells the other of its clients' statements. */
+/** Invalidations caused by client statements, sent in both directions. */
 export type Change =
-  /** Definitions have changed in a database, or in all. */
+  /** DDL in one database, or in all. */
   | { readonly kind: "redefined"; readonly database?: string | undefined }
-  /** The statement concerns connections that are kept for other clients. */
+  /** The statement affects pooled connections. */
   | { readonly kind: "kept"; readonly facts: KeptConnectionFacts };
 
 /** The processes may be of different versions, so each ignores the kinds that it does not know. */
 export type Note =
-  /** The new process asks for the decisions on the servers, and for the old one's place in the watchdog cluster. */
+  /** The new process requests failover control and the watchdog membership. */
   | { readonly kind: "node_wanted" }
-  /** The old process hands it over; `node` is undefined without a watchdog. */
+  /** The old process hands them over. `node` is undefined without a watchdog. */
   | { readonly kind: "node"; readonly node?: MovedPlace | undefined; readonly hasPrimary?: boolean }
-  /** The old process keeps it, for this reason. */
+  /** The old process rejects the handover. */
   | { readonly kind: "node_stays"; readonly why: string }
   /** The new process serves clients. */
   | { readonly kind: "started" }
   | { readonly kind: "failed"; readonly why: string }
-  /** The status of the PostgreSQL servers has changed, also for the clients of the old process. */
+  /** A backend status change, which the old process must apply too. */
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
-  /** The same during the failover of the primary. Writes wait until there is another one. */
+  /** The same during a primary failover. Writes wait for the new primary. */
   | { readonly kind: "primary_lost"; readonly status: BackendView["status"] }
-  /** Where pgpool replicates: the clients of the old process write without these nodes. */
+  /** Native replication: these nodes miss writes from the old process's clients. */
   | { readonly kind: "lost"; readonly nodes: readonly NodeId[] }
   | { readonly kind: "reload" }
   | (Order & { readonly id: number })
-  /** The answer to an order. `isComplete` is false when clients have not left a drained node in time, or none has the cancel key. */
+  /**
+   * The response to a command. `isComplete` is false if a drain timed out or no client has the
+   * cancel key.
+   */
   | { readonly kind: "done"; readonly id: number; readonly isComplete: boolean }
-  /** The order no longer holds, or nobody waits for it. */
+  /** The command was released or cancelled. */
   | { readonly kind: "release"; readonly id: number }
   | Change
   /** The new process was stopped, and the old one stops too. */
   | { readonly kind: "stop"; readonly mode: StopMode };
 
-/** The environment variable in which the new process finds its `Inheritance`. */
+/** Passes `InheritedState` to the new process. */
 export const inheritanceVariable = "PGPOOL_INHERITANCE";
-/** The descriptors that the old process has given to the new one, and what else that must know at its start. */
+/** The descriptors and state that the new process needs at startup. */
 export type Inheritance = {
   readonly channel: number;
   readonly sockets: readonly SharedSocket[];
   /** The databases that an operator has disabled. */
   readonly disabled?: readonly string[];
-  /** The kinds of orders that the old process answers. */
+  /** The commands that the old process supports. */
   readonly orders?: readonly Order["kind"][];
-  /** Whether the old process has no watchdog, and gives up its decisions at `node_wanted`. */
+  /** The old process has no watchdog, and releases failover control on `node_wanted`. */
   readonly givesUpCharge?: boolean;
 };
 
@@ -87,7 +89,7 @@ export async function openChannel(descriptor: number, handler: NoteHandler): Pro
   const unsent: Uint8Array[] = [];
   const flush = (to: Bun.Socket) => {
     for (let line = unsent.shift(); line !== undefined; line = unsent.shift()) {
-      const written = to.write(line); // negative when the other process has ended
+      const written = to.write(line); // negative if the peer has exited
       if (written < 0 || written === line.length) continue;
       unsent.unshift(line.subarray(written));
       return;

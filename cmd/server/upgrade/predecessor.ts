@@ -1,6 +1,6 @@
 /**
- * `pgpool upgrade` in the new process: the connection to the old process. The old one serves until this one
- * has started, and then serves the clients that it has to their end.
+ * `pgpool upgrade` in the new process: the connection to the old process. That one accepts clients
+ * until this one has started, and then serves them until they disconnect.
  */
 import { closeSync, rmSync } from "node:fs";
 import { PgpoolError } from "../../../core/base/errors.ts";
@@ -32,13 +32,13 @@ export class Predecessor {
   /** The databases that an operator has disabled there. */
   readonly disabled: readonly string[];
   onChange: ((change: Change) => void) | undefined;
-  /** Undefined when the old process has ended. */
+  /** Undefined after the old process exits. */
   #channel: Channel | undefined;
   readonly #accept: () => void;
   readonly #ended = Promise.withResolvers<void>();
   readonly #toldOfNode = Promise.withResolvers<Note>();
   readonly #knownOrders: readonly Order["kind"][];
-  /** The orders without an answer, by id. */
+  /** Commands with a pending response, by id. */
   readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
   #lastId = 0;
   #hadPrimary = false;
@@ -50,7 +50,6 @@ export class Predecessor {
     return this.#channel !== undefined;
   }
 
-  /** Resolves when the old process has ended. */
   get gone(): Promise<void> {
     return this.#ended.promise;
   }
@@ -113,7 +112,10 @@ export class Predecessor {
     this.#channel?.send(note);
   }
 
-  /** Resolves to whether the old process has completed the order. The order holds until `signal` aborts, which also ends the wait. */
+  /**
+   * Resolves to whether the old process completed the command. Aborting `signal` releases the
+   * command and ends the wait.
+   */
   async order(order: Order, signal: AbortSignal): Promise<boolean> {
     if (!this.isThere || !this.#knownOrders.includes(order.kind)) return true;
     const id = ++this.#lastId;
@@ -130,9 +132,9 @@ export class Predecessor {
   }
 
   /**
-   * Takes over the place of the old process in the watchdog cluster; undefined when it had none.
+   * Takes over the old process's watchdog membership, if any.
    *
-   * @throws PgpoolError when the old process cannot hand it over now
+   * @throws PgpoolError if the old process rejects the handover
    */
   async takeNode(): Promise<MovedPlace | undefined> {
     this.send({ kind: "node_wanted" });
@@ -154,9 +156,9 @@ export class Predecessor {
   }
 
   /**
-   * Only a process that has seen the primary gives it a successor.
+   * Only a process that has seen the primary can fail it over.
    *
-   * @throws PgpoolError when the old process has a primary, and the first search here has found none
+   * @throws PgpoolError if the old process has a primary but the initial search found none
    */
   requirePrimary(cluster: Pick<ControlPlane, "state" | "stop">): void {
     const { state } = cluster;
@@ -170,17 +172,17 @@ export class Predecessor {
   takeOver(): void {
     this.#accept();
     this.send({ kind: "started" });
-    this.send({ kind: "reload" }); // the files may name servers that it does not know
+    this.send({ kind: "reload" }); // the configuration may have new servers
   }
 
-  /** This process could not start, and the old one goes on. */
+  /** Startup failed, so the old process continues. */
   failed(why: string): void {
     this.send({ kind: "failed", why });
   }
 
   /**
-   * Sends the status of the PostgreSQL servers to the old process, now and after each change while this one is in charge.
-   * Detaches the nodes that the old one reports as lost.
+   * Sends the backend status to the old process, now and on each change while this one has failover
+   * control. Detaches nodes that the old process reports as lost.
    */
   shareStatus(
     cluster: Pick<ControlPlane, "state" | "subscribe" | "disagreed">,
@@ -212,14 +214,14 @@ export class Predecessor {
     const order = cancelOrder(key);
     if (this.isThere && this.#knownOrders.includes("cancel"))
       return await this.order(order, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
-    this.send({ ...order, id: 0 }); // an earlier version does not answer
+    this.send({ ...order, id: 0 }); // older versions do not respond
     return false;
   }
 }
 
 /**
- * The note for this state; undefined when it can wait for the end of the transition. Writes must leave a detached
- * node at once, since failover_command may promote another one long before it ends.
+ * The message kind, or undefined if it can wait for the transition to end. Writes to a detached
+ * node must stop at once, since failover_command may promote another node long before it exits.
  */
 function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined {
   if (state.ongoing === undefined || !hasPrimary(state)) return "servers";
@@ -229,7 +231,7 @@ function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined
 const needsOneProcess =
   "snapshot isolation holds only among the clients of one process: restart pgpool";
 
-/** The new configuration lacks this address. Clients would wait there for ever while the socket is open. */
+/** The new configuration omits this address. Clients would hang if the socket stayed open. */
 function closeUnused({ name, descriptor }: SharedSocket): void {
   closeSync(descriptor);
   if (name.includes("/")) rmSync(name, { force: true });

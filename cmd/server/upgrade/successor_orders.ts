@@ -1,4 +1,4 @@
-/** `pgpool upgrade` in the old process: does for its clients what the new process has done for its own. */
+/** `pgpool upgrade` in the old process: executes the commands that the new process forwards. */
 import { once } from "node:events";
 import type { ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, nodeId, replicates } from "../../../core/base/state.ts";
@@ -17,9 +17,9 @@ export const knownOrders: readonly Order["kind"][] = ["act", "drain", "cancel"];
 
 export class SuccessorOrders {
   readonly #server: OrderedServer;
-  /** The orders that hold, by id. */
+  /** Commands still in effect, by id. */
   readonly #orders = new Map<number, AbortController>();
-  /** Resolves when the last status of the servers is in force here. */
+  /** Resolves when the latest backend status is applied. */
   #adopted: Promise<unknown> = Promise.resolve();
 
   constructor(server: OrderedServer) {
@@ -59,7 +59,7 @@ export class SuccessorOrders {
     }
   }
 
-  /** From now on the new process hears of each node that misses replicated writes here, and detaches it. */
+  /** Starts reporting nodes that miss replicated writes, so that the new process detaches them. */
   reportLosses(): void {
     const { clients, cluster } = this.#server;
     const report = (state: ClusterState) => {
@@ -70,7 +70,7 @@ export class SuccessorOrders {
     cluster.subscribe(report);
   }
 
-  /** The new process has died, so no operator could take its orders back. */
+  /** The new process has died, so no operator could undo its commands. */
   releaseAll(): void {
     for (const order of this.#orders.values()) order.abort();
     this.#server.clients.resume(undefined);

@@ -1,7 +1,7 @@
 /**
- * `pgpool upgrade` in the old process. SIGUSR2 tells it that there is a request in a file beside the pid
- * file. It starts the program named there and gives it the listening sockets. When the new process serves
- * clients, the old one accepts no more. When the new process fails, the old one goes on.
+ * `pgpool upgrade` in the old process. SIGUSR2 signals a request file next to the pid file. This
+ * process spawns the requested program and passes it the listening sockets. It stops accepting
+ * clients once the new process is ready, and continues if that fails.
  */
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
@@ -23,7 +23,7 @@ const upgradeAnswer = z.discriminatedUnion("kind", [
 ]);
 export type UpgradeAnswer = z.infer<typeof upgradeAnswer>;
 
-/** The file beside the pid file: `pgpool upgrade` writes the request, and the running process its answer. */
+/** The request file. `pgpool upgrade` creates it, and the server adds its response. */
 export const upgradeRequest = z.object({
   program: z.object({ file: z.string(), args: z.array(z.string()).readonly() }),
   answer: upgradeAnswer.optional(),
@@ -32,38 +32,37 @@ export type UpgradeRequest = z.infer<typeof upgradeRequest>;
 
 export const requestPath = (pidFile: string): string => `${pidFile}.upgrade`;
 
-/** What the requests need of this server. */
 type OldServer = OrderedServer & {
   readonly log: Log;
   readonly pidFile: string;
   /** The listening sockets; undefined when they cannot be shared. */
   readonly sockets: () => readonly SharedSocket[] | undefined;
   readonly recovery: { readonly isRunning: boolean };
-  /** Why the state of the process or of its watchdog allows no upgrade now; undefined when it does. */
+  /** Why the process or watchdog state prevents an upgrade, if it does. */
   readonly refusal: () => string | undefined;
   /**
-   * Accepts no more clients, and ends when those that it has have left. `pid` is the new process. Resolves as soon as all
-   * new clients reach that one.
+   * Stops accepting clients, and exits after the last one disconnects. Resolves once all new
+   * clients reach process `pid`.
    */
   readonly retire: (pid: number) => Promise<unknown>;
   readonly hasWatchdog: boolean;
-  /** Leaves the decisions on the servers to the new process. */
+  /** Leaves failover decisions to the new process. */
   readonly giveUpCharge: () => void;
-  /** Hands over the place in the watchdog cluster; undefined when there is none. */
+  /** Hands over the watchdog membership, if any. */
   readonly handOverNode: () => MovedPlace | undefined;
-  /** The new process has failed, and may have taken the decisions and that place. */
+  /** Reclaims failover control and the watchdog membership after the new process fails. */
   readonly takeBack: () => Promise<void>;
 };
 
 /** 0, 1 and 2 are the standard streams. */
 const FIRST_DESCRIPTOR = 3;
-/** No failover begins while the new process has the decisions and does not serve yet. */
+/** Bounds the time without failover, while the new process has control but is not ready. */
 const STARTS_WITHIN_MS = 60_000;
 
 export class UpgradeRequests {
   readonly #server: OldServer;
   #isUnderWay = false;
-  /** The number of orders for nodes that are not carried out yet. */
+  /** Node commands in progress. */
   #orders = 0;
   /** The new process until it serves clients, and whether this one has reloaded meanwhile. */
   #starting: { readonly child: ChildProcess; missedReload: boolean } | undefined;
@@ -74,7 +73,7 @@ export class UpgradeRequests {
     process.on("SIGUSR2", () => void this.#begin());
   }
 
-  /** @throws ConsoleError when an operator's order would not reach the clients of a new process */
+  /** @throws ConsoleError if an admin command would not reach the new process's clients */
   requireNewest(): void {
     if (!this.#isUnderWay) return;
     throw new ConsoleError("this process is being replaced by pgpool upgrade", {
@@ -88,9 +87,10 @@ export class UpgradeRequests {
   }
 
   /**
-   * Carries out an operator's order for a node. A new process would not learn of it, so neither begins during the other.
+   * Node commands and upgrades are mutually exclusive, since the new process would miss the
+   * command.
    *
-   * @throws ConsoleError during an upgrade, and after it
+   * @throws ConsoleError during or after an upgrade
    */
   async order<T>(carryOut: () => Promise<T>): Promise<T> {
     this.requireNewest();
@@ -98,7 +98,7 @@ export class UpgradeRequests {
     return await carryOut().finally(() => this.#orders--);
   }
 
-  /** Ends a new process that has not taken over yet. A stop begins with this, as it would not reach that one. */
+  /** Kills a new process that has not taken over yet, since a shutdown would not reach it. */
   async abandon(): Promise<void> {
     const child = this.#starting?.child;
     if (child?.kill("SIGKILL") !== true) return;
@@ -106,7 +106,7 @@ export class UpgradeRequests {
     await this.#takenBack;
   }
 
-  /** This process has read the files again, which a new one may have read before. */
+  /** A starting process may have read the old files, so it must reload too. */
   reloaded(): void {
     if (this.#starting !== undefined) this.#starting.missedReload = true;
   }

@@ -40,7 +40,7 @@ export class FailoverDecisions implements OtherPgpools {
     if (this.isInCharge) await this.#cluster?.awaitOthers();
   }
 
-  /** The same file, which only the process in charge writes. */
+  /** Ignores writes unless this process has failover control. */
   writtenInCharge(store: StatusStore): StatusStore {
     return {
       ...store,

@@ -1,4 +1,4 @@
-/** Gets the status of the PostgreSQL servers from the leader of the watchdog's cluster, and takes it over. */
+/** Synchronizes the backend status from the watchdog leader. */
 import { setTimeout as delay } from "node:timers/promises";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, STATUS_NUMBERS } from "../../../core/base/state.ts";
@@ -16,9 +16,9 @@ import {
   NO_SECRETS,
 } from "../../../watchdog/protocol/bodies.ts";
 
-/** There may be no leader yet, so it is asked again after this time. */
+/** There may be no leader yet. */
 const RETRY_MS = 1000;
-/** The longest time by which a pgpool that does not answer delays a failover. */
+/** The longest that an unresponsive pgpool can delay a failover. */
 const INFORM_MS = 500;
 const LOOK_MS = 2;
 
@@ -27,7 +27,7 @@ type Host = {
   service(): ClusterService;
   /** Undefined before the server has started. */
   cluster(): ControlPlane | undefined;
-  /** Whether this pgpool leads, and has the quorum that a failover needs. */
+  /** Whether this pgpool is the leader and has the quorum for a failover. */
   isLeader(): boolean;
   isStopped(): boolean;
 };
@@ -36,7 +36,7 @@ export class LeadersStatus {
   readonly #host: Host;
   #asking: Promise<void> | undefined;
   #asksAgain = false;
-  /** The number of requests, and that of the last one with an answer. */
+  /** Sequence numbers of the last request sent and the last that succeeded. */
   #asked = 0;
   #answered = 0;
   readonly #onAnswer: (() => void)[] = [];
@@ -49,12 +49,12 @@ export class LeadersStatus {
     this.#host = host;
   }
 
-  /** The primary whose failover another pgpool has begun, until that has a successor or the search for one has ended. */
+  /** The primary that another pgpool is failing over, until it is replaced or the search ends. */
   get detached(): DetachedPrimary | undefined {
     return this.#failover?.detached;
   }
 
-  /** Asks the leader, and once more if this is called meanwhile. */
+  /** Queries the leader. Calls during a pending request are coalesced into one more request. */
   sync(): void {
     if (this.#asking !== undefined) {
       this.#asksAgain = true;
@@ -70,7 +70,7 @@ export class LeadersStatus {
     });
   }
 
-  /** Asks until a leader answers or this node is the leader. Resolves to false at the time limit. */
+  /** Retries until a leader responds or this node is the leader. Resolves to false on timeout. */
   async learn(limitMs: number): Promise<boolean> {
     const end = performance.now() + limitMs;
     const asked = this.#asked;
@@ -83,7 +83,7 @@ export class LeadersStatus {
     }
   }
 
-  /** Resolves when no request is under way. */
+  /** Resolves when no request is pending. */
   async idle(): Promise<void> {
     while (this.#asking !== undefined) await this.#asking;
   }
@@ -101,7 +101,7 @@ export class LeadersStatus {
     await cluster.carryOut(adoptionOf(cluster.state, told));
   }
 
-  /** Goes on taking over the leader's status, until `close`, although this pgpool has left the cluster. */
+  /** Follows the leader's status after leaving the cluster, until `close`. */
   observe(): void {
     const cluster = this.#host.cluster();
     if (cluster === undefined || this.#closed.signal.aborted) return;
@@ -132,7 +132,7 @@ export class LeadersStatus {
     const number = ++this.#asked;
     const request = { ...NO_SECRETS, type: "BackendStatus" };
     const answer = await service.ask({ kind: "leader_data", request });
-    if (service.isTrueLeader) this.#answered = number; // its own status is the right one
+    if (service.isTrueLeader) this.#answered = number; // the local status is authoritative
     if (answer.kind !== "backend_status") {
       void this.#goOnAlone(cluster, answer.kind === "ok" && this.#host.isLeader());
       return;
@@ -150,7 +150,9 @@ export class LeadersStatus {
     this.#answered = number;
   }
 
-  /** During its failover and its search for a primary the leader is asked every second, since it may be lost. */
+  /**
+   * Polls the leader every second during its failover and primary search, since it may fail too.
+   */
   #watchFailover(): void {
     clearTimeout(this.#timer);
     if (this.#failover === undefined || this.#host.isStopped()) return;
@@ -165,7 +167,7 @@ export class LeadersStatus {
     this.#failover = failover;
     const { kind } = await cluster.carryOut(request);
     if (request.kind !== "resume" || this.#failover !== failover) return;
-    // The request is cancelled when this pgpool ceases to lead before its turn.
+    // The request is cancelled if this pgpool loses leadership while it is queued.
     this.#failover = kind === "refused" && !this.#host.isLeader() ? before : undefined;
   }
 }

@@ -18,7 +18,7 @@ import type { WatchdogService } from "../../../watchdog/watchdog.ts";
 
 export type LifeCheckOptions = {
   readonly config: () => Config;
-  /** Whether the pgpool of that node answers wd_lifecheck_query. Never rejects. */
+  /** Whether wd_lifecheck_query succeeds on that node. Never rejects. */
   readonly query: (node: LifecheckNode) => Promise<boolean>;
   readonly log: Log;
 };
@@ -125,7 +125,7 @@ function reach(config: Config, server: string): Promise<string | undefined> {
       ["-c", command],
       { env: { ...process.env, PATH: path }, timeout: REACH_LIMIT_MS },
       (error, stdout, stderr) => {
-        // A command that could not be run says nothing of the server.
+        // Failing to spawn the command does not mean that the server is down.
         const isReached = error === null || lackOf(error) !== undefined;
         resolve(isReached ? undefined : `${stdout}${stderr}`.trim() || error.message);
       },

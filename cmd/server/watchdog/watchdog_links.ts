@@ -47,7 +47,7 @@ export function etcdOf(config: Config, pathOf: (name: string) => string): EtcdSe
   };
 }
 
-/** For each member of etcd whether it answers. One that does not is an ERROR. */
+/** Tests each etcd endpoint, and reports an ERROR for each failure. */
 export async function askEtcd(settings: EtcdSettings): Promise<readonly ConfigMessage[]> {
   return await Promise.all(
     settings.endpoints.map(async (endpoint): Promise<ConfigMessage> => {
@@ -61,7 +61,10 @@ export async function askEtcd(settings: EtcdSettings): Promise<readonly ConfigMe
   );
 }
 
-/** Whether nothing listens there. Bun reports ECONNREFUSED for other errors too, as for a missing route. */
+/**
+ * Whether the port is really closed. Bun also reports ECONNREFUSED for errors such as a missing
+ * route.
+ */
 export async function provesAbsence(error: Error): Promise<boolean> {
   const { address: host = "127.0.0.1" } = error as { readonly address?: string };
   return codeOf(await trueFailure(error, { kind: "tcp", host, port: 0 })) === "ECONNREFUSED";

@@ -1,4 +1,4 @@
-/** Holds clients during an online recovery in a watchdog cluster, whether this pgpool recovers or another one. */
+/** Pauses clients during an online recovery run by any pgpool in the watchdog cluster. */
 
 import { randomInt } from "node:crypto";
 import type { Log } from "../../../core/base/ports.ts";
@@ -32,8 +32,8 @@ export class ClusterRecovery {
   }
 
   /**
-   * Lets the clients of all pgpools wait until `release`. `empty` is true when all sessions have ended.
-   * Rejects when another pgpool could not be told, or its clients did not leave.
+   * Pauses clients on all pgpools until `release`. `empty` is true if all sessions have closed.
+   * Rejects if another pgpool could not be notified or its clients did not disconnect.
    */
   async quiesce(timeoutMs: number): Promise<Quiesced> {
     const clients = this.#host.clients();
@@ -80,11 +80,11 @@ export class ClusterRecovery {
     await this.#letIn(await recovery.quiet);
   }
 
-  /** Lets clients in again, after the status of the servers: they must write to the recovered one too. */
+  /** Syncs the backend status first, since clients must write to the recovered node too. */
   async #letIn(quiet: Quiesced): Promise<void> {
     const { recovery_timeout: seconds } = this.#host.config();
     const isLearned = await this.#host.leaders.learn(seconds * 1000);
-    if (this.#host.isStopped()) return; // and so is this pgpool
+    if (this.#host.isStopped()) return; // pgpool is shutting down
     if (!isLearned) {
       this.#host.log().write("WARNING", "no leader has said which backends are attached", {
         detail: `clients waited for that for recovery_timeout (${seconds} seconds), and are let in`,

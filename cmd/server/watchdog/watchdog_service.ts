@@ -61,11 +61,11 @@ import { ClusterRecovery } from "./watchdog_recovery.ts";
 export type WatchdogOptions = LifeCheckOptions & {
   /** pgpool was started with -D. */
   readonly discardsStatus: boolean;
-  /** The path of a file that pgpool.conf names. */
+  /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
 };
 
-/** The parts of the server that the watchdog acts on. They are made after it. */
+/** Server components that are created after the watchdog. */
 export type ServerParts = {
   readonly clients: ClientService;
   readonly cluster: ControlPlane;
@@ -74,12 +74,11 @@ export type ServerParts = {
   readonly giveUp: () => void;
 };
 
-/** While the cluster elects a leader, a vote is tried again so often. */
+/** Vote retries during a leader election. */
 const RETRIES = 10;
 const RETRY_MS = 1000;
-/** The time limit for a failover that another pgpool carries out. */
 const ELSEWHERE_MS = 10_000;
-/** A stop without clients has ended by then. */
+/** A shutdown without clients finishes within this time. */
 const EMPTY_MS = 100;
 
 export class Watchdog implements OtherPgpools {
@@ -92,7 +91,7 @@ export class Watchdog implements OtherPgpools {
   #rulesFor: { readonly config: Config; readonly rules: WatchdogRules } | undefined;
   /** Undefined before the life check has started. */
   #stopLifeCheck: (() => void) | undefined;
-  /** Votes under way, by their request: many sessions may report the same failure at once. */
+  /** Keyed by request, since many sessions may report the same failure at once. */
   readonly #asking = new Map<string, Promise<Verdict>>();
   readonly #leaders = new LeadersStatus({
     log: (message) => this.#log.write("LOG", message),
@@ -110,15 +109,17 @@ export class Watchdog implements OtherPgpools {
     isStopped: () => this.#isStopped,
   });
   #told = "";
-  /** It outlasts a resumed failover, so that a further leader does not repeat an operator's order either. */
+  /**
+   * Outlives a resumed failover, so that the next leader does not repeat an admin command either.
+   */
   #detached: DetachedPrimary | undefined;
   #isMoving = false;
   #isSearched = false;
   #isStopped = false;
-  /** After an upgrade that fails, tells the old process to take its place in the cluster back. */
+  /** Returns the cluster membership to the old process if the upgrade fails. */
   #giveBack: ((why: string) => void) | undefined;
 
-  /** @throws ConfigError for wrong settings */
+  /** @throws ConfigError for invalid settings */
   constructor(options: WatchdogOptions) {
     this.#options = options;
     const config = options.config();
@@ -182,7 +183,7 @@ export class Watchdog implements OtherPgpools {
     this.#service = this.#watchdog;
   }
 
-  /** What the watchdog calls in this server. */
+  /** Callbacks from the watchdog into this server. */
   get #pgpool(): LocalPgpool {
     return {
       notify: (notice) => this.#notice(notice),
@@ -203,7 +204,7 @@ export class Watchdog implements OtherPgpools {
     };
   }
 
-  /** Computed again after each reload. */
+  /** Cached until the next reload. */
   #rules(): WatchdogRules {
     const config = this.#options.config();
     if (this.#rulesFor?.config !== config) {
@@ -214,8 +215,8 @@ export class Watchdog implements OtherPgpools {
   }
 
   /**
-   * Listens and contacts the other nodes. In an upgrade `moved` is the state that the old process has handed
-   * over, and `giveBack` makes it take that back. Rejects with ConfigError when a port is in use.
+   * Listens and contacts the other nodes. In an upgrade, `handover` is the old process's state and
+   * `rollBack` returns it. Rejects with ConfigError if a port is in use.
    */
   async open(
     server: ServerParts,
@@ -244,7 +245,7 @@ export class Watchdog implements OtherPgpools {
     this.#showBackends(server.cluster.state);
   }
 
-  /** An upgrade has succeeded, and the old process does not get its place back. */
+  /** The upgrade succeeded and can no longer be rolled back. */
   keep(): void {
     this.#giveBack = undefined;
   }
@@ -254,7 +255,7 @@ export class Watchdog implements OtherPgpools {
     return this.#service.reasonToStay;
   }
 
-  /** Hands the place in the cluster over to the new process of an upgrade. */
+  /** Transfers the cluster membership to the new process of an upgrade. */
   handOver(): MovedPlace {
     this.#stopLifeCheck?.();
     return this.#service.handOver();
@@ -265,7 +266,9 @@ export class Watchdog implements OtherPgpools {
     await this.#startLifeCheck();
   }
 
-  /** Resolves when this node is the leader, or has the leader's status of the servers, or was stopped. */
+  /**
+   * Resolves when this node is the leader, has synced the leader's backend status, or was stopped.
+   */
   async joined(): Promise<void> {
     if ((await this.#service.untilJoined()) === "over") return;
     this.#log.write("LOG", "watchdog process is initialized");
@@ -273,15 +276,15 @@ export class Watchdog implements OtherPgpools {
     await this.#startLifeCheck();
   }
 
-  /** The search for the primary has ended. Before it, a missing primary means nothing to other nodes. */
+  /** Before this call, other nodes must not interpret a missing primary as a failure. */
   searched(): void {
     this.#isSearched = true;
     if (this.#server !== undefined) this.#showBackends(this.#server.cluster.state);
   }
 
-  /** `why` is the reason for the old process of an upgrade that has failed. */
+  /** `reason` is sent to the old process if an upgrade fails. */
   async stop(why = "it was stopped"): Promise<void> {
-    // Clients that wait for a recovery are refused, as nobody would tell this node that it has ended.
+    // Reject clients waiting for a recovery, since this node will not be notified of its end.
     this.#isStopped = true;
     const { clients } = this.#server ?? {};
     if (clients?.isShut === true) clients.turnAway();
@@ -294,7 +297,8 @@ export class Watchdog implements OtherPgpools {
 
   /** After `stop`: the remaining clients follow the cluster's failovers, until `close`. */
   observe(): void {
-    // Most stops end at once, and need no connections. The count may lack clients of other processes.
+    // Most shutdowns finish at once and need no connections. The count may omit clients of other
+    // processes.
     if (this.#server?.clients.clientCount !== 0) this.#leaders.observe();
     else setTimeout(() => this.#leaders.observe(), EMPTY_MS).unref();
   }
@@ -303,7 +307,7 @@ export class Watchdog implements OtherPgpools {
     await Promise.all([this.stop(), this.#leaders.close()]);
   }
 
-  // ---------------------------------------------------------------- what PCP asks
+  // --- PCP ---
 
   /** One node as JSON, or all with a negative id. */
   async info(id: number): Promise<string> {
@@ -311,20 +315,20 @@ export class Watchdog implements OtherPgpools {
     return answer.kind === "node_list" ? jsonText(nodeListBody(answer.list)) : "";
   }
 
-  /** Whether the other nodes were told. */
+  /** Resolves to whether the command was sent to the other nodes. */
   async command(name: string, args: { readonly [name: string]: string } = {}): Promise<boolean> {
     const pairs = Object.entries(args).map(([arg, value]) => ({ name: arg, value }));
     const command = { ...NO_SECRETS, name, args: pairs };
     return (await this.#service.ask({ kind: "cluster_command", command })).kind === "ok";
   }
 
-  // ---------------------------------------------------------------- what online recovery asks
+  // --- Online recovery ---
 
   async quiesce(timeoutMs: number): Promise<Quiesced> {
     return await this.#recovery.quiesce(timeoutMs);
   }
 
-  // ---------------------------------------------------------------- what the control plane asks
+  // --- Control plane ---
 
   get isLeader(): boolean {
     if (!this.#service.isTrueLeader) return false;
@@ -392,11 +396,11 @@ export class Watchdog implements OtherPgpools {
     const command: IpcCommand = { kind: "failover", call: { ...NO_SECRETS, ...call } };
     const answer = await this.#service.ask(command);
     if (answer.kind === "failover_result") return answer.result;
-    // This node has not joined yet, or the leader was lost before it answered.
+    // This node has not joined yet, or the leader was lost before it responded.
     return "TRANSITION";
   }
 
-  // ---------------------------------------------------------------- what the watchdog says
+  // --- Watchdog events ---
 
   #notice(notice: Notice): void {
     const server = this.#server;
@@ -423,14 +427,14 @@ export class Watchdog implements OtherPgpools {
     }
   }
 
-  /** Carries out a failover that the cluster has decided on. */
+  /** Executes a failover that the cluster has agreed on. */
   #decided(name: FailoverFunction, nodes: readonly number[], flags: number): void {
     const server = this.#server;
     if (server === undefined) return;
     for (const request of requestsOf(name, nodes, flags)) void server.cluster.carryOut(request);
   }
 
-  // ---------------------------------------------------------------- backends
+  // --- Backends ---
 
   #stateChanged(state: ClusterState): void {
     this.#showBackends(state);
@@ -445,19 +449,20 @@ export class Watchdog implements OtherPgpools {
   }
 
   #showBackends(state: ClusterState): void {
-    // The others ask every second during the search, and must not use a node before its attachment has ended.
+    // Peers poll every second during the search, and must not use a node before it is fully
+    // attached.
     const isSearching = this.#detached !== undefined && state.lostPrimary !== undefined;
     if (isSearching && state.ongoing === "failback") return;
     this.#detached = detachmentOf(state, this.#leaders.detached ?? this.#detached);
     this.#service.showBackends(viewOf(state, this.#isSearched, this.#detached));
   }
 
-  /** As the leader, tells the others that a failover begins or has ended. */
+  /** On the leader, notifies the other nodes of the start or end of a failover. */
   #indicate(begins: boolean): void {
     if (this.#service.isTrueLeader) void this.#service.ask({ kind: "failover_indication", begins });
   }
 
-  /** Waits until the leader has carried it out and this node knows it, or until the time limit. */
+  /** Waits until the leader's result is visible on this node, or until the timeout. */
   async #awaitLeader(
     call: Call,
     former: NodeId | undefined,

@@ -1,15 +1,15 @@
 /**
- * The properties that a parameter has in the tables params_*.ts, and the type of its value. The loader,
- * SHOW, reload, the sample file and the manual use these rows.
+ * Types of the parameter definitions in params_*.ts, which drive loading, SHOW, reload, the sample
+ * file and the manual.
  */
 
-/** When a new value takes effect: at the next start, at a reload, or by PGPOOL SET as well. */
+/** When a change takes effect: on restart, on reload, or also through PGPOOL SET. */
 export type Context = "restart" | "reload" | "session";
 
 /** The kind of index in `name0`, `name1`, … */
 export type IndexKind = "backend" | "watchdog" | "heartbeat";
 
-/** The unit of the value, and of a number without a unit. */
+/** The base unit, also assumed for a number without a unit. */
 export type Unit = "B" | "kB" | "ms" | "s" | "min";
 
 type Common = {
@@ -34,7 +34,7 @@ export type NumberRow = Common & {
   readonly type: "int" | "long" | "real";
   readonly initial: number;
   readonly min: number;
-  /** Default: the largest of a C `int` or `long`. */
+  /** Defaults to the maximum of a C `int` or `long`. */
   readonly max?: number;
   readonly unit?: Unit;
   /** 0 is written and shown as `auto`. */
@@ -54,7 +54,7 @@ export type EnumRow = Common & {
   /** Other spellings of values. */
   readonly aliases?: { readonly [spelling: string]: string };
 };
-/** A list. Blanks around the items and empty items are removed. */
+/** Items are trimmed, and empty items are dropped. */
 export type ListRow = Common & {
   readonly type: "list";
   readonly initial: string;
@@ -68,10 +68,10 @@ export type ListRow = Common & {
 export type Row = BoolRow | NumberRow | StringRow | EnumRow | ListRow;
 export type Rows = { readonly [name: string]: Row };
 
-/** A value of any row. */
+/** Any parameter value. */
 export type Value = boolean | number | string | readonly string[];
 
-/** The value that a row gives. */
+/** The value type of a parameter definition. */
 export type ValueOf<R extends Row> = R extends BoolRow
   ? boolean
   : R extends NumberRow

@@ -30,7 +30,7 @@ import {
 import { sourceParams } from "./params_source.ts";
 import { delegateIpParams, lifecheckParams, watchdogParams } from "./params_watchdog.ts";
 
-/** The chapters of the sample file, in its order. `feature` is the name by which NOT_BUILT_YET calls one. */
+/** The chapters of the sample file, in order. `UNIMPLEMENTED` refers to them by `feature`. */
 export const chapters = [
   { feature: "clustering_mode", title: "Clustering mode", rows: clusteringModeParams },
   { feature: "connection", title: "Connections", rows: connectionParams },
@@ -101,7 +101,7 @@ export const params = {
 
 type Params = typeof params;
 export type ParamName = keyof Params;
-/** Names that stand for one value each: all but the purely per-node ones. */
+/** Parameters with a global value: all except the purely per-node ones. */
 export type ScalarName = {
   [N in ParamName]: Params[N] extends { readonly perNode: string }
     ? Params[N] extends { readonly indexFree: true }
@@ -109,7 +109,7 @@ export type ScalarName = {
       : never
     : N;
 }[ParamName];
-/** Names of rows indexed by one kind of node. */
+/** Parameters indexed by the given kind of node. */
 export type PerNodeName<K extends string> = {
   [N in ParamName]: Params[N] extends { readonly perNode: K } ? N : never;
 }[ParamName];
@@ -119,7 +119,7 @@ export type ParamValue<N extends ParamName> = ValueOf<Params[N]>;
 
 export const paramNames = Object.keys(params) as readonly ParamName[];
 
-/** The row of a name exactly as the file spells it, without an index. */
+/** Looks up a definition by its exact name, without an index. */
 export function rowOf(name: string): Row | undefined {
   return Object.hasOwn(params, name) ? params[name as ParamName] : undefined;
 }

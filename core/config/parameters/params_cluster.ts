@@ -1,4 +1,4 @@
-/** Parameters of the backends: who they are, how they are watched, lost, replaced and recovered. */
+/** Backend, health check, failover, recovery and PCP parameters. */
 
 import type { Rows } from "./param.ts";
 

@@ -1,4 +1,4 @@
-/** Parameters of the log: what is written, how a line looks, and where it goes. */
+/** Logging parameters. */
 
 import type { Rows } from "./param.ts";
 

@@ -1,4 +1,4 @@
-/** Parameters of what operators look at beside PCP: the HTTP port and the console. */
+/** HTTP and admin console parameters. */
 
 import type { Rows } from "./param.ts";
 

@@ -1,7 +1,4 @@
-/**
- * Parameters of routing: how the backends are kept in sync, which node a statement goes to, and
- * what is remembered of catalogues and results.
- */
+/** Replication, load balancing, catalog cache and query cache parameters. */
 
 import type { Rows } from "./param.ts";
 

@@ -1,12 +1,9 @@
-/**
- * Parameters of a client session: where it connects, how it proves who it is, and the pool of
- * backend connections behind it.
- */
+/** Connection, authentication, TLS and pooling parameters. */
 
 import { POOL_MODES } from "../pool_modes.ts";
 import type { Rows } from "./param.ts";
 
-/** The default of PgBouncer. Roles that may not log in, or whose password has expired, get no password. */
+/** PgBouncer's default. Returns no password for NOLOGIN roles or expired passwords. */
 export const DEFAULT_AUTH_QUERY =
   "SELECT rolname, CASE WHEN rolvaliduntil < now() THEN NULL ELSE rolpassword END FROM pg_authid WHERE rolname=$1 AND rolcanlogin";
 

@@ -1,4 +1,4 @@
-/** Parameters that say who knows the servers, when pgpool.conf does not: Patroni, or a name of the DNS. */
+/** Parameters for server discovery through Patroni or DNS. */
 
 import type { Rows } from "./param.ts";
 

@@ -1,4 +1,4 @@
-/** Parameters of the watchdog: several pgpool nodes that keep one address and one opinion. */
+/** Watchdog parameters: membership, consensus, virtual IP and life checks. */
 
 import type { Rows } from "./param.ts";
 

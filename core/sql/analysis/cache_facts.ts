@@ -1,7 +1,7 @@
 /**
- * The facts about a statement for the query cache: whether its result may be cached, and which cached
- * results it makes invalid. Names are as in the statement; the catalogs tell which objects they mean. In
- * doubt a result is not cached, and more results than necessary are removed.
+ * Query cache analysis: whether a result is cacheable, and which results a statement invalidates.
+ * Names are resolved later from the catalogs. Errs toward not caching and toward invalidating too
+ * much.
  */
 
 import {
@@ -24,16 +24,14 @@ import { concernsOwnFunctions } from "./redefines.ts";
 import { isHarmless } from "./session_objects.ts";
 import { findInTree, type TreeFindings, writingTags } from "./tree_findings.ts";
 
-/** The cached results that a statement makes invalid. Each kind includes those before it. */
+/** The cached results that a statement invalidates. Each kind includes the previous ones. */
 export type Changes =
   | { readonly kind: "nothing" }
   /** Results that read tables of these names, in any schema. */
   | { readonly kind: "tables"; readonly names: readonly string[] }
-  /**
-   * All results of this database. With `definitions` the cached facts about its catalogs are invalid too.
-   */
+  /** All results of this database. `isDdl` also invalidates its catalog metadata. */
   | { readonly kind: "database"; readonly definitions: boolean }
-  /** All results: roles, rights and databases are shared by all databases. */
+  /** All results, since roles, privileges and databases are cluster-wide. */
   | { readonly kind: "all" };
 
 export type CacheFacts = {
@@ -48,7 +46,7 @@ export type CacheFacts = {
   readonly reads: readonly RelationName[];
   /** The functions that it calls, except those known to use only their arguments. */
   readonly functions: readonly FunctionName[];
-  /** The names behind a dot in such a SELECT, which may be functions that take a row. */
+  /** Names after a dot, which may be function calls in attribute notation. */
   readonly fieldNames: readonly string[];
   /** What the statement changes, without the functions that a SELECT calls. */
   readonly changes: Changes;
@@ -67,7 +65,6 @@ const everything: Changes = { kind: "all" };
 
 const none: readonly never[] = [];
 
-/** The facts about an empty statement. */
 export const blankCacheFacts: CacheFacts = {
   mayKeep: false,
   mayForce: false,
@@ -80,14 +77,14 @@ export const blankCacheFacts: CacheFacts = {
   fetches: false,
 };
 
-/** The facts about a text that cannot be parsed, and so may change anything. */
+/** Unparsable SQL may change anything. */
 export const unknownCacheFacts: CacheFacts = {
   ...blankCacheFacts,
   changes: everything,
   unsettles: true,
 };
 
-/** `below` has the findings in the tree of the first statement. */
+/** `scan` covers the first statement. */
 export function cacheFactsOf(statements: readonly TaggedNode[], below: TreeFindings): CacheFacts {
   const [first] = statements;
   if (first === undefined) return blankCacheFacts;
@@ -118,14 +115,13 @@ function changesOfAll(statements: readonly TaggedNode[], below: TreeFindings): C
   let changes = noChanges;
   for (const [index, each] of statements.entries()) {
     changes = mergedChanges(changes, changesOf(each, index === 0 ? below : findInTree(each.node)));
-    // Within several statements the prepared statement of this name is not looked up.
+    // Prepared statements are not resolved in a multi-statement query.
     if (statements.length > 1 && each.tag === "ExecuteStmt")
       changes = mergedChanges(changes, wholeDatabase);
   }
   return changes;
 }
 
-/** The changes by two statements. */
 export function mergedChanges(a: Changes, b: Changes): Changes {
   if (a.kind === "nothing") return b;
   if (b.kind === "nothing") return a;
@@ -152,7 +148,6 @@ export const changesByCallsToo = ({ changes, functions }: CacheFacts): Changes =
 /** The changes by an unknown function. */
 export const unknownWrite: Changes = wholeDatabase;
 
-/** `below` has the findings in the tree of the statement. */
 function changesOf(statement: TaggedNode, below: TreeFindings): Changes {
   const { tag, node } = statement;
   if (harmless.has(tag)) return noChanges;
@@ -293,8 +288,8 @@ const isNoted = ({ schema, name }: FunctionName): boolean =>
   (schema !== undefined && schema !== "pg_catalog") || !ofArgumentsAlone.has(name);
 
 /**
- * PostgreSQL's functions whose result depends only on their arguments, or also on settings, which are part
- * of a result's key. (The catalog tells whether a user has made a function of the same name.)
+ * Built-in functions that depend only on their arguments and on settings, which are part of the
+ * cache key. A catalog lookup detects user functions with the same names.
  */
 export const ofArgumentsAlone: ReadonlySet<string> = new Set([
   ...["count", "sum", "avg", "min", "max", "array_agg", "string_agg", "bool_and", "bool_or"],
@@ -334,8 +329,8 @@ const callsUnsteady = (functions: readonly FunctionName[]): boolean =>
 /** Words in a constant that PostgreSQL may read as the current time or date. */
 const clockWords = /(?<![a-z])(?:now|today|tomorrow|yesterday)(?![a-z])/i;
 /**
- * Spellings in which such a word is not recognised: escapes, and constants that continue on the next line. A
- * long comment behind a quote counts as one, since each quote may have one that runs to the end.
+ * Escapes and continued literals can hide such a word. A long comment after a quote also matches,
+ * to avoid quadratic time.
  */
 const hidden = /\\|u&['"]|'(?:\s|--[^\n]{0,99}\n)*(?:(?<!')'|--[^\n]{100})/i;
 
@@ -352,7 +347,7 @@ export const isSteadyValue = (text: string): boolean => !clockWords.test(text);
 /** Whether the statement may have a constant that is a string. */
 export const mayHaveStrings = (sql: string): boolean => quotes.test(sql);
 
-/** Whether this is a reported parameter by which PostgreSQL reads strings when it parses a statement. */
+/** Whether this reported parameter affects how PostgreSQL parses string literals. */
 export const concernsConstants = (parameter: string): boolean =>
   /^(?:TimeZone|DateStyle|IntervalStyle|standard_conforming_strings)$/.test(parameter);
 

@@ -21,7 +21,7 @@ import { findInTree, writingTags } from "./tree_findings.ts";
 
 export const noTables: readonly string[] = [];
 
-/** `below` has the targets in the tree of the first statement, if they are already known. */
+/** `scannedTargets` are those of the first statement, if already computed. */
 export function changedTables(
   statements: readonly TaggedNode[],
   below?: readonly RelationName[],

@@ -12,7 +12,7 @@ import type { TreeFindings } from "./tree_findings.ts";
  */
 export type Destination = "primary" | "either" | "both";
 
-/** Why the kind alone decides. These words are in the log and in EXPLAIN ROUTE. */
+/** Routing reason by statement kind. Appears in the log and in EXPLAIN ROUTE. */
 export type KindReason =
   | "read"
   | "write"

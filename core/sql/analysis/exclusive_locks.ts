@@ -1,6 +1,6 @@
 /**
- * Finds the statements that may take an ACCESS EXCLUSIVE lock. Standbys replay that lock and no other, so a read of
- * the same transaction would wait there for good.
+ * Detects statements that may take an ACCESS EXCLUSIVE lock, the only lock that standbys replay. A
+ * standby read in the same transaction would block forever.
  */
 import { anyField, childNode, codeOf, flagField, type TaggedNode } from "../syntax/parse_tree.ts";
 

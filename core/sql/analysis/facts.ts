@@ -1,4 +1,4 @@
-/** Reads the `StatementFacts` of a text from its parse tree. */
+/** Builds a `StatementAnalysis` from a parse tree. */
 
 import {
   absent,
@@ -73,8 +73,8 @@ export type ParseOutcome =
   | { readonly kind: "not_analysed"; readonly multiStatement: boolean };
 
 /**
- * Finds the facts about a text. `sql` must be the parsed text if facts quote it (PREPARE). Its first byte
- * must always be that of the original text, as it decides whether a SELECT is a read.
+ * `sql` must be the parsed string if the analysis quotes it (PREPARE). Its first byte must match
+ * the original query, because it decides whether a SELECT is a read.
  */
 export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
   if (sql === "") return emptyFacts(sql);
@@ -166,8 +166,8 @@ const blank: StatementFacts = {
 };
 
 /**
- * For a text with only blanks, `;` or comments. The routing rules treat it as a constant SELECT, and the
- * client gets EmptyQueryResponse.
+ * For a query with only whitespace, `;` or comments. Routed like a constant SELECT; the client gets
+ * EmptyQueryResponse.
  */
 const emptyFacts = (sql: string): StatementFacts => ({ ...blank, readBits: readBitsByText(sql) });
 
@@ -182,10 +182,7 @@ function pgpoolFacts(command: PgpoolCommand): StatementFacts {
   };
 }
 
-/**
- * An unknown text may have any effect: it goes to the primary, and all cached facts about the catalogs are
- * removed.
- */
+/** Unparsable SQL may do anything, so it goes to the primary and invalidates the relation cache. */
 function unparsable(reason: KindReason, multiStatement: boolean): StatementFacts {
   return {
     ...blank,
@@ -209,7 +206,7 @@ const writePattern = new RegExp(
 );
 const writeVerbs = { i: "insert", u: "update", d: "delete" } as const;
 
-/** Facts of one long INSERT, UPDATE, DELETE or MERGE, of which only the beginning was read. */
+/** Analyzes a single long INSERT, UPDATE or DELETE from its prefix. */
 function writeByBeginning(sql: string): StatementFacts | undefined {
   const [, words, schema, name] = writePattern.exec(sql.slice(0, 500)) ?? [];
   if (words === undefined || name === undefined) return undefined;
@@ -388,7 +385,7 @@ function mayWrite(raw: TaggedNode): boolean {
   return below.functions.length > 0 || below.locksRows || !readsOnly(raw.node);
 }
 
-/** Statements that PostgreSQL analyzes at the Parse. It looks into the others when they run. */
+/** Statements that PostgreSQL analyzes at Parse rather than at execution. */
 const analyzedTags: ReadonlySet<string> = new Set([
   ...["SelectStmt", "InsertStmt", "UpdateStmt", "DeleteStmt", "MergeStmt", "CallStmt"],
   ...["DeclareCursorStmt", "ExplainStmt", "CreateTableAsStmt"],
@@ -400,7 +397,7 @@ const cursorTags: ReadonlySet<string> = new Set([
   "ClosePortalStmt",
 ]);
 
-/** `first` is the first of these statements. psqlODBC asks for the isolation level behind its SETs. */
+/** psqlODBC queries the isolation level after its SETs. */
 function areOnlySettings(all: readonly TaggedNode[], first: Statement): boolean {
   const isRollback = endOf(first) === "rollback" && !isChained(first);
   const { tag, node = absent } = all.at(-1) ?? {};

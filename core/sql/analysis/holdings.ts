@@ -1,6 +1,6 @@
 /**
- * What a session holds on its servers beyond a statement, as far as the texts of its statements tell. A session can go on
- * with another server only when it loses none of that.
+ * Session state that outlives a statement, inferred from SQL. A session can move to another server
+ * only if none of it is lost.
  */
 import {
   absent,
@@ -19,7 +19,7 @@ import { areOnlyJit, changesOfSet, survivesResetAll } from "./setting_changes.ts
 import { findInTree, type SettingChange } from "./tree_findings.ts";
 import { namesRole } from "./unparsed_texts.ts";
 
-/** A sum of the values of `holding`. */
+/** A bitmask of `stateFlag` values. */
 export type Holdings = number;
 
 export const holding = {
@@ -50,13 +50,13 @@ export const onAllNodes: Holdings = holding.settings | holding.role | holding.la
 const endsWithTransaction: Holdings = holding.localSettings | holding.localTables;
 
 export type HoldingFacts = {
-  /** What the session may hold beyond the transaction when the text has run, wholly or in part. */
+  /** State that may outlive the transaction, even after partial execution. */
   readonly takes: Holdings;
-  /** What the session no longer holds when the whole text is committed. */
+  /** State released once the whole query commits. */
   readonly releases: Holdings;
 };
 
-/** `onlySettings`: all nodes run this text of several statements. */
+/** `onlySettings`: this multi-statement query runs on all nodes. */
 export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean): HoldingFacts {
   const everywhere = onlySettings || all.length === 1;
   let [takes, releases] = [0, 0];
@@ -88,11 +88,11 @@ function takenBySettings(changes: readonly SettingChange[], everywhere: boolean)
   return changes.reduce((sum, change) => sum | takenBy(change), 0);
 }
 
-/** What a text takes that was not parsed, and that seems to change settings. */
+/** For unparsed SQL that appears to change settings. */
 export const settingsIn = (text: string): Holdings =>
   namesRole(text) ? holding.lastingOfOne : holding.settingsOfOne;
 
-/** What a statement other than SET takes on the one server that runs it. */
+/** State that a statement other than SET acquires on the server that runs it. */
 export function takenOnOneNode(raw: TaggedNode): Holdings {
   const { tag, node } = raw;
   switch (tag) {
@@ -111,7 +111,7 @@ export function takenOnOneNode(raw: TaggedNode): Holdings {
     case "CallStmt":
       return takenByCalls(node);
     case "PrepareStmt": {
-      // Each EXECUTE makes the calls again, also behind a statement that releases them.
+      // Each EXECUTE repeats the calls, even after the state was released.
       const taken = takenByCalls(node);
       return (taken & ~endsWithTransaction) === 0 ? taken : holding.other;
     }
@@ -119,7 +119,7 @@ export function takenOnOneNode(raw: TaggedNode): Holdings {
       return holding.nothing;
     case "CreateFunctionStmt":
     case "DropStmt":
-      // A client that makes a function in pg_temp drops it at once, as Sequelize does.
+      // Clients that create a pg_temp function, such as Sequelize, drop it immediately.
       return holding.nothing;
     default: {
       if (setsByUpdate(raw)) return holding.lastingOfOne;
@@ -157,7 +157,6 @@ function dropsOnCommit(create: TreeNode): boolean {
 /** CURSOR_OPT_HOLD of PostgreSQL's parse tree: the cursor outlives its transaction. */
 const CURSOR_OPT_HOLD = 0x20;
 
-/** Whether the DECLARE says WITH HOLD. */
 export function isHeld(declare: TreeNode): boolean {
   const options = anyField(declare, "options");
   return typeof options === "number" && (options & CURSOR_OPT_HOLD) !== 0;
@@ -167,7 +166,9 @@ export function isHeld(declare: TreeNode): boolean {
 export const setsByUpdate = ({ tag, node }: TaggedNode): boolean =>
   tag === "UpdateStmt" && textField(childNode(node, "relation") ?? {}, "relname") === "pg_settings";
 
-/** Only statements that release all of a kind count, as the names of locks, channels and tables are not kept. */
+/**
+ * Only release-all statements count, since individual locks, channels and tables are not tracked.
+ */
 function releasedBy(raw: TaggedNode): Holdings {
   const { tag, node } = raw;
   switch (tag) {

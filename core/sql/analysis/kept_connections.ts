@@ -20,9 +20,8 @@ export type KeptConnectionFacts = {
 
 export const nothingKept: KeptConnectionFacts = { vacates: [], altersRoles: false };
 
-/** `statements`: all of a text. */
 export function keptConnectionFacts(statements: readonly TaggedNode[]): KeptConnectionFacts {
-  // PostgreSQL refuses the others in a text of several statements.
+  // PostgreSQL rejects the others in a multi-statement query.
   const allowed = statements.filter(({ tag }) => statements.length === 1 || tag === "RenameStmt");
   const vacates = allowed.flatMap((statement) => vacatedBy(statement) ?? []);
   const altersRoles = statements.some(altersRole);

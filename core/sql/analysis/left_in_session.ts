@@ -28,8 +28,8 @@ import { findInTree, type SetsHere, type TreeFindings, writingTags } from "./tre
 import { namesRole, setsInCode, setsLastingInCode } from "./unparsed_texts.ts";
 
 /**
- * The effect on the server's session, besides committed changes: none; settings, which all nodes get; or
- * objects that no other server has, such as a temporary table. (The effect of users' functions is unknown.)
+ * Session state that a statement creates: none, settings applied on all nodes, or single-server
+ * state such as a temporary table. Excludes effects of user functions.
  */
 export type Leaves = "nothing" | "settings" | "state";
 
@@ -72,8 +72,8 @@ export function isResetAll({ tag, node }: TaggedNode): boolean {
 }
 
 /**
- * The most that a text can add to the session, apart from the code that it runs: the settings that it names, these and
- * advisory locks, or anything.
+ * Upper bound on the state that a query adds, excluding code that it calls: named settings, those
+ * plus advisory locks, or anything.
  */
 export type Adds = "named_settings" | "locks" | "anything";
 
@@ -82,7 +82,7 @@ const addingNoObjects: ReadonlySet<string> = new Set([
   ...["DiscardStmt", "UnlistenStmt", "ClosePortalStmt"],
 ]);
 
-/** `below` are the findings in the first statement. */
+/** `scan` covers the first statement. */
 export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
   let adds: Adds = "named_settings";
   for (const raw of all) {
@@ -94,7 +94,6 @@ export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
   return adds;
 }
 
-/** `everywhere`: whether settings are made on all nodes. */
 export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leaves {
   let leaves: Leaves = "nothing";
   for (const raw of all) {
@@ -109,7 +108,7 @@ export function leavesOfHoldings(held: Holdings): Leaves {
   return (held & ~onAllNodes) === 0 ? "settings" : "state";
 }
 
-/** Whether the statement leaves other state than what set_config() sets for the transaction. */
+/** Whether the statement creates state other than a transaction-local set_config(). */
 export const outlastsTransaction = (raw: TaggedNode): boolean =>
   (takenOnOneNode(raw) & ~holding.localSettings) !== 0;
 

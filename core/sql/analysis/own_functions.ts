@@ -1,6 +1,6 @@
 /**
- * Facts about PostgreSQL's own functions that pg_proc does not have. It calls a function volatile if its
- * result can change at any time, and some that a standby cannot run are stable.
+ * Properties of built-in functions that pg_proc lacks. Volatility is not enough: volatile functions
+ * may be read-only, and some stable ones fail on a standby.
  */
 
 /**
@@ -24,11 +24,11 @@ const functionsOfSystemViews: ReadonlySet<string> = new Set([
   "pg_prepared_statement",
 ]);
 
-/** Whether the function is a stable one behind a system view, whose rows each server or process has for itself. */
+/** Whether this stable function backs a system view with per-server or per-process rows. */
 export const showsServerState = (name: string): boolean =>
   name.startsWith("pg_stat_get_") || functionsOfSystemViews.has(name);
 
-/** Functions that keep something for the session: locks, settings, a snapshot, a number. */
+/** Functions that use session state: locks, settings, snapshots or sequence values. */
 export const keepingFunctions: ReadonlySet<string> = new Set([
   ...["pg_advisory_lock", "pg_advisory_lock_shared", "pg_advisory_unlock"],
   ...["pg_advisory_unlock_shared", "pg_advisory_unlock_all", "pg_try_advisory_lock"],
@@ -37,7 +37,7 @@ export const keepingFunctions: ReadonlySet<string> = new Set([
   ...["pg_export_snapshot", "nextval", "setval", "currval", "lastval"],
 ]);
 
-/** These leave something in the server's process that no query of pgpool shows, and that DISCARD ALL does not end. */
+/** These create backend state that pgpool cannot query and DISCARD ALL does not reset. */
 export const lastingFunctions: readonly string[] = [
   ...["dblink_connect", "dblink_connect_u", "pg_backup_start", "pg_start_backup"],
   ...["pg_replication_origin_session_setup"],
@@ -45,7 +45,6 @@ export const lastingFunctions: readonly string[] = [
   ...["pg_copy_physical_replication_slot", "pg_copy_logical_replication_slot"],
 ];
 
-/** The first of the `lastingFunctions` among these. */
 export const lastingAmong = (called: readonly { readonly name: string }[]): string | undefined =>
   called.find(({ name }) => lastingFunctions.includes(name))?.name;
 

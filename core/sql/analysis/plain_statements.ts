@@ -1,6 +1,6 @@
 /**
- * Recognises the most frequent statements: single reads and writes of tables, BEGIN, COMMIT and ROLLBACK. As far as
- * their text shows, they leave nothing in the session. pgpool need not even remember that such a read has run.
+ * Recognizes the most common statements: single reads and writes, BEGIN, COMMIT and ROLLBACK. Their
+ * SQL creates no session state, so such reads need no tracking.
  */
 
 import type { FunctionName } from "../syntax/parse_tree.ts";
@@ -14,7 +14,6 @@ import type { Unnamed } from "./session_objects.ts";
 import { endOf, isChained } from "./transaction_end.ts";
 import type { SetsHere } from "./tree_findings.ts";
 
-/** The facts that decide. */
 type Telling = {
   readonly statement: Statement;
   readonly destination: Destination;
@@ -32,14 +31,17 @@ type Telling = {
   readonly cache: CacheFacts;
 };
 
-/** Whether the text changes nothing in the session but the state of its transaction. A trigger may do more. */
+/**
+ * Whether the query changes no session state except transaction status. Triggers are not
+ * considered.
+ */
 export const isPlain = (facts: Telling): boolean =>
   hasPlainKind(facts.statement) &&
   !facts.multiStatement &&
   leavesNothing(facts) &&
   reachesNothingElse(facts);
 
-/** `always` has the bits of a text that is a read with all settings. */
+/** `always` is the `readBits` value of a query that is a read under all settings. */
 export const isPlainRead = (facts: Telling, always: number): boolean =>
   facts.statement.kind === "select" &&
   facts.destination === "either" &&
@@ -62,7 +64,7 @@ const leavesNothing = (facts: Telling): boolean =>
   facts.kept === nothingKept &&
   !facts.cache.unsettles;
 
-/** It may only call functions of PostgreSQL that have no effect on the session. */
+/** Only built-in functions without session effects are allowed. */
 const reachesNothingElse = (facts: Telling): boolean =>
   facts.runs.length === 0 &&
   !facts.readsLastNumber &&

@@ -1,4 +1,4 @@
-/** The prepared statements that a text makes, executes and removes. */
+/** Finds the prepared statements that a query creates, executes and deallocates. */
 import { asDecoded } from "../../wire/encodings.ts";
 import { decodeText } from "../../wire/text.ts";
 import {
@@ -17,7 +17,7 @@ import { writtenBy } from "./replicated_facts.ts";
 
 const none: readonly never[] = [];
 
-/** A PREPARE in the text. `sql` is the statement, with which it can be prepared on another node. */
+/** One PREPARE. `sql` is used to prepare it on another node. */
 export type PreparedFacts = {
   readonly name: string;
   readonly sql: string;
@@ -28,7 +28,7 @@ export type PreparedFacts = {
   readonly inserts: readonly RelationName[];
   /** As `CacheFacts.changes`, of each EXECUTE. */
   readonly changes: Changes;
-  /** The number of statements that have been answered when it has run. */
+  /** The number of completed statements once it has run. */
   readonly after: number;
 };
 
@@ -104,7 +104,7 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
   return all.flatMap((raw, place) => {
     if (raw.tag !== "PrepareStmt") return [];
     const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
-    // The text itself is cut, as `bytes` has U+FFFD for what is not UTF-8.
+    // Slice the string, since `bytes` has U+FFFD for invalid UTF-8.
     const text = sql.slice(advanceTo(raw.offset), advanceTo(end));
     const query = tagged(anyField(raw.node, "query"));
     const changed = query === undefined ? noTables : changedTables([query]);
@@ -127,7 +127,7 @@ type NameChanges = {
   readonly deallocatesAfter: readonly number[];
 };
 
-/** What a text has prepared and not deallocated again, when `completed` of its statements were answered. */
+/** Statements prepared and not deallocated after the first `completed` statements. */
 export function leftPrepared(
   { prepares, deallocates, deallocatesAfter }: NameChanges,
   completed = Number.POSITIVE_INFINITY,

@@ -1,6 +1,6 @@
 /**
- * Cuts a query string into parts that PostgreSQL runs in the same way when each is a Query of its own, up to the first
- * error.
+ * Splits a query string into parts that behave the same when sent as separate Query messages, up to
+ * the first error.
  */
 
 import { statementRanges } from "../syntax/query_string.ts";
@@ -64,12 +64,13 @@ export function leavesBlockOpen(
 }
 
 /**
- * In a transaction block each transaction statement is a part. So are SET, LOCK and their like, which must run before a query of
- * pgpool takes the snapshot. Outside of a block a part includes the next statement that begins or ends a transaction,
- * as the statements before that belong to this transaction.
+ * In a transaction block, each transaction control statement is a part. So are SET, LOCK and
+ * similar statements, which must run before an internal query takes the snapshot. Outside a block,
+ * a part extends through the next statement that begins or ends a transaction, since the preceding
+ * statements belong to it.
  */
 export function queryParts(sql: string, context: PartsContext): readonly QueryPart[] {
-  // Without standard_conforming_strings a text with a backslash is not parsed, and so is not cut.
+  // With standard_conforming_strings off, SQL with a backslash is never parsed or split.
   const statements = statementRanges(sql, true);
   const parts: { from: number; to: number }[] = [];
   let isInBlock = context.status !== "I";
@@ -99,8 +100,8 @@ const mayOutdateColumns = (facts: StatementFacts): boolean =>
   facts.multiStatement && mayUseDefaults(facts) && changesTables(facts);
 
 /**
- * pgpool reads the defaults of a table before it sends a text that inserts into it. So a text without transaction
- * statements is cut where an INSERT or EXECUTE follows a definition or a setting. Its parts must run in one block.
+ * Column defaults are looked up before an INSERT is sent. So a query without transaction control is
+ * split where INSERT or EXECUTE follows DDL or SET. The parts must run in one block.
  */
 export function partsBehindDefinitions(
   sql: string,
@@ -133,9 +134,9 @@ export const mayPrecedeSnapshot = (
   (status === "T" || (status === "I" && inBlock === "undone"));
 
 /**
- * A query of pgpool in front of a query string takes the transaction's snapshot. A SET TRANSACTION at the string's
- * beginning would then fail, and a LOCK would wait with an old snapshot. So each statement up to the last of these is a
- * part, and so is the rest.
+ * A preceding internal query would take the snapshot, making a leading SET TRANSACTION fail and
+ * LOCK wait with a stale snapshot. So each statement up to the last of these is a part, followed by
+ * the remainder.
  */
 export function partsBeforeSnapshot(sql: string, context: PartsContext): readonly QueryPart[] {
   const statements = statementRanges(sql, true);
@@ -153,10 +154,11 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
 }
 
 /**
- * The parts of a query string in a transaction block, so that each can go to other nodes. Reads that follow each other
- * are one part. So is the rest from the end of the block on, or from a COPY whose data the client sends next.
- * `hasSnapshot`: a standby has the transaction's snapshot. Then there are no parts when a statement would leave something
- * on that standby which the primary must have.
+ * Splits a query in a transaction block so that parts can be routed separately. Consecutive reads
+ * form one part, as does everything from the end of the block or from COPY FROM.
+ *
+ * With `hasSnapshot`, a standby holds the snapshot. Then no parts are returned if a statement would
+ * create state there that the primary needs.
  */
 export function partsInBlock(
   sql: string,
@@ -195,7 +197,7 @@ const controlWords: ReadonlySet<string> = new Set([
   ...["show", "listen", "unlisten", "notify"],
 ]);
 
-/** `control`: a statement that is a part of its own in a block, and leaves the block open. */
+/** `control`: forms a separate part in a block and leaves the block open. */
 function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "work" {
   if (statement.kind === "set" || precedesSnapshot(statement)) return "control";
   if (statement.kind !== "transaction") return "work";
@@ -206,8 +208,8 @@ function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "w
 }
 
 /**
- * Whether the statement may have another answer as a Query of its own than in the implicit block of a query string.
- * VACUUM fails only in that block, and LOCK only outside of it, where SET LOCAL warns.
+ * Whether the statement behaves differently alone than in an implicit transaction block. VACUUM
+ * fails only inside one; outside, LOCK fails and SET LOCAL warns.
  */
 function noticesBlock(text: string, { inBlock }: StatementFacts): boolean {
   if (inBlock === "refused") return true;

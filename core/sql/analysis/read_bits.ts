@@ -1,12 +1,10 @@
-/** Tells reads by the first bytes of a text, as Pgpool-II does. */
+/** Classifies reads by the first bytes of the query, as Pgpool-II does. */
 import type { TaggedNode } from "../syntax/parse_tree.ts";
 import { readsOnly, type Statement } from "../syntax/statement.ts";
 
 /**
- * Bits of `StatementFacts.readBits`. Pgpool-II looks at the first bytes of a text to tell a read,
- * and two parameters change how. The bits say whether the text counts as a read when
- * allow_sql_comments is on, when it is off and ignore_leading_white_space is on, and when both are
- * off.
+ * Bits of `StatementAnalysis.readBits`. In order: the query is a read with allow_sql_comments on,
+ * with only ignore_leading_white_space on, and with both off.
  */
 export const READ_WITH_COMMENTS = 1;
 export const READ_TRIMMED = 2;

@@ -1,4 +1,4 @@
-/** Finds which cached facts about the catalogs a statement makes invalid. */
+/** Determines which cached catalog metadata a statement invalidates. */
 
 import {
   childList,
@@ -11,7 +11,6 @@ import {
 } from "../syntax/parse_tree.ts";
 import { analyzedBy } from "../syntax/statement.ts";
 
-/** The cached facts that are invalid after the statement. */
 export type Redefines = "nothing" | "temporary" | "catalog" | "databases";
 
 const redefinesOrder: readonly Redefines[] = ["nothing", "temporary", "catalog", "databases"];
@@ -21,8 +20,8 @@ export function worseOf(a: Redefines, b: Redefines): Redefines {
 }
 
 /**
- * Definitions that cannot change a volatility, a persistence, the code that a write runs or what pg_catalog
- * holds. Anything else that begins with CREATE, ALTER, DROP or RENAME may, and so may a DO block.
+ * DDL that cannot change volatility, persistence, code run by writes, or the objects in pg_catalog.
+ * Any other CREATE, ALTER, DROP, RENAME or DO may.
  */
 const harmlessDefinitions: ReadonlySet<string> = new Set([
   "CreateRoleStmt",
@@ -76,8 +75,8 @@ export function redefinedBy(raw: TaggedNode): Redefines {
 }
 
 /**
- * It makes or drops functions in pg_temp, which only this session can call. What DROP … CASCADE takes along
- * may be everybody's.
+ * Whether it creates or drops only pg_temp functions, which are session-private. DROP … CASCADE may
+ * also drop shared objects.
  */
 export function concernsOwnFunctions({ tag, node }: TaggedNode): boolean {
   if (tag === "CreateFunctionStmt") return isOwn(childList(node, "funcname"));

@@ -1,6 +1,6 @@
 /**
- * Facts for native replication: whether the statement would give different rows on each node.
- * `rewrite_plan.ts` finds the expressions.
+ * Native replication analysis: whether a statement would produce different rows on each node.
+ * `rewrite_plan.ts` locates the expressions.
  */
 
 import type { RewriteContext } from "../rewrite/rewrite.ts";
@@ -28,7 +28,7 @@ export type ReplicatedFacts = {
   readonly inserts: readonly WrittenTable[];
   /** The prepared statements that EXECUTE, EXPLAIN or CREATE TABLE AS runs. */
   readonly executed: readonly string[];
-  /** The procedure of a single CALL. Its code tells whether it may commit by itself. */
+  /** The procedure of a single CALL. Its source shows whether it may commit. */
   readonly procedure: FunctionName | undefined;
 };
 
@@ -43,7 +43,7 @@ export const nothingReplicated: ReplicatedFacts = {
   procedure: undefined,
 };
 
-/** `below` has the findings in the tree of the first statement. */
+/** `scan` covers the first statement. */
 export function replicatedFacts(
   statements: readonly TaggedNode[],
   below: TreeFindings,

@@ -1,6 +1,6 @@
 /**
- * Finds what a read may use besides tables that exists only in the session of one server: temporary types
- * and functions, cursors and settings.
+ * Detects reads of session-local objects other than tables: temporary types and functions, cursors
+ * and settings.
  */
 
 import type { FunctionName, RelationName, TaggedNode } from "../syntax/parse_tree.ts";
@@ -23,12 +23,12 @@ const plainFunctions: ReadonlySet<string> = new Set([
   ...["current_setting", "inet_server_addr", "inet_server_port", "pg_is_in_recovery"],
 ]);
 
-/** Whether this is a function of PostgreSQL, by its name, that changes no tables. */
+/** Whether the name is that of a built-in function that modifies no tables. */
 export const isHarmless = ({ schema, name }: FunctionName): boolean =>
   (schema === undefined || schema === "pg_catalog") &&
   (plainFunctions.has(name) || sessionFunctions.has(name) || changesNoTable(name));
 
-/** The functions that may run users' code, which may set anything in the session. */
+/** Functions that may run user code, which can change any session state. */
 export const mayBeCode = (functions: readonly FunctionName[]): readonly FunctionName[] =>
   functions.filter((called) => !isHarmless(called));
 
@@ -73,8 +73,8 @@ export function asksSession(
 }
 
 /**
- * Whether the text calls currval() or lastval(), other than behind a write of its own. `below` are the findings in
- * its first statement.
+ * Whether the query calls currval() or lastval() without an earlier write. `scan` covers the first
+ * statement.
  */
 export function readsLastNumber(all: readonly TaggedNode[], below: TreeFindings): boolean {
   for (const raw of all) {

@@ -1,4 +1,4 @@
-/** The value that a SET gives to its setting, where the text alone decides that. */
+/** Derives the value of a SET from its SQL, where possible. */
 import type { Constant } from "../syntax/parse_tree.ts";
 import { quoteName } from "../syntax/quoting.ts";
 
@@ -6,8 +6,9 @@ import { quoteName } from "../syntax/quoting.ts";
 export const listsOfNames: ReadonlySet<string> = new Set(["search_path", "temp_tablespaces"]);
 
 /**
- * The value with which set_config() has the same effect. Undefined when only the server knows it, or may spell it in
- * another way and that matters: clients share a prepared statement only while their settings are spelled alike.
+ * The equivalent set_config() value. Undefined if only the server knows it or its canonical
+ * spelling matters: clients share prepared statements only if their settings are spelled
+ * identically.
  */
 export function valueSet(name: string, args: readonly Constant[]): string | undefined {
   if (listsOfNames.has(name)) {

@@ -1,4 +1,4 @@
-/** Finds the settings that a text names in SET, RESET, DISCARD ALL and set_config(), and what it does to them. */
+/** Finds setting changes made by SET, RESET, DISCARD ALL and set_config(). */
 import {
   absent,
   childList,
@@ -21,14 +21,14 @@ import {
 
 const none: readonly never[] = [];
 
-/** The changes of all statements, in their order. `below` are the findings in the first one. */
+/** In statement order. `scan` covers the first statement. */
 export function settingChangesOf(
   all: readonly TaggedNode[],
   below: TreeFindings,
 ): readonly SettingChange[] {
   const changes = all.flatMap((raw, index) => {
     if (raw.tag === "VariableSetStmt") return changesOfSet(raw);
-    // PostgreSQL refuses DISCARD ALL beside other statements.
+    // PostgreSQL rejects DISCARD ALL in a multi-statement query.
     if (raw.tag === "DiscardStmt") return all.length === 1 ? changesOfDiscard(raw) : none;
     return (index === 0 ? below : findInTree(raw.node)).configured;
   });

@@ -1,4 +1,4 @@
-/** Finds the statements of a text that change settings beyond the transaction, so that a new connection can run them again. */
+/** Extracts session-level SET statements for replay on a new connection. */
 import { decodeText, encodeText } from "../../wire/text.ts";
 import { type RawStatement, textField } from "../syntax/parse_tree.ts";
 import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
@@ -7,7 +7,6 @@ import { findInTree } from "./tree_findings.ts";
 export type SettingStatement = {
   /** A later statement with the same key replaces the effect of this one. */
   readonly key: string;
-  /** Whether RESET ALL leaves its effect. */
   readonly survivesResetAll: boolean;
   /** Undefined when the statement may have another effect on a new connection. */
   readonly sql: string | undefined;
@@ -19,8 +18,8 @@ export const ALL_SETTINGS = "";
 const none: readonly never[] = [];
 
 /**
- * `onlySettings`: all statements of the text change only the session. Among other statements a SET is not listed, as
- * it makes the session depend on its server.
+ * `onlySettings`: every statement changes only the session. A SET mixed with other statements is
+ * omitted, since it pins the session.
  */
 export function settingStatementsOf(
   sql: string,
@@ -40,9 +39,9 @@ export function settingStatementsOf(
 const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
 
 /**
- * Django sets the time zone of each connection by set_config(), which only the primary would run. Returns that call with an equal
- * SET behind it: its facts send the call to all nodes, and let a new connection get the zone. No server gets this text.
- * Undefined for any other query.
+ * Django sets the time zone with set_config(), which would run only on the primary. Appends an
+ * equivalent SET, so that the analysis routes the call to all nodes and replays it on new
+ * connections. The result is never sent. Undefined for other queries.
  */
 export function withEqualSet(sql: string): string | undefined {
   const [, zone] = timeZoneCall.exec(sql) ?? [];
@@ -63,7 +62,7 @@ function setIn(set: RawStatement, text: string | undefined): readonly SettingSta
   return [{ key, survivesResetAll: changes.some(survivesResetAll), sql }];
 }
 
-/** The arguments of set_config() may be computed, and its statement may not come to the call. */
+/** Not replayable: the arguments may be computed, and the call may never be evaluated. */
 const callsIn = ({ node }: RawStatement): readonly SettingStatement[] =>
   findInTree(node)
     .configured.filter(({ isLocal }) => !isLocal)

@@ -1,7 +1,7 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
 import type { StatementFacts } from "./facts.ts";
 
-/** `both`: the statement makes a setting, which later statements on the primary and on that standby need. */
+/** `both`: it changes a setting needed on the primary and on that standby. */
 export type SnapshotPlace = "standby" | "primary" | "both";
 
 /** Functions that a standby refuses, or that concern the session on the primary. */

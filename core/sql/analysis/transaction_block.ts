@@ -1,6 +1,6 @@
 /**
- * Whether pgpool can run a text in a transaction block of its own, so that it can be undone on all nodes
- * until each has run it. PostgreSQL accepts all statements in a block that are not in these lists.
+ * Decides whether a query can be wrapped in an internal transaction block, so that it can be rolled
+ * back until all nodes have run it. PostgreSQL allows any unlisted statement in a block.
  */
 
 import {
@@ -61,8 +61,8 @@ const pointless: ReadonlySet<string> = new Set([
 ]);
 
 /**
- * The effect of a transaction block around a text: `refused`, PostgreSQL refuses the text there, or has an
- * error only outside of a block; `idle`, it makes no difference; `undone`, all changes can be undone.
+ * `refused`: fails inside a block, or must fail outside one. `idle`: a block makes no difference.
+ * `undone`: all changes can be rolled back.
  */
 export type InBlock = "refused" | "idle" | "undone";
 
@@ -70,7 +70,6 @@ export type InBlock = "refused" | "idle" | "undone";
 const needsBlock = ({ tag, node }: TaggedNode): boolean =>
   tag === "LockStmt" || (tag === "DeclareCursorStmt" && !isHeld(node));
 
-/** `statements` has all statements of the text. */
 export function inBlock(statements: readonly TaggedNode[]): InBlock {
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
@@ -79,8 +78,9 @@ export function inBlock(statements: readonly TaggedNode[]): InBlock {
 }
 
 /**
- * PostgreSQL runs several statements in an implicit block, where no procedure commits and VACUUM fails as in any other
- * block. The reset of a driver's connection by DISCARD has nothing to undo, and is spared the round trips of a block.
+ * A multi-statement query already runs in an implicit block, where procedures cannot commit and
+ * VACUUM fails. A driver's DISCARD reset has nothing to roll back, so it skips the extra round
+ * trips.
  */
 function areRefused(statements: readonly TaggedNode[]): boolean {
   if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;

@@ -28,7 +28,6 @@ export function endOf(statement: Statement): TransactionEnd {
 export const isChained = (statement: Statement): boolean =>
   statement.kind === "transaction" && "chain" in statement.control && statement.control.chain;
 
-/** Whether this is ROLLBACK TO, which undoes a part of the transaction and does not end it. */
 export const undoesPart = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "rollback_to";
 
@@ -36,7 +35,6 @@ export const undoesPart = (statement: Statement): boolean =>
 export const isBegin = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "begin";
 
-/** Whether PostgreSQL runs the statement in a failed transaction. */
 export function endsFailure(statement: Statement): boolean {
   const end = endOf(statement);
   return end === "commit" || end === "rollback" || undoesPart(statement);

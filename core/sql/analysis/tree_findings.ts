@@ -23,23 +23,23 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 
-/** How long a setting lasts that only the server that runs the statement has. */
+/** Lifetime of a setting applied only on the server that runs the statement. */
 export type SetsHere = "nothing" | "transaction" | "session";
 
 /** What a statement, or a call of set_config(), does to a setting. */
 export type SettingChange = {
   /** In lower case. "" stands for all settings that RESET ALL resets; undefined for a name that is computed. */
   readonly name: string | undefined;
-  /** `maybe_reset`: set_config() gets NULL, but the statement may not come to that call. */
+  /** `maybe_reset`: set_config() with NULL, which may never be evaluated. */
   readonly to: "value" | "reset" | "maybe_reset";
   readonly isLocal: boolean;
-  /** Whether set_config() makes the change. The statement may succeed without coming to that call. */
+  /** Made by set_config(). The statement may succeed without evaluating the call. */
   readonly isCall?: boolean;
-  /** The new value of a SET, if its text tells that. */
+  /** The new value, if it can be derived from the SQL. */
   readonly value?: string | undefined;
 };
 
-/** PostgreSQL compares the names of settings without the case of the letters of ASCII. */
+/** PostgreSQL folds only ASCII case in setting names. */
 export const settingName = (name: string): string =>
   name.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
 
@@ -51,12 +51,11 @@ const transactionModes: ReadonlySet<string> = new Set([
 /** Whether a SET of this name ends with its transaction even without LOCAL. transaction_timeout does not. */
 export const isTransactionMode = (name: string): boolean => transactionModes.has(name);
 
-/** The findings in the tree below a node. */
 export type TreeFindings = {
   /** Every table reference, in no particular order and without repetition. */
   readonly tables: readonly RelationName[];
   readonly functions: readonly FunctionName[];
-  /** The names behind a dot, as in `t.a`. Such a name may also be a function that takes the row. */
+  /** Names after a dot, as in `t.a`, which may be function calls in attribute notation. */
   readonly fieldNames: readonly string[];
   /** The targets of INSERT, UPDATE, DELETE and MERGE in the tree, such as in a WITH. */
   readonly targets: readonly RelationName[];
@@ -66,7 +65,7 @@ export type TreeFindings = {
   readonly selectsInto: boolean;
   /** The constant first argument of a pg_terminate_backend(pid[, timeout]) or pg_cancel_backend(pid). */
   readonly signalledPid: number | undefined;
-  /** The calls of set_config(), and their longest effect. */
+  /** set_config() calls and their widest scope. */
   readonly configured: readonly SettingChange[];
   readonly sets: SetsHere;
   /** Whether current_setting() is called for a name that is not a constant. */
@@ -75,7 +74,7 @@ export type TreeFindings = {
   readonly asksRole: boolean;
   /** The highest `$n`; 0 without parameters. */
   readonly lastParameter: number;
-  /** Whether all named types are PostgreSQL's own, and not the row types of tables. */
+  /** Other types may be row types of tables. */
   readonly plainTypesOnly: boolean;
   /**
    * Whether the result may change although no table has: CURRENT_DATE and the like, TABLESAMPLE, system
@@ -84,7 +83,7 @@ export type TreeFindings = {
   readonly unsteady: boolean;
 };
 
-/** A list of distinct names. It makes an index only when there are many. */
+/** Distinct names. Builds an index only for long lists. */
 export class NameList {
   readonly names: RelationName[] = [];
   #keys: Set<string> | undefined;
@@ -126,9 +125,9 @@ function withTarget(targets: readonly RelationName[], statement: unknown): reado
 const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
 
 /**
- * Visits all nodes below `root`. Pgpool-II skips some (XMLTABLE, SQL/JSON, some kinds of statements), so
- * this can only send more statements to the primary. It has its own stack, so that a deep expression cannot
- * exhaust that of the engine.
+ * Visits all nodes under `root`. Pgpool-II skips some (XMLTABLE, SQL/JSON, some statement kinds),
+ * so this can only route more to the primary. Iterative, so that deep expressions cannot overflow
+ * the stack.
  */
 export function findInTree(root: TreeNode): TreeFindings {
   const tables = new NameList();
@@ -281,8 +280,8 @@ function settingAsked(call: unknown): Constant | undefined {
 }
 
 /**
- * The pid whose node runs the SELECT; undefined when it may write. As in Pgpool-II, pg_terminate_backend() decides
- * beside any other function.
+ * The pid that selects the node for the SELECT; undefined if it may write. As in Pgpool-II,
+ * pg_terminate_backend() takes precedence over other functions.
  */
 export function pidToFollow(found: TreeFindings): number | undefined {
   const { functions, targets, locksRows, selectsInto } = found;
@@ -303,7 +302,7 @@ function pidSignalledBy(call: unknown): number | undefined {
   return numberField(integer, "ival");
 }
 
-/** PostgreSQL's own types. Any other name may be the row type of a table. */
+/** Any other name may be the row type of a table. */
 const plainTypes: ReadonlySet<string> = new Set([
   ...["bool", "bytea", "char", "name", "text", "varchar", "bpchar", "bit", "varbit", "uuid"],
   ...["int2", "int4", "int8", "float4", "float8", "numeric", "money", "oid", "xid", "cid", "tid"],

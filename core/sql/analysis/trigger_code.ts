@@ -1,7 +1,4 @@
-/**
- * Which tables a trigger's function writes, read off its code in PL/pgSQL. What is not understood for certain
- * counts as unknown.
- */
+/** Finds the tables that a PL/pgSQL trigger function writes. Anything ambiguous yields unknown. */
 import { cutBytes } from "../../base/cut.ts";
 import { qualifiedName } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
@@ -14,10 +11,10 @@ const unknowable: ReadonlySet<string> = new Set([
   ...["from", "join", "table", "language"],
 ]);
 
-/** A statement of PL/pgSQL begins behind these. */
+/** Tokens that precede a PL/pgSQL statement. */
 const beforeStatement: ReadonlySet<string> = new Set([";", "begin", "then", "else", "loop"]);
 
-/** Words before a bracket that call nothing. */
+/** Keywords that can precede a parenthesis without being a call. */
 const notCalled: ReadonlySet<string> = new Set([
   ...["if", "elsif", "elseif", "while", "when", "then", "else", "case", "return", "and", "or"],
   ...["not", "in", "any", "some", "all", "as", "is", "row", "values", "conflict", "returning"],
@@ -25,12 +22,12 @@ const notCalled: ReadonlySet<string> = new Set([
   ...["select", "perform", "numeric", "decimal", "varchar", "char", "varying"],
 ]);
 
-/** The bare names of these tables; undefined where they cannot be told, or where the code may change a setting. */
+/** Unqualified table names; undefined if unknown or if the code may change a setting. */
 export function tablesWrittenBy(code: string): readonly string[] | undefined {
   // With standard_conforming_strings off the string does not end there.
   if (code.includes("\\'")) return undefined;
   const tokens = tokensOf(code);
-  /** As PostgreSQL reads it; "" for a string, and beyond the end. */
+  /** The case-folded token; "" for a string or past the end. */
   const at = (index: number): string => {
     const token = tokens[index];
     if (token === undefined || token.kind === "string") return "";
@@ -67,7 +64,7 @@ export function tablesWrittenBy(code: string): readonly string[] | undefined {
 const changesSetting = (word: string, before: string): boolean =>
   word === "set_config" || ((word === "set" || word === "reset") && beforeStatement.has(before));
 
-/** Where the name of the table stands that a statement writes whose first word is at `i`. */
+/** Token index of the target table of the statement that starts at `i`. */
 function targetBehind(i: number, at: (index: number) => string): number | undefined {
   const isOnly = (index: number): number => (at(index) === "only" ? index + 1 : index);
   switch (at(i)) {
@@ -83,7 +80,7 @@ function targetBehind(i: number, at: (index: number) => string): number | undefi
   }
 }
 
-/** In bytes. PostgreSQL cuts what is longer. */
+/** In bytes. PostgreSQL truncates longer names. */
 const NAME_SIZE_MAX = 63;
 
 /** Undefined where PostgreSQL may know the table by another name: it does not change the case of `Ä`. */

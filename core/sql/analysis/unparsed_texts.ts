@@ -1,20 +1,23 @@
 /**
- * Finds what a text that was not parsed leaves in the session, such as a very long one or the code of a DO block. Words
- * within strings may count too. Each search takes a time that grows with the length only.
+ * Heuristics for session state created by unparsed SQL, such as very long queries and DO blocks.
+ * Words inside literals may match. All searches take linear time.
  */
 import { TokenText } from "../syntax/tokens.ts";
 
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
-/** The beginning of a string that may be a statement for EXECUTE. One behind || only continues another statement. */
+/**
+ * The start of a literal that may be a statement for EXECUTE. A literal after || is only a
+ * continuation.
+ */
 export const STATEMENT_STRING = String.raw`(?:\bexecute|[(=])\s*(?:E?'+|\$\w*\$)\s*`;
-/** SET or RESET behind a word of PL/pgSQL, or at the beginning of such a string. */
+/** SET or RESET after a PL/pgSQL keyword or at the start of such a literal. */
 const setInCode = new RegExp(
   String.raw`(?:['$]|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+(?!local\b)\w|` +
     String.raw`(?:\$|\b(?:begin|then|else|loop)\b)\s*(?:re)?set\s+"|${STATEMENT_STRING}(?:re)?set\s+[%"']`,
   "i",
 );
-/** What else may stand in front of a statement of PL/pgSQL. */
+/** Other tokens that can precede a PL/pgSQL statement. */
 const blockBeginning = /(?:\$|\b(?:begin|then|else|loop))$/i;
 /** pgpool looks back through this many characters of comments. */
 const COMMENTS_MAX = 2000;
@@ -33,11 +36,11 @@ export const seemsToSet = (sql: string): boolean =>
 /** The same for the code of a DO block. */
 export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
 
-/** A SET that holds until the end of the transaction only. PostgreSQL reads this expression too. */
+/** A transaction-local SET. Also used as a PostgreSQL regex. */
 export const LOCAL_SET = String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
 /**
- * The beginning of an UPDATE or ALTER that is put together from strings, up to its SET. PostgreSQL reads this too. It is
- * slow with a limit on the characters, so the quotes are limited.
+ * A concatenated UPDATE or ALTER, up to its SET. Also used as a PostgreSQL regex, where bounding
+ * characters is slow, so quotes are bounded instead.
  */
 export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;']*(?:'[^;']*){0,10}\|\|\s*'\s*set\s`;
 const notLasting = new RegExp(`${LOCAL_SET}|${SET_CLAUSE}`, "gi");
@@ -50,7 +53,7 @@ export const setsLastingInCode = (code: string): boolean =>
 
 /** Removes a call of set_config() at the beginning of the code, if its last argument is plainly `true`. */
 function withoutLocalCall(code: string): string {
-  // A call within a string for EXECUTE has its quotes doubled. The blank keeps all positions as they are.
+  // Quotes are doubled inside an EXECUTE string. The space preserves offsets.
   const text = new TokenText(callInString.test(code) ? code.replaceAll("''", "' ") : code);
   if (!text.is(0, "set_config") || !text.is(1, "(")) return code;
   const close = text.close(1);
@@ -62,7 +65,7 @@ function withoutLocalCall(code: string): string {
 /** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
 export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);
 
-/** Whether the text seems to take an advisory lock for the session, to make a temporary object, or to listen. */
+/** Detects session advisory locks, temporary objects and LISTEN. */
 export const seemsToKeepObjects = (sql: string): boolean => lastingObject.test(sql);
 
 /** Whether the text seems to have a SAVEPOINT, a RELEASE or a ROLLBACK TO. */
@@ -75,7 +78,7 @@ function setsPlainly(sql: string): boolean {
   return false;
 }
 
-/** Whether the word at this place is the first one of the text or follows a semicolon, apart from comments. */
+/** Whether the word at `at` starts the query or follows a semicolon, ignoring comments. */
 function mayBeginStatement(sql: string, at: number): boolean {
   let before = sql.slice(Math.max(0, at - COMMENTS_MAX), at);
   for (let isBehindComment = false; ; isBehindComment = true) {

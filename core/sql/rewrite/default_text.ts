@@ -1,4 +1,7 @@
-/** A server prints a default by the settings of the session that asks. This makes the text valid for other sessions. */
+/**
+ * The server deparses defaults using the querying session's settings. This makes them valid in
+ * other sessions.
+ */
 
 /** The stored form of the default, in a query with pg_attrdef as `d` and the column's pg_type as `t`. */
 export const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
@@ -29,7 +32,7 @@ export type PrintedWith = {
   readonly schemas?: Readonly<Record<string, string>> | null;
 };
 
-/** A string; a cast; or a name, with the dot in front of it and the parenthesis behind it. */
+/** A string, a cast, or a name with its leading dot and trailing parenthesis. */
 const stringOrName = /'(?:[^']|'')*'|::\w+(?: varying)?|\.?(?:"(?:[^"]|"")*"|\w+)\(?/g;
 
 export const forAnySession = (text: string, { strings, schemas }: PrintedWith): string =>
@@ -49,7 +52,9 @@ const styledInterval = /'-\d+ \d[^']*'::interval/;
 /** A collation, or the name of an object as a constant. */
 const namedObject = / COLLATE |'::"?reg/;
 
-/** Whether even the result of `forAnySession` is valid only with the present settings, when it is cast to this type. */
+/**
+ * Whether the result of `toPortableSql`, cast to this type, still depends on the current settings.
+ */
 export function dependsOnSettings(text: string, type: string, printed: PrintedWith): boolean {
   if (
     printed.hasOperator ||

@@ -1,10 +1,10 @@
 /**
- * insert_lock: the INSERTs into a table with a sequence must run in the same order on each node, so
- * sessions take turns.
+ * insert_lock serializes INSERTs into a table with a sequence, so that they run in the same order
+ * on all nodes.
  *
- * A session calls `insertLockOf` before it sends an INSERT to several nodes in a transaction, and runs the
- * steps of `takeInsertLock`. Each step is a statement for some of the nodes, and its reply is the number of
- * returned rows. An error ends the steps, and goes to the client.
+ * Before replicating an INSERT in a transaction, a session calls `insertLockOf` and runs the steps
+ * of `takeInsertLock`. Each step is a statement for some nodes and returns a row count. An error
+ * aborts the steps and is sent to the client.
  */
 
 import { literal } from "../syntax/quoting.ts";
@@ -47,10 +47,10 @@ const tableLock = (lock: InsertLock): string =>
   `LOCK TABLE ${sqlFor(lock, lock.table)} IN SHARE ROW EXCLUSIVE MODE`;
 
 /**
- * Yields the steps that take the lock. The reply to each is the least number of rows that a node returned.
- * A missing row is inserted first; two sessions that do so at the same time wait for each other (Pgpool-II
- * needs a row 0 for that). The main node decides the order. The locks on the other nodes keep out sessions
- * that are connected to these directly, and stay if the transaction has ended on the main node.
+ * Yields the locking steps; each receives the lowest row count of its nodes. A missing row is
+ * inserted first, and concurrent inserters wait for each other (Pgpool-II needs a row 0 for that).
+ * The main node decides the order. Locks on the other nodes block direct connections and remain
+ * after the main node's transaction ends.
  */
 export function* takeInsertLock(lock: InsertLock): Generator<LockStep, void, number> {
   if (lock.kind === "row") {

@@ -1,7 +1,4 @@
-/**
- * The rows that an INSERT takes, from VALUES or from queries, and where a text has room for more values in
- * them.
- */
+/** Finds the row sources of an INSERT and the positions where values can be appended. */
 
 import {
   anyField,
@@ -55,12 +52,15 @@ export const isBareValues = (select: TreeNode): boolean =>
     (clause) => anyField(select, clause) === undefined,
   );
 
-/** Whether the query has DISTINCT or joins several. A further column in it may need an operator for equality, which json lacks. */
+/**
+ * Whether the query has DISTINCT or a set operation. An added column may then need an equality
+ * operator, which json lacks.
+ */
 export const mayCompareRows = (select: TreeNode): boolean =>
   childNode(select, "larg") !== undefined ||
   childList(select, "distinctClause").some((item) => tagged(item) === undefined);
 
-/** The tokens of the INSERT's query. `at` is the token behind the table's name and its list of columns. */
+/** The tokens of the INSERT's query. `at` is the token after the table name and column list. */
 export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
   const from = text.is(at, "overriding") ? at + 3 : at;
   const conflict = childNode(insert, "onConflictClause");
@@ -68,7 +68,7 @@ export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
   return { from, to: to ?? endAt(text, from, returning) };
 }
 
-/** The number of columns; undefined with a `*`, as only the catalogs tell it then. */
+/** The column count; undefined with `*`, which needs the catalogs. */
 export function widthOf(leaves: readonly Leaf[]): number | undefined {
   const widths = leaves.map((leaf) => {
     if (leaf.kind === "values") return leaf.rows[0]?.length;
@@ -83,7 +83,7 @@ export function widthOf(leaves: readonly Leaf[]): number | undefined {
   return widths.every((width) => width === first) ? first : undefined;
 }
 
-/** Undefined when the text has another form than the tree. */
+/** Undefined if the tokens do not match the tree. */
 export function placeOf(text: TokenText, leaf: Leaf): Place | undefined {
   if (leaf.kind === "select") {
     const [first] = leaf.targets;

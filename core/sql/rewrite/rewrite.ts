@@ -1,28 +1,20 @@
 /**
- * Rewrites statements for native replication. Values that each node would compute differently, above all
- * the time, are computed by the main node and inserted into the statement for all nodes. This only reads
- * the text and its parse tree, and returns edits.
+ * Statement rewriting for native replication. Values that would differ between nodes, mainly the
+ * time, are computed on the main node and substituted for all nodes. This module only computes and
+ * applies edits.
  *
- * How a session uses it, for a statement that goes to several nodes:
+ * Simple protocol: if `needsRewriting`, the session gets the edits from `parser.rewriting`, runs
+ * `valuesQuery` on the main node in the statement's transaction, and sends `withLiterals`. If the
+ * rewriting is `stable`, the main node returns only now() and runs the original SQL.
  *
- *     if (needsRewriting(facts, context)) {
- *       const rewriting = parser.rewriting(sql, facts, context); // undefined: nothing to change
- *       // Ask the main node in the statement's transaction, for one row with a column for each value.
- *       // (If it is `steady`, the main node is only asked for now(), and runs the original text.)
- *       const row = rewriting.asked.length > 0 ? await ask(askedSql(rewriting.asked)) : [];
- *       send(withLiterals(sql, rewriting, row));
- *     }
+ * `context.columnsOf` reads the relation cache, which routing has populated for all tables in
+ * `fills`. A PREPARE gets parameters instead of literals. The session stores `rewriting.prepares`
+ * by name and returns them from `context.addedParameters`. EXECUTE is rewritten on any node.
  *
- * `context.columnsOf` reads the relation cache, for which routing has read the columns of all tables in
- * `facts.fills` before (a CatalogQuestion of kind "columns"). A PREPARE gets parameters instead of values,
- * and `rewriting.prepares` has the values that each EXECUTE must add. The session keeps these by name, and
- * `context.addedTo` returns them. An EXECUTE is rewritten on any node.
- *
- * In the extended protocol `withParameters` rewrites the text in Parse, and adds parameters after those of
- * the client. `parseWithText` and `bindWithValues` (core/wire/added_parameters.ts) make the messages, the
- * main node computes the values before each Bind, and `describedWithout` hides the added parameters from
- * the client. Where the grammar allows no parameters (`rewriting.literalsOnly`) the main node computes the
- * values before the Parse, which is repeated for each later Bind, and `withLiterals` makes its text.
+ * Extended protocol: `withParameters` appends parameters after the client's, and the main node
+ * computes their values before each Bind. core/wire/added_parameters.ts builds the messages and
+ * hides the parameters from the client. With `literalsOnly` the grammar allows no parameters, so
+ * the values are computed before Parse, which is repeated for each later Bind.
  */
 
 import { characterCount } from "../../wire/encodings.ts";
@@ -37,7 +29,7 @@ export type RewriteContext = {
   addedTo(statement: string): readonly string[];
 };
 
-/** Text, the value with this index in `asked`, or a parameter of a PREPARE. */
+/** Literal SQL, an index into `expressions`, or a parameter of a PREPARE. */
 export type Piece = string | { readonly value: number } | { readonly parameter: number };
 
 /** The range in the text that is replaced. It is empty for an insertion. */

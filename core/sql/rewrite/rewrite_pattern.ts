@@ -1,6 +1,6 @@
 /**
- * The edits for all texts that differ only in constants. They are found once from the parse tree, and then
- * applied at the same tokens of each text.
+ * Edits shared by queries that differ only in constants. Computed once from the parse tree and
+ * applied by token index.
  */
 
 import { isDigit } from "../syntax/text_pattern.ts";
@@ -13,7 +13,7 @@ type Edge = { readonly token: number; readonly end: boolean };
 export class RewritingPattern {
   readonly tokenCount: number;
   readonly #rewriting: Rewriting | undefined;
-  /** The place of each edit. */
+  /** The range of each edit. */
   readonly #edges: readonly { readonly from: Edge; readonly to: Edge }[];
 
   /** `rewriting` belongs to `text`; undefined when nothing is changed. */
@@ -44,13 +44,13 @@ export class RewritingPattern {
 }
 
 /**
- * The edits for `text`, from those for `like`, which has the same TextPattern. This is much quicker than
- * finding the tokens.
+ * Translates edits from `sample` to `text`, which has the same TextPattern. Much faster than
+ * tokenizing.
  */
 export function editsAlike(rewriting: Rewriting, like: string, text: string): Rewriting {
   let before = 0;
   let at = 0;
-  /** The index in `text` for this one in `like`, which is behind the one before. */
+  /** Maps an offset in `sample` to `text`. Offsets must not decrease between calls. */
   const placeOf = (place: number): number => {
     while (before < place) {
       const isNumber = isDigit(like.charCodeAt(before)) && isDigit(text.charCodeAt(at));

@@ -1,7 +1,7 @@
 /**
- * Finds the places in a text that must be rewritten: expressions with the current time, columns whose
- * default depends on it, and EXECUTEs of statements with added parameters. The parse tree tells where an
- * expression begins, and the tokens where it ends. `rewrite.ts` describes what happens with the result.
+ * Locates what must be rewritten: current-time expressions, time-dependent defaults, and EXECUTE of
+ * statements with added parameters. The parse tree gives the start of an expression and the tokens
+ * its end. See `rewrite.ts`.
  */
 
 import { asDecoded } from "../../wire/encodings.ts";
@@ -105,11 +105,11 @@ type Values = {
 class Plan {
   readonly #text: TokenText;
   readonly #context: RewriteContext;
-  /** The edits by their position, because a parse tree may contain the same place twice. */
+  /** Keyed by position, because a parse tree may contain a location twice. */
   readonly #edits = new Map<number, Edit>();
   readonly #insertions = new Map<number, Edit>();
   readonly #prepares: PrepareMore[] = [];
-  /** The values that were added to each PREPARE of this text so far. The session does not know them yet. */
+  /** Values added to earlier PREPAREs of this query, which the session has not recorded yet. */
   readonly #addedHere = new Map<string, readonly string[]>();
   readonly #outer: Values = { asked: [], firstParameter: undefined };
   #values: Values = this.#outer;
@@ -247,8 +247,8 @@ class Plan {
   // ------------------------------------------------------------ the time
 
   /**
-   * Rewrites the node if it is the current time. `behind` follows it, such as an alias. Returns true if it
-   * is one, also when it was seen before.
+   * Rewrites a current-time expression and appends `after`, such as an alias. Returns whether the
+   * node is one, even if already rewritten.
    */
   #timeSpot(tag: string, node: TreeNode, behind: readonly Piece[], before = ""): boolean {
     const spot = timeSpotOf(tag, node);
@@ -383,9 +383,9 @@ class Plan {
   }
 
   /**
-   * `behind` is the token after the table's name, `named` the columns in the list there, `leaves` the
-   * sources of the rows (undefined for DEFAULT VALUES). `needsCasts`: the rows are those of a query. `query`: its
-   * tokens, when it must get no further column itself.
+   * `after` is the token after the table name, `named` the column list, and `sources` undefined for
+   * DEFAULT VALUES. `needsCasts`: the rows come from a query. `query`: its tokens, if it must be
+   * wrapped instead of extended.
    */
   #fill(
     table: TableColumns,
@@ -448,7 +448,7 @@ class Plan {
   /** Adds values at the end of each row, or after the last column of a SELECT. */
   #append(missing: readonly Column[], place: Place, needsCasts: boolean): void {
     const text = this.#text;
-    // The value would have the name of its type, which an ORDER BY may mean as a column.
+    // Otherwise the column is named after its type, which ORDER BY could match.
     const alias = place.kind === "select" ? ' AS "?column?"' : "";
     const values = missing.flatMap((column) => {
       const value = this.#defaultValue(column);
@@ -505,7 +505,7 @@ function keywordEnd(text: TokenText, first: number): number {
   return text.toOf(text.is(first + 1, "(") ? text.close(first + 1) : first);
 }
 
-/** The parser shortens a name to 63 bytes, at the end of a character. */
+/** The parser truncates names to 63 bytes at a character boundary. */
 function isName(text: TokenText, index: number, name: string): boolean {
   const written = asDecoded(nameOf(text.sql.slice(text.fromOf(index), text.toOf(index))));
   return written === name || (Buffer.byteLength(name) >= 60 && written.startsWith(name));

@@ -1,13 +1,13 @@
 /**
- * Rewrites the bytes of each Query that matches a pattern (byte_pattern.ts) without decoding them. The only value
- * that it puts in is the start time of the transaction.
+ * Rewrites Query messages that match a byte pattern (byte_pattern.ts) without decoding them.
+ * Substitutes only the transaction start time.
  */
 import { FRONTEND } from "../../wire/codes.ts";
 import { HEADER_SIZE } from "../../wire/frame.ts";
 import { endOfConstant, isPlaceholder } from "../syntax/byte_pattern.ts";
 import { type Edit, type Rewriting, withLiterals } from "./rewrite.ts";
 
-/** This byte stands for the time. No pattern has it. */
+/** Placeholder for the timestamp. Never occurs in a pattern. */
 const TIME = 0;
 
 export class RewritingTemplate {
@@ -16,7 +16,7 @@ export class RewritingTemplate {
   readonly #rewriting: Rewriting;
   /** The pattern after the edits. */
   readonly #template: Uint8Array;
-  /** How often the time stands in it. */
+  /** The number of timestamp placeholders. */
   readonly #times: number;
 
   private constructor(pattern: Uint8Array, rewriting: Rewriting, template: string) {

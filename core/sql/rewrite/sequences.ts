@@ -1,7 +1,6 @@
 /**
- * Finds the sequences that number the rows of a table, and sets them to the values on another server. A
- * failed statement has used up numbers on the servers that ran it, so the others would give other numbers
- * to the next rows. For PostgreSQL 10 and later.
+ * Synchronizes a table's sequences between servers. A failed statement consumes values only where
+ * it ran, so later rows would get different values. Requires PostgreSQL 10.
  */
 
 import { literal, quoteName } from "../syntax/quoting.ts";
@@ -21,9 +20,8 @@ type SequenceLevels = {
 };
 
 /**
- * SQL for one text value, which `readSequenceLevels` reads: all sequences that number the rows of the
- * locked tables. A user without USAGE cannot see the last value of
- * an identity column's sequence, though that user may insert rows.
+ * Queries all sequences of the locked tables, for `parseSequenceValues`. A user without USAGE can
+ * insert into an identity column but cannot read its last value.
  */
 export function sequenceLevelsSql(locks: readonly InsertLock[]): string {
   const oids = `ARRAY[${locks.map(regclassOf).join(", ")}]::pg_catalog.oid[]`;

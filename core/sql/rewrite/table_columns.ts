@@ -1,7 +1,6 @@
 /**
- * The facts about a table that native replication needs before an INSERT: which columns have a default with
- * another value on each node, and whether a sequence numbers the rows. They are read from the catalogs of
- * the main node, and cached.
+ * Table metadata that native replication needs before an INSERT: which defaults differ between
+ * nodes, and whether a sequence is used. Read from the main node's catalogs and cached.
  */
 
 import { UTF8 } from "../../wire/encodings.ts";
@@ -28,7 +27,7 @@ export type Column = {
   readonly typeOid?: number | undefined;
   /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
   readonly category: string;
-  /** The text of a default with another value on each node; undefined for other columns. */
+  /** The default expression, if it depends on the current time. */
   readonly varying: string | undefined;
 };
 
@@ -47,7 +46,10 @@ export type TableColumns = {
   readonly namesMeant?: ReadonlyMap<string, string> | undefined;
 };
 
-/** SQL that has the name of the table or of a column must go through this. Types and defaults have done so already. */
+/**
+ * Required for SQL that contains the table name or a column name. Types and defaults are already
+ * escaped.
+ */
 export const sqlFor = (table: Pick<TableColumns, "needsEscapes">, sql: string): string =>
   table.needsEscapes === true ? withUnicodeEscapes(sql) : sql;
 
@@ -66,29 +68,30 @@ export type ColumnsAnswer = {
   /** The table, or `noTable` when it does not exist. */
   readonly table: TableColumns;
   /**
-   * Whether the answer is valid only for this session, because there are several tables of that name, or it
-   * is a temporary one, or the text of a default depends on settings.
+   * Valid only for this session: the name is ambiguous, the table is temporary, or a default
+   * depends on settings.
    */
   readonly ownOnly: boolean;
 };
 
 /**
- * The server sends only the defaults that match this, as others may have letters that the client's encoding lacks. It
- * must match all that `timeOfDay` and `isSerial` accept. With quote_all_identifiers the name of a function has quotes.
+ * Server-side filter, since other defaults may contain characters that the client encoding lacks.
+ * Must match everything that `currentTimePattern` and `isSerial` accept. quote_all_identifiers
+ * quotes function names.
  */
 const TIME_OR_SEQUENCE =
   '^.*(?:(?:now|timestamp|timeofday|nextval)"?[(]|CURRENT_|LOCALTIME|(?:now|today|tomorrow|yesterday).::).*$';
 
 /**
- * Whether the table is not visible, and the answer surely has a second one. Its columns are not needed then, and there may
- * be such a table for each of thousands of tenants.
+ * The table is not visible and another has its name. Its columns are skipped, since thousands of
+ * tenants may each have one.
  */
 const IS_HIDDEN =
   "NOT pg_catalog.pg_table_is_visible(c.oid) AND EXISTS (SELECT 1 FROM pg_catalog.pg_class AS o " +
   "WHERE o.relname OPERATOR(pg_catalog.=) c.relname AND o.oid OPERATOR(pg_catalog.<>) c.oid " +
   "AND o.relkind OPERATOR(pg_catalog.=) c.relkind AND o.relpersistence OPERATOR(pg_catalog.<>) 't')";
 
-/** The type below the domain `t`, and below further domains. */
+/** The base type of domain `t`, resolved recursively. */
 const BASE_TYPE =
   "(WITH RECURSIVE bases (oid, below) AS (SELECT t.oid, t.typbasetype UNION ALL SELECT below, " +
   "(SELECT b.typbasetype FROM pg_catalog.pg_type AS b WHERE b.oid OPERATOR(pg_catalog.=) below) " +
@@ -96,8 +99,8 @@ const BASE_TYPE =
   "SELECT pg_catalog.format_type(oid, -1) FROM bases WHERE below OPERATOR(pg_catalog.=) 0)";
 
 /**
- * The built-in type below `t`, without modifiers: `integer[]` for an array of a domain over `integer`. It is null when there is
- * none, as for a user's row type or an array of arrays. Built-in types have OIDs below 10000.
+ * The built-in base type of `t` without modifiers, such as `integer[]` for an array of a domain
+ * over `integer`. Null for user row types and arrays of arrays. Built-in OIDs are below 10000.
  */
 const BUILT_IN_TYPE =
   "(WITH RECURSIVE bases (oid, suffix) AS (SELECT t.oid, ''::pg_catalog.text UNION ALL " +
@@ -110,9 +113,8 @@ const BUILT_IN_TYPE =
   "WHERE b.oid OPERATOR(pg_catalog.<) 10000 AND (suffix OPERATOR(pg_catalog.=) '' OR b.typcategory OPERATOR(pg_catalog.<>) 'A'))";
 
 /**
- * An SQL expression of type text, for a SELECT that may have other columns. All names have their schema. It
- * works with the catalogs of PostgreSQL 9.6 and later, the earlier of which lack some columns. With `mayLock` it may
- * wait for a lock on the table.
+ * A fully schema-qualified text expression. Works on PostgreSQL 9.6 and later, although older
+ * catalogs lack some columns. With `mayLock` it may wait for a table lock.
  */
 export function columnsSql(table: WrittenTable, encoding: string, mayLock = true): string {
   const sql = tablesSql(table, mayLock);
@@ -259,8 +261,8 @@ function valueSql(column: Column): string {
   // The text of a float depends on extra_float_digits. to_char() has 17 digits, but none for Infinity and NaN.
   if (baseType === "real" || baseType === "double precision")
     return `(SELECT COALESCE(pg_catalog.substring(pg_catalog.to_char(v, '9.9999999999999999EEEE'), '-?[0-9].*'), CAST(v AS pg_catalog.text)) FROM ${converted} AS v)`;
-  // Arrays, rows, geometric types and ranges may contain times and floats. A cast to the column's own type would need
-  // rights on its schema, and would shorten strings for which an INSERT fails.
+  // Arrays, rows, geometric types and ranges may contain times and floats. A cast to the column
+  // type would need schema privileges and would truncate strings that INSERT rejects.
   if (/[ACGR]/.test(category))
     return exactText(builtInType ? `CAST((${varying}) AS ${builtInType})` : `(${varying})`);
   // An INSERT rounds a number for its column, but not the text of one.
@@ -269,8 +271,8 @@ function valueSql(column: Column): string {
 }
 
 /**
- * Computes the value with the session's settings, and prints it with those that lose nothing: floats with all digits, and
- * times in the ISO format. The elements of an array are evaluated in order, so the last two restore the settings.
+ * Evaluates with the session's settings but prints losslessly: full float precision and ISO times.
+ * Array elements are evaluated in order, so the last two restore the settings.
  */
 function exactText(value: string): string {
   const set = (style: string, digits: string) =>
@@ -282,6 +284,9 @@ function exactText(value: string): string {
   );
 }
 
-/** The type for a default in a query. A cast would shorten a string that is too long for its column, where an INSERT fails. */
+/**
+ * The cast type for a default in a query. The column type would truncate strings that INSERT
+ * rejects.
+ */
 export const typeInQuery = ({ type, baseType = type, category }: Column): string =>
   category === "S" ? "pg_catalog.text" : baseType;

@@ -1,19 +1,22 @@
 /**
- * The version of a table tells whether an earlier answer about its columns (table_columns.ts) is still valid. A server finds the
- * version faster than the columns. It stays the same when a schema, or a function or type in a default, gets another name.
+ * A table version validates cached columns (table_columns.ts) and is cheaper to query. It does not
+ * detect renaming a schema, or a function or type used in a default.
  */
 import { inHex } from "../syntax/any_encoding.ts";
 import type { RelationName } from "../syntax/parse_tree.ts";
 import { nameLiteral } from "../syntax/quoting.ts";
 import { tablesNamed } from "./table_columns.ts";
 
-/** A server prints defaults and types by these settings. */
+/** These settings affect how defaults and types are deparsed. */
 const settings = inHex(
   "pg_catalog.concat(pg_catalog.current_schemas(false), pg_catalog.current_setting('DateStyle'), " +
     "pg_catalog.current_setting('IntervalStyle'))",
 );
 
-/** Each change of a column, also of its default, makes a new row in pg_attribute. The default of a domain is in pg_type. */
+/**
+ * Any change to a column or its default creates a new pg_attribute row version. Domain defaults are
+ * in pg_type.
+ */
 const columnRows =
   "ARRAY(SELECT ROW(a.xmin, a.ctid, (SELECT t.xmin FROM pg_catalog.pg_type AS t " +
   "WHERE t.oid OPERATOR(pg_catalog.=) a.atttypid)) FROM pg_catalog.pg_attribute AS a " +
@@ -65,7 +68,7 @@ export function changedSinceSnapshotSql(table: RelationName): string {
   );
 }
 
-/** Separates a version, which may be missing, from the text behind it. */
+/** Splits off the optional version prefix. */
 export function splitVersion(value: string): [version: string, rest: string] {
   const end = value.startsWith("<") ? value.indexOf(">") + 1 : 0;
   return [value.slice(0, end), value.slice(end)];

@@ -11,7 +11,7 @@ import {
 } from "../syntax/parse_tree.ts";
 
 export type WrittenTable = RelationName & {
-  /** The statement's names of columns that are not in UTF-8. Only a server can tell what they mean. `key` includes them. */
+  /** Non-UTF-8 column names, which only the server can resolve. Included in `key`. */
   readonly encodedNames?: readonly string[];
 };
 

@@ -1,4 +1,4 @@
-/** Writes pgpool's own SQL in ASCII where the session's client_encoding would change or lack a letter. */
+/** Keeps internal SQL in ASCII where client_encoding would alter or lack a character. */
 import { asDecoded, encodingOf, isAscii, SQL_ASCII, UTF8 } from "../../wire/encodings.ts";
 import { encodeText } from "../../wire/text.ts";
 import { tokensOf } from "./tokens.ts";
@@ -25,8 +25,8 @@ export const withNamesFor = (encoding: string, question: string): string =>
     const tagLength = constant.indexOf("$", 1) + 1;
     const name = constant.slice(tagLength, -tagLength);
     const source = encodingOf(name) ?? encoding;
-    // A server reports a change late. So a name that is valid UTF-8 was probably sent just behind the SET.
-    // With SQL_ASCII such a name has no mark, and is in the encoding of the database.
+    // The server reports encoding changes late, so a valid UTF-8 name probably came right after the
+    // SET. With SQL_ASCII such a name is unmarked and in the database encoding.
     const isUtf8 = (encoding === UTF8 || encoding === SQL_ASCII) && asDecoded(name).isWellFormed();
     if (source === encoding || isUtf8) return constant;
     const hex = Buffer.from(encodeText(name)).toString("hex");
@@ -64,8 +64,8 @@ export const inHexIf = (condition: string, expression: string): string =>
   `FROM (SELECT (${expression})::pg_catalog.text AS answer OFFSET 0) AS answers)`;
 
 /**
- * A condition for `inHexIf`: the server converts for a session with this encoding, and Unicode escapes give back the same names.
- * The encodings for Chinese and Japanese have characters that Unicode lacks, or two for one of Unicode.
+ * A condition for `inHexIf`: the server converts for this encoding, and Unicode escapes round-trip.
+ * Chinese and Japanese encodings have characters without a unique Unicode mapping.
  */
 export function allowsEscapes(encoding: string): string {
   const isUtf8 = `OPERATOR(pg_catalog.=) '${UTF8}'`;

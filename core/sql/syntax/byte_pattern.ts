@@ -1,23 +1,26 @@
 /**
- * The bytes of a text with placeholders for its integers and plain strings. A message can be compared with them
- * without being decoded. A word such as 'now' matches no placeholder, as it makes a statement depend on the time.
+ * Query bytes with placeholders for integers and simple strings, to match messages without
+ * decoding. Time-dependent literals such as 'now' never match a placeholder.
  */
 import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
 import { mayBeTimeWord } from "./time_of_day.ts";
 
-/** These bytes stand for a number and for what is between the quotes of a string. They are not ASCII. */
+/** Non-ASCII placeholders for a number and for the contents of a string. */
 const NUMBER = 0xff;
 const STRING = 0xfe;
 const QUOTE = 0x27;
 const BACKSLASH = 0x5c;
 
 const tokens = new RegExp(`("[^"]*"|'[^']*'|${integers.source})`);
-/** Behind a comment or a dollar sign a quote may begin no string, and behind a letter one with other rules. */
+/**
+ * After a comment or dollar sign a quote may not start a string; after a letter it starts one with
+ * different rules.
+ */
 const hidesStrings = /--|\/\*|\$|[\w&]$/;
 
 /**
- * `isSame` returns whether another text has the same shape as this one. Constants that matter stay in the pattern.
- * Undefined when a character stays that is not ASCII, as it has several encodings.
+ * `isSame` tests whether another query normalizes identically. Significant constants stay in the
+ * pattern. Undefined if non-ASCII characters remain, since their bytes depend on the encoding.
  */
 export function bytePatternOf(
   text: string,
@@ -45,13 +48,15 @@ export function bytePatternOf(
   return Uint8Array.from(pattern, (character) => character.charCodeAt(0));
 }
 
-/** The number of bytes in front of the pattern's first placeholder with which the text at `from` begins too. */
+/**
+ * Length of the common prefix of the bytes at `from` and the pattern, up to its first placeholder.
+ */
 export function fixedLength(pattern: Uint8Array, bytes: Uint8Array, from: number): number {
   const end = pattern.findIndex((byte, index) => byte >= STRING || byte !== bytes[from + index]);
   return end < 0 ? pattern.length : end;
 }
 
-/** Whether the text in `bytes` that begins at `from` and ends at `to` has the pattern from `patternFrom` on. */
+/** Whether the bytes in [from, to) match the pattern starting at `patternFrom`. */
 export function matchesBytes(
   pattern: Uint8Array,
   bytes: Uint8Array,

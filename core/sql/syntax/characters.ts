@@ -1,4 +1,4 @@
-/** What characters mean to PostgreSQL's lexical rules, for reading the shape of a statement. */
+/** Character classes of PostgreSQL's lexer, for query normalization. */
 
 export const charKind = { other: 0, space: 1, letter: 2, digit: 3 } as const;
 /** Kind of each ASCII character; beyond ASCII all are letters to PostgreSQL. */
@@ -29,7 +29,7 @@ const QUOTE = 0x27;
 /** Whether the character after a letter makes it a prefix: `'`, or `&` of U&. */
 export const isPrefixed = (next: number): boolean => next === QUOTE || next === 0x26;
 
-/** Whether a blank, `.`, `-`, `/` or `(` has no special meaning with the characters after it. */
+/** Whether a space, `.`, `-`, `/` or `(` has no special meaning given what follows. */
 export function staysAlone(code: number, sql: string, behind: number): boolean {
   const next = sql.charCodeAt(behind);
   switch (code) {
@@ -51,8 +51,8 @@ export function staysAlone(code: number, sql: string, behind: number): boolean {
 export const INT_DIGITS_MIN = 10;
 
 /**
- * PostgreSQL's grammar distinguishes integers that fit int4 from other numbers. Undefined when the number
- * would need a closer look.
+ * PostgreSQL's grammar distinguishes int4 from other numbers. Undefined if the class is not
+ * obvious.
  */
 export function numberShape(digits: string): string | undefined {
   // A number that begins with a point may directly follow a word.

@@ -1,11 +1,15 @@
 /**
- * Takes names with escaped bytes (core/wire/text.ts) through the parser, which accepts only UTF-8. Each is replaced by a
- * placeholder of as many bytes, so positions stay right. The first character tells the name, as the parser shortens long ones.
+ * Passes names with escaped bytes (core/wire/text.ts) through the UTF-8-only parser. Placeholders
+ * have the same byte length to preserve offsets. Their first character identifies the name, since
+ * the parser truncates long ones.
  */
 import { asDecoded } from "../../wire/encodings.ts";
 import { tokensOf } from "./tokens.ts";
 
-/** Placeholders begin with a character for private use. Further names get U+FFFD for their escaped bytes. */
+/**
+ * Placeholders start with a private-use character. Names beyond the limit get U+FFFD for escaped
+ * bytes.
+ */
 const [FIRST, NAMES_MAX] = [0xe000, 0x1700];
 const beginsLikePlaceholder = /^[\ue000-\uf6ff]/;
 const placeholders =

@@ -50,7 +50,7 @@ export function tagged(value: unknown): TaggedNode | undefined {
   return undefined;
 }
 
-/** The fields of a node wrapped in this very tag. */
+/** The node's fields if it has this tag. */
 export function unwrap(value: unknown, tag: string): TreeNode | undefined {
   return isNode(value) ? childNode(value, tag) : undefined;
 }
@@ -92,8 +92,8 @@ export type RelationName = {
 export type FunctionName = RelationName;
 
 /**
- * Whether the name can be compared with those of other clients. With another client_encoding than UTF8 only the
- * letters of ASCII can.
+ * Whether the name is comparable across clients. Unless client_encoding is UTF8, only ASCII names
+ * are.
  */
 export const isReadable = (name: string): boolean =>
   name.isWellFormed() && !name.includes("\ufffd");
@@ -103,9 +103,8 @@ export function qualifiedName(schema: string | undefined, name: string): Relatio
 }
 
 /**
- * Calls `visit` with each node and list of the statement, and the field or tag in which it is. `visit`
- * returns whether to visit its children. This uses its own stack, so that a deeply nested expression cannot
- * exhaust that of the engine.
+ * Calls `visit` for each node and list with its field or tag; the result decides whether to
+ * descend. Iterative, so that deep expressions cannot overflow the stack.
  */
 export function walkTree(
   statement: TaggedNode,

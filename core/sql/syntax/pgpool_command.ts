@@ -26,8 +26,7 @@ const tokenPattern = new RegExp(
 type Token = { readonly kind: "word" | "quoted" | "string" | "sign"; readonly text: string };
 
 /**
- * The longest command, without the statement of EXPLAIN ROUTE, which has no limit. To parse megabytes in
- * this way would make all clients wait.
+ * Bounds parse time, which blocks all clients. Does not apply to the statement of EXPLAIN ROUTE.
  */
 const COMMAND_LENGTH_MAX = 16 * 1024;
 

@@ -9,7 +9,7 @@ type StatementRange = {
   readonly word: string;
 };
 
-/** The statements that are not empty. Semicolons in CREATE RULE and BEGIN ATOMIC end none of them. */
+/** Non-empty statements. Semicolons inside CREATE RULE and BEGIN ATOMIC are not separators. */
 export function statementRanges(sql: string, standardStrings: boolean): readonly StatementRange[] {
   const text = new TokenText(sql, standardStrings);
   const ranges: StatementRange[] = [];
@@ -22,7 +22,7 @@ export function statementRanges(sql: string, standardStrings: boolean): readonly
   return ranges;
 }
 
-/** The index of the semicolon behind the statement at the token `first`, or one behind the last token. */
+/** Token index of the statement's semicolon, or past the last token. */
 function statementEnd(text: TokenText, first: number): number {
   const isRoutine = createsRoutine(text, first);
   let at = first;
@@ -41,8 +41,8 @@ function createsRoutine(text: TokenText, first: number): boolean {
 }
 
 /**
- * The index of the END of a body, which stands where a statement would begin. Elsewhere that word ends a CASE, or names
- * a column. PostgreSQL creates no routine whose body has another CREATE.
+ * Token index of the body's END, which appears at the start of a statement. Elsewhere END closes a
+ * CASE or names a column. PostgreSQL rejects CREATE inside a body.
  */
 function bodyEnd(text: TokenText, first: number): number {
   let at = first;

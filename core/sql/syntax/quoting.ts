@@ -1,4 +1,4 @@
-/** Constants and names as SQL. */
+/** Quotes SQL literals and identifiers. */
 import { isAscii } from "../../wire/encodings.ts";
 
 /** A string constant, right whether standard_conforming_strings is on or off. */
@@ -16,9 +16,9 @@ function dollarQuoted(text: string): string {
   return `$q${number}$${text}$q${number}$`;
 }
 
-/** A name in a question to the catalogs, which must then go through `withNamesFor`. */
+/** A name literal for a catalog query, which must then pass through `convertNames`. */
 export function nameLiteral(name: string): string {
-  // A name whose bytes are lost is no table's, and U+FFFD is an error in most encodings.
+  // A name with lost bytes matches no table, and U+FFFD is invalid in most encodings.
   if (name.includes("\ufffd")) return literal(name.replace(/[^ -~]/g, "?"));
   return isAscii(name) ? literal(name) : dollarQuoted(name);
 }

@@ -1,12 +1,10 @@
 /**
- * The shape of a statement is its text with equal constants, so that SQL that differs only in constants is
- * parsed once. PostgreSQL's lexical rules (manual section "Lexical Structure", with
- * standard_conforming_strings on) decide what a constant is. Where this is uncertain the text stays as it
- * is, which only costs another parse.
+ * Normalizes constants, so that queries differing only in constants are parsed once. Follows
+ * PostgreSQL's "Lexical Structure" with standard_conforming_strings on. Ambiguous input is left
+ * unchanged, which only costs another parse.
  *
- * The shape is valid SQL with the same structure: comments are emptied but stay in their place, and each
- * constant is replaced by one of the same kind. Of a list of constants, or of equal rows of them, only the
- * first three remain.
+ * The result is valid SQL with the same structure: comments are emptied, and each constant is
+ * replaced by one of the same kind. Lists of constants or of identical rows are cut to three items.
  */
 
 import {
@@ -26,15 +24,15 @@ import { isTimeWord } from "./time_of_day.ts";
 export type Shape = {
   readonly text: string;
   /**
-   * Whether all texts of this shape have the same facts. False when the facts depend on constants (SET,
-   * PREPARE, …), or when the text could not be read with certainty.
+   * Whether all queries with this normalized form have the same analysis. False if it depends on
+   * constants (SET, PREPARE, …) or lexing was ambiguous.
    */
   readonly shareable: boolean;
   /** Another statement follows a top-level semicolon. */
   readonly multiStatement: boolean;
 };
 
-/** Statements whose facts do not depend on the constants in them. */
+/** Statements whose analysis does not depend on constants. */
 const shareableVerbs: ReadonlySet<string> = new Set([
   "select",
   "with",
@@ -48,22 +46,19 @@ const shareableVerbs: ReadonlySet<string> = new Set([
   "call",
 ]);
 
-/**
- * The number of constants of a list, or of equal rows, that remain. PostgreSQL's grammar distinguishes at
- * most three.
- */
+/** PostgreSQL's grammar distinguishes list lengths only up to three. */
 const KEPT_MAX = 3;
 
 export function shapeOf(sql: string): Shape {
   return new ShapeReader(sql, false).read();
 }
 
-/** The most words, signs and constants that are read in a long text: some 20 ms of work. */
+/** Token limit for a long query: about 20 ms of CPU. */
 const TOKENS_MAX = 250_000;
 
 /**
- * The shape of a very long text. Of lists of parameters too only the first remain, and these lose their
- * numbers. Undefined when that is too much work.
+ * Also shortens parameter lists and drops parameter numbers. Undefined if the token limit is
+ * reached.
  */
 export function condensedShapeOf(sql: string): Shape | undefined {
   const reader = new ShapeReader(sql, true);
@@ -79,7 +74,7 @@ const LETTER_C = 0x63;
 const LETTER_P = 0x70;
 const LETTER_S = 0x73;
 const settingFunction = /^(?:current_setting|set_config)$/i;
-/** What current_setting() or set_config() is called for, if that can be read with certainty. */
+/** An unambiguous first argument of current_setting() or set_config(). */
 const settingArgument = /\s*\(\s*(?:'[^']*'|[\w.$]+)(?=\s*[,)])/y;
 
 const numberPattern = /(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?/y;
@@ -89,13 +84,13 @@ const plainCast =
   /::(?:pg_catalog\.)?(?:int[248]?|integer|bigint|smallint|text|varchar|character varying|uuid|numeric|bool|boolean|float8|double precision)(?:\(\d+\))?(?![\w.[(])/iy;
 
 /**
- * Blanks and comments to the end of a line, and then a quote: the constant before goes on. A comment is
- * taken whole: a row of dashes could be cut into comments in more ways than anybody can try.
+ * Whitespace and line comments followed by a quote continue a literal. Comments are matched whole
+ * to avoid exponential backtracking on dashes.
  */
 const goesOn = /(?:\s|--[^\n\r]*(?![^\n\r]))*'/y;
 
 type ConstantList = {
-  /** The text in the shape: "(" and up to three constants. */
+  /** Normalized output: "(" and up to three constants. */
   group: string;
   count: number;
   last: string;
@@ -122,9 +117,9 @@ class ShapeReader {
   #wordFrom = 0;
   #wordTo = 0;
 
-  /** Inside "(" with nothing but constants and commas so far, these: */
+  /** The open parenthesis, while it contains only constants and commas. */
   #list: ConstantList | undefined;
-  /** The last such list, closed, with nothing but a comma since; how often it came in a row. */
+  /** The last closed list and its repeat count, while at most a comma has followed. */
   #row: { text: string; repeats: number; comma: boolean } | undefined;
 
   constructor(sql: string, condenses: boolean) {
@@ -132,7 +127,6 @@ class ShapeReader {
     this.#condenses = condenses;
   }
 
-  /** Whether the whole text was read. */
   get isWhole(): boolean {
     return this.#tokensLeft > 0;
   }
@@ -153,10 +147,7 @@ class ShapeReader {
     };
   }
 
-  /**
-   * Skips what stays as it is, which is most of a text: words, single blanks, operators. Stops before
-   * anything else, which `#token` examines.
-   */
+  /** Skips words, single spaces and operators, which need no change. `#token` handles the rest. */
   #skim(): void {
     const sql = this.#sql;
     const end = sql.length;
@@ -170,7 +161,7 @@ class ShapeReader {
           const next = sql.charCodeAt(to);
           if (next < 128 && words[next] === 0) break;
         }
-        // A letter before a constant belongs to it. The constants of four functions matter.
+        // Stop at literal prefixes and at the four functions whose constants matter.
         const length = to - at;
         if (length === TERMINATE_LENGTH) break;
         if (length === CANCEL_LENGTH && (code | 32) === LETTER_P) break;
@@ -250,13 +241,15 @@ class ShapeReader {
     }
   }
 
-  /** A character that stays, and ends a list of constants. */
+  /** Copies a character, ending any constant list. */
   #plain(): void {
     this.#significant("");
     this.#at++;
   }
 
-  /** Called for every token that is no blank or comment; the first of a statement is its verb. */
+  /**
+   * Called for each token except whitespace and comments. A statement's first token is its verb.
+   */
   #significant(verb: string): void {
     this.#breakList();
     this.#begin(verb);
@@ -294,7 +287,7 @@ class ShapeReader {
       this.#at = end;
       return;
     }
-    // A line break joins string constants, so it must not become a blank.
+    // A newline joins string constants, so it must not become a space.
     this.#replace(end, newline ? "\n" : " ");
   }
 
@@ -321,7 +314,7 @@ class ShapeReader {
     else this.#replace(end, "/**/");
   }
 
-  /** The token has no end. The rest of the text stays, and the parser reports the mistake. */
+  /** Leaves the rest unchanged; the parser reports the error. */
   #giveUp(): void {
     this.#shareable = false;
     this.#begin("");
@@ -340,7 +333,7 @@ class ShapeReader {
     if (name === '"current_setting"' || name === '"set_config"') this.#settingName();
   }
 
-  /** The name of the setting stays in the shape, as the facts depend on it. */
+  /** Preserves the setting name, since the analysis depends on it. */
   #settingName(): void {
     settingArgument.lastIndex = this.#at;
     if (settingArgument.test(this.#sql)) this.#at = settingArgument.lastIndex;
@@ -377,7 +370,7 @@ class ShapeReader {
     if (mayNameSetting && settingFunction.test(word)) this.#settingName();
   }
 
-  /** A string constant whose opening quote is at `quote`; a prefix letter stands before it. */
+  /** `quote` is the offset of the opening quote, which may follow a prefix letter. */
   #string(quote: number, escapes: boolean): void {
     const end = escapes ? this.#escapedEnd(quote) : this.#quotedEnd(quote, "'");
     if (end === undefined) {
@@ -420,7 +413,7 @@ class ShapeReader {
     dollarPattern.lastIndex = this.#at;
     const tag = isParameter ? undefined : dollarPattern.exec(sql)?.[0];
     if (tag === undefined) {
-      // A parameter: it stays, digits and all.
+      // A parameter keeps its number.
       let end = this.#at + 1;
       while (end < sql.length && isWord(sql.charCodeAt(end))) end++;
       if (this.#condenses) {
@@ -495,10 +488,7 @@ class ShapeReader {
     this.#at = end;
   }
 
-  /**
-   * Removes a cast of a constant to a type that makes no difference to the facts. Some drivers add one to
-   * each parameter.
-   */
+  /** Drops casts that do not affect the analysis. Some drivers add one to each parameter. */
   #behindCast(end: number): number {
     plainCast.lastIndex = end;
     return plainCast.test(this.#sql) ? plainCast.lastIndex : end;
@@ -546,7 +536,7 @@ class ShapeReader {
     this.#row = undefined;
     if (list === undefined) return;
     const before = list.after ? `,${list.group}` : list.group;
-    // The last constant may be a string that goes on in the next line.
+    // The last constant may be a string continued on the next line.
     this.#out += list.count > KEPT_MAX ? `${before},${list.last}` : before;
     this.#from = list.gapAt;
   }

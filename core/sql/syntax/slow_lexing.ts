@@ -1,15 +1,15 @@
 /**
- * PostgreSQL's lexer reads a row of operator characters to its end, then keeps only the first sign or the beginning of a
- * comment, and reads the rest again. So a long row takes it a time that grows with the square of the length.
+ * PostgreSQL's lexer scans a run of operator characters to its end, keeps only the first operator
+ * or comment start, and rescans the rest. Long runs take quadratic time.
  */
 import { TokenText } from "./tokens.ts";
 
-/** The lexer may read one row this many times. */
+/** Limit per run. */
 const READINGS_MAX = 500;
 const operatorCharacter = "[-+*/<>=~!@#%^&|`?]";
 const longRow = new RegExp(`(?<!${operatorCharacter})${operatorCharacter}{${READINGS_MAX},}`, "g");
 
-/** Whether the text has such a row outside of strings and quoted names. */
+/** Whether such a run occurs outside strings and quoted identifiers. */
 export function lexesSlowly(sql: string): boolean {
   if (sql.length < READINGS_MAX) return false;
   let text: TokenText | undefined;

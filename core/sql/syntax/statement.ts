@@ -22,7 +22,7 @@ import type { PgpoolCommand } from "./pgpool_command.ts";
 export type TransactionControl =
   | {
       readonly kind: "begin";
-      /** START TRANSACTION, which the server's answer names as well. */
+      /** START TRANSACTION, which has a different command tag. */
       readonly isStart: boolean;
       readonly readWrite: boolean;
       readonly readOnly: boolean;
@@ -44,7 +44,7 @@ export type TransactionControl =
 type SetEffect = "serializable" | "read_write" | "read_only" | "none";
 
 export type Statement =
-  /** Blanks, `;`, comments: no statement at all. */
+  /** Only whitespace, `;` or comments. */
   | { readonly kind: "empty" }
   /** The text has a syntax error, or is too long to be parsed. */
   | { readonly kind: "unparsable" }
@@ -230,7 +230,7 @@ function setOf(node: TreeNode): Statement {
   return { kind: "set", name, form, local, effect, isolation: isolationSet(node, form, name) };
 }
 
-/** What the statements make SERIALIZABLE. The default counts for the present transaction too. */
+/** What the statements set to SERIALIZABLE. The default also counts for the current transaction. */
 export function serializedBy(
   statements: readonly Statement[],
 ): "nothing" | "transaction" | "default" {
@@ -245,7 +245,9 @@ function namesSerializable(statement: Statement): boolean {
   return statement.control.kind === "begin" && statement.control.isolation === "serializable";
 }
 
-/** Whether the statement gives the session a default isolation level, or returns to that of its log-in. */
+/**
+ * Whether the statement sets the session's default isolation level or resets it to the login value.
+ */
 export function defaultLevelSet(statement: Statement): "level" | "reset" | undefined {
   if (statement.kind === "discard") return statement.target === "all" ? "reset" : undefined;
   if (statement.kind !== "set" || statement.local) return undefined;
@@ -316,7 +318,7 @@ export function readsOnly(select: TreeNode): boolean {
   );
 }
 
-/** INSERT, UPDATE, DELETE or MERGE in the WITH clause of this very SELECT. */
+/** Whether this SELECT's top-level WITH clause modifies data. */
 export function writesInWith(select: TreeNode): boolean {
   const withClause = childNode(select, "withClause");
   if (withClause === undefined) return false;

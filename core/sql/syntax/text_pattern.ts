@@ -1,7 +1,6 @@
 /**
- * A text with placeholders for its integers: `SELECT … WHERE id = _`. Programs send the same statement
- * again and again with other numbers, and comparing it with a pattern is much quicker than reading it by
- * PostgreSQL's lexical rules.
+ * A query with placeholders for integers: `SELECT … WHERE id = _`. Applications repeat statements
+ * with different numbers, and pattern matching is much faster than lexing.
  */
 
 /** A number with more digits may not fit int4. */
@@ -18,8 +17,8 @@ export class TextPattern {
   }
 
   /**
-   * Undefined when the text has no numbers, or when one of them matters, as in a quoted name. `isSame`
-   * returns whether another text has the same shape as this one.
+   * Undefined if there are no numbers or one is significant, as in a quoted name. `isSame` tests
+   * whether another query normalizes identically.
    */
   static of(text: string, isSame: (other: string) => boolean): TextPattern | undefined {
     const parts = text.split(integers);
@@ -49,14 +48,14 @@ export class TextPattern {
 export const isDigit = (code: number): boolean => code >= 48 && code <= 57;
 
 const SLOTS = 128;
-/** A new pattern replaces the older one in its slot after this number of texts without a match there. */
+/** Misses in a slot before a new pattern evicts the older one. */
 const PATIENCE = 16;
 
 type Known<V> = { readonly pattern: TextPattern; readonly value: V };
 
 /**
- * A cache for texts that differ only in integers. It keeps the patterns that were used last, two in each
- * slot: a program that sends negative numbers too has two patterns for a statement.
+ * Cache for queries that differ only in integers. Each slot has two entries, since negative numbers
+ * give a statement a second pattern.
  */
 export class PatternMemory<V> {
   readonly #newer: (Known<V> | undefined)[] = new Array(SLOTS).fill(undefined);
@@ -86,7 +85,7 @@ export class PatternMemory<V> {
   }
 }
 
-/** Depends on a few characters, in which two statements of a program usually differ. */
+/** Samples a few characters that usually differ between an application's statements. */
 function slotOf(text: string): number {
   const letters = text.charCodeAt(8) * 31 + text.charCodeAt(15);
   return (letters * 31 + text.charCodeAt(22)) & (SLOTS - 1); // NaN counts as 0

@@ -42,7 +42,9 @@ const momentSql = (expression: string): string =>
 const EPOCH_MS = Date.UTC(2000, 0, 1);
 let lastSecond = { second: Number.NaN, text: "" };
 
-/** The same text in UTC, for the binary value of a timestamptz. Most calls are for the second of the one before. */
+/**
+ * The same format in UTC, from a binary timestamptz. Consecutive calls usually share the second.
+ */
 export function momentText(microseconds: number): string {
   const second = Math.floor(microseconds / 1e6);
   if (second !== lastSecond.second) {
@@ -158,7 +160,7 @@ function constantOf(node: TreeNode): TimeSpot | undefined {
   return { form: "constant", asked, type: `pg_catalog.${name}`, name, steady, precise: false };
 }
 
-/** The constant below a cast to a time type, or below a cast to text below that. */
+/** The operand of a time cast, looking through one cast to text. */
 export function timeConstant(cast: TreeNode): TreeNode | undefined {
   const direct = unwrap(anyField(cast, "arg"), "A_Const");
   if (direct !== undefined) return direct;

@@ -1,7 +1,6 @@
 /**
- * Finds the tokens of a statement by PostgreSQL's lexical rules (manual section "Lexical Structure").
- * standard_conforming_strings is on, unless a caller says otherwise. The parse tree tells only where an
- * expression begins; the tokens tell where it ends.
+ * Tokenizes SQL by PostgreSQL's "Lexical Structure", with standard_conforming_strings on by
+ * default. Needed because the parse tree has no end positions.
  */
 
 type Token = {
@@ -21,7 +20,7 @@ const plainString = /(?:[bBxXnN]|[uU]&)?'(?:[^']|'')*'/y;
 const escapeString = /[eE]'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** Without standard_conforming_strings a backslash escapes in these strings too. */
 const anyEscapeString = /[eEnN]?'(?:[^'\\]|''|\\[\s\S])*'/y;
-/** A string continues after blanks that contain a line break. */
+/** A string continues after whitespace that contains a newline. */
 const continuation =
   /(?:[^\S\n\r]|--[^\n\r]*(?![^\n\r]))*[\n\r](?:\s|--[^\n\r]*(?![^\n\r]))*(?=')/y;
 const plainRest = /'(?:[^']|'')*'/y;
@@ -32,7 +31,7 @@ function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined 
   return pattern.test(sql) ? pattern.lastIndex : undefined;
 }
 
-/** The index after blanks and comments. */
+/** Also skips comments. */
 function skipBlank(sql: string, from: number): number {
   let at = from;
   for (;;) {
@@ -81,7 +80,7 @@ function dollarEnd(sql: string, at: number): number | undefined {
   return close < 0 ? sql.length : close + open - at;
 }
 
-/** The token at the index `at`, where there is no blank. */
+/** `at` must not be whitespace. */
 function tokenAt(sql: string, at: number, standardStrings: boolean): Token {
   const found = (kind: Token["kind"], to: number): Token => ({ kind, from: at, to });
   const string = stringEnd(sql, at, standardStrings) ?? dollarEnd(sql, at);
@@ -161,7 +160,7 @@ export class TokenText {
     return this.tokens[index]?.to ?? this.sql.length;
   }
 
-  /** Whether the token is this sign or this keyword, in any case. False for a quoted name. */
+  /** Case-insensitive match of a keyword or punctuation. False for quoted identifiers. */
   is(index: number, text: string): boolean {
     const token = this.tokens[index];
     if (token === undefined || token.to - token.from !== text.length) return false;

@@ -28,7 +28,7 @@ async function read(response: Response): Promise<unknown> {
 
 export type Question<N extends ActionName = ActionName> = {
   readonly title: string;
-  /** What will happen. */
+  /** Describes the effect of the action. */
   readonly text: string;
   readonly verb: string;
   readonly action: N;

@@ -1,4 +1,4 @@
-/** Creates DOM elements. Texts are never interpreted as HTML. */
+/** Creates DOM elements. Strings are never interpreted as HTML. */
 
 type Child = Node | string | undefined;
 type Attributes = {
@@ -38,7 +38,7 @@ export function byId(id: string): HTMLElement {
   return found;
 }
 
-/** Replaces all children. The element with the same `data-key` as before gets the focus. */
+/** Replaces all children, and restores the focus by `data-key`. */
 export function refill(place: Element, ...children: readonly Child[]): void {
   const focused = place.contains(document.activeElement) ? document.activeElement : null;
   const key = focused?.getAttribute("data-key");

@@ -1,4 +1,4 @@
-/** The dashboard. It requests the overview every two seconds and shows it. */
+/** The dashboard. Polls the overview every two seconds and renders it. */
 
 import type { Overview, OverviewNode, SessionRow } from "../schema.ts";
 import { ask, overview, type Question, sessions, show } from "./ask.ts";
@@ -13,7 +13,7 @@ const search = byId("search") as HTMLInputElement;
 let latest: Overview | undefined;
 let timer: ReturnType<typeof setTimeout> | undefined;
 
-/** Requests the overview now and repeatedly. A hidden page sends no requests. */
+/** Refreshes and schedules the next poll. A hidden page sends no requests. */
 async function renew(): Promise<void> {
   clearTimeout(timer);
   if (!document.hidden) {
@@ -106,7 +106,7 @@ function toolsOf({ paused }: Overview): readonly HTMLElement[] {
   ];
 }
 
-// ---------------------------------------------------------------- one server
+// --- Node details ---
 
 function showNode(node: OverviewNode): void {
   const { node_id, role, status, hostname, port } = node;
@@ -171,7 +171,7 @@ function deedsFor({ node_id, role, status }: OverviewNode): readonly Question[] 
   return [detach, promote];
 }
 
-// ---------------------------------------------------------------- sessions
+// --- Sessions ---
 
 function drawSessions(rows: readonly SessionRow[], total: number): void {
   const left = total - rows.length;
@@ -226,7 +226,7 @@ function sessionRow(session: SessionRow): HTMLElement {
   );
 }
 
-// ---------------------------------------------------------------- the page itself
+// --- Page events ---
 
 search.addEventListener("input", () => void renew());
 document.addEventListener("visibilitychange", () => void renew());

@@ -1,6 +1,4 @@
-/**
- * The picture of the cluster: the pgpools at the top, then the primary or main node, then the other nodes.
- */
+/** The cluster diagram: pgpools at the top, then the primary or main node, then the other nodes. */
 
 import type { Overview, OverviewNode } from "../schema.ts";
 import { svg } from "./dom.ts";
@@ -8,7 +6,7 @@ import { bytes, short } from "./units.ts";
 
 const BOX = { width: 200, height: 78 } as const;
 const GAP = { x: 16, y: 34 } as const;
-/** The space at the left for the line to further rows. */
+/** Left margin for the connector to lower rows. */
 const MARGIN = 12;
 
 type Place = { readonly x: number; readonly y: number };
@@ -81,7 +79,7 @@ function chunks<T>(all: readonly T[], size: number): readonly (readonly T[])[] {
   return found;
 }
 
-/** The positions in one row, which is centred. */
+/** Positions in a centered row. */
 function placesOf(count: number, width: number, y: number): readonly Place[] {
   const whole = count * BOX.width + (count - 1) * GAP.x;
   const left = Math.max(MARGIN, (width - whole) / 2);
@@ -177,7 +175,7 @@ const text = (content: string, y: number, kind: string, right?: number): SVGElem
     content,
   );
 
-/** Shortens a name to the width of a box, and keeps its end. */
+/** Truncates a name in the middle to fit a box. */
 const fitted = (name: string): string =>
   name.length <= 24 ? name : `${name.slice(0, 11)}…${name.slice(-12)}`;
 

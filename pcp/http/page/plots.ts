@@ -23,7 +23,7 @@ export class History {
   readonly #kept: Overview[] = [];
 
   add(overview: Overview): void {
-    // After a restart all counters begin at 0.
+    // A restart resets all counters.
     if (this.#kept.at(-1)?.started_at !== overview.started_at) this.#kept.length = 0;
     this.#kept.push(overview);
     if (this.#kept.length > KEPT + WINDOW) this.#kept.shift();
@@ -103,7 +103,7 @@ function meanMs(now: Times, before: Times): number | undefined {
   return count <= 0 ? undefined : ((now.sum - before.sum) / count) * 1000;
 }
 
-/** Estimates a quantile as Prometheus does, with an even distribution within each class. */
+/** Estimates a quantile as Prometheus does, by linear interpolation within a bucket. */
 function quantileMs(now: Times, before: Times, part: number): number | undefined {
   const counts = now.counts.map((count, at) => count - (before.counts[at] ?? 0));
   const wanted = sum(counts) * part;

@@ -1,13 +1,13 @@
 /**
- * The process that calls PAM for the server: it reads a question on each line, runs the PAM conversation,
- * and writes the answer. It ends when the server closes the pipe.
+ * The PAM helper process. Reads one request per line, runs the conversation and writes the
+ * response. Exits when the pipe closes.
  */
 import { writeSync } from "node:fs";
 import { createInterface } from "node:readline";
 import type { PamQuestion } from "../../../core/auth/pam.ts";
 import { converse } from "./library.ts";
 
-/** Not 1, since PAM modules may print there. */
+/** Not stdout, since PAM modules may print there. */
 export const ANSWER_DESCRIPTOR = 3;
 
 export async function answerForPam(): Promise<void> {

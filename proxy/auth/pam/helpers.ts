@@ -1,6 +1,6 @@
 /**
- * Runs PAM conversations in separate processes, because they block. A process that takes too long is
- * killed, and one that has finished is used again.
+ * A pool of helper processes for PAM conversations, which block. Helpers are reused, or killed on
+ * timeout.
  */
 import { type ChildProcess, spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
@@ -8,26 +8,26 @@ import type { PamAnswer, PamQuestion } from "../../../core/auth/pam.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
 import { ANSWER_DESCRIPTOR } from "./helper.ts";
 
-/** The program to run, which calls helper.ts. */
+/** The command that runs helper.ts. */
 type HelperProgram = { readonly file: string; readonly args: readonly string[] };
 
-/** The most conversations at a time. */
+/** Maximum concurrent conversations. */
 const HELPERS_MAX = 16;
 const IDLE_MS = 30_000;
 
 export class PamHelpers {
   readonly #program: HelperProgram;
   readonly #all = new Set<Helper>();
-  /** The one that was used last is at the end. */
+  /** Most recently used last. */
   readonly #idle: Helper[] = [];
-  /** Clients that wait for a process, in order. */
+  /** Clients waiting for a helper, in FIFO order. */
   readonly #waiting = new Set<(helper: Helper) => void>();
 
   constructor(program: HelperProgram) {
     this.#program = program;
   }
 
-  /** Rejects with the reason, which is for the log, when PAM does not let the user in. */
+  /** Rejects on failure, with a reason meant for the log. */
   async ask(question: PamQuestion, limitMs: number): Promise<void> {
     const end = performance.now() + limitMs;
     const helper = await this.#take(limitMs);
@@ -89,7 +89,7 @@ export class PamHelpers {
   }
 }
 
-/** One process, with one question at a time. */
+/** One process, handling one request at a time. */
 class Helper {
   readonly #child: ChildProcess;
   #answer: PromiseWithResolvers<PamAnswer> | undefined;
@@ -110,7 +110,7 @@ class Helper {
     };
     this.#child.once("exit", (code, signal) => end(`has ended with ${signal ?? code}`));
     this.#child.once("error", ({ message }) => end(`does not start: ${message}`));
-    this.#child.stdin?.on("error", () => {}); // "exit" reports the end of the process
+    this.#child.stdin?.on("error", () => {}); // reported by the "exit" event
     this.#child.stdio[ANSWER_DESCRIPTOR]?.on("data", (chunk: Buffer) => this.#hear(String(chunk)));
   }
 
@@ -133,7 +133,7 @@ class Helper {
     this.#text = "";
   }
 
-  /** Calls `wake` after this time without a question. */
+  /** Replaces the current request or idle timer. */
   rest(ms: number, wake: () => void): void {
     clearTimeout(this.#timer);
     this.#timer = setTimeout(wake, clampDelay(ms));

@@ -1,6 +1,6 @@
 /**
- * Calls Linux-PAM through bun:ffi. A conversation may block for seconds, so only helper.ts uses this, in a
- * process of its own.
+ * Calls Linux-PAM through bun:ffi. A conversation may block for seconds, so it runs only in the
+ * helper process.
  */
 import type { Pointer } from "bun:ffi";
 import type { PamAnswer, PamQuestion } from "../../../core/auth/pam.ts";
@@ -9,7 +9,7 @@ type Ffi = typeof import("bun:ffi");
 
 const LIBRARY = "libpam.so.0";
 
-/** Of _pam_types.h. */
+/** From _pam_types.h. */
 const PAM_SUCCESS = 0;
 const PAM_BUF_ERR = 5;
 const PAM_CONV_ERR = 19;
@@ -23,7 +23,7 @@ const POINTER_SIZE = 8;
 /** struct pam_response { char *resp; int resp_retcode; } */
 const RESPONSE_SIZE = 16;
 
-/** Why no rule `pam` can work in this process; undefined where it can. */
+/** Returns the reason if PAM is unavailable in this process. */
 export function pamProblem(): string | undefined {
   try {
     openPam();
@@ -48,7 +48,7 @@ function openPam() {
       pam_acct_mgmt: { args: [T.ptr, T.i32], returns: T.i32 },
       pam_strerror: { args: [T.ptr, T.i32], returns: T.cstring },
       pam_end: { args: [T.ptr, T.i32], returns: T.i32 },
-      // Functions of the C library: PAM frees the answers, so they must be allocated by it.
+      // PAM frees the responses, so they must be allocated by libc.
       calloc: { args: [T.u64_fast, T.u64_fast], returns: T.ptr },
       strdup: { args: [T.ptr], returns: T.ptr },
     });
@@ -101,9 +101,9 @@ const refusal = (reason: string, delayMs: number): PamAnswer => ({ ok: false, re
 
 const cString = (text: string): Buffer => Buffer.from(`${text}\0`);
 
-/** Answers each prompt with the password, as PostgreSQL does. */
+/** Responds to each prompt with the password, as PostgreSQL does. */
 class Replies {
-  /** The error messages of PAM. They never contain the password. */
+  /** PAM error messages, with the password redacted. */
   readonly errors: string[] = [];
   readonly #pam: Pam;
   readonly #password: Buffer;
@@ -160,7 +160,7 @@ class Replies {
   }
 }
 
-/** Receives the time that a client must wait after a wrong password. Without it PAM would wait itself. */
+/** Captures the failure delay. Without this callback PAM would sleep itself. */
 class FailDelay {
   ms = 0;
   readonly #callback;

@@ -1,6 +1,6 @@
 /**
- * Checks the answer to a read before the query cache stores it: it must be the result of one SELECT and
- * nothing else (manual: "Message Flow").
+ * Validates a response before the query cache stores it: it must be exactly one SELECT result
+ * (manual: "Message Flow").
  */
 
 import { BACKEND } from "../../../core/wire/codes.ts";
@@ -13,9 +13,9 @@ const READY_SIZE = 6;
 const SELECT_TAG = Buffer.from("SELECT ");
 
 /**
- * Returns the pieces as one array of `size` bytes that ends with ReadyForQuery and the status "idle"; bytes
- * behind that are left out. Returns undefined when the pieces have a notice, an error or the result of
- * another statement, or when they have more than `bytesMax` bytes without the ReadyForQuery.
+ * Joins the chunks (`size` bytes), truncates after ReadyForQuery and sets its status to idle.
+ * Returns undefined if they contain a notice, an error or another statement's result, or exceed
+ * `bytesMax` without the ReadyForQuery.
  */
 export function keepable(
   pieces: readonly Uint8Array[],
@@ -29,7 +29,7 @@ export function keepable(
   return end === size ? bytes : bytes.slice(0, end);
 }
 
-/** The end of the answer: the position behind its ReadyForQuery. */
+/** The offset just past ReadyForQuery. */
 function endOfAnswer(bytes: Uint8Array): number | undefined {
   let at = 0;
   let isComplete = false;

@@ -1,7 +1,7 @@
 /**
- * Collects the facts that the query cache needs before it can store a result: the session's settings, and
- * the kinds of the tables and functions in a statement. For a missing fact it asks a server, and the
- * session reads the statement again when the answer has come.
+ * Collects the metadata needed to cache a result: session settings and the properties of the
+ * statement's tables and functions. On a miss it queries a server, and the session retries the
+ * statement afterwards.
  */
 import { walPositionOf } from "../../../core/cluster/timeline.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_facts.ts";
@@ -28,7 +28,9 @@ import { RETRY_AFTER_MS } from "../routing/catalog_questions.ts";
 import type { BackgroundQuestions } from "./commit_questions.ts";
 import type { CachedSession } from "./session_changes.ts";
 
-/** Sends a question to one node on the session's own connection. The session stops reading meanwhile. */
+/**
+ * Runs an internal query on the session's connection to one node. Client input is paused meanwhile.
+ */
 export type AskRow = (
   link: NodeLink,
   sql: string,
@@ -43,16 +45,14 @@ export type Asker = {
   readonly aside: BackgroundQuestions;
 };
 
-/**
- * The known settings of the session are valid for this time, as the server may reload its configuration.
- */
+/** Cached session settings expire because the server may reload its configuration. */
 const SETTINGS_LIFE_MS = 30_000;
 
-/** Whether the effects of the called functions are known too, as `sent` needs them. */
+/** Whether the effects of all called functions are cached, as `SessionCache.onSent` needs them. */
 const knows = (catalog: DatabaseCatalog | undefined, { cache }: StatementFacts): boolean =>
   cache.functions.every(({ key }) => catalog?.functions.get(key) !== undefined);
 
-/** The most questions in one statement. Each is a column of the result. */
+/** Lookups per query. Each is a result column. */
 const QUESTIONS_MAX = 500;
 
 export class CacheKnowledge {
@@ -62,7 +62,7 @@ export class CacheKnowledge {
   readonly #ask: Asker;
   readonly #serverOf: (link: NodeLink) => ServerKey;
   #positionFailedAt = Number.NEGATIVE_INFINITY;
-  /** The place for the results of each node. */
+  /** The result namespace for each node. */
   readonly spaces: (
     | {
         readonly space: ResultSpace | undefined;
@@ -98,7 +98,7 @@ export class CacheKnowledge {
     return known.space;
   }
 
-  /** Whether this session must ask about the database again. */
+  /** Whether this session must reload the database's metadata. */
   mustRenew(link: NodeLink): boolean {
     const { catalog } = this.#database;
     return (
@@ -128,7 +128,7 @@ export class CacheKnowledge {
     return unknown === undefined ? false : this.#ask.catalog(unknown, protocol) || "stall";
   }
 
-  /** The same without asking a server. */
+  /** Like `isShadowed`, without querying a server. */
   mayBeShadowed({ cache }: StatementFacts): boolean {
     const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
@@ -136,8 +136,8 @@ export class CacheKnowledge {
   }
 
   /**
-   * The tables on which the result depends, or "never" when it must not be stored. "stall": the servers are
-   * asked first.
+   * Returns the tables that the result depends on, "never" if it is uncacheable, or "stall" if a
+   * lookup was sent.
    */
   verdict(facts: StatementFacts, hint: CacheHint, protocol: Protocol): Verdict | "stall" {
     if (this.#cache.isReloadDelayed(this.#database)) return "never";
@@ -158,8 +158,8 @@ export class CacheKnowledge {
   }
 
   /**
-   * The missing facts about the database that decide whether the result can be stored, or whether the
-   * statement changes nothing.
+   * The lookups needed to decide whether the result is cacheable, or whether the statement changes
+   * nothing.
    */
   #missing(
     facts: StatementFacts,
@@ -206,7 +206,7 @@ export class CacheKnowledge {
     return this.#cache.versions.reads(this.#database, names);
   }
 
-  /** Asks the primary for definitions, as a standby may not have the newest ones. */
+  /** Uses the primary by default, since a standby may lack recent DDL. */
   askAll(
     questions: readonly CacheQuestion[],
     protocol: Protocol,
@@ -216,7 +216,7 @@ export class CacheKnowledge {
     const version = this.#cache.versions.now;
     const sql = cacheSql(questions, this.#session.router.encoding);
     const answered = (values: readonly (string | null)[] | undefined) => {
-      if (values === undefined) return; // the server was lost, and the question will be repeated
+      if (values === undefined) return; // connection lost; the lookup will be retried
       for (const [index, question] of questions.entries()) {
         this.#learn(question, values?.[index], { generation, version, link });
       }

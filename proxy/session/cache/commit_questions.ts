@@ -1,9 +1,9 @@
 /**
- * Asks the primary a question in the same write as a commit. The client does not wait for the answer, and sees no
- * error of it.
+ * Sends an internal query to the primary in the same write as a commit. The client neither waits
+ * for it nor sees its errors.
  *
- * The end of the WAL tells the next read at once which position a standby must have reached. The processes of lost
- * writers are looked for here too, because a pgpool whose clients only write has no read that would do so.
+ * The WAL position lets the next read know what a standby must have replayed. Orphaned writer
+ * processes are also checked here, since a write-only workload has no read to trigger that check.
  */
 import { walPositionOf } from "../../../core/cluster/timeline.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -16,7 +16,7 @@ import type { CachedSession, SessionChanges } from "./session_changes.ts";
 
 const positionSql = cacheSql([{ kind: "position" }]);
 
-/** Sends a question that neither the client nor the session waits for (questions.ts). */
+/** Sends an internal query that neither the client nor the session waits for. */
 export interface BackgroundQuestions {
   along(
     link: NodeLink,
@@ -29,10 +29,10 @@ export interface BackgroundQuestions {
 
 type Asked = {
   readonly link: NodeLink;
-  /** The last change of the database and the number of commits of the session when pgpool asked. */
+  /** The database version and the session's commit count when the query was sent. */
   readonly version: number;
   readonly commits: number;
-  /** Undefined until the server has answered. */
+  /** Undefined until the server responds. */
   position: string | null | undefined;
 };
 
@@ -42,10 +42,11 @@ export class CommitQuestions {
   readonly #changes: SessionChanges;
   readonly #questions: BackgroundQuestions;
   #asked: Asked | undefined;
-  /** The node that has not answered the question about lost writers yet. */
+  /** The node with a pending check for orphaned writers. */
   #askedForWriters: NodeLink | undefined;
   /**
-   * A transaction may be open behind the messages that were sent. A question in it could take its snapshot.
+   * The messages sent may leave a transaction open, and an internal query could then take its
+   * snapshot.
    */
   #mayBeOpen = false;
 
@@ -61,14 +62,14 @@ export class CommitQuestions {
     this.#questions = questions;
   }
 
-  /** A statement will be sent. */
+  /** Call before sending a statement. */
   sent(facts: StatementFacts): void {
     const { statement } = facts;
     if (mayHoldSeveral(facts) || begins(facts) || isChained(statement)) this.#mayBeOpen = true;
     else if (endOf(statement) === "commit") this.#mayBeOpen = false;
   }
 
-  /** Whether a commit was sent last, to `links`, so that a question may follow. */
+  /** Whether the last thing sent to `links` was a commit, so that an internal query may follow. */
   mayFollow(links: readonly NodeLink[]): boolean {
     if (!this.#changes.areCommitting || this.#mayBeOpen) return false;
     if (this.#asked !== undefined || this.#askedForWriters !== undefined) return false;
@@ -76,7 +77,10 @@ export class CommitQuestions {
     return links.includes(primaryLink) && !primaryLink.lost;
   }
 
-  /** Returns false when no lost writer is to be looked for now. The client's message ends at `end` of its chunk. */
+  /**
+   * Returns false if no check is needed now. `end` is the end offset of the client's message in its
+   * chunk.
+   */
   askForWriters(end: number): boolean {
     const { primaryLink, router } = this.#session;
     const pids = primaryLink.id === router.primary ? this.#cache.orphans() : undefined;
@@ -89,7 +93,7 @@ export class CommitQuestions {
     return true;
   }
 
-  /** The client's message ends at `end` of its chunk. */
+  /** `end` is the end offset of the client's message in its chunk. */
   askPosition(end: number): void {
     const { primaryLink } = this.#session;
     this.#cache.standbys.askedWithCommit();
@@ -105,7 +109,10 @@ export class CommitQuestions {
     });
   }
 
-  /** All answers have come. `isOver`: no transaction is open either, so the changes are committed. */
+  /**
+   * Called when no responses are pending. `isIdle`: no transaction is open, so the changes are
+   * committed.
+   */
   drained(isOver: boolean): void {
     this.#mayBeOpen = !isOver;
     if (this.#askedForWriters === this.#session.primaryLink)
@@ -121,7 +128,7 @@ export class CommitQuestions {
 
   #learn(asked: Asked, isOver: boolean): void {
     const { versions, standbys } = this.#cache;
-    // Other sessions may have committed changes meanwhile that are behind the position.
+    // Other sessions may have committed past this position in the meantime.
     const isLast = versions.committed <= asked.version;
     this.#changes.drained(isOver);
     if (asked.link !== this.#session.primaryLink) return;

@@ -1,4 +1,4 @@
-/** Records the answer to a read while the client receives it, and stores it in the query cache. */
+/** Records the response to a read as it is forwarded, and stores it in the query cache. */
 
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
@@ -16,7 +16,7 @@ type Candidate = {
   readonly stamps: readonly Uint8Array[] | undefined;
 };
 
-/** The bytes of an answer that do not count as its result. */
+/** Response bytes that do not count toward the result size. */
 const MESSAGES_BESIDE = 16;
 
 export class RecordedAnswer {
@@ -31,7 +31,10 @@ export class RecordedAnswer {
     this.#read = read;
   }
 
-  /** The first call names the response that completes the answer. Returns false unless the read's node alone gives it. */
+  /**
+   * The first call sets the pending response that ends the recording. Returns false unless it comes
+   * from the read's node alone.
+   */
   follow(due: DueResponse): boolean {
     if (this.#due !== undefined) return true;
     this.#due = due;
@@ -42,7 +45,7 @@ export class RecordedAnswer {
     return this.#due === due;
   }
 
-  /** Returns false when the answer is too large for the cache. */
+  /** Returns false if the response is too large to cache. */
   add(bytes: Uint8Array): boolean {
     this.#size += bytes.length;
     if (this.#size > this.#cache.resultMax + MESSAGES_BESIDE) return false;
@@ -50,7 +53,7 @@ export class RecordedAnswer {
     return true;
   }
 
-  /** Stores the complete answer, if it is one result and its tables have not changed. */
+  /** Caches the response if it is a single result and its tables are unchanged. */
   store(): void {
     const cache = this.#cache;
     const bytes = keepable(this.#pieces, this.#size, cache.resultMax);

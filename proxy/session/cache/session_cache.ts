@@ -1,12 +1,10 @@
 /**
- * The query cache for one session. Before a message is sent its result is looked up. When the cache has
- * none and may store one, the answer is recorded while the client receives it. `SessionChanges` tells the
- * cache what the session changes.
+ * The query cache for one session. Results are looked up before a message is sent. On a cacheable
+ * miss, the response is recorded as it is forwarded. `SessionChanges` reports the session's writes.
  *
- * The key of a result has everything that can change its rows: the database, the role, all settings of the
- * session as the server reports them, the text, and the bound values with their formats. Facts that pgpool
- * does not know are asked of the server first, on the session's own connection. Otherwise nothing is
- * stored.
+ * The cache key covers everything that can affect the rows: database, role, all session settings as
+ * reported by the server, SQL, and bound values with their formats. Missing metadata is first
+ * queried on the session's connection; without it nothing is cached.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -41,20 +39,21 @@ import { CommitQuestions } from "./commit_questions.ts";
 import { RecordedAnswer } from "./recorded_answer.ts";
 import { type CachedSession, SessionChanges } from "./session_changes.ts";
 
-/** The facts that a session's cache needs. */
 export interface CacheWorld {
   readonly cache: QueryCache;
   readonly database: string;
   /** The server process for the session on this node; 0 when it is not known. */
   pidOf(link: NodeLink): number;
-  /** Identifies the connection to this node. For shared connections it is the newest possible one. */
+  /**
+   * Identifies the connection to this node. In transaction pooling, the newest one that could be
+   * acquired.
+   */
   connectionOf(link: NodeLink): object;
   /** `Backend.serverId` of the connection that would get a statement now. */
   serverIdOf(link: NodeLink): string | undefined;
   /** The major version of this node's server; 0 when it is not known. */
   majorOf(link: NodeLink): number;
   readonly readConsistency: Config["read_consistency"];
-  /** The query cache has answered the client. */
   noteHit(sql: string): void;
 }
 
@@ -70,10 +69,10 @@ export type Lookup = {
   readonly protocol: Protocol;
 };
 
-/** A question to the shared memory for one message, and its answer. */
+/** A shared cache request for one message, and its result. */
 type Fetch = { readonly key: string; answer: Fetched | undefined };
 
-/** The stored answer: a result in this process, or bytes from the shared memory. */
+/** A cached response, from this process or from the shared cache. */
 export type Found = Pick<KeptResult, "bytes">;
 
 export class SessionCache {
@@ -86,16 +85,18 @@ export class SessionCache {
   readonly #changes: SessionChanges;
   /** The session has changed settings in a transaction that may not be committed. */
   #unsettledHere = false;
-  /** The cache has answered a read of this transaction, which the servers have not seen. */
+  /** A read of this transaction was served from the cache, so no server has seen it. */
   #readUnseen = false;
-  /** The number of reported changes of the settings by which PostgreSQL reads constants, such as TimeZone. */
+  /** Counts reported changes of settings that affect how literals are parsed, such as TimeZone. */
   #styles = 0;
   #recorded: RecordedAnswer | undefined;
   #fetch: Fetch | undefined;
   #isOver = false;
-  /** A statement without an answer yet was sent to the primary. */
   #asksPrimary = false;
-  /** The server process that is running it. For shared connections a lost one belongs to no session. */
+  /**
+   * The backend PID running the pending statement. In transaction pooling a lost connection belongs
+   * to no session.
+   */
   #writer = 0;
   /** Undefined while `read_consistency` is `eventual`. */
   readonly freshness: FreshReads | StrictReads | undefined;
@@ -155,17 +156,17 @@ export class SessionCache {
     return (link && this.#world.serverIdOf(link)) ?? this.#openSince(link);
   }
 
-  /** The time at which the connection was opened, as `StandbyProgress` counts. */
+  /** When the connection was opened, on the clock of `StandbyProgress`. */
   #openSince(link: NodeLink | undefined): number {
     if (link === undefined) return Number.POSITIVE_INFINITY;
     return this.#cache.standbys.since(this.#world.connectionOf(link));
   }
 
-  // ---------------------------------------------------------------- looking up
+  // ---------------------------------------------------------------- lookup
 
   /**
-   * Returns the stored answer. "pass": the servers must answer. "stall": a question was sent, and the
-   * message must be read again. May only be called when no answer is expected, for a message to one node.
+   * Returns the cached response, "pass" to forward the message, or "stall" to retry it after an
+   * internal query. Call only for a single-node message with no responses pending.
    */
   look(lookup: Lookup): Found | "pass" | "stall" {
     if (!this.keepsResults) return "pass";
@@ -194,11 +195,11 @@ export class SessionCache {
     return verdict === "never" ? "pass" : this.#consider(lookup, hint, space, verdict);
   }
 
-  /** Whether the cache may answer this session now, and store results for it. */
+  /** Whether the session may currently read from and write to the cache. */
   #isOpen(protocol: Protocol): "open" | "pass" | "stall" {
     const { replies, router, transaction, primaryLink } = this.#session;
     if (replies.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
-    // A session may stay on a node that does not take the writes any more, and lacks some of them.
+    // The session may still be on a former primary, which lacks some writes.
     if (primaryLink.id !== router.primary) return "pass";
     const { told, isolation, failed } = transaction;
     if (told === "E" || !this.#changes.none) return "pass";
@@ -209,12 +210,12 @@ export class SessionCache {
     return isolation === "read_committed" ? "open" : "pass";
   }
 
-  /** The requests that were answered from this process. */
+  /** Requests that were served from the local cache. */
   get requests(): KeptRequests {
     return this.#cache.requests;
   }
 
-  /** The answer to a request that was answered before, if that is valid for this session and node. */
+  /** The cached response to a repeated request, if valid for this session and node. */
   again({ result, sql, facts }: KeptRequest, node: NodeId): Uint8Array | undefined {
     const cache = this.#cache;
     const known = this.#known.spaces[node];
@@ -227,21 +228,21 @@ export class SessionCache {
     this.#cache.hits++;
     this.#world.noteHit(sql);
     this.freshness?.sawPrimary(); // the result may be newer than a standby
-    this.freshness?.answered(); // no standby is reading, although the route was to one
+    this.freshness?.answered(); // routed to a standby, but not sent there
     if (this.#session.transaction.isOpen) this.#readUnseen = true;
     return found;
   }
 
-  // ---------------------------------------------------------------- keeping
+  // ---------------------------------------------------------------- storing
 
-  /** Decides whether the answer will be recorded. */
+  /** Checks the shared cache, then decides whether to record the response. */
   #consider(
     { key, sql, values, link, protocol }: Lookup,
     hint: CacheHint,
     space: ResultSpace,
     reads: Reads,
   ): Found | "pass" | "stall" {
-    // The keys of memcached do not tell texts apart that differ only in bytes of another encoding.
+    // memcached keys cannot distinguish queries that differ only in bytes of another encoding.
     if (!isReadable(key)) return "pass";
     if (hint !== "force" && !(isSteadyText(sql) && isSteadyValue(values))) return "pass";
     const mark = this.#cache.versions.begin(reads);
@@ -262,7 +263,7 @@ export class SessionCache {
     return "pass";
   }
 
-  /** The result in shared memory, when that has answered. */
+  /** Returns "stall" until the shared cache responds. */
   #fetched(shared: SharedResults, key: string, mark: ReadMark): Fetched | "stall" {
     const asked = this.#fetch;
     if (asked?.key === key) {
@@ -274,7 +275,7 @@ export class SessionCache {
     const fetch: Fetch = { key, answer: undefined };
     this.#fetch = fetch;
     void shared.fetch(key, mark.reads.dependencies).then((answer) => {
-      // Other sessions may have changed definitions meanwhile. Then the decision is repeated.
+      // Another session may have run DDL meanwhile; if so, decide again.
       if (this.#cache.versions.holds(mark)) fetch.answer = answer;
       else if (this.#fetch === fetch) this.#fetch = undefined;
       if (!this.#isOver) this.#session.resume();
@@ -282,7 +283,7 @@ export class SessionCache {
     return "stall";
   }
 
-  /** Whether a node has all changes of which the cache knows. */
+  /** Whether the node has replayed all changes known to the cache. */
   #showsAll(link: NodeLink, { changedAt }: ReadMark, protocol: Protocol): "yes" | "pass" | "stall" {
     const { standbys } = this.#cache;
     if (standbys.shows(this.#serverOf(link), changedAt, this.#openSince(link))) {
@@ -302,7 +303,7 @@ export class SessionCache {
     return router.replaysWal && Math.min(...[link, primaryLink].map(this.#world.majorOf)) >= 10;
   }
 
-  /** Asks for what routing must know about standbys. The message is read again after the answer. */
+  /** Queries standby progress for routing. The message is retried afterwards. */
   askFreshness(asked: FreshnessQuestions | "ahead", protocol: Protocol): void {
     if (asked === "ahead") {
       const { waits } = this.#session.ports.notes;
@@ -318,13 +319,13 @@ export class SessionCache {
     this.#known.askAll(questions, protocol, link);
   }
 
-  /** A statement has failed because a question for it has failed. */
+  /** Called when a failed lookup has failed its statement. */
   questionFailed(): void {
     this.freshness?.readFailed();
     this.#session.router.catalog.catalogAccess.doubt();
   }
 
-  /** The statement without a stored result will be sent now, and its answer is recorded. */
+  /** Call just before sending a statement that missed the cache. */
   listen(): void {
     if (this.#recorded !== undefined) this.#session.replies.tap = this.#tap;
   }
@@ -332,7 +333,7 @@ export class SessionCache {
     if (this.#recorded?.add(bytes) === false) this.#drop();
   };
 
-  /** The recorded answer will be complete with this one. */
+  /** Sets the pending response that ends the recording. */
   follow(due: DueResponse): void {
     if (this.#recorded?.follow(due) === false) this.#drop();
   }
@@ -343,7 +344,7 @@ export class SessionCache {
     this.#session.replies.tap = undefined;
   }
 
-  /** An answer is complete. If it was recorded, it is stored. */
+  /** Stores the response if it was recorded. */
   settled(due: DueResponse): void {
     const recorded = this.#recorded;
     if (recorded?.endsWith(due) !== true) return;
@@ -351,11 +352,10 @@ export class SessionCache {
     if (!due.failed && !due.interrupted && this.#changes.none) recorded.store();
   }
 
-  // ---------------------------------------------------------------- what the session does
+  // ---------------------------------------------------------------- session events
 
   /**
-   * Whether a statement may be sent now; otherwise it is read again. Undefined stands for a statement with
-   * unknown effects.
+   * Whether a statement may be sent now; otherwise it is retried. Undefined means unknown effects.
    */
   mayGo(facts: StatementFacts | undefined): boolean {
     return this.#changes.mayGo(facts);
@@ -382,8 +382,8 @@ export class SessionCache {
   }
 
   /**
-   * The client's message that ends at `end` of its chunk was sent to `links`, and may commit earlier
-   * statements. A question about lost writers takes the place of the position, which the next read then asks for.
+   * Called after a message that may commit was sent to `links`; `end` is its end offset in the
+   * chunk. A check for orphaned writers takes priority, leaving the WAL position to the next read.
    */
   askPosition(links: readonly NodeLink[], end: number): void {
     const questions = this.#behindCommit;
@@ -411,26 +411,25 @@ export class SessionCache {
     this.#changes.sentUnknown();
   }
 
-  /** The number of changes of definitions in this database. */
+  /** Incremented by DDL in this database. */
   get definitions(): number {
     return this.#database.generation;
   }
 
-  /** The client has sent the Parse of this statement. */
   parsed(statement: Prepared): void {
     statement.definitions = this.definitions;
     statement.styles = this.#styles;
   }
 
-  /** Whether the statement means what its text would mean now, so that it may share results with other clients. */
+  /**
+   * Whether parsing the SQL again would give the same statement, so that it may share results with
+   * other clients.
+   */
   isCurrent({ definitions, styles, sql }: Prepared): boolean {
     return definitions === this.definitions && (styles === this.#styles || !mayHaveStrings(sql));
   }
 
-  /**
-   * The known settings may have changed. `among`: one of several statements may have changed them, and
-   * another one may begin a transaction.
-   */
+  /** `isMultiStatement`: one statement may change settings while another begins a transaction. */
   #unsettle(among: boolean): void {
     this.#known.spaces.length = 0;
     if (among || this.#session.transaction.isOpen || !this.#session.replies.empty)
@@ -443,7 +442,9 @@ export class SessionCache {
     this.#known.spaces[link.id] = undefined;
   }
 
-  /** All answers have come. If a transaction has ended, its changes are committed. */
+  /**
+   * Called when no responses are pending. If the transaction has ended, its changes are committed.
+   */
   drained(): void {
     this.freshness?.answered();
     const { primaryLink, transaction } = this.#session;
@@ -468,7 +469,6 @@ export class SessionCache {
     this.#changes.abandoned(this.#writer);
   }
 
-  /** The session is over. */
   ended(): void {
     this.abandoned();
     this.#isOver = true;
@@ -476,8 +476,8 @@ export class SessionCache {
   }
 
   /**
-   * Returns whether the cache has answered a read of this transaction after which PostgreSQL would refuse
-   * certain statements.
+   * Returns and clears whether a read of this transaction was served from the cache. PostgreSQL
+   * rejects certain statements after a read.
    */
   takeUnseen(): boolean {
     const unseen = this.#readUnseen;

@@ -1,7 +1,7 @@
 /**
- * Tells the query cache which tables one session changes, from the moment when a statement is sent that may
- * commit the change until its result is known (proxy/cache/table_versions.ts). With shared results the
- * session is first registered as a writer.
+ * Reports a session's table changes to the query cache, from sending a statement that may commit
+ * them until its outcome is known (proxy/cache/table_versions.ts). With a shared cache the session
+ * first registers as a writer.
  */
 
 import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/analysis/cache_facts.ts";
@@ -25,9 +25,7 @@ export interface CachedSession {
   readonly replies: Replies;
   readonly primaryLink: NodeLink;
   readonly transaction: ClientTransaction;
-  /**
-   * A message can be read again, as the information that it waited for has come from elsewhere than a node.
-   */
+  /** Retries a stalled message that was waiting for something other than a node. */
   resume(): void;
 }
 
@@ -81,7 +79,7 @@ export class SessionChanges {
   /** The number of sent statements that may commit a change. */
   commits = 0;
 
-  /** Whether a statement that may commit a change has no answer yet. */
+  /** Whether a statement that may commit a change is pending. */
   get areCommitting(): boolean {
     return this.#work.kind === "committing";
   }
@@ -92,8 +90,8 @@ export class SessionChanges {
   }
 
   /**
-   * Whether a statement may be sent now. With shared results the session is first registered as a writer,
-   * and the message is then read again. Undefined stands for a statement with unknown effects.
+   * Whether a statement may be sent now. With a shared cache the session first registers as a
+   * writer, then retries the message. Undefined means unknown effects.
    */
   mayGo(facts: StatementFacts | undefined): boolean {
     const { shared } = this.#cache;
@@ -192,13 +190,13 @@ export class SessionChanges {
     return this.#cache.versions.targetsOf(this.#database, changes).includes(this.#database);
   }
 
-  /** The changes that make results invalid. */
+  /** The changes that invalidate cached results. */
   #changesOf(facts: StatementFacts): Changes {
     const changes = this.#allChangesOf(facts);
     return this.#cache.heedsWrites || concernsDefinitions(changes) ? changes : noChanges;
   }
 
-  /** The same with the changes by the functions of views. */
+  /** Like `#changesOf`, including functions called by views. */
   #changesWithViews(facts: StatementFacts): Changes {
     return this.#writesByView(facts) ? unknownWrite : this.#changesOf(facts);
   }
@@ -234,7 +232,10 @@ export class SessionChanges {
     return worst;
   }
 
-  /** All answers have come. `isOver`: a transaction has ended, so its changes are committed. */
+  /**
+   * Called when no responses are pending. `isIdle`: the transaction has ended, so its changes are
+   * committed.
+   */
   drained(isOver: boolean): void {
     const work = this.#work;
     if (work.kind === "committing") {
@@ -259,7 +260,6 @@ export class SessionChanges {
     this.#counted = notCounted;
   }
 
-  /** The session is over. */
   ended(): void {
     this.#isOver = true;
     this.#countOut();

@@ -1,6 +1,6 @@
 /**
- * Updates the session when a node has answered a message: prepared statements and portals, the facts that
- * routing needs, and the state of the segment and the transaction.
+ * Applies each response to the session: prepared statements and portals, routing state, and segment
+ * and transaction state.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { holding } from "../../../core/sql/analysis/holdings.ts";
@@ -44,9 +44,9 @@ export class Answers implements AnswerEvents {
   readonly #session: SessionContext & SettingSession;
   readonly #extended: Extended;
   readonly #losses: Losses;
-  /** A RESET ALL has removed settings that only the primary had, and its segment has not ended yet. */
+  /** RESET ALL removed primary-only settings, and its segment is still open. */
   #isResetOpen = false;
-  /** Is created with the first SET on connections that are not shared. */
+  /** Created by the first SET under session pooling. */
   settings: NodeSettings | undefined;
 
   constructor(session: SessionContext & SettingSession, extended: Extended, losses: Losses) {
@@ -55,7 +55,7 @@ export class Answers implements AnswerEvents {
     this.#losses = losses;
   }
 
-  // ---------------------------------------------------------------- complete answers
+  // ---------------------------------------------------------------- complete responses
 
   settled(due: DueResponse): void {
     if (due.subject instanceof Joining) {
@@ -107,7 +107,7 @@ export class Answers implements AnswerEvents {
     }
   }
 
-  /** A plain statement that was sent as a whole request has had its usual answer. */
+  /** Called when a stateless statement, sent as one request, has succeeded. */
   succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void {
     const { router, primaryLink, transaction } = this.#session;
     router.noteReady(primaryLink.statusLetter);
@@ -117,7 +117,7 @@ export class Answers implements AnswerEvents {
     this.#transactionEnded(true, "commit");
   }
 
-  /** A Parse, Bind or Close was answered. */
+  /** Called when a Parse, Bind or Close completes. */
   #nameSettled(due: DueResponse): void {
     const { subject, links, outcome } = due;
     const { names, repeatedParses } = this.#extended;
@@ -125,13 +125,13 @@ export class Answers implements AnswerEvents {
     if (subject instanceof OwnName) subject.settled(due.failed);
     if (isChange(subject)) names.settled(subject, links, outcome);
     if (outcome !== "skipped" || !(subject instanceof Prepared) || subject.name !== "") return;
-    // A node that has not failed has read the skipped Parse, and lacks the earlier unnamed statement.
+    // A node that did not fail has run the skipped Parse, replacing its previous unnamed statement.
     const earlier = names.statements.parsed("");
     if (earlier?.state !== "confirmed") return;
     for (const link of links) if (!link.skipping) earlier.moveAway(link);
   }
 
-  /** `isClients`: the client has ended it, and not a message of pgpool's own while the client's segment is open. */
+  /** `byClient` is false if an internal message ended it while the client's segment is open. */
   #transactionEnded(isClients: boolean, end: "commit" | "rollback"): void {
     const { nodes, nodeTransactions, replies, router, segment } = this.#session;
     const { portals } = this.#extended.names;
@@ -153,10 +153,10 @@ export class Answers implements AnswerEvents {
       this.#extended.places.noteForgotten(facts, due);
       if (!due.failed) this.#querySucceeded(due, facts);
       else this.#queryFailed(due, facts);
-      // The other nodes have followed a COMMIT at the beginning of the text before its answer.
+      // The other nodes applied the leading COMMIT before its result was known.
       const commitFailed = facts.multiStatement && endsTransaction(facts) && due.completed === 0;
       if (facts.savepointsWithin === "some" || commitFailed) this.settings?.noteDivided();
-      // The text may have begun its transaction itself.
+      // The query string may have started the transaction itself.
       if (facts.savepointsWithin === "some" && due.completed > 0)
         noteSavepointsOnPrimary(
           this.#session.router.session,
@@ -180,7 +180,7 @@ export class Answers implements AnswerEvents {
     this.settings?.noteCommitted(facts, due.links);
   }
 
-  /** What the text has done before its error may last. */
+  /** Effects before the error may persist. */
   #queryFailed(due: DueResponse, facts: StatementFacts): void {
     if (facts.multiStatement && due.completed === 0) return;
     this.#extended.places.noteFailed(facts, due);
@@ -209,7 +209,7 @@ export class Answers implements AnswerEvents {
     return setOnPrimary === "session" || ran.size > 0;
   }
 
-  /** An error, a ROLLBACK or a BEGIN in the segment of that RESET ALL may bring those settings back. */
+  /** An error, ROLLBACK or BEGIN in the same segment may undo the RESET ALL. */
   #followReset(due: DueResponse): void {
     const facts = factsOf(due);
     const mayUndo = facts && (facts.statement.kind === "transaction" || mayHoldSeveral(facts));
@@ -224,7 +224,6 @@ export class Answers implements AnswerEvents {
     this.#session.transaction.noteLock();
   }
 
-  /** A statement of the client has succeeded. */
   #noteDone(due: DueResponse, facts: StatementFacts): void {
     const { links } = due;
     this.#note(links, facts);
@@ -244,7 +243,7 @@ export class Answers implements AnswerEvents {
     if (!primaryLink.lost && (facts.holdings.takes & lasting) !== 0) this.#session.noteLeft(facts);
   }
 
-  /** The effects of this statement may last. It may have been undone, too. */
+  /** Records a statement that may or may not have been rolled back. */
   #noteInPart(facts: StatementFacts | undefined): void {
     if (facts === undefined) return;
     this.#session.router.noteDoneInPart(facts);
@@ -262,7 +261,8 @@ export class Answers implements AnswerEvents {
   #note(links: readonly NodeLink[], facts: StatementFacts): void {
     const { router, cache, primaryLink, transaction } = this.#session;
     const { kind } = facts.statement;
-    // In a pipeline a statement may have been routed before its BEGIN or the last transaction's end was answered.
+    // A pipelined statement may be routed before its BEGIN, or the previous transaction's end,
+    // completes.
     if ((kind === "write" || kind === "select") && links.length === 1 && links[0] === primaryLink)
       transaction.noteSnapshot(primaryLink.id);
     this.#extended.places.noteDone(facts, links);
@@ -275,7 +275,7 @@ export class Answers implements AnswerEvents {
     this.#session.nodeTransactions.noteDone(facts, links);
   }
 
-  // ---------------------------------------------------------------- what a node says by itself
+  // ---------------------------------------------------------------- asynchronous messages
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const session = this.#session;
@@ -288,7 +288,7 @@ export class Answers implements AnswerEvents {
   }
 
   notified(link: NodeLink): void {
-    // The client may look for the change of which the notification tells.
+    // The client may now query for the change that caused the notification.
     if (link === this.#session.primaryLink) this.#session.cache?.freshness?.sawPrimary();
   }
 
@@ -321,10 +321,7 @@ export class Answers implements AnswerEvents {
     return this.#showsCancel(due, link, frame) ? "shown" : "none";
   }
 
-  /**
-   * The node has answered `due` with an ErrorResponse. Returns whether the client gets that error
-   * unchanged.
-   */
+  /** Handles an ErrorResponse. Returns whether to forward it unchanged. */
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
     const session = this.#session;
     if (due.shows === "nothing") return true;
@@ -336,26 +333,27 @@ export class Answers implements AnswerEvents {
     if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
       session.nodeTransactions.fail(primaryLink);
     }
-    // The commit of the segment has failed. The other nodes have their own Sync, which commits its SET there.
+    // The implicit commit failed, but the other nodes still commit the SET at their Sync.
     if (due.kind === "Sync" && (!link.lost || link.status === IDLE)) this.settings?.noteDivided();
     const where = link === primaryLink ? "primary" : "elsewhere";
     session.router.noteError(where, session.transaction.isOpen || link.status !== IDLE);
-    // In a failed transaction PostgreSQL refuses a message before it answers any of it.
+    // In an aborted transaction PostgreSQL sends nothing before the error.
     if (due.beforeError !== undefined && fieldOf(frame, "C") !== "25P02")
       session.replies.aside(due.beforeError);
     const said = errorInstead(due, frame);
     if (said !== undefined) session.replies.aside(said);
     if (due.kind === "Sync" && due.shows === "errors") {
       due.shows = "all";
-      session.dropStalled(); // the waiting Query has been answered
+      session.dropStalled(); // this is the waiting Query's response
     }
     if (!endsRequest(due)) this.#skips(due, link);
     return said === undefined;
   }
 
   /**
-   * A cancel request or statement_timeout may end a message of pgpool's own within the client's segment. The server then
-   * skips the client's messages behind it, so the client must get the error. Returns whether it does.
+   * A cancel request or statement_timeout can hit an internal message in the client's segment. The
+   * server then skips the client's later messages, so the error must be forwarded. Returns whether
+   * it is.
    */
   #showsCancel(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean {
     const isOwn = due.main === link && !due.failed && !endsRequest(due);
@@ -406,8 +404,8 @@ export class Answers implements AnswerEvents {
 }
 
 /**
- * The error that comes first in PostgreSQL, or this one with its position in the client's text, or with the client's name
- * of a shared statement.
+ * Returns the error that PostgreSQL would raise first, or this error with the client's query
+ * position or statement name.
  */
 function errorInstead(due: DueResponse, error: Uint8Array): Uint8Array | undefined {
   const { subject, insteadOfError, part } = due;

@@ -1,8 +1,9 @@
 /**
- * A cancel request has hit a late BEGIN, of which the client was told that it has succeeded. The server has no
- * transaction then. It skips the messages behind the BEGIN, and runs the reads behind the next Sync. So its answers
- * are dropped, and it is sent what leaves it as if the request had hit the client's first statement. When it has
- * confirmed that, the session gets the answers that it would have sent then.
+ * Recovers from a cancel request that hit a deferred BEGIN already reported as successful. The
+ * server has no transaction: it skips to the next Sync and then runs the remaining reads. Its
+ * responses are discarded, and it is brought to the state it would have if the client's first
+ * statement had been cancelled. Once it confirms that, the session receives matching synthetic
+ * responses.
  */
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
@@ -30,31 +31,34 @@ import { acceptanceOf } from "./emulated_server.ts";
 import { type Joining, messagesIn } from "./unbegun.ts";
 
 const failing = parseOf(OWN_NAME, "pgpool: the BEGIN of this transaction was cancelled");
-/** The request may also have hit a savepoint or a setting behind the BEGIN. */
+/** The cancel request may also have hit a savepoint or SET after the BEGIN. */
 const undo = Buffer.concat([syncMessage, queryMessage("ROLLBACK")]);
 const rollback = runAnew("ROLLBACK");
-/** The last messages of the answers to Parse, Bind, Close, Describe and Execute. */
+/** Message types that complete a Parse, Bind, Close, Describe or Execute. */
 const completions = Buffer.from("123TnCIs");
 
 export class CancelledBegin {
   readonly #joining: Joining;
   readonly #refused: () => void;
-  /** The server's error, until an answer has it. */
+  /** The server's error, until it is included in a response. */
   untold: Uint8Array | undefined;
-  /** The status of the transaction behind the answers. */
+  /** Transaction status after the synthetic responses. */
   #status: number;
   #isSkipping = false;
   /** Whether a COMMIT or ROLLBACK is bound and not executed. */
   #hasPortal = false;
   readonly #answers: Uint8Array[] = [];
-  /** What the server gets before and behind the repeated BEGIN, so that it has the names that the answers tell of. */
+  /**
+   * Sent before and after the repeated BEGIN, so that the server's names match the synthetic
+   * responses.
+   */
   readonly #before: Uint8Array[] = [];
   readonly #behind: Uint8Array[] = [];
-  /** The types of the messages that the server has not answered. */
+  /** Types of the messages that await a server response. */
   readonly #unanswered: (number | undefined)[] = [];
   readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
 
-  /** `refused` is called when the server does not begin the transaction the second time either. */
+  /** `onFailure` is called if the second BEGIN fails too. */
   constructor(joining: Joining, error: Uint8Array, refused: () => void) {
     this.#joining = joining;
     this.#refused = refused;
@@ -98,7 +102,7 @@ export class CancelledBegin {
     if (endsRequest(due)) this.#answers.push(readyWith(status));
   }
 
-  /** The first error is kept for a message whose answer the client sees. */
+  /** The original error is saved for a response that the client sees. */
   #fails(due: DueResponse): boolean {
     if (due.kind === "Close") return false;
     if (this.untold !== undefined)
@@ -120,8 +124,8 @@ export class CancelledBegin {
   }
 
   /**
-   * Reads the server's bytes from its error on. When all is answered, returns the bytes for the session in their
-   * place.
+   * Consumes server output, starting at the error. Returns the synthetic responses once nothing is
+   * pending.
    */
   receive(chunk: Uint8Array): Uint8Array | undefined {
     const unanswered = this.#unanswered;

@@ -10,7 +10,6 @@ import type { ReservedNames } from "./prepared/reserved_names.ts";
 import type { StatementPlaces } from "./prepared/statement_places.ts";
 import { observe } from "./sync.ts";
 
-/** The parts of the extended protocol that a Close needs. */
 interface Parts {
   readonly names: ClientNames;
   readonly places: StatementPlaces;
@@ -19,8 +18,8 @@ interface Parts {
 }
 
 /**
- * Returns false when the message must wait. Messages under way may still make the name, or turn out not to close it.
- * The Close then follows them only to their own nodes, so it reaches all that have the name.
+ * Returns false if the message must wait. In-flight messages may still create the name or fail to
+ * close it. A Close is pipelined only to their nodes, so it still reaches every node with the name.
  */
 export function handleClose(
   session: SessionContext,
@@ -39,15 +38,17 @@ export function handleClose(
     extended.names.settled(extended.names.close(kind, name), holders, "good");
     return extended.ownRequests.answer(closeComplete);
   }
-  // A server that is at work knows whether an error makes it skip the Close. It accepts a name that it does not have.
+  // Only the active server knows whether an error skips the Close. Closing an unknown name is not
+  // an error.
   let links = holders.length > 0 ? holders : (replies.nextToAnswer?.alone ?? nodes.write);
-  // The primary answers all Closes of a pipeline, so that the loss of a standby fails none in front of a write.
+  // The primary responds to all pipelined Closes, so that losing a standby cannot fail one before a
+  // write.
   const followsCloses = replies.pipeline?.hasOnlyCloses === true;
   if (followsCloses) links = linksAmong(replies.links, [...links, nodes.primaryLink]);
   const main = nodes.mainOf(links);
   if (!followsCloses && !nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
   if (main === nodes.primaryLink && bytes.length > end) pipelineBehindClose(session);
-  // A cursor WITH HOLD may be the reason why the client keeps a shared connection.
+  // A WITH HOLD cursor may be what pins the connection.
   if (kind === "P" && portal === undefined && ports.leases?.left === "state")
     ports.leases.ranUnknown(main.id);
   segment.join(links);
@@ -57,7 +58,7 @@ export function handleClose(
   return true;
 }
 
-/** A server refuses a Close of something else than a statement or portal, or with bytes behind the name. */
+/** PostgreSQL rejects a Close with an invalid target type or trailing bytes. */
 const isValid = (bytes: Uint8Array, at: number, end: number): boolean =>
   (bytes[at + 5] === 0x53 || bytes[at + 5] === 0x50) && endOfText(bytes, at + 6, end) === end - 1;
 
@@ -65,8 +66,8 @@ const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeL
   all.filter((link) => link !== undefined && some.includes(link)) as NodeLink[];
 
 /**
- * The nodes that may have the name. The primary stands for those that pgpool does not know of, unless the client has no
- * connection to it. A shared statement stays on its servers, as other clients may use it.
+ * The nodes that may have the name. Unknown names go to the primary if the client holds a
+ * connection to it. Shared statements stay open for other clients.
  */
 function holdersOf(
   { nodes, ports, replies }: SessionContext,

@@ -1,4 +1,4 @@
-/** The client's Describe messages: each goes to one node, unless pgpool knows the answer. */
+/** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
 import type { SessionContext } from "../handler/ports.ts";
 import { IDLE, type NodeLink } from "../protocol/due_response.ts";
@@ -26,7 +26,7 @@ export function handleDescribe(
   const earlier = session.replies.size;
   const isDone = describe(session, extended, target, bytes, at, end);
   if (target.kind === "P") return isDone;
-  // PostgreSQL tells the parameters before it finds that the statement is not valid any more.
+  // PostgreSQL sends ParameterDescription before it revalidates the statement.
   for (const due of session.replies.shownErrorsFrom(earlier))
     due.beforeError = parametersByName(names.statements, target.name);
   return isDone;
@@ -86,8 +86,8 @@ function describeBySql(
   if (links === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
   if (places.hasChanged(name)) return places.refuseChanged(name, name);
   const link = session.nodes.mainOf(links);
-  // The node may lack the failed transaction, in which PostgreSQL describes no statement that returns rows.
-  // Only these are prepared elsewhere than on the primary.
+  // This node may be outside the aborted transaction, in which PostgreSQL rejects a Describe of a
+  // statement that returns rows. Only such statements are prepared on standbys.
   if (session.transaction.refusesStatements && link.status === IDLE)
     return extended.ownRequests.refuse(transactionFailed);
   return sendUnknownTo(session, link, "Describe", at, end);
@@ -107,10 +107,11 @@ function send(
   const isPortal = subject instanceof Portal;
   const statement = isPortal ? subject.statement : subject;
   const { facts, name, shared, sql } = statement;
-  // PostgreSQL refuses to describe an EXECUTE whose statement returns other columns now. It has told the parameters of the EXECUTE by then.
+  // PostgreSQL rejects a Describe of an EXECUTE whose result type has changed, after sending
+  // ParameterDescription.
   const changed = facts.statement.kind === "execute" ? places.changedFor(facts) : undefined;
   if (changed !== undefined) return places.refuseChanged(changed, isPortal ? undefined : name);
-  // The Describe may follow the Parse or Bind that several nodes are still answering.
+  // The Describe may follow a Parse or Bind that is pending on several nodes.
   const isThere = isPortal || statement.on.includes(link);
   const followsAll = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
   if (!nodes.mayFollow(followsAll ? subject.links : link.alone, link, facts))
@@ -122,7 +123,7 @@ function send(
   observe(session, link.alone, "D message");
   const due = replies.expect("Describe", link, link.alone, subject);
   due.cannotFail = !mayReturnRows(facts, sql);
-  // The answer for the unnamed statement is not kept, as that is rarely used again after a Sync.
+  // Not cached for the unnamed statement, which is rarely reused after a Sync.
   if (name !== "" && (isPortal ? statement.columns : statement.description) === undefined)
     due.collect = extended.columns.remembering(statement, link, isPortal);
   if (isPortal || shared === undefined) out.pass(link, at, end);

@@ -1,6 +1,6 @@
 /**
- * The client's Parse messages: decides to which node each goes, and which name its statement has there. Where
- * clients share connections, that is a name by pgpool.
+ * Handles the client's Parse: chooses the node and the server-side statement name, which pgpool
+ * generates under transaction pooling.
  */
 
 import { isAnsweredByPgpool } from "../../../core/admin/in_text.ts";
@@ -28,7 +28,6 @@ import type { ReservedNames } from "./prepared/reserved_names.ts";
 import type { StatementPlaces } from "./prepared/statement_places.ts";
 import { beginLate } from "./unbegun_nodes.ts";
 
-/** The parts of the extended protocol that a Parse needs. */
 interface Parts {
   readonly descriptions: Descriptions;
   readonly names: ClientNames;
@@ -51,17 +50,17 @@ export class ClientParses {
     this.#extended = extended;
   }
 
-  /** A statement was sent to run. */
   ran(facts: StatementFacts): void {
     this.#mayTakeNames ||= mayPrepare(facts);
   }
 
-  /** All answers have come. */
   drained(): void {
     this.#mayTakeNames = false;
   }
 
-  /** Whether an unanswered Parse of an earlier segment may leave the server without this statement. */
+  /**
+   * Whether a pending Parse from an earlier segment may leave the server without this statement.
+   */
   isDoubtful(statement: Prepared): boolean {
     const { placement, repeatedParses } = this.#extended;
     if (this.#isToldByItsNode(statement)) return false;
@@ -72,8 +71,8 @@ export class ClientParses {
   }
 
   /**
-   * Whether the node that is at work has either this read or write under its name, or nothing. It then reports a
-   * failed Parse to a later Bind as PostgreSQL does.
+   * Whether the active node has either this read or write under its name, or nothing. A Bind after
+   * a failed Parse then gets the correct error from the server.
    */
   #isToldByItsNode({ name, state, shared, previous, facts, on }: Prepared): boolean {
     if (state !== "sent" || name === "" || shared !== undefined || previous !== undefined)
@@ -84,9 +83,7 @@ export class ClientParses {
     return isOrdinary && on.every((link) => this.#session.replies.isOnlyDueFrom(link));
   }
 
-  /**
-   * `isWhole` is false when the end of the text has not arrived yet. pgpool never sees all of such a text.
-   */
+  /** `isComplete` is false for a streamed query string, which is never buffered in full. */
   parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
     const session = this.#session;
     const { descriptions, names, places, placement, plain, repeatedParses, reserved } =
@@ -108,7 +105,8 @@ export class ClientParses {
     const known = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
     if (known !== undefined && placement.isDoubtful(known)) return session.waitDrained();
-    // An error may discard the Close of this name. No server would then refuse the Parse, as a shared statement has another name there.
+    // An error may skip the Close of this name. No server would detect the duplicate, since shared
+    // statements are renamed.
     const mayBeTaken = session.nodes.areShared && names.mayBeTaken(name, session.segment.number);
     if (mayBeTaken && !session.replies.empty) return session.waitDrained();
     // PostgreSQL reports that the name is taken, or first that the transaction has failed.
@@ -119,7 +117,7 @@ export class ClientParses {
     const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
     if (hasFailed && isParsed && !facts.multiStatement && names.statements.isTaken(name))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    // The statement of SQL's PREPARE is not prepared again, which could fail for reasons of its own.
+    // Do not repeat the SQL PREPARE, which could fail for unrelated reasons.
     const mustReserve = !failed && known === undefined && places.isNowhere(name);
     if (mustReserve && !session.replies.empty) return session.waitDrained();
     if (failed && names.statements.isTaken(name) && !session.replies.empty)
@@ -134,10 +132,11 @@ export class ClientParses {
       : (bySql ?? placement.route(facts, sql, "Parse"));
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
-    // The client's next Bind would run an empty statement that keeps this name, as no Parse could replace that.
+    // The next Bind would run the empty placeholder statement, since there is no Parse to replace
+    // it with.
     if (isTaken && known.hasNoParse && !known.isOn(main))
       return this.#extended.ownRequests.refuse(alreadyPrepared(name));
-    // Only the server can tell that the name is taken.
+    // Only the server can report the duplicate name.
     const isFree = isWhole && !isTaken && bySql === undefined;
     const need = isFree ? needOf(facts, sql, int16(bytes, sqlEnd + 1)) : undefined;
     beginLate(session, facts, links, bytes, at);
@@ -177,7 +176,7 @@ export class ClientParses {
     if (!isWhole) statement.origin = "long_parse";
     // SQL may have defined this name, or the statement may use it when it is executed.
     const keepsName = bySql !== undefined || this.#mayTakeNames || mayUseNames(facts, sql);
-    // pgpool has all of the Parse, and a standby needs no other text.
+    // The Parse is fully buffered and needs no rewriting for standbys.
     const isSameForAll = isWhole && otherMessage === undefined;
     // The same FETCH of another client has the columns of another cursor.
     if (name !== "" && !keepsName && isSameForAll && !fetches(facts))
@@ -205,8 +204,9 @@ export class ClientParses {
   }
 
   /**
-   * Whether the statement may be prepared on another connection, for which pgpool needs its description. A plain
-   * request gets none: a client that repeats the Parse before its Bind is taken to do so each time.
+   * Whether the statement may be re-prepared on another connection, which requires its description.
+   * Stateless requests are exempt: a client that sends Parse with its Bind is assumed to do so
+   * every time.
    */
   #isDescribed(statement: Prepared, bytes: Uint8Array, at: number, end: number): boolean {
     if (this.#session.ports.statements === undefined) return false;
@@ -214,8 +214,8 @@ export class ClientParses {
   }
 
   /**
-   * The node that refuses a Parse because this statement has its name. PostgreSQL reads the text first, which may
-   * use temporary tables of the client. Only the primary has these.
+   * The node that should report the duplicate name. PostgreSQL analyses the query first, and it may
+   * use temporary tables, which only the primary has.
    */
   #linksForTaken({ shared, on }: Prepared): readonly NodeLink[] {
     const { nodes, router } = this.#session;

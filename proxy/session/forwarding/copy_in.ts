@@ -26,25 +26,25 @@ export class CopyIn {
   readonly #session: Session;
   /** The nodes for the client's data; empty when no COPY can be reading. */
   links: readonly NodeLink[] = noLinks;
-  /** The expected answer of the COPY statement. */
+  /** The pending response of the COPY statement. */
   #due: DueResponse | undefined;
   /** The query string has several statements, so another COPY may follow. */
   #several = false;
   #begun = 0;
   #ended = 0;
-  /** The answer to a message without effect that was sent to find out whether COPY still reads. */
+  /** Response to an empty query that tests whether COPY is still reading. */
   #probe: DueResponse | undefined;
 
   constructor(session: Session) {
     this.#session = session;
   }
 
-  /** Whether a COPY is reading, or a statement under way may begin one. */
+  /** Whether a COPY is reading, or an in-flight statement may start one. */
   get mayRead(): boolean {
     return this.links.length > 0;
   }
 
-  /** Whether the server reads data and the client has not ended them. */
+  /** Whether the server is in copy-in mode and the client has not ended it. */
   get reading(): boolean {
     return this.#begun > this.#ended;
   }
@@ -71,19 +71,18 @@ export class CopyIn {
     return true;
   }
 
-  /** Passes on data of the client. PostgreSQL ignores them outside of COPY. */
+  /** Forwards CopyData. PostgreSQL ignores it outside COPY. */
   pass(at: number, end: number): void {
     if (this.mayRead) this.#session.out.passAll(this.links, at, end);
   }
 
-  /** Passes on CopyDone, CopyFail or a message that COPY refuses. */
+  /** Forwards CopyDone, CopyFail or a message that COPY rejects. */
   end(at: number, end: number): void {
     this.pass(at, end);
     this.#ended++;
     if (!this.#several) this.links = noLinks;
   }
 
-  /** The statement was answered. */
   settled(due: DueResponse): void {
     if (due !== this.#due) return;
     this.#due = undefined;
@@ -91,16 +90,16 @@ export class CopyIn {
     this.#begun = 0;
   }
 
-  // ---------------------------------------------------------------- a message out of place
+  // ---------------------------------------------------------------- unexpected messages
 
   get probing(): boolean {
     return this.#probe !== undefined;
   }
 
   /**
-   * Handles a message other than data. If COPY reads it, COPY fails. If COPY has failed before, the message is
-   * an ordinary one, and must be routed. In the simple protocol the server skips nothing after an error, so a
-   * message without effect is sent first, which shows whether COPY still reads.
+   * Handles a non-COPY message. It fails a running COPY, but must be routed normally if COPY has
+   * already failed. The simple protocol skips nothing after an error, so an empty query probes
+   * first whether COPY is still reading.
    */
   misplaced(type: number, at: number, end: number): boolean {
     const { replies, out, nodes, segment } = this.#session;
@@ -121,8 +120,8 @@ export class CopyIn {
   #probedType = 0;
 
   /**
-   * Returns true when the statement has failed because COPY has read the probe. Nothing more will come for
-   * the probe then. The ErrorResponse `frame` is changed to name the type of the client's message.
+   * Returns true if COPY failed by reading the probe, which then gets no response. Rewrites `frame`
+   * to name the client's message type.
    */
   probeRead(due: DueResponse, frame: Uint8Array): boolean {
     const probe = this.#probe;
@@ -133,14 +132,13 @@ export class CopyIn {
     return true;
   }
 
-  /** All answers have come. */
   drained(): void {
     this.#probe = undefined;
   }
 }
 
 const PROTOCOL_VIOLATION = Buffer.from("\0C08P01\0");
-/** The message has this type in every language. */
+/** Appears in the error message in every locale. */
 const QUERY_TYPE = Buffer.from("0x51");
 
 /**

@@ -1,6 +1,6 @@
 /**
- * A query string of several statements usually goes to one node. When a standby has the transaction's snapshot or one of
- * its portals, the statements may need different nodes. They then run one after the other, each as a Query of its own.
+ * Splits a multi-statement query into separate Query messages, run in order. Its statements may
+ * need different nodes when a standby holds the transaction's snapshot or one of its portals.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { partsInBlock, type QueryPart } from "../../../core/sql/analysis/query_parts.ts";
@@ -9,7 +9,7 @@ import type { DueResponse } from "../protocol/due_response.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 
 export class CutQuery {
-  /** The client's text. */
+  /** The original query string. */
   readonly sql: string;
   readonly #parts: readonly QueryPart[];
   /** The number of parts that were sent. */
@@ -30,7 +30,7 @@ export class CutQuery {
     return this.sql.slice(part?.from, part?.to);
   }
 
-  /** The next part is being sent. */
+  /** Advances to the next part. */
   takePart(): DueResponse["part"] {
     const before = this.sql.slice(0, this.#parts[this.sent++]?.from);
     return { before, isLast: this.isSent };
@@ -39,7 +39,7 @@ export class CutQuery {
 
 const cursorWords = /\b(?:fetch|move|close)\b/i;
 
-/** Undefined when the text can run as a whole. */
+/** Returns undefined if no split is needed. */
 export function cutForStandby(
   session: SessionContext,
   { portals, statements }: ClientNames,
@@ -59,7 +59,7 @@ export function cutForStandby(
     );
   const hasSnapshot = router.snapshotNode !== undefined;
   if (!hasSnapshot && !concernsPortal) return undefined;
-  // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
+  // Internal statement names are reserved on the nodes only for an unsplit query string.
   if (statements.ownNamesIn(facts).length > 0) return undefined;
   const parts = partsInBlock(sql, (part) => router.facts(part), hasSnapshot);
   return parts.length > 1 ? new CutQuery(sql, parts) : undefined;

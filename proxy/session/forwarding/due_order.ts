@@ -1,6 +1,6 @@
 /**
- * The answers that are due, in the order in which the client must receive them. Each is in this queue and
- * in the queue of every node that was asked.
+ * Pending responses in the order the client must receive them. Each is also in the queue of every
+ * node that was sent the message.
  */
 
 import { withItem } from "../../../core/base/shared_empty.ts";
@@ -16,68 +16,67 @@ import {
 import { Ring } from "../protocol/ring.ts";
 import type { Pipeline } from "./pipeline.ts";
 
-/** What the messages of a node mean for the session's state. */
+/** Applies server messages to the session state. */
 export interface AnswerEvents {
-  /** An answer has come completely, from every node that was asked. */
+  /** Every node has completed the response. */
   settled(due: DueResponse): void;
-  /**
-   * The main node of `due` has sent the ErrorResponse `frame`. Returns whether the client may receive it.
-   */
+  /** The main node sent an ErrorResponse. Returns whether to forward it. */
   failed(due: DueResponse, link: NodeLink, frame: Uint8Array): boolean;
-  /** Whether this node keeps other settings than the main node, which alone has refused or skipped this message. */
+  /**
+   * Whether this node's settings now differ because only the main node rejected or skipped the
+   * message.
+   */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean;
-  /** Whether a node keeps nothing of this message when its transaction has ended. */
+  /** Whether the message leaves no state after its transaction. */
   leavesNothing(due: DueResponse): boolean;
   /**
-   * The node has refused a message whose answer the client does not see. `filtered`: pgpool recovers from the error, and
-   * only `NodeLink.filter` may read this answer and further ones. `shown`: `due` shows its error now.
+   * An internal message failed. `filtered`: pgpool recovers, and `NodeLink.filter` consumes this
+   * and later responses. `shown`: the error is now visible to the client.
    */
   refusedOwn(link: NodeLink, due: DueResponse, frame: Uint8Array): "none" | "filtered" | "shown";
   /**
-   * The server has sent an error that answers no statement: it shuts down, or a timeout has ended the connection.
-   * Returns whether the client receives the error.
+   * The server sent an error outside any response, on shutdown or timeout. Returns whether to
+   * forward it.
    */
   unasked(link: NodeLink, frame: Uint8Array): boolean;
   /** The node has sent a FATAL or PANIC error. */
   noteFatal(link: NodeLink, frame: Uint8Array): void;
   /** A complete ParameterStatus message. Returns whether the client receives it. */
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
-  /** The session has received a notification. */
   notified(link: NodeLink): void;
 }
 
-/** The events for the session. They are called while bytes are being read, and must not call `receive`. */
+/** Session callbacks. They run while input is being scanned and must not call `receive`. */
 export interface ReplyEvents {
   readonly answers: AnswerEvents;
   /** Whether the session ends when a request leaves a transaction block open. */
   readonly refusesBlocks: boolean;
-  /** Of this node and the main node only one has failed, so their states differ. `hasFailed`: it was this one. */
+  /** Either this node or the main node failed, but not both. `hasFailed`: it was this one. */
   diverged(link: NodeLink, hasFailed: boolean): void;
-  /** The node has sent bytes that are not a valid message. Its connection cannot be used any more. */
+  /** The node sent an invalid message, so its connection is unusable. */
   broken(link: NodeLink): void;
   /**
-   * The server has announced the end of the connection: it shuts down, or an administrator has terminated
-   * the session. Returns whether the session holds the message back until it knows which.
+   * The server is shutting down, or an administrator terminated the backend. Returns whether the
+   * session withholds the error until it knows which.
    */
   farewell(link: NodeLink, frame: Uint8Array): boolean;
-  /** Nothing is due any more. */
+  /** Called when no responses are pending. */
   drained(): void;
-  /** The main node of `due` has begun to read COPY data. */
+  /** The main node sent CopyInResponse. */
   copyBegan(due: DueResponse): void;
-  /** The messages of a unit must be expected one by one, except its Sync. */
+  /** Each message of the batch before its Sync now needs a separate pending response. */
   takenApart(): void;
-  /** A plain request was answered as usual. */
+  /** A stateless request succeeded. */
   answeredPlainly(): void;
 }
 
-/** Whether requests of the client have failed with a node. `open`: the end of the last one was not sent yet. */
+/** Whether client requests failed with the node. `open`: the last one has no Sync yet. */
 export type Lost = "none" | "failed" | "open";
 
 const nothing = new Uint8Array(0);
 
 /**
- * At most this many expected answers are checked to see whether a message may follow. With more of them it
- * waits.
+ * Limit on the pending responses scanned before pipelining a message. Beyond it the message waits.
  */
 const LOOKED_AT_MAX = 64;
 
@@ -87,18 +86,18 @@ export class DueOrder {
   readonly links: (NodeLink | undefined)[] = [];
   protected readonly order = new Ring<DueResponse>();
   /**
-   * Whether nothing has happened since the usual answer to a plain request, apart from relayed ones. Then
-   * the session and its connections are as that request has left them.
+   * Whether only fast-path requests have run since a stateless request succeeded, so that the
+   * session and its connections are unchanged.
    */
   isSteady = false;
-  /** What may follow the messages under way. It is dropped as soon as a node answers or is lost. */
+  /** Decides what may follow the in-flight messages. Cleared when a node responds or is lost. */
   pipeline: Pipeline | undefined;
-  /** The session must hear of each answered read, as it knows what the client has seen. */
+  /** Report every completed read, because the session tracks what the client has seen. */
   tellsReads = false;
-  /** Entries that are not in use: the next one, and others. Most sessions have only one. */
+  /** Free list. Most sessions need only one entry. */
   #spare: DueResponse | undefined;
   #spares: DueResponse[] | undefined;
-  /** Whether an answer was expected since the last call of `drained`. */
+  /** Whether a response was pending since the last `onDrained`. */
   protected wasDue = false;
 
   constructor(events: ReplyEvents) {
@@ -124,7 +123,7 @@ export class DueOrder {
     return this.order.at(index);
   }
 
-  /** The answers to pgpool's own messages whose errors the client sees, from this position on. */
+  /** Internal responses from `index` on whose errors are forwarded to the client. */
   *shownErrorsFrom(index: number): Generator<DueResponse> {
     for (let i = index; i < this.order.size; i++) {
       const due = this.order.at(i);
@@ -133,8 +132,8 @@ export class DueOrder {
   }
 
   /**
-   * Whether all expected answers come from `link` alone. That node then keeps the order with a further
-   * message, too.
+   * Whether all pending responses come from `link` alone, so that another message to it stays in
+   * order.
    */
   isOnlyDueFrom(link: NodeLink): boolean {
     return link.queue.size === this.order.size && this.dueFromSeveral === 0;
@@ -142,20 +141,20 @@ export class DueOrder {
 
   protected dueFromSeveral = 0;
 
-  /** The node that must answer next. */
   get nextToAnswer(): NodeLink | undefined {
     return this.order.peek()?.main;
   }
 
-  /** The number of the client's requests that this node has not answered completely. */
+  /** Number of client requests pending on this node. */
   requestsOf({ queue }: NodeLink): number {
     return [...queue].filter((due) => endsRequest(due) && due.shows === "all").length;
   }
 
   /**
-   * Whether each expected answer comes from exactly these nodes, so that each of them keeps the order. A
-   * ReadyForQuery is not counted, as it is sent when the last node has answered. A node that has failed
-   * discards messages, and would never answer a further one that the main node may still execute.
+   * Whether every pending response comes from exactly these nodes, so that each preserves the
+   * order. False with a pending ReadyForQuery, which is sent only after the last node responds.
+   * Also false if a node is skipping: it would not respond to a message that the main node may
+   * still execute.
    */
   isOnlyDueFromAll(links: readonly NodeLink[], main: NodeLink): boolean {
     const { size } = this.order;
@@ -172,7 +171,7 @@ export class DueOrder {
     return true;
   }
 
-  /** Expects an answer of this kind from `links`. The client receives that of `main`. */
+  /** Queues a pending response from `links`. The client receives the one from `main`. */
   expect(
     kind: ResponseKind,
     main: NodeLink,
@@ -200,16 +199,14 @@ export class DueOrder {
     return due;
   }
 
-  /** Expects an answer from `link` to pgpool's own message. The client receives nothing of it. */
+  /** Queues the response to an internal message, hidden from the client. */
   expectOwn(kind: ResponseKind, link: NodeLink, subject?: unknown): DueResponse {
     const due = this.expect(kind, link, noLinks, subject);
     due.shows = "nothing";
     return due;
   }
 
-  /**
-   * Expects an answer to each message of a unit from now on, as something unusual has come between them.
-   */
+  /** Expands a batch into one pending response per message, for the general path. */
   takeApart(): void {
     const sync = this.order.peek();
     if (sync === undefined || sync.form === "usual") return;
@@ -236,15 +233,15 @@ export class DueOrder {
 
   // ---------------------------------------------------------------- lost nodes
 
-  /** Something else has happened than the usual answer to a plain request. */
+  /** Called on any event other than a stateless success response. */
   protected noteUnusual(): void {
     this.isSteady = false;
     this.pipeline = undefined;
   }
 
   /**
-   * The node is lost. For each request that it still had to answer the client receives `error` in its
-   * place. `proceed` must be called afterwards.
+   * Removes a lost node and fails each of its pending requests with `error`. Call `proceed`
+   * afterwards.
    */
   drop(link: NodeLink, error: Uint8Array = nothing): Lost {
     this.noteUnusual();
@@ -261,7 +258,7 @@ export class DueOrder {
     return this.#failWith(error, own);
   }
 
-  /** Like `drop`, for a node whose answers will come and must not be used. */
+  /** Like `drop`, for a node whose responses will arrive but must be discarded. */
   distrust(link: NodeLink, error: Uint8Array): Lost {
     const own = [...this.order].filter(({ main }) => main === link);
     return this.#failWith(error, own);
@@ -275,7 +272,7 @@ export class DueOrder {
       const due = this.order.at(i) as DueResponse;
       const isSeen = due.shows === "all" && due.isRead !== "no";
       if (!failing.delete(due)) {
-        // Another node answers the end of this request, and the next request needs an error of its own.
+        // Another node completes this request, so the next request needs a separate error.
         if (lost === "open" && isSeen && endsRequest(due)) {
           due.hasLost = true;
           lost = "failed";
@@ -299,8 +296,8 @@ export class DueOrder {
   }
 
   /**
-   * The node is lost, and all requests that only it was answering will be sent to another one, as if it had
-   * not read them. `proceed` must be called afterwards.
+   * Removes a lost node whose pending requests will be retried on another node. Call `proceed`
+   * afterwards.
    */
   forget(link: NodeLink): void {
     this.noteUnusual();
@@ -313,7 +310,7 @@ export class DueOrder {
     }
   }
 
-  /** The server of this link is lost. `emulated` gives the missing answers from now on. */
+  /** Replaces a lost server with `emulated`, which supplies the missing responses. */
   replace(link: NodeLink, emulated: ByteSink): void {
     this.noteUnusual();
     this.takeApart();
@@ -329,7 +326,7 @@ export class DueOrder {
     this.keepSpare(due);
   }
 
-  /** As `recycle`, for an entry in which only the form was changed since `expect`. */
+  /** Like `recycle`, if only `form` has changed since `expect`. */
   protected keepSpare(due: DueResponse): void {
     due.form = "usual";
     if (this.#spare === undefined) this.#spare = due;
@@ -343,8 +340,8 @@ export class DueOrder {
   }
 
   /**
-   * The main node has failed. Nodes that have not failed have executed the message, and those that were already sent
-   * behind it. They have diverged, unless that was only a plain transaction, which pgpool ends there.
+   * The main node failed, but others executed the message and those pipelined after it. They have
+   * diverged, unless it was a stateless transaction, which pgpool ends there.
    */
   protected leaveBehind(failed: DueResponse): void {
     const { links, main, othersFailed } = failed;

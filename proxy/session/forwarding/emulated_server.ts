@@ -1,4 +1,4 @@
-/** Answers messages of the session in the place of a server. */
+/** Generates synthetic responses in place of a server. */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
@@ -21,7 +21,7 @@ export function completionOfBegin({ statement }: StatementFacts): Uint8Array {
   return control?.kind === "begin" && control.isStart ? started : begun;
 }
 
-/** The answer of a server that accepts a Parse, Bind, Describe or Close. A statement has no columns there. */
+/** The success response to a Parse, Bind, Describe or Close. Describe reports no columns. */
 export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
   if (kind === "Describe") return subject instanceof Prepared ? bareStatement : noData;
   if (kind === "Close") return closeComplete;
@@ -29,15 +29,12 @@ export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
 }
 
 /**
- * What a message needs of a node: the facts about its statement; "nothing" for Sync and Close; or undefined,
- * when only a server can answer.
+ * Determines whether a response can be emulated: the statement's analysis, "nothing" for Sync and
+ * Close, or undefined if a real server is required.
  */
 export type Need = StatementFacts | "nothing" | undefined;
 
-/**
- * What a message with this text and this many parameters needs of a node. Only a server knows whether a BEGIN or COMMIT has valid
- * parameters, and valid characters in its comments.
- */
+/** Only a server can validate a BEGIN or COMMIT with parameters or non-ASCII characters. */
 export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
   if (facts.statement.kind !== "transaction") return facts;
   return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? facts : undefined;
@@ -64,7 +61,7 @@ export abstract class EmulatedServer implements ByteSink {
     this.#soon = soon;
   }
 
-  /** Undefined when the answer must wait until `schedule` is called again. */
+  /** Returns undefined to delay the response until the next `schedule`. */
   protected abstract answerTo(due: DueResponse): Uint8Array | undefined;
 
   send(_bytes: Uint8Array): boolean {
@@ -81,7 +78,7 @@ export abstract class EmulatedServer implements ByteSink {
     this.schedule();
   }
 
-  /** Answers later, as a server would, and not while the session is still sending. */
+  /** Responds asynchronously, like a server, and never while the session is still sending. */
   schedule(): void {
     if (this.#scheduled) return;
     this.#scheduled = true;
@@ -91,7 +88,7 @@ export abstract class EmulatedServer implements ByteSink {
     });
   }
 
-  /** Gives the answers that need not wait. */
+  /** Delivers all responses that are ready. */
   answerAll(deliver: (bytes: Uint8Array) => void): void {
     const { link } = this;
     const { queue } = link;

@@ -1,7 +1,7 @@
 /**
- * The extended query protocol: joins its parts, and decides for each Bind and Execute to which nodes it goes
- * (PostgreSQL's manual, "Extended Query"). When routing sends a Bind to a node that lacks the statement, the
- * Parse is repeated there first. The client sees of its answer only an error.
+ * The extended query protocol: wires up its components and routes Bind and Execute (manual:
+ * "Extended Query"). If the chosen node lacks the statement, it is re-prepared there first. The
+ * client sees only errors from that Parse.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -128,9 +128,11 @@ export class Extended {
     if (statement.facts.readsLastNumber && session.ports.leases?.willReadLastNumber() === "wait")
       return session.waitDrained();
     const miscount = miscountError(bytes, nameEnd + 1, end, statement);
-    // PostgreSQL counts the values before it looks for the portal. Any node with the statement tells of them.
+    // PostgreSQL checks the parameter count before the portal name. Any node with the statement can
+    // report it.
     const isMiscounted = portal !== "" && miscount !== undefined;
-    // What ends the failed transaction runs on all nodes, but the portal may be open on one.
+    // A statement that ends the aborted transaction runs on all nodes, but the portal may be open
+    // on only one.
     if (
       !isMiscounted &&
       this.placement.isOpenInFailure(portal) &&
@@ -149,13 +151,13 @@ export class Extended {
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
     beginLate(session, statement.facts, links, bytes, at);
-    // A Bind with the wrong number of values must reach a server, which refuses it.
+    // A Bind with the wrong parameter count must reach a server to be rejected.
     const { facts, sql, parameterCount } = statement;
     const need = tells || miscount !== undefined ? undefined : needOf(facts, sql, parameterCount);
     if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
       noteWhole(session, statement.facts, links, name);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
-    // This must come last. If the message had to wait, the outstanding answers could change the decision.
+    // Must come last: if the message had to wait, pending responses could change the route.
     if (!tells && !this.placement.isPlaced(statement)) {
       statement.links = links;
       statement.why = this.placement.why;
@@ -166,7 +168,7 @@ export class Extended {
       if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
       const earlier = session.replies.size;
       const refused = this.columns.prepareOrRefuse(statement, link, false);
-      // It also counts them before it finds that the statement is not valid any more.
+      // PostgreSQL also checks the parameter count before it revalidates the statement.
       if (miscount)
         for (const due of session.replies.shownErrorsFrom(earlier)) due.insteadOfError = miscount;
       if (refused !== undefined) return refused;
@@ -219,7 +221,7 @@ export class Extended {
     const main = session.nodes.mainOf(bound);
     if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
     session.nodes.unbegun?.executes();
-    // The nodes have not confirmed yet a transaction that began in this segment.
+    // The nodes have not yet confirmed a transaction that began in this segment.
     const isNew = main.status === IDLE;
     const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
     const { staysOnPrimary } = session.segment;
@@ -247,8 +249,8 @@ export class Extended {
     session.out.passAll(links, at, end);
     const ending = bytes[end] === FRONTEND.Sync ? "sync" : "later";
     restoreBehind(session, this.names.statements.settingRunBy(facts), links, ending);
-    // The primary alone may refuse this. The others must fail with it before a Sync ends their segment.
-    // No node refuses the first statement of the next transaction for what came before it.
+    // This may fail on the primary only, and the other nodes must abort before their Sync. Earlier
+    // work cannot fail the first statement of the next transaction.
     const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;
     if (isBehindWork && links.length > 1 && mindsReads(facts)) session.nodes.holdNext("all");
     else if (forgets(facts)) session.nodes.holdNext();
@@ -262,8 +264,8 @@ export class Extended {
   }
 
   /**
-   * The connection to this node serves other clients now. Returns whether it has a statement under a name
-   * of this client.
+   * Called when the connection is released. Returns whether it still has a statement under one of
+   * this client's names.
    */
   released(link: NodeLink): boolean {
     this.#session.nodeTransactions.noteExamined(link);
@@ -273,8 +275,8 @@ export class Extended {
   }
 
   /**
-   * A query of pgpool's own has taken the place of the statement without a name. On the primary it asks what the
-   * client has set.
+   * An internal query replaced the unnamed statement. On the primary, that query inspects the
+   * client's settings.
    */
   queried(link: NodeLink): void {
     this.#session.nodeTransactions.noteExamined(link);

@@ -1,11 +1,11 @@
 /**
- * Sends the client's messages to their nodes, in every mode without replication by pgpool. `Replies` passes
- * the answers back.
+ * Forwards client messages in all modes where pgpool does not replicate. `Responses` handles the
+ * return direction.
  *
- * A message is sent as soon as it was read. When that could change the order of answers, or when routing
- * depends on answers that have not come yet, the session stops reading until they have. Two rules keep the
- * order. Messages follow each other without waiting only while they go to one node. And when a segment
- * (messages up to a Sync, one implicit transaction) has reached the primary, the rest of it stays there.
+ * Messages are sent as soon as they are read. Reading pauses if that could reorder responses, or if
+ * routing depends on a pending response. Two rules preserve order: messages are pipelined only
+ * while they go to the same node, and once a segment (messages up to a Sync, one implicit
+ * transaction) reaches the primary, it stays there.
  */
 import type { Leaves, StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { Holdings } from "../../../core/sql/analysis/holdings.ts";
@@ -60,7 +60,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   readonly #queries: SimpleQueries;
   readonly #waiting: WaitingMessage;
   readonly #losses: Losses;
-  /** Is created when the first node has to leave. */
+  /** Created lazily. */
   #leaving: LeavingNodes | undefined;
   readonly unanswered = new Unanswered();
   readonly keepsMessages = false;
@@ -222,7 +222,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (this.replies.size > DUE_MAX) this.#awaitAnswers();
   }
 
-  /** Pauses the client, unless a server may need its next bytes before it answers. */
+  /** Pauses the client, unless a server may need more input before it responds. */
   #awaitAnswers(): void {
     const { stream } = this.#session;
     if (!stream.isReading || stream.isMidMessage || this.copyIn.mayRead) return;
@@ -237,7 +237,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
     if (!mayRead) return this.#extended.knowsByBeginning(type, bytes, at, end);
-    // The running statement may be a COPY, and its answer will show that.
+    // The pending response will show whether the statement is a COPY.
     this.waitDrained();
     return "wait";
   }
@@ -284,8 +284,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   /**
-   * Processes all messages of one statement together, if all up to its Sync have been received and that is
-   * possible. Undefined when it is not.
+   * Handles one statement's messages up to Sync as a batch. Returns undefined if they are
+   * incomplete or not eligible.
    */
   #unit(bytes: Uint8Array, at: number, end: number): boolean | undefined {
     const way = this.#kept && this.cache?.keepsResults ? this.#kept : this.#extended.plain;
@@ -364,7 +364,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   // ---------------------------------------------------------------- waiting
 
   waitDrained(): false {
-    this.segment.flushDue(); // else the server would keep its answers
+    this.segment.flushDue(); // or the server would buffer its responses
     return false;
   }
 
@@ -390,7 +390,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.#waiting.noteCancel(sending);
   }
 
-  /** All answers have come, so the waiting message is read again. */
+  /** No responses are pending, so the waiting message is retried. */
   drained(): void {
     this.#extended.plain.drained();
     this.cache?.drained();
@@ -415,7 +415,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (!this.ended) runInOwnGuard(this.ports, () => this.#session.stream.goOn());
   }
 
-  // ---------------------------------------------------------------- what the nodes say
+  // ---------------------------------------------------------------- server messages
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     if (this.#transparent) {
@@ -456,7 +456,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   broken(link: NodeLink): void {
     const why = "invalid message length from backend";
-    // After invalid bytes pgpool cannot know what the server has done. So it cannot answer in its place.
+    // The server's state is unknown after an invalid message, so it cannot be emulated.
     if (link === this.primaryLink) this.#losses.end(link, why, link.fatal);
     else this.#session.nodeLost(link, why);
   }
@@ -471,7 +471,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (this.copyIn.began(due)) this.#session.stream.goOn();
   }
 
-  // ---------------------------------------------------------------- nodes that come and go
+  // ---------------------------------------------------------------- node changes
 
   nodeLost(link: NodeLink, message: string): void {
     if (!this.ended) this.#losses.lost(link, message);
@@ -483,9 +483,9 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   nodesChanged(): void {
     const { stream } = this.#session;
-    if (!this.replies.empty) this.replies.isSteady = false; // `drained` must follow the answer
+    if (!this.replies.empty) this.replies.isSteady = false; // `onDrained` must follow the response
     if (this.ended || !this.replies.empty || stream.isReading) return;
-    // A drain may have waited for an examination.
+    // A drain may have been waiting for settings to be inspected.
     if (this.nodes.areShared && !this.segment.isOpen) this.#leaving?.drop();
     if (!this.ended) followPrimary(this);
     if (this.ended) return;

@@ -1,7 +1,7 @@
-/** Follows a server through the messages that it was sent: which one it answers next, and which ones never. */
+/** Tracks a server's progress through its pending messages, including those it skips. */
 import type { DueResponse, NodeLink, ResponseKind } from "../protocol/due_response.ts";
 
-/** The answer that this node is giving. A Sync that COPY has ignored is skipped, as it is never answered. */
+/** The node's current pending response. Skips Syncs ignored by COPY, which get no response. */
 export function headOf(link: NodeLink): DueResponse | undefined {
   let due = link.queue.peek();
   while (due?.isRead === "no") {
@@ -15,10 +15,12 @@ export function headOf(link: NodeLink): DueResponse | undefined {
 export function noteAnswered(link: NodeLink, due: DueResponse): void {
   link.queue.shift();
   due.left--;
-  headOf(link); // removes ignored messages now, as no further answer may come
+  headOf(link); // drop ignored messages now, since no more responses may arrive
 }
 
-/** The server has sent the message at [at, end) as a part of its answer `due`. It is no ErrorResponse or ReadyForQuery. */
+/**
+ * Handles the message at [at, end) as part of `pending`. Not for ErrorResponse or ReadyForQuery.
+ */
 export function followAnswer(
   link: NodeLink,
   due: DueResponse,
@@ -44,7 +46,7 @@ export function followAnswer(
   if (completes(type, due.kind)) noteAnswered(link, due);
 }
 
-/** Whether a message of this type is the last one of a successful answer in the extended protocol. */
+/** Whether this message type completes a successful extended-protocol response. */
 function completes(type: number, kind: ResponseKind): boolean {
   switch (type) {
     case 0x31: // ParseComplete
@@ -74,7 +76,7 @@ export function skipToSync(link: NodeLink): void {
   }
 }
 
-/** A COPY has begun to read, and ignores the Syncs among its data. The messages of a later COPY are not meant. */
+/** Marks the Syncs within this COPY's data as ignored. Does not affect a later COPY. */
 export function ignoreSyncs(link: NodeLink): void {
   for (let i = 1; ; i++) {
     const sync = link.queue.at(i);

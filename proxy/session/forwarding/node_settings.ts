@@ -1,7 +1,7 @@
 /**
- * Knows which of a session's own connections have its settings. A SET goes to the primary and to the nodes from which the
- * session reads at that time. So another node must not be chosen for its reads later, and needs a new connection before it
- * takes the writes. Shared connections get the settings from their leases.
+ * Tracks which connections have the session's settings under session pooling. A SET reaches only
+ * the primary and the current read nodes. Other nodes must not serve later reads, and need a new
+ * connection before becoming the primary. Under transaction pooling, leases apply the settings.
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -19,7 +19,7 @@ export interface SettingSession {
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;
   readonly router: SessionRouter;
-  /** The kinds of settings that a SET has made, and that may still have an effect. */
+  /** The kinds of settings changed by SET that may still be in effect. */
   readonly settingsHeld: Holdings;
 }
 
@@ -30,11 +30,13 @@ export class NodeSettings {
   readonly #held = new Map<NodeId, Holdings>();
   /** The nodes whose settings may differ from the session's. */
   readonly #unfitForWrites = new Set<NodeId>();
-  /** The same without the nodes that only lack what no standby gets, such as a serializable default. */
+  /**
+   * The same, excluding nodes that lack only primary-only settings, such as a serializable default.
+   */
   readonly #unfitForReads = new Set<NodeId>();
-  /** How often the node for reads had been chosen when the first node became unfit for them. */
+  /** Number of read node selections when the first node became stale. */
   #choices = 0;
-  /** Whether the present transaction has had a SET for the session. */
+  /** Whether the current transaction ran a session-level SET. */
   #hasOpenSet = false;
 
   constructor(session: SettingSession) {
@@ -42,7 +44,7 @@ export class NodeSettings {
     session.router.session.nodesWithoutSettings = this.#unfitForReads;
   }
 
-  /** Whether the session's connection to this node can take the place of that to the primary. */
+  /** Whether this node's connection can replace the primary's. */
   areOn(node: NodeId): boolean {
     return !(this.#hasPrimary ? this.#unfitForWrites : this.#unfitForReads).has(node);
   }
@@ -52,13 +54,12 @@ export class NodeSettings {
     return this.#log.statementsFor(this.#hasPrimary ? "primary" : "standby");
   }
 
-  /** Without a primary the session goes on with a standby. */
+  /** Without a primary the session continues on a standby. */
   get #hasPrimary(): boolean {
     const { router } = this.#session;
     return !router.replaysWal || router.cluster.primary !== undefined;
   }
 
-  /** A text of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, ranOn: readonly NodeLink[]): void {
     const { router } = this.#session;
     this.#log.noteDone(facts, router.transaction.status !== "I", router.encoding);
@@ -77,14 +78,14 @@ export class NodeSettings {
     this.#forgetEqualNodes();
   }
 
-  /** A text of the client may have succeeded on these nodes, or may have been undone. */
+  /** The query may have taken effect on these nodes, or been rolled back. */
   noteDoneInPart(facts: StatementFacts, ranOn: readonly NodeLink[]): void {
     this.#log.doubt();
     this.noteDone(facts, ranOn);
     this.#log.doubt();
   }
 
-  /** A message was answered. An error that neither the client nor the primary has had undoes nothing. */
+  /** An error seen by neither the client nor the primary rolls nothing back. */
   noteSettled(due: DueResponse): void {
     const { primaryLink, router } = this.#session;
     const { outcome, shows, main, completed } = due;
@@ -101,13 +102,13 @@ export class NodeSettings {
     this.#session.router.session.setOnPrimary = "session";
   }
 
-  /** The primary has said that no transaction is open. */
+  /** The primary reported that no transaction is open. */
   noteIdle(): void {
     this.#log.end();
     this.#hasOpenSet = false;
   }
 
-  /** The session has another connection to this node, which has got the settings that `statements` make. */
+  /** Called for a new connection on which `statements` were replayed. */
   noteConnected(node: NodeId): void {
     this.#held.set(node, this.#session.settingsHeld);
     this.#unfitForReads.delete(node);
@@ -129,14 +130,14 @@ export class NodeSettings {
     }
   }
 
-  /** When the session has no settings any more, each node without any is fit again. */
+  /** Once the session has no settings, nodes without any are usable again. */
   #forgetEqualNodes(): void {
     const { settingsHeld, router } = this.#session;
     if (settingsHeld !== holding.nothing) return;
     for (const node of this.#unfitForWrites) {
       if (this.#heldOn(node) !== holding.nothing) continue;
       this.#unfitForWrites.delete(node);
-      // The node for reads is chosen again if this one was left out of the last choice.
+      // Reselect the read node if this one was excluded last time.
       if (this.#unfitForReads.delete(node) && router.session.choices !== this.#choices)
         router.session.loadBalanceNode = undefined;
     }

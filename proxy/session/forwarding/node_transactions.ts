@@ -37,9 +37,7 @@ import type { Outbound } from "./outbound.ts";
 import type { Replies } from "./replies.ts";
 import { UnexaminedSettings } from "./unexamined_settings.ts";
 
-/**
- * A text that no server can parse, so that the transaction fails. The server's log shows why it was sent.
- */
+/** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */
 const failingMessage = parseOf(OWN_NAME, "pgpool: this transaction has failed on another node");
 const endMessages = { commit: queryMessage("COMMIT"), rollback: queryMessage("ROLLBACK") } as const;
 const anyQuery = queryMessage("SELECT 1");
@@ -61,7 +59,7 @@ interface Session {
   readonly segment: { readonly isOpen: boolean };
   readonly cache: { takeUnseen(): boolean } | undefined;
   readonly observer: { toNode(node: NodeId, statement: string): void } | undefined;
-  /** A query of pgpool's own has removed the statement without a name from this node. */
+  /** An internal query destroyed the unnamed statement on this node. */
   queried(link: NodeLink): void;
 }
 
@@ -72,14 +70,15 @@ export class NodeTransactions {
     this.#session = session;
   }
 
-  // ---------------------------------------------------------------- what its end decides
+  // ---------------------------------------------------------------- state that depends on the
+  // outcome
 
-  /** Whether a SET for the session was sent in the transaction. It stays on each node that commits. */
+  /** Whether the transaction sent a session-level SET, which persists on each node that commits. */
   mayHaveSet = false;
   /** Whether ROLLBACK TO might repair the transaction after an error. */
   mayHaveSavepoint = false;
 
-  /** A statement of the client is sent to be executed. */
+  /** Called when a client statement is sent for execution. */
   noteSent(facts: StatementFacts): void {
     this.mayHaveSet ||= isForSession(facts);
     this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
@@ -87,16 +86,22 @@ export class NodeTransactions {
       this.#mayBeRefused ||=
         begins(facts) || mayHoldSeveral(facts) || facts.statement.kind === "execute";
   }
-  /** Whether the request may leave a transaction block open where that is refused. */
+  /** Whether the request may leave a transaction block open under statement pooling. */
   #mayBeRefused = false;
 
-  /** A Query or Sync of the client was sent. Nothing may follow it that would run in a refused block. */
+  /**
+   * Called after a client Query or Sync. Blocks messages that could run in a rejected transaction
+   * block.
+   */
   requestSent(): void {
     if (this.#mayBeRefused) this.#session.nodes.holdNext("all");
     this.#mayBeRefused = false;
   }
 
-  /** All answers have come. The flags stay while a segment is open, as a BEGIN would make its statements part of a block. */
+  /**
+   * The flags persist while a segment is open, since a BEGIN would make its statements part of a
+   * block.
+   */
   drained(): void {
     const { ports, segment, transaction } = this.#session;
     if (transaction.isOpen) {
@@ -116,7 +121,10 @@ export class NodeTransactions {
     return replies.empty && transaction.told === "T";
   }
 
-  /** The main node has refused or skipped this message, and `link` has run it. Returns whether their settings differ for good. */
+  /**
+   * The main node rejected or skipped a message that `link` ran. Returns whether their settings now
+   * differ permanently.
+   */
   hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
     const facts = factsRunBy(due);
     if (facts === undefined) return false;
@@ -147,7 +155,10 @@ export class NodeTransactions {
     this.fail(nodes.primaryLink);
   }
 
-  /** The same in an open segment, whose later messages the primary skips. So the client receives `error` before them. */
+  /**
+   * Like `failOnPrimary`, in an open segment. The primary skips the remaining messages, so the
+   * client receives `error` first.
+   */
   failSegment(error: Uint8Array): void {
     const { replies, out, nodes } = this.#session;
     const due = replies.expectOwn("Parse", nodes.primaryLink);
@@ -156,10 +167,7 @@ export class NodeTransactions {
     out.send(nodes.primaryLink, failingMessage);
   }
 
-  /**
-   * A statement of the transaction has failed on the node that `where` says. Makes the transaction fail on
-   * all other nodes.
-   */
+  /** Aborts the transaction on all other nodes after an error at `where`. */
   failEverywhere(where: FailurePlace): void {
     const { router, replies } = this.#session;
     router.noteError(where, true);
@@ -179,14 +187,14 @@ export class NodeTransactions {
     }
   }
 
-  // ---------------------------------------------------------------- settings on shared connections
+  // ---------------------------------------------------------------- settings under transaction
+  // pooling
 
-  /** Is created when a node first misses a SET. */
+  /** Created when a node first misses a SET. */
   #unexamined: UnexaminedSettings | undefined;
 
-  /** A statement of the client has succeeded on these nodes. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
-    // No SET or SAVEPOINT is sent to several nodes behind AND CHAIN before its answer.
+    // No SET or SAVEPOINT is pipelined to several nodes after AND CHAIN.
     if (isChained(facts.statement) && !facts.multiStatement)
       this.mayHaveSet = this.mayHaveSavepoint = false;
     const { nodes, router } = this.#session;
@@ -210,8 +218,8 @@ export class NodeTransactions {
   }
 
   /**
-   * Whether this primary may have committed a setting that pgpool does not know. `noteDone` has not seen the
-   * statements that the primary has answered while another node's answer is still due.
+   * Whether this primary may have committed an uninspected setting. Includes statements that
+   * `onSuccess` has not seen because they are still pending on another node.
    */
   hasUnknownSettings(link: NodeLink): boolean {
     const { nodes, replies } = this.#session;
@@ -224,7 +232,7 @@ export class NodeTransactions {
       const facts = factsRunBy(due);
       if (facts !== undefined) {
         hasSet = (hasSet || maySet(facts)) && commitOf(facts) !== "rollback";
-        // The status does not show the commit of a request in front of a BEGIN any more.
+        // After a BEGIN, the status no longer shows that the previous request committed.
         if (hasSet && (mayEnd(facts) || begins(facts))) return true;
       }
       if (hasSet && endsRequest(due) && link.status === IDLE) return true;
@@ -232,7 +240,7 @@ export class NodeTransactions {
     return false;
   }
 
-  /** This node is being asked what the client has set, or its connection is given back. */
+  /** Called when this node's settings are being inspected or its connection is released. */
   noteExamined(link: NodeLink): void {
     link.unexamined = "nothing";
     if (link === this.#session.nodes.primaryLink) this.#unexamined?.noteExamined();
@@ -241,9 +249,9 @@ export class NodeTransactions {
   // ---------------------------------------------------------------- reading
 
   /**
-   * PostgreSQL refuses some statements behind a query, such as a change of the isolation level. These nodes may
-   * not know that the transaction has read: another node did so, or the query cache has answered. Then they run
-   * a query of pgpool's own before this statement. Returns whether the statement must wait for the answer.
+   * PostgreSQL rejects some statements after a query, such as an isolation level change. If another
+   * node or the query cache served the read, these nodes first run an internal query to behave the
+   * same. Returns whether the statement must wait for it.
    */
   showReads(facts: StatementFacts, links: readonly NodeLink[], protocol: Protocol): boolean {
     const ends = endsTransaction(facts) || isTwoPhase(facts);
@@ -269,9 +277,9 @@ export class NodeTransactions {
   // ---------------------------------------------------------------- ending
 
   /**
-   * A lag or a drain may move the session's reads within a transaction. Its savepoints and its end must still reach the
-   * former node, whose failure would otherwise outlast them. A node that has run a SET of this segment gets a BEGIN too,
-   * as the transaction then decides whether that SET lasts.
+   * Replication lag or a drain can move reads mid-transaction. Savepoints and the transaction end
+   * must still reach the former node, or it could stay aborted. A node that ran a SET in this
+   * segment also gets the BEGIN, since the transaction decides whether that SET persists.
    */
   withFormerReaders(
     facts: StatementFacts,
@@ -305,15 +313,15 @@ export class NodeTransactions {
     const { isOpen, status } = this.#session.transaction;
     if (!ends && (!isOpen || status === "I")) return links; // the segment may have ended the block
     if (this.#session.replies.pipeline !== undefined) return links; // no status may show its BEGIN yet
-    if (ends && facts.onlySettings) return links; // the statements behind the ROLLBACK are for all nodes
+    if (ends && facts.onlySettings) return links; // statements after the ROLLBACK go to all nodes
     return links.filter(
       (link) => link === main || link.status !== IDLE || (ends && link.inSegment),
     );
   }
 
   /**
-   * Whether this text must wait for the answers that are due. `endByText` would commit a SET on the other nodes, although
-   * the transaction may be failing on the node for writes.
+   * Whether the query must wait for pending responses. Otherwise `endByMultiStatement` would commit
+   * a SET on the other nodes while the primary may be aborting.
    */
   commitsTooEarly(facts: StatementFacts): boolean {
     const { replies, nodes } = this.#session;
@@ -323,9 +331,9 @@ export class NodeTransactions {
   }
 
   /**
-   * A text of several statements ends the transaction, and goes to the node for writes alone. It may begin
-   * another one, which only that node has. So the others end theirs at once, unless what was set in it depends
-   * on statements before the COMMIT, which may fail.
+   * A multi-statement query ends the transaction on the primary alone, and may start another there.
+   * The other nodes end theirs now, unless a SET depends on statements before the COMMIT, which may
+   * fail.
    */
   endByText(facts: StatementFacts): void {
     const { begunOn } = this.#session.transaction;
@@ -337,8 +345,9 @@ export class NodeTransactions {
   #awaited: StatementFacts | undefined;
 
   /**
-   * A text of several statements with savepoints goes to the node for writes alone. The other nodes could follow no later
-   * ROLLBACK TO, so they leave the transaction. One with portals or the snapshot stays, unless this text may have to repair it.
+   * A multi-statement query with savepoints runs only on the primary. The other nodes could not
+   * follow a later ROLLBACK TO, so they leave the transaction. A node with portals or the snapshot
+   * stays, unless this query may recover an aborted transaction.
    */
   leaveSavepointsToPrimary({ statement, isAnalysed }: StatementFacts, hasPortals: boolean): void {
     const { replies, router, transaction } = this.#session;
@@ -351,7 +360,7 @@ export class NodeTransactions {
     transaction.noteBegunInText(true);
   }
 
-  /** The text was answered. If it has failed before its COMMIT, all nodes still have the same transaction. */
+  /** If the query failed before its COMMIT, all nodes are still in the same transaction. */
   textEnded(facts: StatementFacts, { completed }: DueResponse): void {
     if (this.#awaited !== facts) return;
     this.#awaited = undefined;
@@ -360,10 +369,9 @@ export class NodeTransactions {
   }
 
   /**
-   * Ends the transaction on the other nodes when it ends on the node for writes alone: by PREPARE
-   * TRANSACTION, or by a COMMIT within a text of several statements. A node that still has to answer is left
-   * out, as it may be ending the transaction already; `always`: it is not. What was set in the transaction stays
-   * or is undone as on the node for writes.
+   * Ends the transaction on the other nodes when it ends only on the primary: by PREPARE
+   * TRANSACTION or a multi-statement COMMIT. Unless `always` is set, skips nodes with pending
+   * responses, which may already be ending it. Settings commit or roll back as on the primary.
    */
   endElsewhere(end: "commit" | "rollback" = "commit", always = false): void {
     const { replies, out, nodes, observer } = this.#session;
@@ -374,7 +382,7 @@ export class NodeTransactions {
       replies.expectOwn("Query", link);
       observer?.toNode(link.id, end.toUpperCase());
       out.send(link, endMessages[end]);
-      link.status = IDLE; // an error that is dealt with now is no concern of this node
+      link.status = IDLE; // an error handled from now on does not affect this node
       this.#session.queried(link);
     }
   }

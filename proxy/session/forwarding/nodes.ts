@@ -1,6 +1,6 @@
 /**
- * Says which nodes get a message, whose answer the client sees, and whether the message may be sent while
- * earlier answers are still due.
+ * Decides which nodes receive a message, whose response is forwarded, and whether it may be sent
+ * while responses are pending.
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import { FAILED, IDLE, type NodeLink } from "../protocol/due_response.ts";
@@ -33,9 +33,9 @@ export class SessionNodes {
   readonly #ports: Ports;
   readonly #losses: Judged;
   readonly #router: Router;
-  /** The messages that must wait until all answers have come. */
+  /** Which messages must wait until no responses are pending. */
   #held: "nothing" | "statements" | "all" = "nothing";
-  /** Is created with the first transaction that need not begin on all nodes at once. */
+  /** Created by the first deferred BEGIN. */
   unbegun: UnbegunNodes | undefined;
 
   constructor(replies: Replies, ports: Ports, losses: Judged, router: Router) {
@@ -45,7 +45,7 @@ export class SessionNodes {
     this.#router = router;
   }
 
-  // ---------------------------------------------------------------- who
+  // ---------------------------------------------------------------- target nodes
 
   get primaryLink(): NodeLink {
     return this.#replies.primaryLink;
@@ -72,14 +72,11 @@ export class SessionNodes {
     return [...found, primaryLink].sort((a, b) => a.id - b.id);
   }
 
-  /** The list that has only the node for writes. */
   get write(): readonly NodeLink[] {
     return this.primaryLink.alone;
   }
 
-  /**
-   * The nodes of `links` to which the session still has a connection; the node for writes if there is none.
-   */
+  /** The links that are still connected, or the primary if none is. */
   alive(links: readonly NodeLink[]): readonly NodeLink[] {
     const known = this.#replies.links;
     const first = links[0];
@@ -88,44 +85,46 @@ export class SessionNodes {
     return alive.length === 0 ? this.write : alive;
   }
 
-  /** Whether the session still has this connection, and its server would answer a question now. */
+  /** Whether the link is still connected and can run an internal query now. */
   canAsk(link: NodeLink): boolean {
     const isOwn = this.#replies.links[link.id] === link && !link.lost;
     return isOwn && !link.skipping && link.status !== FAILED;
   }
 
-  /** The node among `links` whose answers the client sees. */
+  /** The link whose responses are forwarded to the client. */
   mainOf(links: readonly NodeLink[]): NodeLink {
     if (links.includes(this.primaryLink)) return this.primaryLink;
     return links[0] ?? this.primaryLink;
   }
 
-  /** The nodes among `links` that do what they are sent. On others the transaction has not begun. */
+  /** The links without a deferred BEGIN. */
   begun(links: readonly NodeLink[]): readonly NodeLink[] {
     return this.unbegun?.begun(links) ?? links;
   }
 
-  /** Calls `note` for each of these nodes when it receives a message: now, or when the transaction begins there. */
+  /**
+   * Runs the callback for each node when it receives the message: now, or with its deferred BEGIN.
+   */
   note(links: readonly NodeLink[], note: (link: NodeLink) => void): void {
     for (const link of links) if (this.unbegun?.notesLater(link, note) !== true) note(link);
   }
 
-  // ---------------------------------------------------------------- when
+  // ---------------------------------------------------------------- ordering
 
-  /** Other clients use the connections too. */
+  /** Whether transaction or statement pooling is in use. */
   get areShared(): boolean {
     return this.#ports.leases !== undefined;
   }
 
-  /** Whether the session must not leave its primary yet, since a statement may have set something there that only it can tell. */
+  /** Whether the session must stay on its primary until the settings there are inspected. */
   get awaitsExamination(): boolean {
     const { id, lost } = this.primaryLink;
     return !lost && this.#ports.leases?.awaitsExamination(id) === true;
   }
 
   /**
-   * Whether a message for `links` may be sent now. `main` is the node whose answer the client sees. `need` says
-   * whether a node must have begun the transaction for it.
+   * Whether a message may be sent to `links` now. The response from `main` is forwarded. `need`
+   * determines whether a deferred BEGIN must be sent first.
    */
   mayFollow(links: readonly NodeLink[], main: NodeLink, need?: Need): boolean {
     const { primaryLink } = this;
@@ -148,9 +147,7 @@ export class SessionNodes {
     return links.length > 1 && replies.isOnlyDueFromAll(links, main);
   }
 
-  /**
-   * Like `mayFollow`, for a Sync. It also ends a request behind which no other statement may be sent yet.
-   */
+  /** Like `mayFollow`, for a Sync, which is allowed even while statements are blocked. */
   maySync(links: readonly NodeLink[], main: NodeLink): boolean {
     const held = this.#held;
     if (held !== "all" && this.#replies.pipeline?.admitsSync(links)) return true;
@@ -167,7 +164,7 @@ export class SessionNodes {
   #needsPrimary(links: readonly NodeLink[]): boolean {
     const lost = this.primaryLink;
     if (lost.inSegment || !links.includes(lost)) return false;
-    if (!this.#replies.empty) return true; // an answer that is due may end that transaction
+    if (!this.#replies.empty) return true; // a pending response may end that transaction
     if (lost.status !== IDLE) return false;
     this.#ports.primaryNeeded();
     return true;
@@ -177,12 +174,14 @@ export class SessionNodes {
     return this.#held !== "nothing";
   }
 
-  /** Lets no message follow until all answers have come. `statements`: the request's Sync may, and what a `Pipeline` admits. */
+  /**
+   * Blocks messages until no responses are pending. `statements` still allows the Sync and whatever
+   * a `Pipeline` admits.
+   */
   holdNext(what: "statements" | "all" = "statements"): void {
     if (this.#held !== "all") this.#held = what;
   }
 
-  /** All answers have come. */
   drained(): void {
     this.#held = "nothing";
   }

@@ -7,7 +7,7 @@ import { type NodeLink, noLinks } from "../protocol/due_response.ts";
 
 interface Client {
   readonly stream: {
-    /** A node accepts bytes more slowly than the client sends them. */
+    /** Applies backpressure from a slow node. */
     pauseForNodes(): void;
   };
 }
@@ -25,14 +25,17 @@ export class Outbound {
     this.#client = client;
   }
 
-  /** Sets the chunk to which the positions in `pass` refer. */
+  /** Sets the chunk that offsets in `forward` refer to. */
   open(chunk: Uint8Array): void {
     this.#chunk = chunk;
     this.#link = undefined;
     this.#severalTo = 0;
   }
 
-  /** While `send` runs, the positions refer to a message of pgpool's that replaces one in the client's `chunk`. */
+  /**
+   * Runs `send` with offsets that refer to `message`, which replaces a message in the client's
+   * `chunk`.
+   */
   from(message: Uint8Array, chunk: Uint8Array, send: () => boolean): boolean {
     this.flush();
     this.open(message);
@@ -82,13 +85,13 @@ export class Outbound {
     this.#several = links;
     this.#severalTo = to;
   }
-  /** The nodes that were sent the same bytes last, and the end of these bytes. */
+  /** Targets and end offset of the last multi-node write. */
   #several: readonly NodeLink[] = noLinks;
   #severalTo = 0;
 
   /**
-   * The last passed bytes, up to `to`, are the beginning of a message. Until its end its receivers
-   * must get nothing else. Returns whether there is one.
+   * Starts streaming the message forwarded up to `to`. Its recipients must get nothing else until
+   * it ends. Returns whether it has any.
    */
   beginMessage(to: number): boolean {
     if (this.#link !== undefined && this.#to === to) this.#reading = [this.#link];
@@ -110,7 +113,7 @@ export class Outbound {
     for (const { link, bytes } of this.#held?.splice(0) ?? []) this.send(link, bytes);
   }
 
-  /** Sends pgpool's own bytes to a node, behind the bytes that were passed before. */
+  /** Sends internal messages, after the bytes already forwarded. */
   send(link: NodeLink, bytes: Uint8Array): void {
     if (this.#reading.length > 0 && this.#reading.includes(link)) {
       this.#held = withItem(this.#held, { link, bytes });

@@ -1,6 +1,6 @@
 /**
- * Answers messages of the extended protocol about statements of pgpool's own. It waits until no other
- * answer is due, so that the order is right.
+ * Handles extended-protocol messages for internal statements. Waits for pending responses first, to
+ * preserve order.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -49,21 +49,21 @@ export class OwnRequests {
     }
   }
 
-  /** Sends the client a part of the answer to its request. */
+  /** Sends a partial response to the client. */
   #tell(bytes: Uint8Array): void {
     const { replies } = this.#session;
     replies.isMidRequest = true;
     replies.toClient(bytes);
   }
 
-  /** Answers a Describe or Close for which no server is needed. */
+  /** Responds to a Describe or Close that needs no server. */
   answer(known: Uint8Array): boolean {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
     this.#tell(known);
     return true;
   }
 
-  /** Answers the message with this error, and undoes the work of its segment on all nodes. */
+  /** Responds with this error and rolls back the segment on all nodes. */
   refuse(error: Uint8Array): boolean {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
     return this.#session.segment.refuse(error);

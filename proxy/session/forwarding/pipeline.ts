@@ -1,7 +1,7 @@
 /**
- * Decides which messages need not wait behind a statement that several nodes got, or that ends a transaction or names. It holds
- * only until any node answers, so any statement under way may still fail. docs/developing/session.md has the reasons for
- * the waits that remain.
+ * Decides which messages may be pipelined after a statement that went to several nodes, ends a
+ * transaction or drops names. Valid only until a node responds, so any in-flight statement may
+ * still fail. docs/developing/session.md explains the remaining waits.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isForSession } from "../../routing/session_routing.ts";
@@ -18,9 +18,10 @@ import {
 import { endsPlainly } from "../protocol/transaction_ends.ts";
 
 /**
- * Where the session is when all that was sent has succeeded. `block`: in a transaction block on all nodes of the
- * pipeline. `next`: behind the BEGIN of a further block. `set`, `cleared`, `ended`: outside of a block, behind a SET, a
- * DISCARD ALL or Closes, or the end of a block. `unknown`: only an answer will show that, and which names and portals are left.
+ * The session's state if everything sent succeeds. `block`: in a transaction block on all pipeline
+ * nodes. `next`: after the next block's BEGIN. `set`: after a SET outside a block. `cleared`: after
+ * DISCARD ALL or Closes outside a block. `ended`: after the end of a block. `unknown`: state, names
+ * and portals depend on the response.
  */
 export type PipelineStage = "block" | "next" | "set" | "cleared" | "ended" | "unknown";
 
@@ -29,15 +30,17 @@ interface Session {
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
 }
 
-/** A SET that PostgreSQL accepts at any place of a transaction. */
+/** A SET that PostgreSQL accepts anywhere in a transaction. */
 export const isSetting = (facts: StatementFacts): boolean =>
   facts.statement.kind === "set" && !mindsReads(facts);
 
-/** Whether only the answer shows what is left of the transaction, its portals and the prepared statements. */
+/**
+ * Whether the resulting transaction state, portals and prepared statements depend on the response.
+ */
 export const isOpaque = (facts: StatementFacts): boolean =>
   forgets(facts) && (facts.multiStatement || !endsPlainly(facts));
 
-/** Whether routing gives the text to the primary in any state of the transaction, and no other node must follow it. */
+/** Whether the query goes only to the primary, in any transaction state. */
 function isForPrimary(facts: StatementFacts): boolean {
   const { kind } = facts.statement;
   if (mayReadCopyData(facts)) return false;
@@ -47,7 +50,10 @@ function isForPrimary(facts: StatementFacts): boolean {
   return isOrdinary && facts.destination === "primary";
 }
 
-/** The answer to a DEALLOCATE shows which statements SQL finds. It may make pgpool close one, which a COPY would read as its data. */
+/**
+ * A DEALLOCATE's response determines which statements exist. It may also trigger an internal Close,
+ * which would break a COPY.
+ */
 function mindsDeallocation(facts: StatementFacts): boolean {
   const { kind } = facts.statement;
   const usesNames = kind === "prepare" || kind === "execute" || facts.executes !== undefined;
@@ -58,20 +64,20 @@ export class Pipeline {
   readonly #links: readonly NodeLink[];
   readonly #primary: NodeLink;
   #stage: PipelineStage;
-  /** The query cache may know the result of a read, and looks for it only while no answer is due. */
+  /** Reads may hit the query cache, which is checked only when no response is pending. */
   readonly #looksUp: boolean;
-  /** The node that was sent statements for one node. */
+  /** The target of single-node statements so far. */
   #node: NodeLink | undefined;
   /**
-   * What all nodes were sent in the block. A standby may refuse that where the primary does not. `lasting`: a SET for the
-   * session, which a COMMIT keeps, or a savepoint, to which a failed transaction can return.
+   * Changes sent to all nodes in this block, which may fail on a standby alone. `lasting`: a
+   * session-level SET, which survives COMMIT, or a savepoint, which allows recovery from an error.
    */
   #changed: "nothing" | "local" | "lasting" = "nothing";
-  /** Whether prepared statements may be being removed. Only whole statements without a name may follow then. */
+  /** Whether a deallocation may be in flight. Only complete unnamed statements may follow. */
   #deallocates = false;
-  /** The statement of the last `noteWhole`, until it is executed. */
+  /** The statement of the last `onCompleteStatement`, until it is executed. */
   #whole: StatementFacts | undefined;
-  /** Whether only Closes and Syncs are under way, so that no further Close will be skipped. */
+  /** Whether only Close and Sync are in flight, so that another Close cannot be skipped. */
   hasOnlyCloses = false;
 
   constructor({ primaryLink, cache }: Session, links: readonly NodeLink[], stage: PipelineStage) {
@@ -86,12 +92,18 @@ export class Pipeline {
     return this.#stage === "ended";
   }
 
-  /** All messages have arrived that run this statement, and they name no new statement or portal. `name` is the one that they use. */
+  /**
+   * All messages of this statement have arrived, and they create no named statement or portal.
+   * `name` is the statement they use.
+   */
   noteWhole(facts: StatementFacts, name: string): void {
     this.#whole = name !== "" && this.#deallocates ? undefined : facts;
   }
 
-  /** What was sent before the pipeline. `work`: statements that the primary has yet to answer. `lasting`: see `#changed`. */
+  /**
+   * Records what preceded the pipeline. `work`: statements pending on the primary. `lasting`: see
+   * `#changed`.
+   */
   noteEarlier(what: "work" | "lasting"): void {
     if (what === "work") this.#node = this.#primary;
     else this.#changed = what;
@@ -156,20 +168,22 @@ export class Pipeline {
   }
 
   /**
-   * The other nodes read all of a COMMIT, also if the primary skips it or has failed before. That does no harm when they
-   * keep nothing of the transaction.
+   * The other nodes run the COMMIT even if the primary skips it or has aborted. That is harmless if
+   * the transaction leaves no state on them.
    */
   #mayEnd(facts: StatementFacts): boolean {
     const isOnPrimary = (this.#node ?? this.#primary) === this.#primary;
     return isOnPrimary && facts === this.#whole && this.#changed !== "lasting";
   }
 
-  /** Outside of a block a Sync would make a SET last on the other nodes, although a write behind it may still fail. */
+  /**
+   * Outside a block, a Sync would commit a SET on the other nodes while a later write may still
+   * fail.
+   */
   admitsSync(links: readonly NodeLink[]): boolean {
     return this.#stage !== "set" || this.#node === undefined || links.length === 1;
   }
 
-  /** The statement is sent to be executed. */
   executes(facts: StatementFacts): void {
     this.#whole = undefined;
     this.#deallocates ||= mayDeallocate(facts);

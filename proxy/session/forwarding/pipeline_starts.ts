@@ -1,4 +1,4 @@
-/** Begins a `Pipeline` when the session's state allows one, and tells it what is sent. */
+/** Starts a `Pipeline` when the session state allows it, and keeps it updated. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { SessionContext } from "../handler/ports.ts";
@@ -7,7 +7,7 @@ import { begins, isSavepoint } from "../protocol/effects.ts";
 import { endsPlainly, mayFollowFailure } from "../protocol/transaction_ends.ts";
 import { isOpaque, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
-/** Must be called before a statement is sent to be executed. `isFollowed`: more has been received behind it. */
+/** Call before sending a statement for execution. `isFollowed`: more input follows it. */
 export function pipelineBehind(
   session: SessionContext,
   facts: StatementFacts,
@@ -33,7 +33,7 @@ function pipelineFrom(
   const stage = stageBehind(session, facts, links);
   if (stage === undefined) return undefined;
   const { nodes, replies } = session;
-  // The pipeline of a late BEGIN begins when a server gets that.
+  // With a deferred BEGIN, the pipeline starts when a server receives it.
   if (begins(facts) && nodes.unbegun?.has(nodes.primaryLink) === true) return undefined;
   if (links.length > 1 && !replies.isOnlyDueFromAll(links, nodes.primaryLink)) return undefined;
   const isForPrimary = links.length === 1 && links[0] === nodes.primaryLink;
@@ -43,7 +43,10 @@ function pipelineFrom(
   return pipeline;
 }
 
-/** Must be called before the primary is sent a Close with more behind it. No Close fails that follows only other ones. */
+/**
+ * Call before sending the primary a Close with more input after it. A Close preceded only by Closes
+ * cannot fail.
+ */
 export function pipelineBehindClose(session: SessionContext): void {
   const { nodes, replies, segment } = session;
   if (!replies.empty || segment.hasWork || nodes.areShared) return;
@@ -77,7 +80,7 @@ function stageBehind(
   if (segment.hasWork && segment.links.length > 1 && !isInBlock) return undefined;
   if (isOpaque(facts) || transaction.failed) {
     if (!links.every(isSound)) return undefined;
-    // The answer may show that the snapshot is lost with its standby.
+    // The response may show that the snapshot's standby was lost.
     if (router.snapshotNode !== undefined && links.includes(nodes.primaryLink)) return undefined;
     if (transaction.failed && !mayFollowFailure(facts)) return undefined;
     const isAlone = !facts.multiStatement && isOutside && !segment.hasWork;
@@ -94,8 +97,8 @@ function stageBehind(
 }
 
 /**
- * Must be called when all messages have arrived that run this statement, and they name no new statement or portal.
- * A COMMIT begins a pipeline when it follows the primary's statements in a transaction whose BEGIN was answered.
+ * Call when all messages of a statement have arrived and create no named statement or portal. A
+ * COMMIT starts a pipeline if the BEGIN has completed and only the primary has pending statements.
  */
 export function noteWhole(
   session: SessionContext,

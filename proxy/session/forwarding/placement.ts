@@ -57,8 +57,8 @@ export class Placement {
   }
 
   /**
-   * The nodes with the portal or cursor of this name. "wait": answers that are due, or the one to a question,
-   * will show whether it is still open.
+   * The nodes with this portal or cursor. "wait": a pending response or internal query will show
+   * whether it is still open.
    */
   holdersOf(portal: string, protocol: Protocol): readonly NodeLink[] | "wait" | undefined {
     const { replies, router, nodes, segment, transaction } = this.#session;
@@ -105,7 +105,7 @@ export class Placement {
   /** Whether the last `route` has only guessed the node for a Parse, so that the Bind must decide. */
   isGuess = false;
 
-  /** Undefined when the catalogs must be asked first. */
+  /** Returns undefined if a catalog lookup or pending response must complete first. */
   route(
     facts: StatementFacts,
     sql: string,
@@ -144,8 +144,8 @@ export class Placement {
   }
 
   /**
-   * PostgreSQL takes no snapshot for the Parse of a COPY. A question would take one, behind which the transaction could not get
-   * another isolation level.
+   * Parsing a COPY takes no snapshot. A catalog lookup would, preventing a later isolation level
+   * change.
    */
   #mustNotAsk({ statement }: StatementFacts): boolean {
     const { segment, transaction } = this.#session;
@@ -163,15 +163,18 @@ export class Placement {
     );
   }
 
-  /** Whether the statement follows the earlier ones of its segment. A snapshot on a standby counts more. */
+  /**
+   * Whether the statement follows its segment to the primary. A snapshot on a standby takes
+   * precedence.
+   */
   #staysOnPrimary(facts: StatementFacts): boolean {
     const { segment, router } = this.#session;
     return segment.staysOnPrimary && !concernsAll(facts) && router.snapshotNode === undefined;
   }
 
   /**
-   * Prepares on the chosen nodes what the statement executes. Undefined when answers must be waited for
-   * first.
+   * Prepares the statements that this one executes. Returns undefined if it must wait for
+   * responses.
    */
   #withUsedPrepared(
     facts: StatementFacts,
@@ -196,7 +199,7 @@ export class Placement {
     return this.#session.nodes.write;
   }
 
-  /** Whether this is a standby that was chosen behind a BEGIN. No status shows that BEGIN before its Sync. */
+  /** Whether this standby was chosen after a BEGIN, which no status shows before its Sync. */
   #missesBegin(links: readonly NodeLink[]): boolean {
     const { primaryLink, transaction } = this.#session;
     if (transaction.status === "I" || links.length > 1) return false;
@@ -243,7 +246,7 @@ export class Placement {
     return links.every((link) => this.#names.statements.bySql(name)?.isOn(link));
   }
 
-  /** The node that answers a Describe of this statement. "wait": as for `holdersOf`. */
+  /** The node for a Describe of this statement. "wait": see `holdersOf`. */
   describing(statement: Prepared): NodeLink | "wait" {
     const { nodes, segment, transaction } = this.#session;
     const { on, links, facts, segment: decidedIn } = statement;
@@ -269,8 +272,7 @@ export class Placement {
   }
 
   /**
-   * The nodes to which the session's state binds the statement, with the reason. Undefined when the
-   * statement follows its route.
+   * The nodes that session state pins the statement to, and why. Undefined if the route applies.
    */
   #boundTo(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Bound | undefined {
     const { nodes, segment } = this.#session;

@@ -1,6 +1,6 @@
 /**
- * Sends pgpool's own statements on the session's connections, in order with the client's. If one fails, the
- * session recovers and takes a safe route. Where that is impossible, the client's statement gets the error.
+ * Runs internal queries on the session's connections, in order with the client's. After an error
+ * the session recovers and takes a safe route. If it cannot, the client's statement gets the error.
  */
 
 import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
@@ -27,10 +27,13 @@ import {
   savepointSql,
 } from "./query_recovery.ts";
 
-/** Marks the last answer that a simple query waits for. An earlier error is the answer to the query. */
+/**
+ * Marks the last response that a simple query waits for. An earlier error becomes the query's
+ * response.
+ */
 export const AWAITED = "awaited";
 
-/** Marks answers to pgpool's own statement. */
+/** Marks responses to an internal query. */
 export type Asking = {
   readonly kind: "ask";
   readonly protocol?: Protocol;
@@ -38,7 +41,7 @@ export type Asking = {
   answered(): void;
 };
 
-/** A question whose error is the answer to the client's message. */
+/** Marks an internal query whose error becomes the response to the client's message. */
 export const askingFor = (
   { segment }: SessionContext,
   protocol: Protocol,
@@ -57,9 +60,12 @@ export const isAsking = (subject: unknown): subject is Asking =>
 
 export class Questions {
   readonly #session: SessionContext;
-  /** Nodes on which pgpool's own statement has failed and may still exist by its name. */
+  /** Nodes where a failed internal statement may still be prepared. */
   #left: Set<NodeLink> = emptySet;
-  /** Whether a message of the client waits for a question. `cancelled`: the client has sent a cancel request meanwhile. */
+  /**
+   * Whether a client message is waiting for an internal query. `cancelled`: a cancel request
+   * arrived meanwhile.
+   */
   #state: "none" | "asked" | "cancelled" = "none";
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
@@ -69,8 +75,8 @@ export class Questions {
   }
 
   /**
-   * Asks the catalogs on the session's own connection, which sees uncommitted objects. The session always
-   * stops reading, and reads the waiting statement again after the answer.
+   * Runs catalog lookups on the session's connection, which sees uncommitted objects. Always stalls
+   * the statement, which is retried after the response.
    */
   catalog(questions: readonly CatalogQuestion[], protocol: Protocol, mayLook: boolean): false {
     const { nodes, primaryLink } = this.#session;
@@ -98,8 +104,8 @@ export class Questions {
   }
 
   /**
-   * Asks the node that will probably run the statement, while the transaction has not begun on the primary. A
-   * standby whose default isolation level is serializable answers only SHOW.
+   * Queries the statement's likely node while the primary's BEGIN is deferred. A standby that
+   * defaults to serializable accepts only SHOW.
    */
   #askReader(questions: readonly CatalogQuestion[], protocol: Protocol): false {
     const { router, primaryLink, ports } = this.#session;
@@ -111,7 +117,7 @@ export class Questions {
     return this.#ask(link, isolation, protocol, false);
   }
 
-  /** Asks the questions that a routing decision depends on. */
+  /** Runs the lookups that a routing decision depends on. */
   first({ questions, freshness }: AskRoute, protocol: Protocol, mayLook: boolean): false {
     const { cache } = this.#session;
     if (freshness === undefined || cache === undefined)
@@ -121,8 +127,8 @@ export class Questions {
   }
 
   /**
-   * Asks one node for one row. `answered` receives its columns. `fallback` is called on an error, and must let the
-   * waiting statement be routed without this query.
+   * Queries one row and passes its columns to `onResult`. On error calls `fallback`, which must let
+   * the waiting statement be routed without this query.
    */
   row(
     link: NodeLink,
@@ -186,8 +192,8 @@ export class Questions {
   }
 
   /**
-   * Asks in the same write as the client's message that ends at `end` of its chunk. Neither the client nor
-   * the session waits for the answer. After an error `left` must be called.
+   * Sends a query in the same write as the client message that ends at `end`. Nothing waits for the
+   * response. Call `markLeftover` after an error.
    */
   along(
     link: NodeLink,
@@ -205,24 +211,27 @@ export class Questions {
     out.put([link], Buffer.concat([runOwn(sql), syncMessage]), end);
   }
 
-  /** pgpool's own statement has failed on this node, and may still exist by its name. */
+  /** A failed internal statement may still be prepared on this node. */
   left(link: NodeLink): void {
     this.#left = ownSet(this.#left);
     this.#left.add(link);
   }
 
-  /** The connection serves other clients now. Returns whether pgpool's own statement may exist there. */
+  /** Called on connection release. Returns whether an internal statement may still exist there. */
   released(link: NodeLink): boolean {
     return this.#left.size > 0 && this.#left.delete(link);
   }
 
-  /** The client has sent a cancel request. Returns whether its message waits for a question. */
+  /** Returns whether the cancelled message is waiting for an internal query. */
   noteCancel(): boolean {
     if (this.#state === "asked") this.#state = "cancelled";
     return this.#state === "cancelled";
   }
 
-  /** All answers have come. Returns whether a cancel request came too late for the question, so that it must fail the waiting message. */
+  /**
+   * Call when no responses are pending. Returns whether a cancel request missed the internal query
+   * and must fail the waiting message.
+   */
   takeCancelled(): boolean {
     const isCancelled = this.#state === "cancelled";
     this.#state = "none";
@@ -242,7 +251,7 @@ export class Questions {
     return session.replies.empty && session.nodes.mayFollow(link.alone, link);
   }
 
-  /** Expects the answers to `runOwn`. Returns the one to its Execute. */
+  /** Queues the responses to `runInternal`. Returns the Execute's. */
   #expect(link: NodeLink, asking: Asking): DueResponse {
     const { replies } = this.#session;
     this.#clear(link);
@@ -254,8 +263,7 @@ export class Questions {
     expect("Parse");
     expect("Bind");
     const answer = expect("Execute");
-    // In a transaction the portal would outlive its statement, and the next question could not use the
-    // name.
+    // In a transaction the portal would outlive its statement and block reuse of the name.
     expect("Close");
     expect("Close");
     return answer;
@@ -277,15 +285,15 @@ export class Questions {
 }
 
 /**
- * The node for questions to the catalogs (relcache_query_target); undefined for the primary. Only the
- * primary knows uncommitted changes and the temporary tables of the session.
+ * The node for catalog lookups (relcache_query_target); undefined for the primary. Only the primary
+ * sees uncommitted changes and temporary tables.
  */
 function askedNode(
   router: SessionRouter,
   questions: readonly CatalogQuestion[],
 ): NodeId | undefined {
   if (!router.rules.asksReadingNode || !router.catalog.standbyKnows) return undefined;
-  // The question would take the transaction's snapshot before pgpool knows whether the standby is up to date.
+  // The lookup would take the transaction's snapshot before the standby is known to be up to date.
   if (router.freshness !== undefined && router.questions.snapshotIsOld) return undefined;
   const own = questions.some(({ kind }) => kind !== "relation" && kind !== "function");
   return own ? undefined : router.loadBalanceNode;

@@ -1,6 +1,6 @@
 /**
- * The pools of drivers reset a session each time that a program returns it. A client that shares connections mostly has
- * nothing to reset, and any server would answer the same as the last time. So pgpool repeats that answer.
+ * Caches the response to a session reset. Driver pools reset on every release, but under
+ * transaction pooling there is usually nothing to reset and the response is always the same.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
@@ -11,7 +11,7 @@ import { isUsualAnswer, READY_SIZE } from "../protocol/usual_answer.ts";
 
 const unlocking = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;|$)/gi;
 
-/** Whether the text only undoes what a session may have done, and has the same answer each time. */
+/** Whether the query only resets session state and always has the same response. */
 export function isReset(facts: StatementFacts, sql: string): boolean {
   if (!facts.multiStatement) return discardsAll(facts.statement);
   if (!facts.resetsAll || facts.settingChanges.some(({ to }) => to !== "reset")) return false;
@@ -20,7 +20,7 @@ export function isReset(facts: StatementFacts, sql: string): boolean {
   return !/\(|plans|show/i.test(sql.replace(unlocking, ""));
 }
 
-/** The usual answer to a reset is shorter. */
+/** Upper bound for a successful reset response. */
 const ANSWER_SIZE_MAX = 1024;
 
 export class RepeatedReset {
@@ -32,12 +32,12 @@ export class RepeatedReset {
     this.#session = session;
   }
 
-  /** The answer that a server has given to this text, if it had no error, notice or changed parameter. */
+  /** The cached response. Responses with an error, notice or ParameterStatus are not cached. */
   answerTo(sql: string): Uint8Array | undefined {
     return sql === this.#sql ? this.#answer : undefined;
   }
 
-  /** The text was sent, and the next bytes for the client are its answer. */
+  /** Captures the next client output as the response to `sql`. */
   listen(sql: string): void {
     const { replies } = this.#session;
     let heard = Buffer.alloc(0);

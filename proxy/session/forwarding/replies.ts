@@ -1,12 +1,11 @@
 /**
- * Brings the answers of the servers to the client in the right order.
+ * Forwards server responses to the client in order.
  *
- * Each message that a server answers has a `DueResponse` in two queues: `order`, in which the client must
- * receive the answers, and the queue of each node that was sent the message. A node's bytes are passed on
- * at once when its next answer is also the next one in `order` and the client receives it from this node
- * (`main`). They wait when an earlier answer must come from another node. They are dropped when the client
- * receives the answer from another node, or when pgpool itself has asked (`shows`). Only the headers of
- * messages are read. Rows and COPY data are passed on unread, in pieces if they are large (manual: "Message
+ * Each `PendingResponse` is in `order`, the client's order, and in the queue of each node that was
+ * sent the message. A node's output is forwarded immediately if the node is `main` for the head of
+ * `order`. It is buffered while an earlier response is pending on another node. It is discarded if
+ * another node is `main` or the message is internal (`visibility`). Only message headers are
+ * parsed. Rows and COPY data are forwarded undecoded, and streamed if large (manual: "Message
  * Flow").
  */
 
@@ -38,15 +37,15 @@ import { isUsualAnswer } from "../protocol/usual_answer.ts";
 import { DueOrder, type ReplyEvents } from "./due_order.ts";
 import { followAnswer, headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
 
-/** When this many bytes of one node wait, its socket is paused. */
+/** A node's socket is paused when this many bytes are buffered. */
 const HELD_BYTES_MAX = 256 * 1024;
 
 /**
- * While more answers than this are due, the client is not read. Each takes memory, and the sockets' buffers have room
- * for hundreds of thousands of messages.
+ * The client is paused above this many pending responses. Each takes memory, and socket buffers can
+ * hold hundreds of thousands of messages.
  */
 export const DUE_MAX = 16_384;
-/** About so many bytes of objects are garbage when a message has been answered. */
+/** Approximate bytes of garbage per completed response. */
 const GARBAGE_OF_ANSWER = 1024;
 
 const nothing = new Uint8Array(0);
@@ -57,22 +56,22 @@ export class Replies extends DueOrder {
   /** The client reads too slowly, so the sockets of nodes are paused. */
   #clientFull = false;
   #isProceeding = false;
-  /** Notifications and notices that came during another answer, and must wait. */
+  /** Notifications and notices delayed by a response in progress. */
   #later: Uint8Array[] | undefined;
-  /** Is called once, when at most half of `DUE_MAX` answers are due. */
+  /** Called once, when pending responses drop to half of `PENDING_MAX`. */
   onCaughtUp: (() => void) | undefined;
   /** Receives each message once while it is set. */
   observer: { fromNode(node: NodeId, type: number): void } | undefined;
   /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
   tap: ((bytes: Uint8Array) => void) | undefined;
   /**
-   * The primary, or the main node. The client receives its transaction status, its parameters, and its answer
-   * when several nodes are asked.
+   * The primary or main node. The client sees its transaction status, its parameters, and its
+   * response to multi-node messages.
    */
   primaryLink = nowhere;
-  /** Whether the client's last message was not a ReadyForQuery. */
+  /** Whether the last message sent to the client was not ReadyForQuery. */
   isMidRequest = false;
-  /** The transaction status in the usual answer to the plain request that was sent last. */
+  /** The transaction status if the last stateless request succeeds. */
   plainStatus = IDLE;
 
   constructor(client: ByteSink, events: ReplyEvents, transaction: ClientTransaction) {
@@ -82,12 +81,12 @@ export class Replies extends DueOrder {
     this.#client = client;
   }
 
-  /** Whether the client reads more slowly than the answers come. */
+  /** Whether the client is applying backpressure. */
   get clientFull(): boolean {
     return this.#clientFull;
   }
 
-  /** The client's socket accepts bytes again, so the paused nodes may go on. */
+  /** The client socket is writable again, so paused nodes resume. */
   clientDrained(): void {
     if (!this.#clientFull) return;
     this.#clientFull = false;
@@ -100,35 +99,32 @@ export class Replies extends DueOrder {
     return this.links.some((link) => link?.isMidMessage);
   }
 
-  /** Sends pgpool's own bytes to the client. Only allowed when no earlier answer is expected. */
+  /** Writes to the client. Requires that no earlier response is pending. */
   toClient(bytes: Uint8Array): void {
     this.tap?.(bytes);
     if (!this.#client.send(bytes)) this.pauseForClient();
   }
 
-  /** The client reads more slowly than the answers come. */
+  /** Applies backpressure from a slow client. */
   pauseForClient(): void {
     this.#clientFull = true;
     for (const link of this.links) link?.sink.pause();
   }
 
-  /** Ends a request that pgpool has answered itself. */
+  /** Completes a request that was handled internally. */
   ready(): void {
     this.toClient(readyWith(this.#statusAt(undefined)));
   }
 
-  /**
-   * Sends a message that answers nothing. It waits for the end of a message that the client has received in
-   * part.
-   */
+  /** Sends an asynchronous message, after any partly sent message. */
   aside(frame: Uint8Array): void {
     if (this.#walking) this.#asides = withItem(this.#asides, frame);
     else if (this.midMessage) this.#later = withItem(this.#later, frame);
     else this.toClient(frame);
   }
   /**
-   * Such messages that came while received bytes were being read. The client may still have to receive some
-   * of these bytes.
+   * Asynchronous messages queued during a scan, since earlier bytes may not have been forwarded
+   * yet.
    */
   #asides: Uint8Array[] | undefined;
   #walking = false;
@@ -153,11 +149,11 @@ export class Replies extends DueOrder {
     const due = this.order.size;
     this.#walk(link, chunk);
     this.proceed();
-    // A pipeline may never end, so a notification waits only for the answer that is under way.
+    // A pipeline may never drain, so a notification waits only for the current response.
     if (this.#later?.length && this.order.size < due && !this.midMessage) this.#tellLater();
   }
 
-  /** Passes on the complete answer to a plain request when no other answer is expected. */
+  /** Forwards the complete success response to a stateless request, if nothing else is pending. */
   #passPlain(link: NodeLink, chunk: Uint8Array): boolean {
     const due = this.order.peek();
     if (due === undefined || due.form === "usual" || due.main !== link) return false;
@@ -195,7 +191,7 @@ export class Replies extends DueOrder {
     if (link.heldBytes >= HELD_BYTES_MAX) link.sink.pause();
   }
 
-  /** Whether the client waits for `due` next, apart from answers of which it receives nothing more. */
+  /** Whether `pending` is next, ignoring responses with nothing left to forward. */
   #isNext(due: DueResponse): boolean {
     let head = this.order.peek();
     while (head !== undefined && head !== due && head.left === 0 && head.asked === 1) {
@@ -209,8 +205,8 @@ export class Replies extends DueOrder {
   }
 
   /**
-   * Removes completed answers from the order, so that the next node can pass on its answer. Must be called after
-   * `drop`, when the client has received the error.
+   * Dequeues completed responses, so that the next node's can be forwarded. Must be called after
+   * `drop`.
    */
   proceed(): void {
     if (this.#isProceeding) return;
@@ -238,7 +234,7 @@ export class Replies extends DueOrder {
     if (this.order.size === 0) this.#tellDrained();
   }
 
-  /** A notification is for the client also when it comes with an answer to pgpool. It overtakes no earlier one. */
+  /** Forwards notifications in order, even those that arrive within an internal response. */
   #notify(frame: Uint8Array): void {
     this.#later = withItem(this.#later, frame);
     if (!this.midMessage) this.#tellLater();
@@ -255,7 +251,7 @@ export class Replies extends DueOrder {
     this.events.drained();
   }
 
-  /** The node that must answer next, if its bytes have waited for that. */
+  /** The next node to respond, if it has buffered output. */
   #nextHeard(): NodeLink | undefined {
     const next = this.order.peek();
     if (next === undefined) return undefined;
@@ -264,7 +260,7 @@ export class Replies extends DueOrder {
     return next.asked === 1 ? undefined : next.links.find((link) => this.#waitsFor(link, next));
   }
 
-  /** Whether the node's bytes must wait for an earlier answer of another node. */
+  /** Whether the node's buffered output was waiting for `next` to reach the head of the queue. */
   #waitsFor(link: NodeLink, next: DueResponse): boolean {
     return link.held !== undefined && (link.queue.size === 0 || headOf(link) === next);
   }
@@ -274,7 +270,7 @@ export class Replies extends DueOrder {
       this.order.shift();
       if (due.asked > 1) this.dueFromSeveral--;
       const answersReady = endsRequest(due) && !due.goesOn;
-      // This must come first, as the transaction of a node with another state does not count any more.
+      // Must come first, so that a diverged node's transaction status is ignored.
       const diverged = due.failed ? undefined : due.othersFailed;
       if (diverged !== undefined) for (const link of diverged) link.diverged = true;
       if (due.outcome === "failed" && due.asked > 1) this.leaveBehind(due);
@@ -294,7 +290,7 @@ export class Replies extends DueOrder {
     if (!this.#isRefused(status)) this.toClient(readyWith(status));
   }
 
-  /** The client then gets the refusal in place of ReadyForQuery, or its driver would report a successful BEGIN. */
+  /** The error replaces ReadyForQuery, or the driver would report a successful BEGIN. */
   #isRefused(status: number): boolean {
     return status !== IDLE && this.events.refusesBlocks;
   }
@@ -362,7 +358,7 @@ export class Replies extends DueOrder {
       if ((mine || isTogether) && due !== undefined && !this.#isNext(due)) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
-        this.#settle(); // a ReadyForQuery of pgpool may have to come before it
+        this.#settle(); // a synthetic ReadyForQuery may have to precede it
         if (due !== this.order.peek()) {
           this.#hold(link, bytes.subarray(at));
           return;
@@ -430,7 +426,7 @@ export class Replies extends DueOrder {
     this.#flush(bytes, runStart, at, last);
   }
 
-  /** Handles the meaning of a message. Returns false when the client must not receive it from any node. */
+  /** Applies a message's effects. Returns false if it must not be forwarded. */
   #note(
     link: NodeLink,
     due: DueResponse | undefined,
@@ -465,7 +461,7 @@ export class Replies extends DueOrder {
     link.skipping = false;
     if (due === undefined || !endsRequest(due)) return false;
     noteAnswered(link, due);
-    if (due.asked > 1) return false; // #settle answers it when the last node is ready
+    if (due.asked > 1) return false; // sent by #dequeueCompleted when the last node is ready
     const status = this.#statusAt(due);
     bytes[at + 5] = status;
     return !due.goesOn && !this.#isRefused(status);
@@ -477,7 +473,7 @@ export class Replies extends DueOrder {
       if (!link.lost) link.connection = "ending";
       if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
     }
-    // The last error of a standby is no answer. `drop` will follow.
+    // A standby's FATAL error is not a response. `drop` will follow.
     if (due === undefined || (link.fatal && link !== this.primaryLink))
       return this.events.answers.unasked(link, frame);
     let isShown = true;
@@ -485,13 +481,13 @@ export class Replies extends DueOrder {
       due.fail();
       isShown = this.events.answers.failed(due, link, frame);
     } else {
-      // The main node may still fail too. The comparison must wait for all answers.
+      // The main node may fail too, so compare only after all responses.
       due.othersFailed ??= [];
       due.othersFailed.push(link);
     }
     if (!endsRequest(due)) {
       link.skipping = true;
-      // An error that the client does not see, such as that of a statement of pgpool's own, ends nothing.
+      // A hidden error, such as an internal statement's, does not end the client's request.
       if (due.main === link && due.shows !== "nothing") this.skipElsewhere(link);
       skipToSync(link);
     }

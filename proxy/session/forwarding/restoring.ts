@@ -1,6 +1,6 @@
 /**
- * Sets the client's start-up parameters again behind a statement that resets them on shared connections. Nobody waits
- * for that, and the client is not told the values that these parameters have in between.
+ * Restores the client's startup parameters after a statement resets them on a pooled connection.
+ * Nothing waits for this, and the intermediate values are not reported to the client.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
@@ -10,7 +10,7 @@ import type { NodeLink } from "../protocol/due_response.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import { runAnew, runAnewKinds } from "../protocol/own_messages.ts";
 
-/** Marks the answers to pgpool's SETs. */
+/** Marks the responses to the internal SETs. */
 class Restoring {
   readonly #reports: ReadonlyMap<string, Uint8Array>;
   readonly #told = new Set<string>();
@@ -19,7 +19,9 @@ class Restoring {
     this.#reports = reports;
   }
 
-  /** What the client gets in place of this ParameterStatus. `before` is the server's last one of this name. */
+  /**
+   * The replacement for this ParameterStatus. `before` is the server's previous one for this name.
+   */
   reportFor(name: string, frame: Uint8Array, before = frame): Uint8Array | undefined {
     const report = this.#reports.get(name);
     if (report === undefined) return frame.slice();
@@ -29,7 +31,9 @@ class Restoring {
   }
 }
 
-/** What ends the request of a statement: its Query, the Sync behind its Execute, or a later message. */
+/**
+ * What ends the statement's request: its Query, a Sync right after its Execute, or a later message.
+ */
 type Ending = "query" | "sync" | "later";
 
 /** Must be called when a statement was sent to `links` to be executed. */
@@ -61,8 +65,8 @@ export function restoreBehind(
 }
 
 /**
- * The primary has reported a parameter, which its connection has not stored yet. Returns whether the client gets that
- * message as it is, has got one of pgpool, or gets none.
+ * Handles a ParameterStatus from the primary before the connection stores it. Returns whether it is
+ * forwarded, replaced or hidden.
  */
 export function handleReport(
   { ports, primaryLink: { id, queue }, replies }: SessionContext,

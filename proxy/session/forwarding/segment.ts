@@ -29,8 +29,8 @@ import type { Replies } from "./replies.ts";
 const lookMessages = Buffer.concat([forgetOwn, parseOf(OWN_NAME, "SELECT 1"), closeOf(OWN_NAME)]);
 
 /**
- * Statements that the node for writes gets when other nodes have run a part of the segment, so that it
- * refuses what PostgreSQL would refuse behind them.
+ * Run on the primary to mirror the segment's work on other nodes, so that it rejects what a single
+ * server would.
  */
 const equivalents = {
   looked: { kinds: ["Close", "Close", "Parse", "Close"], messages: lookMessages },
@@ -39,14 +39,14 @@ const equivalents = {
 } as const;
 
 /**
- * What other nodes than the one for writes have done since that was last told. `looked`: a Parse has read the
- * catalogs or data. `ran`: they have executed statements that read no data. `read`: statements that did.
+ * Standby work not yet mirrored on the primary. `looked`: a Parse took a snapshot. `ran`: executed
+ * statements that read no data. `read`: executed reads.
  */
 type WorkElsewhere = "nothing" | keyof typeof equivalents;
 
 /**
- * What the node for writes has executed. `set`: only what all nodes do, such as SET. `ran`: more, so the rest of
- * the segment must run there.
+ * What the primary has executed. `set`: only statements for all nodes, such as SET. `ran`: more,
+ * which pins the segment to it.
  */
 type WorkHere = "nothing" | "set" | "ran";
 
@@ -63,7 +63,7 @@ export class Segment {
   readonly #session: Session;
   /** The number of the segment. A Bind in the segment of its Parse uses the route of the Parse. */
   number = 1;
-  /** Grows when a read that was routed to a standby may need another node now, as behind a BEGIN or SET. */
+  /** Incremented when a read routed to a standby may need rerouting, as after BEGIN or SET. */
   epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
@@ -104,12 +104,12 @@ export class Segment {
     return this.#leftOpen.length > 0;
   }
 
-  /** Whether a node has executed something of the segment, or has looked at data for it. */
+  /** Whether a node has executed a statement or taken a snapshot in this segment. */
   get hasWork(): boolean {
     return this.#here !== "nothing" || this.#elsewhere !== "nothing";
   }
 
-  /** Whether a node has executed something of the segment. */
+  /** Whether a node has executed a statement in this segment. */
   get hasExecuted(): boolean {
     return this.#here !== "nothing" || this.#elsewhere === "ran" || this.#elsewhere === "read";
   }
@@ -118,7 +118,7 @@ export class Segment {
     return this.#holds === "portals";
   }
 
-  /** Whether the rest of the segment must run on the node for writes. */
+  /** Whether the rest of the segment is pinned to the primary. */
   get staysOnPrimary(): boolean {
     return this.#here === "ran";
   }
@@ -135,7 +135,7 @@ export class Segment {
     return open === undefined ? noLinks : open.alone;
   }
 
-  /** The nodes for a Sync. Where the client's transaction has not begun, nobody need wait for it. */
+  /** The nodes for a Sync. There is no need to wait for those with a deferred BEGIN. */
   get linksForSync(): readonly NodeLink[] {
     const { replies, nodes } = this.#session;
     const { links } = this;
@@ -145,8 +145,8 @@ export class Segment {
   }
 
   /**
-   * Whether the primary alone has to answer, and its error would not have to undo anything on other nodes before their
-   * Sync: they have only read, or the transaction block stays open behind the Sync.
+   * Whether only the primary has pending responses, and an error there needs no rollback elsewhere
+   * before the Sync: the other nodes have only read, or the transaction block stays open.
    */
   get dependsOnPrimaryAlone(): boolean {
     const { nodes, replies, transaction } = this.#session;
@@ -156,13 +156,12 @@ export class Segment {
     return !this.#ranOnSeveral || transaction.status === "T";
   }
 
-  // ---------------------------------------------------------------- what it does
+  // ---------------------------------------------------------------- messages
 
   join(links: readonly NodeLink[]): void {
     for (const link of links) link.inSegment = true;
   }
 
-  /** A Parse of a statement with these facts is sent to `links`. */
   parses(facts: StatementFacts, links: readonly NodeLink[]): void {
     this.join(links);
     this.mayHaveSnapshot ||= takesSnapshot(facts, "Execute");
@@ -200,7 +199,7 @@ export class Segment {
     if (this.#elsewhere !== "read") this.#elsewhere = reads ? "read" : "ran";
   }
 
-  /** The node for writes executes a portal that SQL has made. It may write. */
+  /** The primary executes a portal created by SQL, which may write. */
   executesUnknown(): void {
     this.#here = "ran";
   }
@@ -221,7 +220,7 @@ export class Segment {
     return true;
   }
 
-  // ---------------------------------------------------------------- a simple query in it
+  // ---------------------------------------------------------------- simple queries
 
   /**
    * Prepares an open segment for a simple query. A segment on the primary is one implicit transaction with
@@ -235,11 +234,11 @@ export class Segment {
     if (!replies.empty && replies.pipeline?.hasOnlyCloses !== true) return "wait";
     if (mindsQueries(facts) && this.#runHere(BEFORE_QUERY)) {
       this.join(nodes.write);
-      return "wait"; // the server would discard the Query behind a cancel request's error
+      return "wait"; // after a cancel error the server would skip the Query
     }
     if (!open.includes(nodes.primaryLink)) this.close();
     else if (open.length === 1 || !this.#leavesBlockToPrimary(facts)) return nodes.primaryLink;
-    // Without a Sync the primary does not tell that the segment has begun the block.
+    // Without a Sync the primary does not report that the block has begun.
     else if (!this.#session.transaction.isOpen) this.close(true);
     else for (const link of open) if (link !== nodes.primaryLink) this.#endOn(link);
     return "wait";
@@ -271,10 +270,7 @@ export class Segment {
     if (this.#leftOpen.length > 0) this.#session.nodes.holdNext("all");
   }
 
-  /**
-   * The query that has ended a segment was answered, and has perhaps undone its work. The segment has the same
-   * result on the other nodes.
-   */
+  /** Applies the outcome of the query that ended the segment to the other nodes. */
   queryEnded(isUndone: boolean): void {
     if (this.#leftOpen.length === 0) return;
     const { replies, nodeTransactions } = this.#session;
@@ -286,7 +282,7 @@ export class Segment {
     this.#leftOpen = noLinks;
   }
 
-  // ---------------------------------------------------------------- its end
+  // ---------------------------------------------------------------- ending
 
   #endOn(link: NodeLink): void {
     sendSync(this.#session, link);
@@ -306,8 +302,8 @@ export class Segment {
   }
 
   /**
-   * Ends the segment by Syncs of pgpool's own. `forQuery`: an error of them is the answer to the Query that
-   * waits for them.
+   * Ends the segment with internal Syncs. `forQuery`: their error becomes the waiting Query's
+   * response.
    */
   close(forQuery = false): void {
     const { replies, nodes, out } = this.#session;
@@ -320,7 +316,10 @@ export class Segment {
     this.ended(open);
   }
 
-  /** A message that pgpool has sent for a waiting Query has failed on this node. That error ends the Query and its segment. */
+  /**
+   * An internal message for a waiting Query failed on this node, which ends the Query and its
+   * segment.
+   */
   failQuery(link: NodeLink): void {
     const { replies, nodes, out } = this.#session;
     const open = this.links;
@@ -336,7 +335,7 @@ export class Segment {
     this.close();
   }
 
-  /** Makes the segment fail on all of its nodes but `spared`, which undoes its work. */
+  /** Aborts the segment on all its nodes other than `except`. */
   fail(spared?: NodeLink): void {
     for (const link of this.links) {
       if (link !== spared && !link.skipping) this.#session.nodeTransactions.fail(link);
@@ -350,10 +349,7 @@ export class Segment {
     for (const link of this.links) if (!links.includes(link)) this.#endOn(link);
   }
 
-  /**
-   * Answers a message of the segment with an error of pgpool's own. May be called only while no answer is
-   * due.
-   */
+  /** Fails the segment with an error generated by pgpool. Requires that no response is pending. */
   refuse(error: Uint8Array): true {
     const { replies, nodes, transaction, nodeTransactions } = this.#session;
     replies.toClient(error);
@@ -365,7 +361,7 @@ export class Segment {
 
   // ---------------------------------------------------------------- while it is open
 
-  /** Sends a Flush, as the server would keep the answers in its buffer until the Sync. */
+  /** Sends Flush, since the server buffers responses until Sync. */
   flushDue(): void {
     for (const link of this.links) {
       if (link.queue.size > 0) this.#session.out.send(link, flushMessage);
@@ -373,9 +369,8 @@ export class Segment {
   }
 
   /**
-   * All answers have come, but the client has not sent its Sync and may take its time. Meanwhile the locks
-   * of the segment would keep a standby from replaying changes, so they are released. Other clients may then
-   * use the connection, if it is shared.
+   * Releases standby locks while the client delays its Sync, since they would block WAL replay. A
+   * pooled connection can then be released too. Requires that no response is pending.
    */
   releaseLocks(): void {
     if (this.#holds !== "locks") return;
@@ -383,7 +378,7 @@ export class Segment {
     for (const link of this.links) {
       if (link === this.#session.nodes.primaryLink || link.skipping || link.status !== IDLE)
         continue;
-      sendSync(this.#session, link); // the client's segment goes on
+      sendSync(this.#session, link); // the client's segment stays open
       if (this.#session.nodes.areShared) link.inSegment = false;
     }
   }

@@ -1,6 +1,6 @@
 /**
- * Keeps the SET and RESET statements of a session whose effects still last, so that a new connection can get the same
- * settings. When it cannot tell whether one was committed, that setting is unknown until it is set again.
+ * Logs the SET and RESET statements still in effect, for replay on a new connection. If a commit is
+ * in doubt, the setting is unknown until it is set again.
  */
 import type { StatementFacts, TransactionControl } from "../../../core/sql/analysis/facts.ts";
 import {
@@ -13,27 +13,27 @@ import { UTF8 } from "../../../core/wire/encodings.ts";
 import { isForSession } from "../../routing/session_routing.ts";
 import { commitOf, mayCommitByItself } from "../protocol/transaction_ends.ts";
 
-/** `needsPrimary`: a standby refuses the statement, or would refuse the reads behind it. */
+/** `needsPrimary`: a standby rejects the statement, or the reads after it. */
 type Entry = SettingStatement & { readonly needsPrimary?: boolean };
-/** By their keys, in the order in which they have run last. */
+/** By key, in order of last execution. */
 type Entries = Map<string, Entry>;
 
 /** What a transaction has done: a setting, or the name of a savepoint. */
 type Step = Entry | string;
 
-/** A message that has failed, or whose node for writes is lost. */
+/** A message that failed, or whose primary was lost. */
 export type Failure = {
   /** Undefined unless the message is part of a client's statement. */
   readonly facts: StatementFacts | undefined;
-  /** How many statements of its text have succeeded. */
+  /** Number of statements that succeeded. */
   readonly completed: number;
   readonly inBlock: boolean;
   readonly isLost: boolean;
 };
 
-/** The most settings of a session. */
+/** Maximum settings per session. */
 const ENTRIES_MAX = 200;
-/** The most steps of a transaction. */
+/** Maximum steps per transaction. */
 const STEPS_MAX = 1000;
 
 const tooMany: Entry = { key: "too many", survivesResetAll: true, sql: undefined };
@@ -42,10 +42,13 @@ export class SettingLog {
   readonly #committed: Entries = new Map();
   /** The open transaction from its first setting on. A savepoint that is not here is older than all of these settings. */
   #open: Step[] = [];
-  /** Whether these steps lie in front of a savepoint behind which the transaction has failed. */
+  /** Whether the transaction failed after a savepoint that follows these steps. */
   #hasFailed = false;
 
-  /** The statements that make all settings, in UTF-8 and with standard strings. Undefined when one is unknown. */
+  /**
+   * The statements that restore all settings, in UTF-8 with standard-conforming strings. Undefined
+   * if any is unknown.
+   */
   statementsFor(role: "primary" | "standby"): readonly string[] | undefined {
     const entries = [...this.#committed.values()];
     if (this.#open.length > 0 || entries.some(({ sql }) => sql === undefined)) return undefined;
@@ -59,7 +62,7 @@ export class SettingLog {
     return [...this.#committed.values()].some(({ needsPrimary }) => needsPrimary);
   }
 
-  /** A text of the client has succeeded. `encoding` is the client's. */
+  /** Records a successful query. `encoding` is the client's. */
   noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
     if (this.#open.length > 0) {
       const isUnexpected = this.#hasFailed && !endsFailure(facts.statement);
@@ -101,7 +104,7 @@ export class SettingLog {
     this.#hasFailed = this.#open.length > 0;
   }
 
-  /** The settings of the open transaction may last, or may have been undone. */
+  /** Marks the open transaction's settings as unknown. */
   doubt(): void {
     for (const step of this.#open)
       if (!isSavepoint(step)) add(this.#committed, { ...step, sql: undefined });
@@ -131,7 +134,7 @@ export class SettingLog {
 
 const isSavepoint = (step: Step): step is string => typeof step === "string";
 
-/** Whether the text may commit or undo the transaction or a part of it, other than by its `controls`. */
+/** Whether the query may commit or roll back other than through its `controls`. */
 const mayEndUnseen = (facts: StatementFacts, inBlock: boolean): boolean =>
   facts.statement.kind === "unparsable" || (!inBlock && mayCommitByItself(facts));
 

@@ -28,7 +28,7 @@ export class SimpleQueries {
   readonly #kept: KeptAnswers | undefined;
   /** The waiting Query runs in parts. */
   #cut: CutQuery | undefined;
-  /** Is created with the first reset. */
+  /** Created lazily. */
   #repeatedReset: RepeatedReset | undefined;
 
   constructor(session: SessionContext, extended: Extended, kept: KeptAnswers | undefined) {
@@ -37,7 +37,7 @@ export class SimpleQueries {
     this.#kept = kept;
   }
 
-  /** `said`: the text that the client sent, when pgpool has changed it. */
+  /** `originalSql` is set if pgpool rewrote the query. */
   query(bytes: Uint8Array, at: number, end: number, said?: string): boolean {
     if (this.#cut !== undefined) return this.#runPart(this.#cut, bytes);
     const session = this.#session;
@@ -63,10 +63,12 @@ export class SimpleQueries {
     return this.#run(sql, facts, said ?? sql, at, end, bytes);
   }
 
-  /** Whether a reset would be the only request under way, outside of a transaction, and no cache must see it. */
+  /**
+   * Whether the session is idle, outside a transaction, and has no cache that must see the reset.
+   */
   #isQuietForReset(): boolean {
     const { cache, router } = this.#session;
-    router.questions.deciding(); // the answers for the last statement count as open until then
+    router.questions.deciding(); // the last statement's lookups count as open until this call
     return cache === undefined && this.#extended.plain.isQuiet;
   }
 
@@ -82,7 +84,7 @@ export class SimpleQueries {
     const { ports, replies, router } = this.#session;
     this.#repeatedReset ??= new RepeatedReset(this.#session);
     const answer = this.#repeatedReset.answerTo(sql);
-    // Only the answers of a server can be paused for a client that reads slowly.
+    // Backpressure works only on responses from a server.
     if (answer === undefined || replies.clientFull || !this.#hasNothingToReset(facts)) {
       const isSent = this.#run(sql, facts, sql, at, end, bytes);
       if (isSent && answer === undefined && !replies.empty) this.#repeatedReset.listen(sql);
@@ -97,7 +99,7 @@ export class SimpleQueries {
     return true;
   }
 
-  /** Django's call for its time zone counts as a SET. */
+  /** Treats Django's set_config() call for the time zone as a SET. */
   #factsOf(sql: string): StatementFacts {
     const { router } = this.#session;
     const facts = router.facts(sql);
@@ -134,7 +136,7 @@ export class SimpleQueries {
     return this.#run(beginning, facts, beginning, at, end, undefined);
   }
 
-  /** `bytes`: what was received; undefined for a long text, which was not parsed as a whole. */
+  /** `bytes` is the received chunk; undefined for a streamed query, which is not fully parsed. */
   #run(
     sql: string,
     facts: StatementFacts,
@@ -159,7 +161,7 @@ export class SimpleQueries {
       return questions.first(route, "simple", takesSnapshot(facts, "Execute"));
     }
     if (route.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
-      // the segment ends before the Query, whoever answers that
+      // The segment ends before the Query, even one handled internally.
       if (joined !== undefined) segment.close(true);
       if (!replies.empty) return session.waitDrained();
       return this.#answerOwn(route.kind === "proxy" ? route.why : undefined, sql, facts);
@@ -185,7 +187,7 @@ export class SimpleQueries {
       why = "not_begun";
     }
     if (joined !== undefined && !links.includes(joined) && transaction.status !== "I") {
-      // Without a Sync the primary does not tell that the segment has begun this transaction.
+      // Without a Sync the primary does not report that this transaction has begun.
       segment.close(true);
       return session.waitDrained();
     }
@@ -222,7 +224,7 @@ export class SimpleQueries {
     session.nodeTransactions.noteSent(facts);
     this.#extended.querySent(facts);
     router.noteSent(facts);
-    // The query must not be repeated on another server, where the number means another process.
+    // Never retry on another server, where the PID is a different process.
     if (facts.signalledPid !== undefined) session.unanswered.spoil();
     cache?.sent(facts, nodes.begun(targets));
     if ((this.#cut?.sent ?? 0) === 0) ports.notes.statement(said);
@@ -274,12 +276,9 @@ export class SimpleQueries {
     return true;
   }
 
-  // ---------------------------------------------------------------- answers of our own
+  // ---------------------------------------------------------------- internal responses
 
-  /**
-   * Answers a text of several statements of which pgpool answers some by itself. The text was received in
-   * the chunk `bytes`.
-   */
+  /** Handles a multi-statement query that contains internal commands. `bytes` is its chunk. */
   #answerParts(parts: readonly TextPart[], sql: string, bytes: Uint8Array): boolean {
     const session = this.#session;
     if (session.segment.isOpen && parts.every(({ isOwn }) => isOwn)) {
@@ -308,17 +307,14 @@ export class SimpleQueries {
     return true;
   }
 
-  /**
-   * Sends a statement that replaces the client's one, whose text is `said`. `bytes` is the client's
-   * message.
-   */
+  /** Runs `message` in place of the client's query, received in `bytes`. */
   #queryInstead(message: Uint8Array, said: string, bytes: Uint8Array): boolean {
     return this.#session.out.from(message, bytes, () =>
       this.query(message, 0, message.length, said),
     );
   }
 
-  /** Answers a Query with an error of pgpool's own. */
+  /** Fails a Query with an error generated by pgpool. */
   refuse(error: Uint8Array): void {
     const { replies, segment, transaction, nodeTransactions, primaryLink } = this.#session;
     replies.toClient(error);

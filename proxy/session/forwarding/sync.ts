@@ -3,7 +3,7 @@
 import type { SessionContext } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
 
-/** Tells the log that pgpool has sent this to the nodes, apart from those in whose place it answers. */
+/** Logs a message sent to these nodes, except those with a deferred BEGIN. */
 export function observe(
   { observer, nodes }: SessionContext,
   links: readonly NodeLink[],
@@ -13,7 +13,7 @@ export function observe(
   for (const link of nodes.begun(links)) observer.toNode(link.id, statement);
 }
 
-/** Whether a Sync that ends nothing would have to wait for the next primary or for a shared connection. */
+/** Whether a no-op Sync would have to wait for a new primary or a pooled connection. */
 function wouldWait({ ports, primaryLink, replies, transaction }: SessionContext): boolean {
   if (!replies.empty || transaction.isOpen) return false;
   return primaryLink.lost || ports.leases?.isFree(primaryLink.id) === true;

@@ -1,7 +1,7 @@
 /**
- * A node on which the client's transaction has not begun, where clients share connections. Such a node needs
- * no connection: pgpool answers BEGIN, COMMIT and ROLLBACK in its place. It keeps what the node was sent. The
- * node receives that when a statement of the transaction needs it.
+ * Emulates a node whose BEGIN is deferred under transaction pooling. It needs no connection: pgpool
+ * responds to BEGIN, COMMIT and ROLLBACK, buffers the messages, and replays them when a statement
+ * needs the node.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -32,22 +32,22 @@ import {
   type EmulationOptions,
 } from "./emulated_server.ts";
 
-/** In bytes. A node gets a connection before pgpool keeps more than this for it. */
+/** In bytes. Beyond this, a connection is acquired. */
 const KEPT_MAX = 8 * 1024;
 
-/** Marks the answers of a server to what it receives late. */
+/** Marks the server's responses to replayed messages. */
 export class Joining {
   /** The messages for the server. */
   readonly bytes: Uint8Array;
   /** The status of the transaction as the client knows it. */
   readonly status: number;
-  /** The last status that the server must tell. A COMMIT may have followed in an open segment. */
+  /** The last status that the server must report. A COMMIT may have followed in an open segment. */
   readonly told: number;
-  /** The status behind the last of the messages. */
+  /** The status after the last message. */
   readonly reached: number;
   /** Whether the server has not received the end of the segment. After an error it skips what follows. */
   readonly isOpen: boolean;
-  /** The last of these answers. */
+  /** The last response of the replay. */
   last: DueResponse | undefined;
 
   constructor(unbegun: Unbegun, status: number, bytes: Uint8Array, isOpen: boolean) {
@@ -61,7 +61,7 @@ export class Joining {
 
 export class Unbegun extends EmulatedServer {
   readonly isUnbegun = true;
-  /** The way to the server. */
+  /** The real server's sink. */
   readonly server: ByteSink;
   /** The messages for the server. */
   readonly #kept: Uint8Array[] = [];
@@ -70,13 +70,13 @@ export class Unbegun extends EmulatedServer {
   #executed = 0;
   /** Whether the main node skips the rest of this request, which this node reads. */
   #mainSkips = false;
-  /** Whether this node is idle behind a COMMIT or ROLLBACK that the main node has skipped. */
+  /** Whether this node is idle after a COMMIT or ROLLBACK that the main node skipped. */
   #hasEndedAlone = false;
-  /** The status of the transaction as the client knows it, without the Sync that would tell it. */
+  /** The transaction status as the client knows it, even before a Sync reports it. */
   status = IDLE;
-  /** The last status that the server will tell when it receives what is kept; undefined if it tells none. */
+  /** The last status that the server will report during replay, if any. */
   told: number | undefined;
-  /** Functions that tell of the kept messages when the server receives them. */
+  /** Record the buffered messages when they are actually sent. */
   readonly notes: ((link: NodeLink) => void)[] = [];
 
   constructor(options: EmulationOptions) {
@@ -91,7 +91,7 @@ export class Unbegun extends EmulatedServer {
     return super.send(bytes);
   }
 
-  /** The relay has answered this request with a BEGIN. */
+  /** Buffers a BEGIN that the fast path has already acknowledged. */
   noteOpened(request: Uint8Array): void {
     this.#kept.push(request);
     this.#size += request.length;
@@ -99,7 +99,7 @@ export class Unbegun extends EmulatedServer {
     this.status = this.told = IN_TRANSACTION;
   }
 
-  /** The client has sent a Sync, which needs no answer from here. A server that has failed must get it. */
+  /** Handles a Sync that needs no response from this node. It is replayed only after an error. */
   sync(): void {
     this.#mainSkips = false;
     if (this.status !== FAILED) return;
@@ -107,7 +107,7 @@ export class Unbegun extends EmulatedServer {
     this.told = FAILED;
   }
 
-  /** The server's connection stops and goes on, too, as it may have to take this place at any time. */
+  /** Also pauses the real connection, which may take over at any time. */
   override pause(): void {
     this.server.pause();
     super.pause();
@@ -119,12 +119,12 @@ export class Unbegun extends EmulatedServer {
   }
 
   /**
-   * Whether a message about this statement needs no server. The client sees the answer of `main`. What is set for later
-   * transactions must not be lost with this one.
+   * Whether the statement needs no server. The client sees the response from `main`. Session-level
+   * settings need one, or they would be lost with the buffer.
    */
   canAnswer(facts: StatementFacts, main: NodeLink): boolean {
     const isAlone = main === this.link;
-    // Beside a server this node only follows, also while the BEGIN is under way.
+    // If `main` is a real server, this node only mirrors it, even while the BEGIN is pending.
     const isOpen = this.status !== IDLE || main.sink.isUnbegun !== true;
     if (facts.multiStatement || isForSession(facts)) return false;
     if (isOpen && endsPlainly(facts)) return true;
@@ -138,8 +138,8 @@ export class Unbegun extends EmulatedServer {
   }
 
   /**
-   * What the server must receive, with the kinds of its answers. `isFollowed`: it gets no ReadyForQuery. If the
-   * BEGIN fails, the server then skips the statement behind it, which would otherwise run outside of a transaction.
+   * The messages to replay and their response kinds. `isFollowed` avoids any ReadyForQuery, so that
+   * a failed BEGIN skips the next statement instead of running it outside a transaction.
    */
   kept(isFollowed: boolean): { bytes: Uint8Array; kinds: readonly ResponseKind[] } {
     const received = messagesIn(Buffer.concat(this.#kept));
@@ -150,9 +150,9 @@ export class Unbegun extends EmulatedServer {
 
   protected answerTo(due: DueResponse): Uint8Array | undefined {
     const { main = this.link } = due;
-    // The result is that of the node whose answer the client sees.
+    // Wait for the main node's result.
     if (main !== this.link && isIn(main.queue, due)) return undefined;
-    // A server would not know that the main node skips messages behind a statement that has failed there alone.
+    // A real server would not know that the main node is skipping messages after an error.
     if (due.outcome === "skipped") this.#mainSkips = true;
     const follows = main !== this.link && !this.#mainSkips;
     const wasOpen = this.status !== IDLE;
@@ -162,15 +162,15 @@ export class Unbegun extends EmulatedServer {
     if (wasOpen || this.status !== IDLE)
       this.#hasEndedAlone = this.#mainSkips && this.status === IDLE;
     if (!endsRequest(due)) return answer;
-    // After an error of the main node alone, pgpool makes the transaction fail here by a message that is kept.
-    // A lost main node may have failed the BEGIN itself, so its status counts at once.
+    // If only the main node failed, a buffered message aborts the transaction here. A lost main
+    // node may have failed the BEGIN itself, so its status applies immediately.
     if (follows && (main.status !== FAILED || main.lost)) this.status = main.status;
     this.#mainSkips = false;
     this.told = this.status;
     return Buffer.concat([answer, readyWith(this.status)]);
   }
 
-  /** The answer without a ReadyForQuery. */
+  /** The response without ReadyForQuery. */
   #answer(due: DueResponse, fails: boolean): Uint8Array {
     if (fails || due.subject === FAILING) {
       if (due.kind === "Sync" && !fails) return nothing;
@@ -210,7 +210,7 @@ export class Unbegun extends EmulatedServer {
 const zeros = (count: number) => new Uint8Array(count);
 const runUnnamed = runMessagesOf("");
 const nothing = new Uint8Array(0);
-/** Nobody reads which statement was done. */
+/** The command tag is never read. */
 const done = commandComplete("SET");
 const committed = commandComplete("COMMIT");
 
@@ -239,7 +239,7 @@ function isIn(queue: NodeLink["queue"], due: DueResponse): boolean {
   return false;
 }
 
-/** The kind of the answer by the type of a kept message. A Flush has none. */
+/** Response kind by message type. Flush has none. */
 const kindOf = new Map<number | undefined, ResponseKind>(
   (["Query", "Parse", "Bind", "Describe", "Execute", "Close", "Sync"] as const).map((kind) => [
     FRONTEND[kind],

@@ -1,7 +1,7 @@
 /**
- * The nodes on which the client's transaction has not begun. They join it one by one, when a statement goes
- * there. So a transaction that only writes needs no connection to a standby, and one that only reads none to
- * the primary. This is done only where clients share connections.
+ * Defers BEGIN on each node until a statement is routed there. A write-only transaction then needs
+ * no standby connection, and a read-only one no primary connection. Used only under transaction
+ * pooling.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -21,7 +21,6 @@ import type { Replies } from "./replies.ts";
 import { Joining, Unbegun } from "./unbegun.ts";
 import { opensPipelineOfPrimary } from "./waiting_begin.ts";
 
-/** The session as far as this module needs it. */
 interface Session {
   readonly ports: Ports;
   readonly nodes: { unbegun: UnbegunNodes | undefined; holdNext(what: "all"): void };
@@ -33,9 +32,9 @@ interface Session {
   readonly router: SessionRouter;
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;
-  /** Whether the relay has answered a BEGIN, and nothing has followed. */
+  /** Whether the fast path has acknowledged a BEGIN and nothing has followed. */
   readonly hasRelayedOnlyBegin: boolean;
-  /** Calls `UnbegunNodes.nodesChanged`, unless a message of the client waits. */
+  /** Calls `DeferredBegins.nodesChanged`, unless a client message is waiting. */
   beginIsDue(): void;
   nodeLost(link: NodeLink, why: string): void;
 }
@@ -52,16 +51,13 @@ interface Ports {
   later?(task: () => void, afterMs: number): void;
 }
 
-/**
- * In milliseconds. now() is the time at which the transaction began on the server. So a transaction without a
- * statement begins there after this time.
- */
+/** now() is the server's transaction start time, so a BEGIN is deferred for only this long. */
 const BEGINS_AFTER_MS = 10;
 
 const QUERY_CANCELED = "57014";
 const NOT_BEGUN = "it could not begin the transaction";
 
-/** Whether pgpool sends nothing before this statement that would end the segment of a late BEGIN. */
+/** Whether no internal message before this statement would end the deferred BEGIN's segment. */
 function mayFollowBegin(need: Need): boolean {
   if (typeof need !== "object" || need.multiStatement) return false;
   const { kind } = need.statement;
@@ -82,7 +78,8 @@ export function beginLate(
   if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
     return;
   if (!replies.empty || segment.isOpen || transaction.isOpen) return;
-  // Less may follow a late BEGIN. So the primary gets this one, if it is needed at once and has a free connection.
+  // A deferred BEGIN limits pipelining, so send it now if the primary is needed next and has a free
+  // connection.
   const isNeeded = bytes !== undefined && opensPipelineOfPrimary(bytes.subarray(at), router);
   if (isNeeded && !ports.leases.hold(primaryLink.alone)) ports.leases.hold([]);
   unbegunOf(session).begin(links);
@@ -96,33 +93,32 @@ export function unbegunOf(session: Session): UnbegunNodes {
 export class UnbegunNodes {
   readonly #session: Session;
   readonly #nodes = new Map<NodeLink, Unbegun>();
-  /** The statement to which the last message belongs that was sent. */
+  /** The statement of the last message sent. */
   #facts: StatementFacts | undefined;
   /** How many transactions the client has begun. */
   #count = 0;
-  /** `later` has a task of this object. */
   #isWatching = false;
   /** Whether a Sync was sent since a node has last joined. */
   #isSynced = false;
-  /** The error of a cancelled BEGIN, for the message that waits for that. */
+  /** The error of a cancelled BEGIN, saved for the waiting message. */
   #cancelled: Uint8Array | undefined;
 
   constructor(session: Session) {
     this.#session = session;
   }
 
-  /** Whether the node takes part in the client's transaction without having begun one. */
+  /** Whether this node's BEGIN is deferred. */
   has(link: NodeLink): boolean {
     return this.#of(link) !== undefined;
   }
 
-  /** Something else takes the place of a server that was lost. */
+  /** The sink is replaced if the server is lost. */
   #of(link: NodeLink): Unbegun | undefined {
     const unbegun = this.#nodes.get(link);
     return link.sink === unbegun ? unbegun : undefined;
   }
 
-  /** Those of these nodes that do what they are sent. */
+  /** The links without a deferred BEGIN. */
   begun(links: readonly NodeLink[]): readonly NodeLink[] {
     return this.#nodes.size === 0 ? links : links.filter((link) => !this.has(link));
   }
@@ -151,7 +147,7 @@ export class UnbegunNodes {
     return unbegun;
   }
 
-  /** The client has begun a transaction, of which no server may hear for some time. */
+  /** Starts the timeout for a deferred BEGIN. */
   noteBegin(): void {
     this.#count++;
     if (!this.#isWatching) this.#watch();
@@ -168,28 +164,30 @@ export class UnbegunNodes {
     }, BEGINS_AFTER_MS);
   }
 
-  /** The relay has answered a BEGIN, which this node has not received. `note` is called when it gets that `request`. */
+  /**
+   * Registers a BEGIN deferred by the fast path. `onSent` runs when the node receives `request`.
+   */
   keepRelayed(link: NodeLink, request: Uint8Array, note: (link: NodeLink) => void): void {
     const unbegun = this.#add(link);
     unbegun.noteOpened(request);
     unbegun.notes.push(note);
   }
 
-  /** The relay has sent such a node its BEGIN, with a whole request behind it. */
+  /** The fast path sent this node its BEGIN, followed by a complete request. */
   joinedByRelay(link: NodeLink): void {
     const unbegun = this.#take(link);
     if (unbegun !== undefined) this.#expectKept(link, unbegun, true);
     this.noteSync();
   }
 
-  /** The relay has sent the end of the transaction to another node, and such a node answers it now. */
+  /** The fast path ended the transaction on another node. Emulates this node's response. */
   endedByRelay(link: NodeLink, request: Uint8Array): void {
     const unbegun = this.#of(link);
     unbegun?.send(request);
     unbegun?.answerAll((bytes) => this.#session.replies.receive(link, bytes));
   }
 
-  /** The transaction begins on one node without a statement, if that has a free connection. */
+  /** After the timeout, sends the BEGIN to one node if it has a free connection. */
   nodesChanged(): void {
     const { ports, replies, primaryLink, transaction, ended } = this.#session;
     if (this.#isWatching || this.#nodes.size === 0) return;
@@ -202,13 +200,13 @@ export class UnbegunNodes {
     const link = reader || primaryLink;
     if (ports.leases?.hold([link]) !== true)
       ports.leases?.hold([]); // the client does not wait for this
-    // If the BEGIN failed, a statement behind it would run outside of the transaction.
+    // If the BEGIN failed, a pipelined statement would run outside the transaction.
     else if (!this.#join(link, false)) this.#session.nodes.holdNext("all");
   }
 
   /**
-   * Whether the message may go to these nodes now, while no answer is due. Those that need a connection for it
-   * get one, and what they have missed. `main` is the node whose answer the client sees.
+   * Whether the message may be sent now, with no response pending. Acquires connections and replays
+   * buffered messages where needed. The client sees the response from `main`.
    */
   mayGo(links: readonly NodeLink[], main: NodeLink, need: Need): boolean {
     const { leases } = this.#session.ports;
@@ -217,7 +215,7 @@ export class UnbegunNodes {
     const needed = links.filter((link) => !this.#canAnswer(link, main, need));
     if (needed.length > 0 && !leases.hold(needed)) {
       const { transaction } = this.#session;
-      // Routing has noted the snapshot of the waiting statement, which may still go elsewhere.
+      // Routing recorded a snapshot for the waiting statement, which may still go elsewhere.
       if (this.has(main) && transaction.snapshotNode === main.id)
         transaction.snapshotNode = undefined;
       return false;
@@ -232,7 +230,7 @@ export class UnbegunNodes {
     return mayFollow;
   }
 
-  /** Whether the client has opened a transaction, and no server has heard of it. */
+  /** Whether the transaction consists only of a BEGIN that is deferred on all nodes. */
   get #isOnlyOpened(): boolean {
     const isOpened = (link: NodeLink | undefined) =>
       link === undefined || (this.#of(link)?.isOpened ?? (link.status === IDLE && !link.inSegment));
@@ -247,10 +245,7 @@ export class UnbegunNodes {
     if (!replies.empty && pipeline.admits(facts, links)) replies.pipeline = pipeline;
   }
 
-  /**
-   * The node receives a message, of which `note` tells. Where the transaction has not begun, `note` is called when
-   * it begins there. Returns false if it has begun.
-   */
+  /** Delays `onSent` until the node's deferred BEGIN is sent. Returns false if it has none. */
   notesLater(link: NodeLink, note: (link: NodeLink) => void): boolean {
     const unbegun = this.#of(link);
     unbegun?.notes.push(note);
@@ -258,8 +253,8 @@ export class UnbegunNodes {
   }
 
   /**
-   * A Sync ends the client's segment on these nodes. On others pgpool knows the status of the transaction, and
-   * nobody need wait for it.
+   * A Sync ends the segment on `links`. The status of deferred nodes is known, so nothing waits for
+   * them.
    */
   sync(links: readonly NodeLink[]): void {
     for (const [link, unbegun] of this.#nodes) {
@@ -272,21 +267,23 @@ export class UnbegunNodes {
     }
   }
 
-  /** The client's Sync is sent. Behind it a server runs statements again, also if its BEGIN has failed. */
+  /** After a Sync the server runs statements again, even if its BEGIN failed. */
   noteSync(): void {
     this.#isSynced = true;
   }
 
-  /** Whether the message could change something outside of the transaction, as a late BEGIN may still fail. */
+  /** Whether the message could have effects outside the transaction if a deferred BEGIN fails. */
   mayRunOutside(links: readonly NodeLink[], need: Need): boolean {
     if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.begins)) return false;
-    // `CancelledBegin` can answer only for the transaction of that BEGIN.
+    // `CancelledBegin` can emulate only that BEGIN's transaction.
     if (this.#session.replies.pipeline?.hasEnded === true) return true;
     if (need !== undefined && (need.isPlainRead || endsPlainly(need))) return false;
     return this.#isSynced || !mayFollowBegin(need);
   }
 
-  /** Like `mayGo`, while answers are due. Only messages about the same statement may follow each other. */
+  /**
+   * Like `maySend`, with responses pending. Only messages for the same statement may be pipelined.
+   */
   mayFollow(links: readonly NodeLink[], need: Need): boolean {
     if (this.#nodes.size === 0 || need === "nothing") return true;
     const isSame = need !== undefined && need === this.#facts;
@@ -298,7 +295,7 @@ export class UnbegunNodes {
     return links.every((link) => !this.has(link) || this.#canAnswer(link, main, facts));
   }
 
-  /** The statement is executed, so that another message about it may have another meaning. */
+  /** After execution, another message for the same statement may have a different effect. */
   executes(): void {
     this.#facts = undefined;
   }
@@ -309,7 +306,7 @@ export class UnbegunNodes {
     return need === "nothing" || unbegun.canAnswer(need, main);
   }
 
-  /** Sends the server what it has missed. Returns whether the client's messages may follow at once. */
+  /** Replays the buffered messages. Returns whether client messages may follow immediately. */
   #join(link: NodeLink, mayFollow: boolean): boolean {
     const unbegun = this.#take(link);
     if (unbegun === undefined) return true;
@@ -319,12 +316,12 @@ export class UnbegunNodes {
     if (joining === undefined) return true;
     for (const note of unbegun.notes) note(link);
     const { bytes, isOpen } = joining;
-    // Without a Flush the server would keep its answers, for which a message may wait.
+    // Without Flush the server would buffer responses that a message may be waiting for.
     this.#session.out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
     return isFollowed;
   }
 
-  /** The node's messages go to its server again. */
+  /** Restores the node's real sink. */
   #take(link: NodeLink): Unbegun | undefined {
     const unbegun = this.#of(link);
     this.#nodes.delete(link);
@@ -332,7 +329,7 @@ export class UnbegunNodes {
     return unbegun;
   }
 
-  /** Expects the server's answers to what it has missed. Returns undefined when that is nothing. */
+  /** Queues the responses to the buffered messages. Returns undefined if there are none. */
   #expectKept(link: NodeLink, unbegun: Unbegun, isFollowed: boolean): Joining | undefined {
     const { bytes, kinds } = unbegun.kept(isFollowed);
     if (kinds.length === 0) return undefined;
@@ -345,14 +342,14 @@ export class UnbegunNodes {
     return joining;
   }
 
-  // ---------------------------------------------------------------- answers
+  // ---------------------------------------------------------------- responses
 
-  /** A node has answered. Those that stand back may have waited for that. */
+  /** Wakes deferred nodes, which may be waiting for the main node's response. */
   heard(): void {
     for (const unbegun of this.#nodes.values()) unbegun.schedule();
   }
 
-  /** A server has answered a message that it received late. */
+  /** Called when a replayed message completes. */
   joined(due: DueResponse, { status, told, isOpen, last }: Joining): void {
     const { main: link } = due;
     if (due !== last || link === undefined) return; // the server may be lost
@@ -361,7 +358,7 @@ export class UnbegunNodes {
     if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
   }
 
-  /** A server has answered a message of pgpool's own with an error. Returns whether its transaction has not begun. */
+  /** Handles an error on an internal message. Returns whether the deferred BEGIN failed. */
   refused(link: NodeLink, { subject, begins }: DueResponse, error: Uint8Array): boolean {
     if (!(subject instanceof Joining)) return false;
     const { nodes, out } = this.#session;
@@ -383,14 +380,14 @@ export class UnbegunNodes {
     return true;
   }
 
-  /** The error that no answer had. It belongs to the message that waits, if one does. */
+  /** Takes the unreported cancel error, which belongs to the waiting message, if any. */
   takeCancelled(): Uint8Array | undefined {
     const error = this.#cancelled;
     this.#cancelled = undefined;
     return error;
   }
 
-  /** The transaction has ended on this node without having begun there. Returns false if it has begun. */
+  /** Discards the node's deferred BEGIN at transaction end. Returns false if it has none. */
   end(link: NodeLink): boolean {
     if (this.#take(link) === undefined) return false;
     link.status = IDLE;
@@ -398,7 +395,6 @@ export class UnbegunNodes {
     return true;
   }
 
-  /** The client's transaction is over. */
   transactionEnded(): void {
     for (const link of this.#nodes.keys()) {
       if (link.queue.size === 0 && !link.inSegment) this.end(link);

@@ -1,6 +1,7 @@
 /**
- * A shared connection gets the client's settings when it is taken. But pgpool knows a new setting only when it has examined
- * the primary, which a pipeline may delay. Until then reads must not move to a node that has missed the SET.
+ * A pooled connection gets the client's settings when acquired, but new settings are known only
+ * once inspected on the primary, which a pipeline may delay. Until then, reads must not move to a
+ * node that missed the SET.
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
@@ -9,7 +10,7 @@ import type { SessionRouter } from "../routing/router.ts";
 export class UnexaminedSettings {
   readonly #router: SessionRouter;
   readonly #missedBy = new Set<NodeId>();
-  /** How often the node for reads had been chosen before the first node missed a SET. */
+  /** Number of read node selections when the first node missed a SET. */
   #choices = 0;
 
   constructor(router: SessionRouter) {
@@ -25,7 +26,7 @@ export class UnexaminedSettings {
       if (!ranOn.some((link) => link.id === id)) this.#missedBy.add(id);
   }
 
-  /** Each connection that the client takes from now on gets all settings. So a choice among fewer nodes is made again. */
+  /** Connections acquired from now on get all settings, so redo a selection that excluded nodes. */
   noteExamined(): void {
     if (this.#missedBy.size === 0) return;
     this.#missedBy.clear();

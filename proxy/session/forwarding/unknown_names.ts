@@ -1,4 +1,7 @@
-/** The client's messages about a name for which pgpool knows no Parse or Bind. SQL may have made it, so a server answers. */
+/**
+ * Handles messages for names with no known Parse or Bind. SQL may have created them, so they go to
+ * a server.
+ */
 
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import type { SessionContext } from "../handler/ports.ts";
@@ -12,8 +15,8 @@ const closeUnnamed = { S: closeOf(""), P: closeOf("", "P") } as const;
 type Kind = "Bind" | "Describe" | "Execute";
 
 /**
- * Sends such a message to the primary. The unnamed statement or portal is known not to exist, so the primary's own one is
- * closed first, as the client may have replaced it on another node.
+ * Sends the message to the primary. An unnamed statement or portal is known not to exist, so the
+ * primary's is closed first: the client may have replaced it on another node.
  */
 export function sendUnknown(
   session: SessionContext,
@@ -37,7 +40,7 @@ export function sendUnknown(
   return true;
 }
 
-/** Sends such a message to this node, behind the `close` of pgpool's if there is one. */
+/** Sends the message to this node, after the optional internal `close`. */
 export function sendUnknownTo(
   session: SessionContext,
   link: NodeLink,

@@ -1,6 +1,7 @@
 /**
- * A BEGIN that waits for a connection may be refused, and a lost server's error may skip one. Drivers do not expect that, and
- * send the next requests behind it, which would then be committed one by one.
+ * Detects a BEGIN that is rejected while waiting for a connection, or skipped after a server is
+ * lost. Drivers do not expect BEGIN to fail, and the requests they pipeline after it would be
+ * autocommitted.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -10,19 +11,19 @@ import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { endOfMessage, statementAhead } from "../statements/statement_ahead.ts";
 
-/** `followed`: the client has sent more behind the request with the BEGIN. */
+/** `followed`: more input follows the request with the BEGIN. */
 export type WaitingBegin = "none" | "alone" | "followed";
 
 /** A request beyond these limits counts as followed, as the session stops reading. */
 const REQUEST_SIZE_MAX = 64 * 1024;
 const CHUNKS_MAX = 64;
 
-/** A text with these first letters is no BEGIN or START TRANSACTION, and need not be decoded. */
+/** Prefixes that rule out BEGIN and START TRANSACTION without decoding. */
 const otherCommand = /^(?!be|st)[a-z]/i;
-/** With these it is no COMMIT, END, ROLLBACK, ABORT or PREPARE TRANSACTION either. */
+/** Also rules out COMMIT, END, ROLLBACK, ABORT and PREPARE TRANSACTION. */
 const neitherBeginNorEnd = /^(?!be|st|co|en|ro|ab|pr)[a-z]/i;
 
-/** A long query string may not be analysed, so its first word decides. It is looked for in so many bytes. */
+/** Bytes searched for the first keyword of a query that may be too long to analyse. */
 const FIRST_WORD_WITHIN = 4096;
 const firstWordBegins = /^(?:\s|--[^\n]*\n|\/\*(?:[^*]|\*(?!\/))*\*\/)*(?:begin|start)\b/i;
 
@@ -64,7 +65,7 @@ export function opensPipelineOfPrimary(bytes: Uint8Array, router: SessionRouter)
   return facts !== undefined && (kind === "write" || kind === "set" || isSavepoint(facts));
 }
 
-/** Facts that tell whether a skipped message would have begun or ended a transaction. */
+/** Analyses a skipped message that might have begun or ended a transaction. */
 export function skippedIn(
   message: Uint8Array,
   router: SessionRouter,

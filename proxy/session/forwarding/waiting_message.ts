@@ -1,4 +1,7 @@
-/** Fails the client's message that waits and was sent to no server: after a cancel request, or when it gets no connection. */
+/**
+ * Fails a client message that is still unsent, after a cancel request or when no connection can be
+ * acquired.
+ */
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { SessionContext } from "../handler/ports.ts";
@@ -18,12 +21,17 @@ export class WaitingMessage {
     this.#queries = queries;
   }
 
-  /** Whether a server has yet to receive a cancel request for a question of pgpool. That would hit the next statement. */
+  /**
+   * Whether a cancel request for an internal query is in flight. It could hit the next statement.
+   */
   get isBeingCancelled(): boolean {
     return this.#cancelsUnderWay > 0;
   }
 
-  /** The server may answer pgpool's question before it gets the cancel request. The waiting message fails all the same. */
+  /**
+   * The waiting message fails even if the internal query completes before the cancel request
+   * arrives.
+   */
   noteCancel(sending: Promise<unknown> | undefined): void {
     if (!this.#extended.questions.noteCancel()) return;
     this.#cancelsUnderWay++;
@@ -39,18 +47,22 @@ export class WaitingMessage {
     if (!session.ended && session.replies.empty) session.ports.leases?.examineNow();
   }
 
-  /** Must be called when all answers have come. A cancel request may have missed pgpool's question, or have hit a late BEGIN. */
+  /**
+   * Call when no responses are pending. A cancel request may have missed an internal query or hit a
+   * deferred BEGIN.
+   */
   refuseIfCancelled(): void {
     const { nodes, replies, stream, transaction } = this.#session;
     const isCancelled = !this.isBeingCancelled && this.#extended.questions.takeCancelled();
-    // Behind a COMMIT without a Sync only the server knows the status for a ReadyForQuery, so the message runs.
+    // After a COMMIT without Sync only the server knows the ReadyForQuery status, so let the
+    // message run.
     const mayRefuse = isCancelled && !(transaction.isOpen && transaction.status === "I");
     const error = nodes.unbegun?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
     const { waitingType } = stream;
     if (error && waitingType !== undefined && replies.empty) this.refuse(waitingType, error);
   }
 
-  /** Answers the waiting message of this type with the error. Returns false for a Sync, which goes on waiting. */
+  /** Fails the waiting message. Returns false for a Sync, which keeps waiting. */
   refuse(type: number, error: Uint8Array): boolean {
     if (type === FRONTEND.Sync) return false;
     this.#session.dropStalled();

@@ -1,7 +1,6 @@
 /**
- * Cuts the client's bytes into messages and passes them to the session one by one. When a message has to
- * wait, this class stores it with all bytes behind it, and reads it again later. Long messages and the data
- * of COPY are sent on in pieces.
+ * Splits client input into messages for the session. A message that must wait is buffered with all
+ * later input and retried. Long messages and COPY data are streamed.
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
@@ -12,25 +11,28 @@ import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts
 import type { Observer } from "./ports.ts";
 
 /**
- * What the client's next message may be. `request`: any message. `data`: a COPY … FROM STDIN may be reading,
- * so other messages than its data are out of place. `sync`: the segment has failed, and everything up to its
- * Sync is ignored. `nothing`: the message must wait for answers.
+ * What the client may send next. `request`: anything. `data`: only COPY messages, since COPY FROM
+ * STDIN may be active. `sync`: the segment failed, so messages are ignored until Sync. `nothing`:
+ * messages must wait for responses.
  */
 export type Expected = "request" | "data" | "sync" | "nothing";
 
-/** Handles the client's messages. Whoever keeps them needs none of the optional methods. */
+/** Handles client messages. A reader that retains them needs none of the optional methods. */
 export interface MessageReader {
   readonly expects: Expected;
-  /** Messages are used after they were handled. They must be whole, and nobody may change them. */
+  /** Messages are used after handling, so they must be complete and never overwritten. */
   readonly keepsMessages: boolean;
-  /** Handles bytes with which a message begins, if they are a request that is known. Returns whether it has. */
+  /**
+   * Tries to serve a chunk that starts at a message boundary from the cache. Returns whether it
+   * did.
+   */
   repeats?(chunk: Uint8Array): boolean;
   /**
-   * Bytes have arrived while no message waits. Returns true when they were passed on unread, as those of a
-   * replication connection.
+   * Called for input when no message is waiting. Returns true if it was forwarded unparsed, as for
+   * a replication connection.
    */
   received?(chunk: Uint8Array): boolean;
-  /** The messages in these bytes follow. */
+  /** Called before the messages in `bytes` are handled. */
   begin?(bytes: Uint8Array): void;
   /** The messages at [from, to) were handled, and the session stops reading for now. */
   flush(bytes: Uint8Array, from: number, to: number): void;
@@ -40,11 +42,11 @@ export interface MessageReader {
    */
   knowsByBeginning?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
   /**
-   * The rest of the message that was handled last is still to come. It begins at `at`. Returns
-   * whether a node reads the message.
+   * The message just handled, starting at `at`, is incomplete. Returns whether it is streamed to a
+   * node.
    */
   hasRest?(bytes: Uint8Array, at: number): boolean;
-  /** These bytes, with which the chunk begins, belong to that rest. */
+  /** Forwards the next piece of the streamed message, from the start of the chunk. */
   passRest?(bytes: Uint8Array, isLast: boolean): void;
   /** This message is ignored, as its segment has failed. */
   skipped?(bytes: Uint8Array, at: number, end: number): void;
@@ -52,22 +54,18 @@ export interface MessageReader {
   waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
 }
 
-/** The session, as far as this class needs it. */
 interface Session {
   readonly ports: {
     readonly client: { pause(): void; resume(): void; readonly reportsLeaving?: boolean };
     readonly leases?: { readonly isWaiting?: boolean } | undefined;
   };
   readonly requests: MessageReader;
-  /**
-   * Handles a message, of which only the beginning has been received unless `isWhole`. Returns false when it
-   * must wait.
-   */
+  /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
   message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
   violation(message: string): true;
 }
 
-/** Up to these limits a client is read behind a statement that waits for a connection. */
+/** Read-ahead limits while a statement waits for a connection. */
 const WATCHED_BYTES_MAX = 32 * 1024;
 const WATCHED_CHUNKS_MAX = 64;
 
@@ -77,7 +75,7 @@ type State =
   | "reading"
   /** The first message of the backlog must wait. */
   | "stalled"
-  /** The client has left, and the session waits for outstanding answers. */
+  /** The client has disconnected, and responses are still pending. */
   | "leaving"
   | "ended";
 
@@ -85,24 +83,24 @@ export class ClientStream {
   readonly #session: Session;
   readonly #wholeSizeMax: number;
   #state: State = "ready";
-  /** Is created when the first message must wait. */
+  /** Created lazily. */
   #backlog: Uint8Array[] | undefined;
   /** Whether a node receives bytes more slowly than the client sends them. */
   #nodesFull = false;
   /** The beginning of a message whose end has not arrived. */
   #partial: PartialFrame | undefined;
-  /** The missing bytes of a message that is passed on in pieces, and whether a node receives them. */
+  /** Remaining bytes of a streamed message, and whether they are forwarded. */
   #bodyLeft = 0;
   #isPassed = false;
-  /** The bytes behind the current message that were handled together with it. */
+  /** Bytes after the current message that were handled with it. */
   #dealtWith = 0;
   #observer: Observer | undefined;
   /** The number of unread messages that the observer has received already. */
   #observed = 0;
-  /** How often bytes were received. */
+  /** Number of chunks received. */
   chunkCount = 0;
 
-  /** Messages longer than `wholeSizeMax` are sent on in pieces. */
+  /** Messages longer than `bufferedSizeMax` are streamed. */
   constructor(session: Session, wholeSizeMax = WHOLE_SIZE_MAX) {
     this.#session = session;
     this.#wholeSizeMax = wholeSizeMax;
@@ -123,7 +121,7 @@ export class ClientStream {
     return this.#bodyLeft > 0 && this.#isPassed;
   }
 
-  /** Whether the rest of a message is missing whose beginning was handled. */
+  /** Whether a streamed message is incomplete. */
   get isMidMessage(): boolean {
     return this.#bodyLeft > 0;
   }
@@ -138,7 +136,7 @@ export class ClientStream {
     return this.#isStalled || this.hasPartialMessage;
   }
 
-  /** Whether the next bytes may be sent on without being read here. */
+  /** Whether the next input may bypass this class. */
   get isAtRest(): boolean {
     return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;
   }
@@ -157,7 +155,7 @@ export class ClientStream {
     return this.#state === "reading";
   }
 
-  /** Whether no bytes wait behind those that are being read, and the nodes accept more. */
+  /** Whether the current chunk is the last one buffered and there is no backpressure. */
   get isReadingLast(): boolean {
     return this.isReading && !this.#nodesFull && (this.#backlog?.length ?? 0) === 0;
   }
@@ -253,7 +251,7 @@ export class ClientStream {
     return 1 + length;
   }
 
-  /** Tells the observer of each message once, although the session may read one again. */
+  /** Reports each message once, even if it is retried. */
   #observe(observer: Observer, bytes: Uint8Array, at: number, end: number): void {
     if (this.#observed > 0) this.#observed--;
     else observer.fromClient(bytes, at, end);
@@ -264,7 +262,7 @@ export class ClientStream {
     if (this.#observer !== undefined) this.#observed++;
   }
 
-  // ---------------------------------------------------------------- messages in pieces
+  // ---------------------------------------------------------------- streamed messages
 
   /** Passes on the rest of a message that began in an earlier chunk. */
   #passBody(bytes: Uint8Array): number {
@@ -277,9 +275,9 @@ export class ClientStream {
   }
 
   /**
-   * Passes on COPY data and long messages in pieces. The beginning of a message decides on its route, and
-   * the rest is passed on as it arrives. So memory is bounded, and other clients do not wait. Returns the
-   * size that must have arrived before the message is read again; 0 when it was sent or must wait.
+   * Streams COPY data and long messages, routed by their prefix. This bounds memory and avoids
+   * blocking other clients. Returns the size needed before a retry; 0 if the message was sent or
+   * must wait.
    */
   #passBeginning(bytes: Uint8Array, at: number, size: number, end: number): number {
     const here = end - at;
@@ -328,8 +326,8 @@ export class ClientStream {
   }
 
   /**
-   * Pauses the client, unless the session must notice its end, or a BEGIN waits. The session must know whether more
-   * follows a BEGIN, in case it refuses that.
+   * Pauses the client, unless a disconnect must be detected or a BEGIN is waiting. Rejecting a
+   * BEGIN requires knowing whether more input follows.
    */
   #limitBacklog(): void {
     const { client } = this.#session.ports;
@@ -337,7 +335,10 @@ export class ClientStream {
     else client.pause();
   }
 
-  /** A statement that waits for a connection must not run when its client has left, which a paused socket may not report. */
+  /**
+   * A statement waiting for a connection must not run after the client disconnects, which a paused
+   * socket may not report.
+   */
   get #watchesForEnd(): boolean {
     const { client, leases } = this.#session.ports;
     if (client.reportsLeaving === true || !this.#isStalled || leases?.isWaiting !== true)
@@ -347,7 +348,7 @@ export class ClientStream {
     return backlog.slice(1).reduce((sum, { length }) => sum + length, 0) < WATCHED_BYTES_MAX;
   }
 
-  /** Continues to read where the session has stopped. It may have to stop there again. */
+  /** Retries the stalled message, which may stall again. */
   goOn(): void {
     if (this.#state !== "stalled") return;
     this.#state = "ready";
@@ -367,7 +368,7 @@ export class ClientStream {
     return this.#state === "stalled";
   }
 
-  /** Removes the waiting message, as it has been answered. */
+  /** Drops the stalled message, which already has a response. */
   dropStalled(): void {
     if (this.#observed > 0) this.#observed--;
     const backlog = this.#backlog ?? [];
@@ -392,7 +393,7 @@ export class ClientStream {
     if (this.#state !== "stalled") this.#session.ports.client.resume();
   }
 
-  /** These messages were received before, and must be read before all others. */
+  /** Pushes messages back to be read before all other input. */
   readAgain(bytes: Uint8Array): void {
     if (this.#observer !== undefined) this.#observed += messagesIn(bytes);
     if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);

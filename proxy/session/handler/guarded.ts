@@ -1,4 +1,4 @@
-/** What follows from an exception in a session. */
+/** Exception handling for sessions. */
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { SessionPorts } from "./ports.ts";
 
@@ -10,8 +10,8 @@ export const internalError = errorResponse({
 });
 
 /**
- * Runs `work` of the session with these ports. The caller may be another session. So an exception is thrown
- * again in a task of the session that it belongs to.
+ * Runs `work` for the session with these ports. The caller may be another session, so exceptions
+ * are rethrown in a task of the owning session.
  */
 export function runInOwnGuard(ports: Pick<SessionPorts, "soon">, work: () => void): void {
   try {

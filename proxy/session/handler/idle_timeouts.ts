@@ -1,7 +1,7 @@
 /**
- * A transaction is open on several servers, and each statement may run on one of them. The others must not end it by
- * idle_in_transaction_session_timeout while the client is at work. PostgreSQL stops that timer at any message, and
- * starts it anew with each ReadyForQuery. So a Flush, which has no answer, stops it, and a Sync starts it.
+ * Keeps idle_in_transaction_session_timeout from firing on one server while the client is active on
+ * another. PostgreSQL stops the timer on any message and restarts it at ReadyForQuery. So Flush,
+ * which has no response, stops it, and Sync starts it.
  */
 import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import { flushMessage } from "../protocol/own_messages.ts";
@@ -10,7 +10,7 @@ import { flushMessage } from "../protocol/own_messages.ts";
 export interface TimedNodes {
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;
-  /** Undefined unless pgpool may answer reads itself. */
+  /** Set if reads may be served from the query cache. */
   readonly cache?: object | undefined;
   /**
    * Whether the session would end if this node ended the transaction. A standby counts only when no other node has

@@ -1,6 +1,6 @@
 /**
- * Tells whether nodes have answered other sessions while a statement ran. Only then can a commit have come between the main
- * node's run of that statement and that of the other nodes.
+ * Detects whether other sessions received responses while a statement ran. Only then can a commit
+ * have occurred between its execution on the main node and on the others.
  */
 
 /** The number of chunks that all sessions have received from nodes. */
@@ -8,7 +8,7 @@ export type ChunkCount = { value: number };
 
 export class OtherSessions {
   readonly #all: ChunkCount;
-  /** What the count would be if only this session had received chunks since `statementBegins`. */
+  /** The count if only this session had received chunks since `onStatementStart`. */
   #alone = 0;
 
   constructor(all: ChunkCount) {

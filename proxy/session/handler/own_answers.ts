@@ -1,8 +1,7 @@
 /**
- * Builds the answers of pgpool itself, in both protocols: to its own commands, alone or among other
- * statements, to PGPOOL EXPLAIN ROUTE, to statements in a failed transaction, and to DEALLOCATE of a
- * statement that no server knows. When the catalogs must be asked first, the question is returned, and the
- * caller tries again afterwards.
+ * Builds internal responses in both protocols: for pgpool commands, alone or in a multi-statement
+ * query, PGPOOL EXPLAIN ROUTE, statements in an aborted transaction, and DEALLOCATE of an internal
+ * statement. If a catalog lookup is needed, it is returned and the caller retries afterwards.
  */
 import { type AdminAnswer, encodeAnswer } from "../../../core/admin/answer.ts";
 import {
@@ -34,7 +33,7 @@ import {
 } from "../statements/own_statements.ts";
 import type { SessionPorts } from "./ports.ts";
 
-/** The nodes for a routed statement. `why` replaces the reason of the route if it is set. */
+/** The nodes for a routed statement. `reason` overrides the route's reason. */
 export type Targets = {
   readonly nodes: readonly NodeId[];
   readonly main: NodeId;
@@ -60,7 +59,7 @@ export class OwnAnswers {
 
   // ---------------------------------------------------------------- simple protocol
 
-  /** The answer to a Query, up to ReadyForQuery. `why` is the reason of the route, if there is one. */
+  /** The response to a Query, without ReadyForQuery. `reason` is the routing reason, if any. */
   reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Uint8Array | AskRoute {
     const { ports, names } = this.#session;
     if (why === "failed_transaction") {
@@ -81,16 +80,13 @@ export class OwnAnswers {
     return encodeAnswer(ports.answer(sql, facts));
   }
 
-  /** The statements of a query string when it has several and pgpool answers one of them. */
+  /** Splits a multi-statement query if it contains an internal command. */
   partsOf(sql: string, facts: StatementFacts): readonly TextPart[] | undefined {
     if (!mayHoldOwn(facts)) return undefined;
     return partsToAnswer(sql, facts, this.#session.router);
   }
 
-  /**
-   * The complete answer to such a query string, up to ReadyForQuery; or the text that servers receive in
-   * its place.
-   */
+  /** The response to such a query, without ReadyForQuery, or rewritten SQL for the servers. */
   replyToParts(parts: readonly TextPart[]): Uint8Array | string | AskRoute {
     const answers: (AdminAnswer | undefined)[] = [];
     for (const { sql, facts, isOwn } of parts) {
@@ -110,7 +106,10 @@ export class OwnAnswers {
 
   // ---------------------------------------------------------------- extended protocol
 
-  /** Handles a Parse of such a statement. Returns the error if PostgreSQL would send one. */
+  /**
+   * Handles a Parse of an internal statement. Returns the error that PostgreSQL would raise, if
+   * any.
+   */
   parse(
     name: string,
     sql: string,
@@ -135,7 +134,7 @@ export class OwnAnswers {
     return undefined;
   }
 
-  /** The answer to a message about such a statement or its portal. */
+  /** The response to a message for an internal statement or portal. */
   answer(frame: Frame, isFailed: boolean): OwnAnswer {
     const { own, portals } = this.#session.names;
     if (own === undefined) throw new Error("pgpool has prepared no statement of its own");

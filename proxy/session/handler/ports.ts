@@ -27,7 +27,7 @@ import type { GateUse, Turn } from "./snapshots.ts";
 export type SessionEnd =
   /** The client has sent Terminate. The connections can be used again after the reset queries. */
   | { readonly kind: "terminate" }
-  /** The client has broken the protocol, or a needed node is gone. The client has received the error. */
+  /** A protocol violation, or a required node was lost. The client has received the error. */
   | { readonly kind: "broken"; readonly why: string };
 
 /** The message that sends a statement to a node: "" for a Query, or one of the extended protocol. */
@@ -36,57 +36,63 @@ export type NodeStatementLabel = "" | "Parse" | "Bind" | "Execute";
 /** The functions that a session calls. */
 export interface SessionPorts {
   readonly client: ByteSink;
-  /** Whether a PAUSE keeps messages of the client from the session. */
+  /** Whether PAUSE is holding back client messages. */
   readonly isHeld?: boolean;
   /** Is called at least once. */
   ended(end: SessionEnd): void;
-  /** The session has thrown this, and ends. */
+  /** Logs the exception that terminates the session. */
   logError(error: unknown): void;
   /** The session no longer uses this node. Its connection must be closed, and the set cannot be pooled. */
   dropped(link: NodeLink, why: string): void;
   /** Runs `task` after the current chunk of bytes. */
   soon(task: () => void): void;
   /**
-   * A server has announced the end of the connection, and may have terminated this session only. The answer
-   * comes as `Session.verdict`, never before this function returns.
+   * Checks whether a shutdown error affects the whole server or only this session. The result
+   * arrives asynchronously through `Session.onShutdownChecked`.
    */
   saidGoodbye(link: NodeLink): void;
   /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
   primaryNeeded(): void;
   /**
-   * These nodes have answered differently from the others, so their data differ. Resolves to whether they
-   * are detached. The session first learns of their lost connections as usual.
+   * These nodes' responses differ from the others', so their data has diverged. Resolves to whether
+   * they were detached. The session first sees their connections as lost.
    */
   disagreed(links: readonly NodeLink[], why: string): Promise<boolean>;
-  /** Undefined when the session has its own connections. */
+  /** Undefined under session pooling. */
   readonly leases?: SharedConnections | undefined;
-  /** Runs `task` after this time. The relay does not catch up for it. */
+  /** Runs `task` after a delay, without applying fast-path state. */
   later?(task: () => void, afterMs: number): void;
-  /** The shared prepared statements, when connections are shared. */
+  /** Shared prepared statements, under transaction pooling. */
   readonly statements?: StatementSharing | undefined;
   /** Another node is the primary from now on. */
   primaryMoved(from: NodeLink, to: NodeLink): void;
   /** A complete ParameterStatus message of a node, which the next session on that connection needs too. */
   parameterStatus(link: NodeLink, frame: Uint8Array): void;
-  /** Answers a command of pgpool: SHOW pool_nodes, PGPOOL SET and others. */
+  /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
   answer(sql: string, facts: StatementFacts): AdminAnswer;
   readonly notes: StatementNotes;
 }
 
-/** The connections of a session that shares them with others. */
+/** A session's connections under transaction pooling. */
 export interface SharedConnections {
   /**
-   * Whether the session may send something to all these nodes now. Otherwise it waits for
+   * Acquires connections to all these nodes. On false, the session waits for
    * `Session.nodesChanged`.
    */
   hold(links: readonly NodeLink[]): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
-  /** Must be called before `hold` for a statement that calls currval() or lastval(). "wait": all answers must come first. */
+  /**
+   * Call before `acquire` for a statement that uses currval() or lastval(). "wait": pending
+   * responses must complete first.
+   */
   willReadLastNumber(): "wait" | undefined;
-  /** Whether the client has no connection, the settings of its log-in, and no plans that depend on settings. */
+  /**
+   * Whether the client holds no connection, has its login settings, and has no plans that depend on
+   * settings.
+   */
   readonly isAsAtLogin?: boolean;
-  /** From now on currval() and lastval() must not find the numbers that the client has drawn. */
+  /** Discards the client's currval() and lastval() state. */
   forgetLastNumbers?(): void;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
@@ -94,17 +100,20 @@ export interface SharedConnections {
   isWithout(node: NodeId): boolean;
   /** Whether the connection to this node may have settings that pgpool has not read back. */
   awaitsExamination(node: NodeId): boolean;
-  /** Examines and gives back the connections that are at rest, although a message waits. No answer may be due. */
+  /**
+   * Inspects settings and releases idle connections, even though a message is waiting. Requires
+   * that no response is pending.
+   */
   examineNow(): void;
-  /** pgpool itself has answered in the place of this node. The session must receive the answer. */
+  /** Delivers a synthetic response as if this node had sent it. */
   heardInstead(node: NodeId, bytes: Uint8Array): void;
-  /** A statement is about to be sent to a node. `StatementNotes.sent` calls this too. */
+  /** Called before a statement is sent to a node, also by `StatementEvents.sent`. */
   note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void;
-  /** Whether views or policies may set something, so that `note` must hear of each read. */
+  /** Whether views or policies may change settings, so that every read must be recorded. */
   readonly hiddenCode: { readonly mayReadsLeave: boolean };
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
-  /** What the session has left on its connections. Undefined when only the session knows. */
+  /** The session state on these connections. Undefined if only the session tracks it. */
   readonly left: Leaves | undefined;
   /** Whether the client has set its default isolation level, which standbys may not have. */
   readonly setsIsolation: boolean;
@@ -112,15 +121,18 @@ export interface SharedConnections {
   readonly startsSerializable?: boolean;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
   readonly refusesBlocks: boolean;
-  /** A request has left a transaction block open although that is refused. This ends the session. */
+  /** Terminates the session because a request left a transaction block open. */
   refuseBlock(): void;
-  /** Undefined when the statement resets none of the client's start-up parameters. */
+  /** Undefined if the statement resets none of the client's startup parameters. */
   restorationAfter(facts: StatementFacts): Restoration | undefined;
   /** The last ParameterStatus message of this name on the connection to this node. */
   reportOf(node: NodeId, name: string): Uint8Array | undefined;
 }
 
-/** The SETs that give a shared connection the client's start-up parameters again. Each node gets equally many. */
+/**
+ * The SETs that restore the client's startup parameters on a pooled connection. Both lists have the
+ * same length.
+ */
 export type Restoration = {
   readonly onPrimary: readonly string[];
   readonly onStandbys: readonly string[];
@@ -130,17 +142,17 @@ export type Restoration = {
   readonly reports: ReadonlyMap<string, Uint8Array>;
 };
 
-/** Hears of the client's statements, for the log, SHOW and the counters. */
+/** Records client statements for the log, SHOW and counters. */
 export interface StatementNotes {
-  /** Measures how long statements wait for questions of pgpool. */
+  /** Measures time spent waiting for internal queries. */
   readonly waits: QuestionWaits;
-  /** The log has lines for the messages of each statement. */
+  /** Whether each statement's messages are logged. */
   readonly areLogged?: boolean;
   /** The client runs this statement. */
   statement(sql: string): void;
   /** pgpool cannot parse the client's statement. */
   unparsable(sql: string): void;
-  /** A statement was sent to a node. `label` names the message, and `why` is the reason for this node. */
+  /** A statement was sent to a node. `label` is the message type, `reason` the routing reason. */
   sent(
     link: NodeLink,
     label: NodeStatementLabel,
@@ -149,8 +161,8 @@ export interface StatementNotes {
     why: RouteReason,
   ): void;
   /**
-   * Returns what counts further plain statements like this one, in place of `statement` and `sent`. For a further node
-   * of the same statement it replaces only `sent`.
+   * Returns a counter that replaces `statement` and `sent` for similar stateless statements. For an
+   * extra node it replaces only `sent`.
    */
   counterOf?(
     link: NodeLink,
@@ -160,11 +172,11 @@ export interface StatementNotes {
   ): RepetitionCounter;
   /** Records the text of the last statement that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;
-  /** A node has answered the client's statement with this ErrorResponse. `simple`: it was a Query. */
+  /** A client statement failed with this ErrorResponse. `simple`: it was a Query. */
   refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
   /** An internal query has returned this ErrorResponse. */
   internalQueryFailed?(link: NodeLink, frame: Uint8Array): void;
-  /** A node ends the connection with this FATAL or PANIC error, whether or not `refused` follows. */
+  /** A node sent this FATAL or PANIC error. `onError` may or may not follow. */
   serverEnds?(link: NodeLink, frame: Uint8Array): void;
 }
 
@@ -190,8 +202,8 @@ export interface ReplicationPorts {
   /** Cancels what this node is running. Resolves when the server has received the request. */
   cancel(link: NodeLink): Promise<void>;
   /**
-   * The connection to a node was lost. When the node is still running, `Session.verdict` is called, and
-   * this session must end. Otherwise the node is detached.
+   * A connection was lost. If the node is still running, `Session.onShutdownChecked` terminates the
+   * session. Otherwise the node is detached.
    */
   lost(link: NodeLink): void;
   /** Runs `setUp` and then `query` on a new connection to this node. Resolves to the query's value, and never rejects. */
@@ -207,11 +219,11 @@ export interface Observer {
   /** The client has sent the message at [at, end). The end of a long one may not have arrived. */
   fromClient(bytes: Uint8Array, at: number, end: number): void;
   fromNode(node: NodeId, type: number): void;
-  /** A statement of pgpool was sent to a node. */
+  /** An internal statement was sent to a node. */
   toNode(node: NodeId, statement: string): void;
 }
 
-/** The session as the classes use it of which `ForwardedRequests` consists. */
+/** The session as seen by the components of `ForwardedRequests`. */
 export interface SessionContext {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
@@ -229,7 +241,7 @@ export interface SessionContext {
   };
   readonly replies: Replies;
   readonly answers: {
-    /** A plain statement that was sent as a whole request has had its usual answer. */
+    /** Called when a stateless statement, sent as one request, has succeeded. */
     succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
   };
   /** Analyses the beginning of a long query string. The result is updated while the rest streams to the server. */
@@ -246,30 +258,30 @@ export interface SessionContext {
   readonly primaryLink: NodeLink;
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
-  /** The client's next request is given to this object first. */
+  /** Offers the client's next request to the fast path first. */
   relay(relay: RequestRelay): void;
-  /** Stops reading until all answers have come. Always returns false, which a handler returns in turn. */
-  waitDrained(): false;
   /**
-   * A message can be read again, as the information that it waited for has come from elsewhere than a node.
+   * Stops reading until no responses are pending. Always returns false, for the handler to return.
    */
+  waitDrained(): false;
+  /** Retries a stalled message that was waiting for something other than a node. */
   resume(): void;
-  /** The message for which the session has stopped reading was answered, and must not be read again. */
+  /** Drops the stalled message, which already has a response. */
   dropStalled(): void;
   readonly ended: boolean;
-  /** What the session has left on its servers. */
+  /** The session state on the servers. */
   readonly left: Leaves;
   /** The state of the cluster or of the session's connections has changed. */
   nodesChanged(): void;
-  /** Whether the relay has answered a BEGIN, and nothing has followed. */
+  /** Whether the fast path has acknowledged a BEGIN and nothing has followed. */
   readonly hasRelayedOnlyBegin: boolean;
-  /** A transaction has had no statement for some time, so it begins on a server. */
+  /** Sends a deferred BEGIN that no statement has followed in time. */
   beginIsDue(): void;
   /** The connection to the node was lost. */
   nodeLost(link: NodeLink, message: string): void;
-  /** The client has broken the protocol. It gets an error, and the session ends. */
+  /** Sends the client an error and terminates the session. */
   violation(message: string): true;
-  /** A statement of the client has succeeded, and may have left something on its servers. */
+  /** Records the session state that a successful statement may have created. */
   noteLeft(facts: StatementFacts): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
   noteCommitted(facts: StatementFacts): void;

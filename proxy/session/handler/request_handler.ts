@@ -1,7 +1,7 @@
 /**
- * What a session does with its client's messages. There are two ways. `ForwardedRequests` sends each message
- * to its nodes as soon as it was read, and passes the answers on as they come. `ReplicatedRequests` is for
- * native replication and snapshot isolation: it gathers messages, and sends them to one node after the other.
+ * The interface for handling client messages. `ForwardedRequests` forwards messages and responses
+ * as they arrive. `ReplicatedRequests`, for native replication and snapshot isolation, batches
+ * messages and sends them to one node after another.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -28,9 +28,9 @@ export type SessionOptions = {
   readonly cache?: CacheWorld | undefined;
   /** For native replication and snapshot isolation. */
   readonly replication?: ReplicationPorts | undefined;
-  /** The ParameterStatus messages by name that the client received at its log-in. */
+  /** The ParameterStatus messages sent to the client at login, by name. */
   readonly parameters?: ReadonlyMap<string, Uint8Array> | undefined;
-  /** In bytes. Tests set another value than the default. */
+  /** In bytes. Overridden by tests. */
   readonly wholeSizeMax?: number | undefined;
 };
 
@@ -39,29 +39,29 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  /** Passes known requests on. The handler sets it when it sends a plain one, and unsets it at any other message. */
+  /** Set by the handler after a stateless request, and cleared on any other message. */
   relayed: RequestRelay | undefined;
   readonly ended: boolean;
-  /** What the session has left on its servers. */
+  /** The session state on the servers. */
   readonly left: Leaves;
-  /** The kinds of settings that a SET has made, and that may still have an effect. */
+  /** The kinds of settings changed by SET that may still be in effect. */
   readonly settingsHeld: Holdings;
-  /** A statement of the client has succeeded. */
+  /** Records the session state that a successful statement may have created. */
   noteLeft(facts: StatementFacts): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
   noteCommitted(facts: StatementFacts): void;
-  /** Everything was answered: the waiting message is read again, or the session ends. */
+  /** No responses are pending: retries the waiting message or ends the session. */
   answered(): void;
   nodeLost(link: NodeLink, message: string): void;
-  /** The client has broken the protocol. It gets an error, and the session ends. */
+  /** Sends the client an error and terminates the session. */
   violation(message: string): true;
   /** Ends the session, with an error for the client if it can still be sent. */
   end(end: SessionEnd, error?: Uint8Array): void;
-  /** Ends the session as soon as everything was answered. */
+  /** Ends the session once no responses are pending. */
   endLater(end: SessionEnd): void;
   /** Ends the session at once, whatever it is doing. */
   finish(end: SessionEnd): void;
-  /** The servers wait for data of COPY and would not answer, so their connections are closed. */
+  /** Closes the connections, since servers waiting for COPY data would never respond. */
   leftInCopy(): true;
 }
 
@@ -69,21 +69,21 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   /** By node id. */
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;
-  /** Whether the client still waits for an answer to something that was sent. */
+  /** Whether a response is pending. */
   readonly busy: boolean;
-  /** Is told of all messages of the nodes while it is set. */
+  /** Receives all server messages while set. */
   observer: Observer | undefined;
   /** Only native replication and snapshot isolation have it. */
   readonly wait?: NodeWait;
   /** Only the other modes have it. */
   readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
-  /** Only they have this too, after a SET on connections that are not shared. */
+  /** Only in the other modes, after a SET under session pooling. */
   readonly settings?: Pick<NodeSettings, "statements" | "areOn"> | undefined;
 
   // ---------------------------------------------------------------- the client's messages
 
-  // Each method handles the message at [at, end), and returns false when the message must wait. `isWhole` is
-  // false while the end of the message has not arrived.
+  // Each method handles the message at [at, end) and returns false if it must wait. `isComplete` is
+  // false if only a prefix has arrived.
   query(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
   functionCall(bytes: Uint8Array, at: number, end: number): boolean;
   parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
@@ -105,25 +105,22 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   /** The client's socket has sent all waiting bytes. */
   clientDrained(): void;
   aside(frame: Uint8Array): void;
-  /**
-   * Answers a message that waits for a node, and was sent to none, with this error. Returns false when no
-   * message does.
-   */
+  /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
   refuseWaiting?(type: number, error: Uint8Array): boolean;
   /**
-   * The session must end, with an error for the client if it can still be sent. Returns false when the nodes
-   * must first finish something. `Session.answered` follows then.
+   * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
+   * finish first; `Session.onIdle` follows then.
    */
   leave(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
   /** The client has sent a cancel request. `sending` resolves when the busy nodes have received it, if there are any. */
   noteCancel?(sending: Promise<unknown> | undefined): void;
-  /** A second has passed. */
+  /** Called once a second. */
   tick?(): void;
-  /** Tells `ports.notes` the texts of the last statements, if they were only counted. */
+  /** Reports the last statements to `ports.recorder` if they were only counted. */
   noteLastStatements?(): void;
-  /** The client has long been idle, so the memory for its known requests is freed. */
+  /** Frees the cached requests of a client that has long been idle. */
   forgetRequests?(): void;
 
   // ---------------------------------------------------------------- the nodes
@@ -134,7 +131,7 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   verdict(link: NodeLink, isAlive: boolean): void;
   nodesChanged(): void;
   adopt(id: NodeId, sink: ByteSink): NodeLink;
-  /** These two are called when connections are shared. */
+  /** These two are called only under transaction pooling. */
   released?(link: NodeLink): boolean;
   queried?(link: NodeLink): void;
 }

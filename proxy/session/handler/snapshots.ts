@@ -9,7 +9,7 @@ export type GateUse = "snapshot" | "commit";
 /** A session that takes a snapshot or commits, or waits for that. */
 export class Turn {
   readonly use: GateUse;
-  /** Called once when the wait is over, and not without a wait. */
+  /** Called once when the wait ends; not called if there was no wait. */
   onTurn: (() => void) | undefined;
   state: "waiting" | "inside" | "over" = "waiting";
 
@@ -29,7 +29,7 @@ export class SnapshotGate {
     return this.#waiting.length > 0;
   }
 
-  /** The session enters at once, or when `onTurn` is called. */
+  /** The session enters immediately, or when `onGranted` is called. */
   enter(use: GateUse): Turn {
     const turn = new Turn(use);
     if (this.#waiting.length === 0 && this.#admits(use)) this.#admit(turn);
@@ -37,7 +37,7 @@ export class SnapshotGate {
     return turn;
   }
 
-  /** Ends a turn, also one that still waits. */
+  /** Releases a ticket, granted or waiting. */
   leave(turn: Turn): void {
     const was = turn.state;
     turn.state = "over";
@@ -55,9 +55,8 @@ export class SnapshotGate {
   }
 
   /**
-   * Must be called regularly. It resolves a deadlock: a committing session may wait for a lock of one that
-   * wants to commit too, but is behind a waiting snapshot. If no session has left for a while, that one may
-   * enter.
+   * Call periodically to break a deadlock: a committing session may wait for a lock held by one
+   * whose commit is queued after a snapshot. If there is no progress, queued commits are admitted.
    */
   tick(): void {
     const isStuck = !this.#moves && this.#inside > 0 && this.#use === "commit";

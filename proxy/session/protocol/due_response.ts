@@ -1,7 +1,4 @@
-/**
- * The answers that the client still waits for, and the nodes that will send them. `Replies` keeps their
- * order.
- */
+/** Pending responses and the node links that deliver them. `Responses` keeps them in order. */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
@@ -11,21 +8,23 @@ import { Ring } from "./ring.ts";
 /** The part of a connection that a session may use. */
 export interface ByteSink {
   /**
-   * Returns false when the bytes were accepted but the peer is slow. The caller must then stop until it is
-   * told to go on.
+   * Returns false on backpressure: the bytes were accepted, but the caller must wait for a drain.
    */
   send(bytes: Uint8Array): boolean;
   pause(): void;
   resume(): void;
-  /** Whether the end of a client is noticed while it is paused. */
+  /** Whether a client disconnect is detected while paused. */
   readonly reportsLeaving?: boolean;
-  /** Only a shared connection has this. Whether it can be used now; otherwise the session waits for it. */
+  /**
+   * Acquires a pooled connection. Returns false if the session must wait. Absent under session
+   * pooling.
+   */
   hold?(): boolean;
-  /** pgpool keeps the bytes and answers them, as the transaction has not begun on this node. */
+  /** The node's BEGIN is deferred, so messages are buffered and responses emulated. */
   readonly isUnbegun?: boolean;
 }
 
-/** Accepts bytes for a connection that the session does not have, and drops them. */
+/** Discards all bytes. */
 export const nobody: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 export type ResponseKind =
@@ -40,23 +39,22 @@ export type ResponseKind =
 
 export const noLinks: readonly NodeLink[] = [];
 
-/** The `subject` of pgpool's messages that make a transaction fail. */
+/** The `subject` of internal messages that abort a transaction. */
 export const FAILING = "failing";
 
-/** One expected answer. The objects are reused, so nobody may keep one after its answer has come. */
+/** One pending response. Instances are reused and must not be retained after completion. */
 export class DueResponse {
   kind: ResponseKind = "Query";
   main: NodeLink | undefined;
   /** All nodes that were sent the message. */
   links: readonly NodeLink[] = noLinks;
-  /** The number of nodes that have not answered yet. */
+  /** Number of nodes that have yet to respond. */
   left = 0;
   /** The number of nodes that were sent the message. */
   asked = 0;
   /**
-   * The part of the answer that the client sees. It sees nothing of the answer to pgpool's own question, or
-   * only an error if that answers the client's message too: for example when a statement is prepared again
-   * for the client's Bind.
+   * What the client sees of the response. Internal responses are hidden, except for errors that
+   * also fail the client's message, such as when re-preparing for a Bind.
    */
   shows: "all" | "errors" | "nothing" = "all";
   /**
@@ -68,9 +66,12 @@ export class DueResponse {
   interrupted = false;
   /** The error for the client when the main node was lost. */
   instead: Uint8Array | undefined;
-  /** The part of the answer to the client's message that comes before an error of pgpool's own one. */
+  /** Sent to the client before this internal message's error. */
   beforeError: Uint8Array | undefined;
-  /** The error of the client's message, which PostgreSQL would report before that of pgpool's own one. */
+  /**
+   * Replaces this internal message's error with the one PostgreSQL would raise first for the
+   * client's message.
+   */
   insteadOfError: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
   hasLost = false;
@@ -78,7 +79,7 @@ export class DueResponse {
   completed = 0;
   /** Whether another node than the main one has completed a statement. */
   ranElsewhere = false;
-  /** Nodes that have answered with an ErrorResponse that the client does not see. */
+  /** Other nodes that sent an ErrorResponse, which is not forwarded. */
   othersFailed: NodeLink[] | undefined;
   /**
    * Whether the server reads the message. It ignores a Sync that arrives while COPY reads (manual: "COPY
@@ -86,30 +87,30 @@ export class DueResponse {
    */
   isRead: "yes" | "maybe" | "no" = "yes";
   /**
-   * `plain`: a Query of a plain statement, whose usual answer passes as a whole. `unit`: the Sync of such a
-   * statement in the extended protocol; this entry also stands for the messages before the Sync.
+   * `plain`: a stateless Query whose success response is forwarded whole. `unit`: the Sync of a
+   * stateless batch; the entry also covers the messages before it.
    */
   form: "usual" | "plain" | "unit" = "usual";
-  /** pgpool's own message begins the client's transaction, and the client's statements were sent behind it. */
+  /** Part of a deferred BEGIN with client statements pipelined after it. */
   begins = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
   joinsWork = false;
   /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
   cannotFail = false;
-  /** The Query is a part of the client's query string, behind the text `before`. */
+  /** Set for a part of a split query. `before` is the SQL that precedes it. */
   part: { readonly before: string; readonly isLast: boolean } | undefined;
-  /** A value of the session that belongs to this answer. `Replies` does not read it. */
+  /** Caller data, opaque to `Responses`. */
   subject: unknown;
-  /**
-   * Receives the DataRow messages of an answer that the client does not see, and the answer to a Describe.
-   */
+  /** Receives the DataRows of an internal response, or the response to a Describe. */
   collect: ((row: Uint8Array) => void) | undefined;
 
   get failed(): boolean {
     return this.outcome !== "good";
   }
 
-  /** Whether this Parse or Close is only for a node on which the transaction has not begun. It cannot fail then. */
+  /**
+   * Whether this Parse or Close goes only to a node with a deferred BEGIN, where it cannot fail.
+   */
   get isAcceptedByPgpool(): boolean {
     const isName = this.kind === "Parse" || this.kind === "Close";
     return (
@@ -117,14 +118,14 @@ export class DueResponse {
     );
   }
 
-  /** Whether the client's query string goes on behind this part, so that no ReadyForQuery is due. */
+  /** Whether the split query continues, so that ReadyForQuery is suppressed. */
   get goesOn(): boolean {
     return this.part?.isLast === false && !this.failed;
   }
 
   /**
-   * Whether the client receives a message of this type from the main node. A server reports a changed parameter only once,
-   * and may do so in an answer to pgpool: after a reload, or when pgpool has made the transaction fail.
+   * Whether this message type is forwarded from the main node. ParameterStatus always is: a server
+   * sends it only once, possibly in an internal response after a reload or forced abort.
    */
   passes(type: number): boolean {
     if (this.shows === "all") return true;
@@ -132,7 +133,7 @@ export class DueResponse {
     return type === BACKEND.ParameterStatus;
   }
 
-  /** The server has answered with an ErrorResponse, or the answer will never come. */
+  /** The server sent an ErrorResponse, or will never respond. */
   fail(): void {
     if (this.outcome === "good") this.outcome = "failed";
   }
@@ -143,7 +144,7 @@ export class DueResponse {
     this.outcome = "skipped";
   }
 
-  /** Clears the entry for its next use. `DueOrder` sets the other fields. */
+  /** Clears the entry for reuse. `PendingQueue` sets the other fields. */
   reset(): void {
     this.main = undefined;
     this.subject = undefined;
@@ -178,12 +179,12 @@ export class NodeLink {
   readonly id: NodeId;
   sink: ByteSink;
   /**
-   * `ending`: the server has sent a FATAL or PANIC error and will close the connection; the client knows
-   * why. `lost`: the connection is closed, and `LostServer` gives the missing answers.
+   * `ending`: the server sent FATAL or PANIC and will disconnect; the client knows why. `lost`: the
+   * connection is closed, and `LostServer` supplies the missing responses.
    */
   connection: "sound" | "ending" | "lost" = "sound";
   readonly queue = new Ring<DueResponse>();
-  /** The list with only this node. It is created once, so that the usual request allocates none. */
+  /** Preallocated so that single-node requests need no array. */
   readonly alone: readonly NodeLink[] = [this];
   /**
    * The transaction status of this server's last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
@@ -193,28 +194,28 @@ export class NodeLink {
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
   touched = false;
   /**
-   * On a shared connection: the client may have set something here that the server was not asked for yet.
-   * `committed` settings cannot be restored when the connection is lost.
+   * Under transaction pooling: settings that may have changed but were not read back yet.
+   * `committed` ones cannot be restored if the connection is lost.
    */
   unexamined: "nothing" | "uncommitted" | "committed" = "nothing";
   /** The node has received messages of a segment without its Sync. */
   inSegment = false;
-  /** The server has answered with an error, and discards messages until the next Sync. */
+  /** The server sent an error and discards messages until Sync. */
   skipping = false;
   /**
-   * The node's state is not the session's any more: it has failed where the main node has not, or it shuts down.
-   * The session stops using it when all answers have come.
+   * The node failed where the main node did not, or is shutting down. It is dropped once no
+   * responses are pending.
    */
   diverged = false;
-  /** Received bytes that wait for an earlier answer of another node. */
+  /** Output that waits for an earlier response from another node. */
   held: Uint8Array[] | undefined;
   heldBytes = 0;
   /** The beginning of a message whose end has not arrived. */
   partial: PartialFrame | undefined;
-  /** The missing bytes of a message that is passed on or dropped in pieces. */
+  /** Remaining bytes of a message that is being streamed or discarded. */
   bodyLeft = 0;
   bodyForward = false;
-  /** Reads the server's bytes in the place of the session, until it returns those that the session must read. */
+  /** Intercepts server output until it returns replacement bytes for the session. */
   filter: { receive(chunk: Uint8Array): Uint8Array | undefined } | undefined;
 
   constructor(id: NodeId, sink: ByteSink) {
@@ -230,7 +231,7 @@ export class NodeLink {
     return this.connection === "lost";
   }
 
-  /** Whether the server has announced the end of the connection. */
+  /** Whether the server has sent FATAL or PANIC. */
   get fatal(): boolean {
     return this.connection === "ending";
   }
@@ -258,7 +259,7 @@ export class NodeLink {
     return this.status === FAILED || (this.skipping && this.status === IN_TRANSACTION);
   }
 
-  /** Whether the server still has to answer. */
+  /** Whether a response is pending. */
   get busy(): boolean {
     return this.queue.size > 0;
   }
@@ -274,5 +275,5 @@ export function endsRequest(due: DueResponse | undefined): boolean {
   return due?.kind === "Sync" || due?.kind === "Query" || due?.kind === "FunctionCall";
 }
 
-/** Stands for a connection that the session does not have, such as one that serves other clients now. */
+/** Placeholder for a missing connection, such as a released one. */
 export const nowhere = new NodeLink(-1 as NodeId, nobody);

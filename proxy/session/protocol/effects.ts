@@ -28,14 +28,14 @@ export const isSavepoint = ({ statement }: StatementFacts): boolean =>
   statement.kind === "transaction" &&
   (statement.control.kind === "savepoint" || statement.control.kind === "release");
 
-/** Whether the text shows that nothing of it stays in the session after its transaction. */
+/** Whether the SQL shows that it leaves no session state after its transaction. */
 export const endsWithTransaction = (facts: StatementFacts): boolean =>
   facts.isPlain ||
   (!facts.multiStatement && (isSavepoint(facts) || facts.statement.kind === "empty"));
 
 /**
- * Whether this is one read or write that would be plain without the functions and types that it names, such as
- * nextval(), an enum or a function of the user's. It may also be one that `setsLocally`.
+ * Whether this single read or write is stateless apart from the functions and types it uses, such
+ * as nextval(), an enum or a user-defined function. Also true for `setsLocally`.
  */
 export function isPlainByText(facts: StatementFacts): boolean {
   const { kind } = facts.statement;
@@ -49,7 +49,7 @@ export function isPlainByText(facts: StatementFacts): boolean {
   return !facts.readsLastNumber && !facts.locksExclusively && facts.signalledPid === undefined;
 }
 
-/** Whether this is one statement of which a rollback leaves nothing, as far as its text shows. DDL is of this kind. */
+/** Whether a rollback fully undoes this single statement, judging by its SQL. Includes DDL. */
 export function isUndoneByRollback(facts: StatementFacts): boolean {
   const { statement, multiStatement, inBlock, holdings } = facts;
   if (statement.kind !== "other") return isPlainByText(facts);
@@ -162,8 +162,8 @@ export const runsCode = ({ statement, multiStatement }: StatementFacts): boolean
   (statement.tag === "CallStmt" || statement.tag === "DoStmt");
 
 /**
- * Whether the first part of a text that has failed may last: it was committed, or ROLLBACK TO can return to it.
- * `inTransaction`: the error has left a transaction block. `completed` of its statements have succeeded.
+ * Whether part of a failed query may persist, through a commit or ROLLBACK TO. `inTransaction`: a
+ * block is still open after the error. `completed`: the number of successful statements.
  */
 export function mayLastInPart(
   facts: StatementFacts,
@@ -200,7 +200,7 @@ export function mayLockTables(facts: StatementFacts): boolean {
 }
 
 /**
- * Whether the statement may change the characteristics of its transaction, which PostgreSQL refuses behind a
+ * Whether the statement may change transaction characteristics, which PostgreSQL rejects after a
  * query.
  */
 export function mindsReads(facts: StatementFacts): boolean {
@@ -211,23 +211,23 @@ export function mindsReads(facts: StatementFacts): boolean {
 }
 
 /**
- * Whether the statement concerns all nodes, whichever node the segment uses: settings, the begin and end of
- * transactions, and names.
+ * Whether the statement affects all nodes, wherever the segment runs: settings, transaction control
+ * and prepared statement names.
  */
 export function concernsAll({ destination, statement }: StatementFacts): boolean {
   const { kind } = statement;
   return destination === "both" || kind === "deallocate" || kind === "prepare";
 }
 
-/** What the session holds when this statement has succeeded. Its transaction may still be rolled back. */
+/** The session state after this statement succeeds. Its transaction may still roll back. */
 export const holdingsAfter = (
   before: Holdings,
   { statement, holdings }: StatementFacts,
 ): Holdings => (discardsAll(statement) ? holding.nothing : before | holdings.takes);
 
 /**
- * Whether the text shows that the statement may change the session beyond its transaction. What functions,
- * triggers and rules do is not meant: they seldom set something, and a failover must not end all who use them.
+ * Whether the SQL may change session state beyond its transaction. Ignores functions, triggers and
+ * rules: they rarely do, and a failover must not terminate every session that uses them.
  */
 export function maySet({ statement, leaves, leavesOnlyLocal, setsHere }: StatementFacts): boolean {
   if (statement.kind === "discard" || statement.kind === "unparsable") return true;
@@ -249,7 +249,7 @@ export const mayDeallocate = ({ statement, deallocates }: StatementFacts): boole
   discardsAll(statement) ||
   deallocates.length > 0;
 
-/** Whether the text may have more statements than the facts describe. */
+/** Whether the query may contain more statements than the analysis describes. */
 export function mayHoldSeveral({ statement, multiStatement }: StatementFacts): boolean {
   return multiStatement || statement.kind === "unparsable";
 }

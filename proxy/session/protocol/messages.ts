@@ -1,4 +1,4 @@
-/** Functions for both query protocols: reading texts from messages, and making pgpool's own messages. */
+/** Helpers for both query protocols: decoding strings and building internal messages. */
 import { Buffer } from "node:buffer";
 import {
   commandComplete,
@@ -28,23 +28,23 @@ export function text(bytes: Uint8Array, from: number, to: number): string {
 }
 
 /**
- * The end of a text that begins at `from` and must end with a zero byte before `end`, such as the names in
- * client messages. Returns -1 when it has no end, or when `from` is -1.
+ * Offset of the NUL that terminates the string at `from`. Returns -1 if there is none before `end`,
+ * or if `from` is not positive.
  */
 export function endOfText(bytes: Uint8Array, from: number, end: number): number {
   const at = from <= 0 ? -1 : bytes.indexOf(0, from);
   return at < end ? at : -1;
 }
 
-/** PostgreSQL's error for a text without an end. */
+/** PostgreSQL's error for an unterminated string. */
 export const noEndOfText = "invalid string in message";
 
-/** A longer message, in bytes, is not read as a whole: only its beginning is parsed. */
+/** In bytes. Longer messages are streamed, and only their prefix is parsed. */
 export const WHOLE_SIZE_MAX = 4 * 1024 * 1024;
-/** The size of that beginning in bytes. It has the names and the kind of the statement. */
+/** In bytes. The prefix contains the names and the statement type. */
 export const BEGINNING_SIZE = 16 * 1024;
 
-/** The beginning of a text that ends behind `to`. */
+/** The prefix of a string that continues past `to`. */
 export const beginningOf = (bytes: Uint8Array, from: number, to: number): string =>
   `${text(bytes, from, Math.min(to, from + BEGINNING_SIZE))}…`;
 
@@ -55,7 +55,7 @@ export function byteText(bytes: Uint8Array, from: number, to: number): string {
 
 export const queryMessage = (sql: string): Uint8Array => encodeFrontend({ kind: "Query", sql });
 
-/** Returns new bytes each time, as `Replies` writes the client's status into those of a node. */
+/** Allocates each time, because `Responses` overwrites the status in place. */
 export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 0, 0, 5, status);
 
 export const parseComplete = encodeBackend({ kind: "ParseComplete" });
@@ -64,7 +64,7 @@ export const closeComplete = encodeBackend({ kind: "CloseComplete" });
 export const noData = encodeBackend({ kind: "NoData" });
 export const rolledBack = commandComplete("ROLLBACK");
 
-/** Has PostgreSQL's text and code, so that a client cannot tell who has answered. */
+/** Matches PostgreSQL's message and SQLSTATE exactly. */
 export const transactionFailed = errorResponse({
   severity: "ERROR",
   code: "25P02",
@@ -94,7 +94,7 @@ export function withPlace(error: Uint8Array, placeOf: PlaceOf): Uint8Array {
   return error;
 }
 
-/** The columns of a DataRow frame as texts. */
+/** The columns of a DataRow as strings. */
 export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
   if (row === undefined) return undefined;
   const message = decodeBackend(frameOf(row));
@@ -102,7 +102,10 @@ export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[
   return message.values.map((value) => (value === null ? null : decodeText(value)));
 }
 
-/** The answer to a Describe of a statement without parameters and columns: ParameterDescription, NoData. */
+/**
+ * The Describe response for a statement without parameters or columns: ParameterDescription,
+ * NoData.
+ */
 export const bareStatement = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
 
 export type PlaceOf = (place: number) => number;

@@ -1,6 +1,6 @@
 /**
- * Messages for pgpool's own statements in the extended protocol. They use a name that no client uses. A
- * simple query would remove the client's unnamed statement and portal.
+ * Extended-protocol messages for internal statements, under a reserved name. A simple query would
+ * destroy the client's unnamed statement and portal.
  */
 import { encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
 import type { Outbound } from "../forwarding/outbound.ts";
@@ -18,7 +18,7 @@ export const closeOf = (name: string, target: NameTarget = "S"): Uint8Array =>
 export const describeOf = (name: string): Uint8Array =>
   encodeFrontend({ kind: "Describe", target: "S", name });
 
-/** The statement has no declared types of parameters. */
+/** Declares no parameter types. */
 export const parseOf = (statement: string, sql: string): Uint8Array =>
   encodeFrontend({ kind: "Parse", statement, sql, parameterTypes: [] });
 
@@ -28,19 +28,19 @@ export type Sender = {
   readonly out: Pick<Outbound, "send">;
 };
 
-/** Ends the node's segment with a Sync by pgpool. */
+/** Ends the node's segment with an internal Sync. */
 export function sendSync({ replies, out }: Sender, link: NodeLink, subject?: unknown): void {
   replies.expectOwn("Sync", link, subject);
   out.send(link, syncMessage);
 }
 
-/** Makes the node send its answers: by a Sync, or by a Flush where that would end the client's segment. */
+/** Flushes the node's responses with Sync, or with Flush if Sync would end the client's segment. */
 export function sendFlushOrSync(sender: Sender, link: NodeLink, subject?: unknown): void {
   if (link.inSegment) sender.out.send(link, flushMessage);
   else sendSync(sender, link, subject);
 }
 
-/** Asks the node for the description of a prepared statement. `collect` receives its messages. */
+/** Describes a prepared statement. `collect` receives the response messages. */
 export function sendDescribe(
   { replies, out }: Sender,
   link: NodeLink,
@@ -65,7 +65,7 @@ export function sendClose(
   out.send(link, closeOf(name));
 }
 
-/** The kinds of answers to `runOwn`. */
+/** The response kinds of `runInternal`. */
 export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
 
 /** The statement has no parameters. */
@@ -85,20 +85,20 @@ export const runMessagesOf = (name: string): readonly Uint8Array[] => [
   encodeFrontend({ kind: "Execute", portal: name, rowsMax: 0 }),
 ];
 
-/** Prepares, runs and closes a statement of pgpool: Parse, Bind, Execute, Close, Close. */
+/** Messages that run an internal statement: Parse, Bind, Execute, Close, Close. */
 export const runOwn = (sql: string): Uint8Array =>
   Buffer.concat([parseOf(OWN_NAME, sql), ...runMessagesOf(OWN_NAME), forgetOwn]);
 
 export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
 
-/** The kinds of answers to `runAnew`. */
+/** The response kinds of `closeAndRun`. */
 export const runAnewKinds = ["Close", "Close", ...runKinds] as const;
 
-/** Like `runOwn`, but first removes what an earlier failed statement may have left. */
+/** Like `runInternal`, but first closes the leftovers of a failed internal statement. */
 export const runAnew = (sql: string): Uint8Array => Buffer.concat([forgetOwn, runOwn(sql)]);
 
-/** The same with a ReadyForQuery at the end. */
+/** `closeAndRun` followed by Sync. */
 export const runOwnSync = (sql: string): Uint8Array => Buffer.concat([runAnew(sql), syncMessage]);
 
-/** Marks pgpool's messages in an open segment for which the client's Query waits, or the last of them. */
+/** Marks the internal messages, or the last of them, that a Query waits for in an open segment. */
 export const BEFORE_QUERY = "before a query";

@@ -1,6 +1,6 @@
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 
-/** The beginning of a message, until all of it has arrived. */
+/** Buffers an incomplete message. */
 export class PartialFrame {
   readonly #pieces: Uint8Array[];
   #bytes: number;
@@ -13,7 +13,7 @@ export class PartialFrame {
     this.#needed = needed;
   }
 
-  /** Returns the kept and the new bytes when there are enough. Each message is copied once. */
+  /** Returns the buffered and new bytes once there are enough. Each message is joined once. */
   join(chunk: Uint8Array): Uint8Array | undefined {
     this.#bytes += chunk.length;
     if (this.#bytes < this.#needed) {

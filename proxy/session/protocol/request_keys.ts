@@ -1,4 +1,4 @@
-/** Hashes by which known requests are found. Whoever finds a request by its key compares the bytes too. */
+/** Hash keys for the request cache. Lookups must also compare the bytes. */
 import { isWord } from "../../../core/sql/syntax/characters.ts";
 import { DIGITS_MAX, isDigit } from "../../../core/sql/syntax/text_pattern.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -9,8 +9,8 @@ const POINT = 0x2e;
 const HEADER_SIZE = 5;
 
 /**
- * A number that is the same for all requests of one `RequestPattern`, and mostly differs for others. It is made of
- * the name in a Bind, of a whole Parse, or of the text of a Query without its constants.
+ * A hash shared by all requests of one `RequestPattern`. Covers the name in a Bind, a whole Parse,
+ * or a Query without its constants.
  */
 export function requestKey(bytes: Uint8Array): number {
   const end = Math.min(bytes.length, 1 + int32(bytes, 1));
@@ -48,7 +48,7 @@ function keyOfText(bytes: Uint8Array, from: number, to: number): number {
   return key;
 }
 
-/** `at` itself when the digits there are no integer for which a pattern has a placeholder. */
+/** Returns `at` if the digits would not get a placeholder in a pattern. */
 function behindInteger(bytes: Uint8Array, at: number): number {
   let end = at;
   while (isDigit(bytes[end] as number)) end++;

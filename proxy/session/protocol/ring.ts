@@ -1,6 +1,6 @@
 /**
- * A queue whose first item needs no array, as mostly there is no other one. The others are in an array that
- * doubles when it is full, so that `push` and `shift` allocate nothing otherwise.
+ * A queue that stores its first item inline, since there is usually only one. The rest are in a
+ * ring buffer that doubles when full; otherwise `push` and `shift` do not allocate.
  */
 export class Ring<T> {
   #first: T | undefined;
@@ -17,7 +17,6 @@ export class Ring<T> {
     return this.#first;
   }
 
-  /** The item that is `index` places behind the first one. */
   at(index: number): T | undefined {
     if (index === 0) return this.#first;
     const others = this.#others;
@@ -25,7 +24,7 @@ export class Ring<T> {
     return others[(this.#head + index - 1) & (others.length - 1)];
   }
 
-  /** An iterator is allocated, so code that runs for each request uses `at`. */
+  /** Allocates an iterator, so hot paths use `at`. */
   *[Symbol.iterator](): Generator<T> {
     for (let i = 0; i < this.#size; i++) yield this.at(i) as T;
   }
@@ -36,7 +35,7 @@ export class Ring<T> {
     else this.#pushOther(item, behind - 1);
   }
 
-  /** `count` is the number of items behind the first one. */
+  /** `count` excludes the first item. */
   #pushOther(item: T, count: number): void {
     let others = this.#others;
     if (others === undefined || count === others.length) {

@@ -6,14 +6,11 @@ import {
   SMALL_BODY_SIZE_MAX,
 } from "../../../core/wire/frame.ts";
 
-/** The greatest length by message type; 0 for types that servers do not send. */
+/** Maximum length by message type; 0 for types that servers do not send. */
 const lengthMax = new Float64Array(256);
 for (const type of Object.values(BACKEND)) lengthMax[type] = backendBodySizeMax(type) + 4;
 
-/**
- * The greatest length of each type of message that a client sends. Messages with only names and numbers are
- * short.
- */
+/** Maximum length by client message type. Messages with only names and numbers are short. */
 const clientLengths = new Float64Array(256).fill(0x3fffffff);
 for (const type of Object.values(FRONTEND)) {
   if (frontendBodySizeMax(type) === SMALL_BODY_SIZE_MAX) {
@@ -36,7 +33,7 @@ export function passesInPieces(type: number): boolean {
   return type === 0x44 || type === 0x64 || type === 0x56;
 }
 
-/** Where the complete messages of this type end that follow each other from `from` on. */
+/** End offset of the run of complete messages of this type that starts at `from`. */
 export function endOfSeries(bytes: Uint8Array, from: number, type: number): number {
   const end = bytes.length;
   let at = from;
@@ -48,7 +45,7 @@ export function endOfSeries(bytes: Uint8Array, from: number, type: number): numb
   return at;
 }
 
-/** The position behind the message that begins at `at`, by its length. */
+/** Offset after the message that starts at `at`. */
 export const endOfFrame = (bytes: Uint8Array, at: number): number => at + 1 + int32(bytes, at + 1);
 
 export function int32(bytes: Uint8Array, at: number): number {
@@ -81,7 +78,7 @@ export function fieldOf(frame: Uint8Array, code: string): string | undefined {
   return undefined;
 }
 
-/** Whether the error announces the end of the connection: by a shutdown, a crash or an administrator. */
+/** Whether the error is admin_shutdown or crash_shutdown. */
 export function isFarewell(frame: Uint8Array): boolean {
   const code = fieldOf(frame, "C");
   return code === "57P01" || code === "57P02";
@@ -107,13 +104,13 @@ export function isBeforePortal(error: Uint8Array): boolean {
   return code === "26000" || code === "25P02" || code === "42P03";
 }
 
-/** An ErrorResponse ends with two zero bytes: the one of its last field, and its own. */
+/** An ErrorResponse ends with two NULs: the last field's terminator and the message's. */
 const mayEndInError = (bytes: Uint8Array): boolean => bytes.at(-1) === 0 && bytes.at(-2) === 0;
 
 /**
- * A server that shuts down sends the finished part of an answer together with its last error. Returns the
- * bytes without that part, so that another server can send the whole answer. `isBegun`: the client has
- * received an earlier part already.
+ * A server that shuts down flushes a partial response with its FATAL error. Strips that part, so
+ * that the request can be retried on another server. `isPartlySent`: the client already has an
+ * earlier part.
  */
 export function withoutBegunAnswer(bytes: Uint8Array, isBegun: boolean): Uint8Array {
   if (!mayEndInError(bytes)) return bytes;

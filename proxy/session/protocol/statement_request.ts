@@ -6,7 +6,7 @@
 
 import { int32 } from "./server_frames.ts";
 
-/** Positions are byte offsets. `end` is behind the message. */
+/** Positions are byte offsets. `end` is exclusive. */
 export type StatementRequest = {
   /** A Parse of the unnamed statement. */
   readonly parse: { readonly at: number; readonly end: number } | undefined;
@@ -18,7 +18,7 @@ export type StatementRequest = {
   readonly describes: boolean;
   /** Whether the Execute has a row limit. pgjdbc sets one for writes, and asyncpg for a single row. */
   readonly isLimited: boolean;
-  /** The position behind the Sync. */
+  /** Offset after the Sync. */
   readonly end: number;
 };
 
@@ -38,11 +38,11 @@ const noFrame = new Uint8Array(0);
 export const statementRequestAt = (bytes: Uint8Array, at: number): StatementRequest | undefined =>
   statementAt(bytes, at, syncFrame);
 
-/** The same for the messages up to the Execute, behind which `end` is. Anything may follow them. */
+/** Like `statementRequestAt`, but ends after the Execute. Anything may follow. */
 export const executionAt = (bytes: Uint8Array, at: number): StatementRequest | undefined =>
   statementAt(bytes, at, noFrame);
 
-/** Whether such messages begin at `at`, and ask for all rows. */
+/** Whether such messages start at `at` and have no row limit. */
 export const isStatementAt = (bytes: Uint8Array, at: number): boolean =>
   executionAt(bytes, at)?.isLimited === false;
 

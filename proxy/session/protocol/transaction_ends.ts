@@ -1,6 +1,5 @@
 /**
- * How statements end a transaction, as the parts of a session ask. Which statements do so says
- * core/sql/analysis/transaction_end.ts.
+ * Predicates for how statements end a transaction, based on core/sql/analysis/transaction_end.ts.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import {
@@ -18,7 +17,7 @@ export function endsTransaction({ statement }: StatementFacts): boolean {
   return end === "commit" || end === "rollback";
 }
 
-/** The same if no other transaction follows at once. */
+/** Like `endsTransaction`, excluding AND CHAIN. */
 export const endsPlainly = (facts: StatementFacts): boolean =>
   endsTransaction(facts) && !isChained(facts.statement);
 
@@ -40,8 +39,8 @@ export const isTwoPhase = ({ statement }: StatementFacts): boolean =>
   endOf(statement) === "two_phase";
 
 /**
- * The statement that undoes this one on a node where it has succeeded although it has ended the
- * transaction: for PREPARE TRANSACTION.
+ * The ROLLBACK PREPARED that undoes a successful PREPARE TRANSACTION; undefined for other
+ * statements.
  */
 export function undoingSql({ statement, multiStatement }: StatementFacts): string | undefined {
   if (multiStatement || statement.kind !== "transaction") return undefined;
@@ -50,7 +49,7 @@ export function undoingSql({ statement, multiStatement }: StatementFacts): strin
   return `ROLLBACK PREPARED ${literal(control.gid)}`;
 }
 
-/** Whether the answered text has undone what its transaction had done before. */
+/** Whether the completed query rolled back its transaction's earlier work. */
 export function hasUndone(
   { endsWithin, endsAfter, undoesFirst }: StatementFacts,
   { failed, completed }: Pick<DueResponse, "failed" | "completed">,
@@ -58,7 +57,7 @@ export function hasUndone(
   return endsWithin && completed > endsAfter ? undoesFirst : failed;
 }
 
-/** Whether a text may commit what was done before it, or in it. `rollback`: it only undoes that. */
+/** Whether the query may commit earlier work or its own. `rollback`: it only rolls back. */
 export function commitOf({
   statement,
   multiStatement,

@@ -1,6 +1,7 @@
 /**
- * Recognizes the usual answer to a statement in one received chunk: rows with their description if it has
- * any, its command tag or PortalSuspended, and ReadyForQuery. It can be passed on without reading each message.
+ * Recognizes a complete success response in one chunk: optional RowDescription and rows,
+ * CommandComplete or PortalSuspended, and ReadyForQuery. It can be forwarded without per-message
+ * handling.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "./due_response.ts";
@@ -20,7 +21,7 @@ for (const type of [
 }
 export const READY_SIZE = 6;
 
-/** Whether the bytes are a complete answer of this kind. `status` is that of the transaction behind it. */
+/** Whether the bytes are a complete success response that ends with this transaction status. */
 export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
   const readyAt = bytes.length - READY_SIZE;
   if (bytes[readyAt] !== BACKEND.ReadyForQuery || bytes[readyAt + 5] !== status) return false;
@@ -34,7 +35,10 @@ export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
   return at === readyAt;
 }
 
-/** Returns a usual answer without that to the Parse, Bind and Execute of a late BEGIN; undefined when it lacks that. */
+/**
+ * Strips the deferred BEGIN's Parse, Bind and Execute responses. Returns undefined if they are
+ * missing.
+ */
 export function withoutLateBegin(answer: Uint8Array): Uint8Array | undefined {
   const isBound = answer[0] === BACKEND.ParseComplete && answer[5] === BACKEND.BindComplete;
   if (!isBound || answer[10] !== BACKEND.CommandComplete) return undefined;

@@ -1,8 +1,8 @@
 /**
- * Limits how long other nodes run a statement that has failed on the main node. They still run it for its
- * side effects, such as used numbers of sequences. The main node has released its locks, so other sessions
- * may have continued there, and may now wait for this one elsewhere while it waits for them. No server can
- * detect such a deadlock. So statements that take long are cancelled.
+ * Limits how long other nodes run a statement that failed on the main node. They run it only for
+ * side effects such as consumed sequence values. The main node has released its locks, so other
+ * sessions can proceed there and then deadlock with this one across nodes. No server can detect
+ * that, so slow statements are cancelled.
  */
 import type { OwnCancels } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
@@ -17,7 +17,7 @@ export class AbandonedWork {
   readonly #host: ReplicaGroupHost;
   readonly #cancels: OwnCancels;
   #replicas: readonly Replica[] = none;
-  /** The seconds that the other nodes have run, and that the main node had run the statement. */
+  /** Elapsed time on the other nodes and on the main node. */
   #seconds = 0;
   #mainSeconds = 0;
   readonly #cancelled = new Set<Replica>();
@@ -27,7 +27,7 @@ export class AbandonedWork {
     this.#cancels = cancels;
   }
 
-  /** The main node begins to run a statement, or has begun so many seconds ago. */
+  /** `seconds`: how long the main node has already been running the statement. */
   mainBegins(seconds = 0): void {
     this.#mainSeconds = seconds;
   }
@@ -38,7 +38,7 @@ export class AbandonedWork {
     this.#seconds = 0;
   }
 
-  /** Returns whether the statement was cancelled on this node, and forgets it. */
+  /** Returns and clears whether the statement was cancelled on this node. */
   wasCancelledOn(replica: Replica): boolean {
     return this.#cancelled.delete(replica);
   }
@@ -47,7 +47,7 @@ export class AbandonedWork {
     this.#cancelled.clear();
   }
 
-  /** A second has passed. */
+  /** Called once per second. */
   tick(): void {
     if (this.#replicas.length === 0) this.#mainSeconds++;
     else if (this.#seconds++ > Math.min(2 * this.#mainSeconds, SECONDS_MAX)) {

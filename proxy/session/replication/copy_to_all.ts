@@ -14,14 +14,14 @@ const copyFail = encodeFrontend({ kind: "CopyFail", reason: FAILED_ELSEWHERE });
 const MISPLACED = "pgpool: a message that is no data";
 const none: readonly never[] = [];
 
-/** Whether the node has refused the COPY, or has failed in it. */
+/** Whether the node rejected the COPY or failed during it. */
 const readsNoData = ({ exchange }: Asked): boolean => !exchange.lost && !exchange.copying;
 
 export class CopyToAll {
   readonly #host: ReplicaGroupHost;
-  /** The nodes that have begun to read data, until the client or an error ends them. */
+  /** The nodes in copy-in mode, until the client or an error ends it. */
   #began: readonly Asked[] = none;
-  /** Nodes that have ignored the Sync behind their COPY statement. */
+  /** Nodes that ignored the Sync after their COPY statement. */
   #unsynced: readonly Asked[] = none;
 
   constructor(host: ReplicaGroupHost) {
@@ -49,7 +49,7 @@ export class CopyToAll {
     }
   }
 
-  /** Tells the client the results of the statements before the COPY, and that the server waits for data. */
+  /** Also forwards the result of the statement before the COPY. */
   #tellCopy(exchange: Exchange): void {
     const { outcome, copyResponse } = exchange;
     if (outcome !== undefined) this.#host.toClient(outcome);
@@ -58,7 +58,9 @@ export class CopyToAll {
     exchange.heard++;
   }
 
-  /** Ends COPY on the other nodes, and lets it fail there with this node's error, which tells the cause. */
+  /**
+   * Aborts COPY on the other nodes and replaces their errors with this node's, which has the cause.
+   */
   #failLike({ error: cause }: Exchange): void {
     for (const { exchange } of this.#began) {
       const { instead } = exchange;
@@ -73,7 +75,7 @@ export class CopyToAll {
     this.#unsynced = none;
   }
 
-  // ---------------------------------------------------------------- what the client sends
+  // ---------------------------------------------------------------- client messages
 
   pass(data: Uint8Array): void {
     for (const { replica, exchange } of this.#began) if (exchange.copying) replica.add(data);
@@ -87,9 +89,9 @@ export class CopyToAll {
   }
 
   /**
-   * The client has sent another message than data. COPY reads it and fails; if COPY has failed before, the
-   * server handles the message as usual. A CopyFail shows which is true, as a server ignores it when no
-   * COPY reads.
+   * Handles a non-COPY message during copy-in. A running COPY would consume it and fail; after a
+   * failed COPY it is handled normally. CopyFail distinguishes the cases, since a server ignores it
+   * outside COPY.
    */
   misplaced(type: number): void {
     let isRead = false;

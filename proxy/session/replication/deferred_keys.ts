@@ -1,4 +1,7 @@
-/** Lets the main node check deferred keys in front of a commit, and finds out whether the database has any. */
+/**
+ * Checks deferred constraints on the main node before a commit, and looks up whether the database
+ * has any.
+ */
 import { runAnew } from "../protocol/own_messages.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
@@ -8,14 +11,15 @@ import type { ReplicaGroupHost, Script } from "./scripts.ts";
 /** PostgreSQL does not apply statement_timeout to the checks at a commit. */
 const noTimeout = runAnew("SET LOCAL statement_timeout = '0'");
 
-/** This is a query of its own, as `HAS_KEYS` would make the transaction fail without the privilege. */
+/** A separate query, since `HAS_KEYS` would abort the transaction without the privilege. */
 const ALL_READ_KEYS =
   "SELECT pg_catalog.has_table_privilege('public', 'pg_catalog.pg_constraint', 'SELECT')";
 
 /**
- * Whether the database has keys that may be checked only at the commit, and no deferrable triggers of users. SET CONSTRAINTS
- * would run those with other effects than COMMIT, as it defers no check of their own statements. The condition on the OID allows an index scan,
- * without which `enable_seqscan = off` would make the server compile the query for seconds.
+ * Whether the database has deferrable keys and no deferrable user triggers. SET CONSTRAINTS would
+ * run such triggers differently from COMMIT, as it does not defer checks of their statements. The
+ * OID condition allows an index scan; otherwise `enable_seqscan = off` causes seconds of JIT
+ * compilation.
  */
 const HAS_KEYS =
   "SELECT pg_catalog.bool_and(k.contype OPERATOR(pg_catalog.<>) 't') FROM pg_catalog.pg_constraint AS k " +
@@ -23,7 +27,7 @@ const HAS_KEYS =
 
 const isTrue = (row: Row | undefined): boolean => row?.values?.[0] === "t";
 
-/** Returns the error with which the transaction has failed on the main node, if it has. */
+/** Returns the error that aborted the transaction on the main node, if any. */
 export function* checkDeferredKeys(
   { router }: ReplicaGroupHost,
   group: ReplicaGroup,

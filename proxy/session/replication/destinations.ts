@@ -1,6 +1,6 @@
 /**
- * In native replication, decides to which nodes a statement goes, and how its text is changed for several
- * nodes.
+ * Native replication: selects the nodes for a statement and rewrites its SQL when there are
+ * several.
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
@@ -18,17 +18,19 @@ import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";
 
-/** The query for the snapshot or a question to the catalogs has failed, so the effect of the statement on the nodes is not known. */
+/**
+ * The snapshot query or a catalog lookup failed, so the statement's effect on the nodes is unknown.
+ */
 export type AskingFailed = { readonly kind: "unknown"; readonly error: Uint8Array };
 
-/** The destination of a statement that pgpool does not answer itself. */
+/** Where a statement is executed. */
 export type Destination =
   | { readonly kind: "replicas"; readonly replicas: readonly Replica[]; readonly why: RouteReason }
   | { readonly kind: "proxy"; readonly why: ProxyReason }
   | AskingFailed;
 
 const none: readonly never[] = [];
-/** Each question is a column, of which a query can have only 1,664. Further questions are asked in another query. */
+/** Each lookup is a column, and PostgreSQL allows 1664. The rest go in another query. */
 const QUESTIONS_MAX = 500;
 const UNREAD = "the nodes may differ after a statement that pgpool cannot analyse";
 const UNREAD_DETAIL =
@@ -58,7 +60,8 @@ export class Destinations {
     const group = this.#group;
     if (this.#lacksSnapshot && !(yield* group.takeSnapshot({ facts, protocol })))
       return yield* this.#fail(cancelled);
-    // The answer tells whether the transaction is read-only, which matters for functions that may write.
+    // The response shows whether the transaction is read-only, which matters for functions that may
+    // write.
     if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
     const error = group.turn.isTaking ? undefined : group.ownError();
     if (error !== undefined) return { kind: "unknown", error };
@@ -75,7 +78,10 @@ export class Destinations {
     return route.kind === "unknown" ? route : this.#of(route);
   }
 
-  /** Like `decide`, but undefined when a node must be asked first, or the snapshot taken. See `Batch.takesSnapshots`. */
+  /**
+   * Like `decide`, but undefined if a lookup or snapshot is needed first. See
+   * `Batch.takesSnapshots`.
+   */
   decideAtOnce(
     facts: StatementFacts,
     sql: string,
@@ -94,8 +100,8 @@ export class Destinations {
   }
 
   /**
-   * Whether a transaction is open, the client's or pgpool's, that has no snapshots yet. A Parse or a question to the
-   * catalogs would make a node take one by itself.
+   * Whether a client or internal transaction is open without snapshots. A Parse or catalog lookup
+   * would make one node take its snapshot independently.
    */
   get #lacksSnapshot(): boolean {
     const { isSnapshotMode, inTransaction, internal, hasSnapshot } = this.#group;
@@ -119,7 +125,7 @@ export class Destinations {
     return found.length > 0 || main === undefined ? found : [main];
   }
 
-  /** Repeats `attempt` until the catalogs have answered all its questions, and returns its result. */
+  /** Retries `attempt`, running the lookups it requests, until it returns a result. */
   *known<T>(attempt: () => T | AskRoute): Script<T | AskingFailed> {
     for (;;) {
       const found = attempt();
@@ -156,7 +162,7 @@ export class Destinations {
     }
   }
 
-  /** The statement fails before a node has got it, so the transaction must fail on every node. */
+  /** The statement failed before reaching any node, so abort the transaction on all of them. */
   *#fail(cause: Uint8Array): Script<AskingFailed> {
     const error = this.#group.ownError() ?? cause;
     yield* this.#group.failTogether();
@@ -166,8 +172,8 @@ export class Destinations {
   // ---------------------------------------------------------------- for several nodes
 
   /**
-   * The changes of the statement's text for several nodes. An EXECUTE passes the values as parameters on
-   * every node.
+   * The SQL rewrite for running on several nodes. EXECUTE passes the values as parameters on every
+   * node.
    */
   rewriting(
     facts: StatementFacts,
@@ -186,7 +192,7 @@ export class Destinations {
     }
     return router.texts.rewriting(facts, sql);
   }
-  /** Each session warns only of its first statement that is not analysed. */
+  /** Warn about unanalyzed statements only once per session. */
   #hasWarned = false;
 
   locks(facts: StatementFacts, sql: string, replicas: readonly Replica[]): readonly InsertLock[] {

@@ -1,5 +1,5 @@
 /**
- * Handles different answers of nodes to the same statement: reports them, and detaches nodes or ends the
+ * Handles mismatched responses to a statement: reports them, and detaches nodes or terminates the
  * session.
  */
 import type { NodeId } from "../../../core/base/state.ts";
@@ -81,7 +81,7 @@ export class Disagreements {
     return yield* over();
   }
 
-  /** Ends the session, as pgpool cannot know which node is right. */
+  /** pgpool cannot know which node is correct, so the session cannot continue. */
   endSession(
     sql: string,
     { wrong, right, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,

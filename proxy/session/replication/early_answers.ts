@@ -1,6 +1,7 @@
 /**
- * A Query with BEGIN, SAVEPOINT or RELEASE whose answer is known, unless a cancel request ends it. When the
- * client has sent its next statement too, pgpool gives that answer itself, and the nodes get both in one write.
+ * The response to a BEGIN, SAVEPOINT or RELEASE Query is predictable unless it is cancelled. If the
+ * client has pipelined its next statement, pgpool synthesizes the response and sends both to the
+ * nodes in one write.
  */
 
 import { encodeBackend } from "../../../core/wire/backend.ts";
@@ -10,7 +11,10 @@ import type { StatementText } from "../statements/statement_ahead.ts";
 import { kindOf, opens } from "./extended/batch_rules.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
 
-/** Such a text is valid in each encoding, and too short for a notice about a long name. It begins with its command tag. */
+/**
+ * Matching SQL is valid in every encoding, too short for an identifier truncation notice, and
+ * starts with its command tag.
+ */
 const plainText = /^(begin|start transaction|savepoint|release)\b[ -~]{0,53}$/i;
 
 /** Returns false when the Query must be run as usual. */
@@ -33,7 +37,7 @@ function isAnswerKnown(session: SegmentsHost, { facts }: StatementText): boolean
   const { group, runs } = session;
   if (multiStatement || group.internal || group.ownError() !== undefined) return false;
   if (statement.kind !== "transaction") return false;
-  // A ReadyForQuery that is still due would show the node without the transaction.
+  // A pending ReadyForQuery would report the node as outside the transaction.
   if (!isSavepoint(facts)) return opens(facts, group) && !group.members.some(({ busy }) => busy);
   const { control } = statement;
   return (
@@ -42,6 +46,9 @@ function isAnswerKnown(session: SegmentsHost, { facts }: StatementText): boolean
   );
 }
 
-/** Whether the statement waits for all nodes before anything of it is committed, and may fail with the error of the Query. */
+/**
+ * Whether the statement commits nothing until all nodes respond, so it can still fail with the
+ * earlier Query's error.
+ */
 const mayFollowEarly = (next: StatementText): boolean =>
   kindOf(next) !== "other" || (isSavepoint(next.facts) && !next.facts.multiStatement);

@@ -1,40 +1,41 @@
 /**
- * The messages that one server is sent together in native replication, and its answer. The answer is passed to the
- * client or not, and is kept as far as it must be compared.
+ * Native replication: a group of messages sent to one server, and its response. The response may be
+ * forwarded to the client, and enough of it is retained for comparison.
  */
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { fieldOf, int32 } from "../protocol/server_frames.ts";
 
 /**
- * The part of an answer that the client receives. `all`: everything, from the only node that is asked.
- * `answer`: the same without the ReadyForQuery, as more follows. `rows`: what cannot wait, but not the
- * result, which the client receives when all nodes agree. `notices`: notices of the main node during a
- * COMMIT by pgpool. `nothing`: for other nodes and for pgpool's own questions. `kept`: nothing, but the
- * answer is kept in case the main node is lost.
+ * What is forwarded to the client. `all`: everything (single node). `answer`: all but
+ * ReadyForQuery, as more follows. `rows`: all but the completion, which waits until the nodes
+ * agree. `notices`: the main node's notices during an internal COMMIT. `nothing`: for other nodes
+ * and internal queries. `kept`: nothing, but the response is buffered in case the main node is
+ * lost.
  */
 export type Audience = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
 
-/** The kind of the last message of an exchange, which says how its answer ends. */
+/** The last message of an exchange, which determines how its response ends. */
 export type ExchangeEnd =
-  /** A Query or a FunctionCall. The answer ends with ReadyForQuery. */
+  /** Query or FunctionCall. The response ends with ReadyForQuery. */
   | { readonly kind: "query" }
   /**
-   * The answer ends with ReadyForQuery. When the client's BEGIN came as a Query or with a Sync, and is sent without
-   * either, `readyAfter` is the number of its messages. pgpool adds a ReadyForQuery behind their answer.
+   * The response ends with ReadyForQuery. If a client BEGIN came as a Query or with a Sync but is
+   * sent without either, pgpool inserts a ReadyForQuery after its `readyAfter` responses.
    */
   | { readonly kind: "sync"; readonly readyAfter?: number }
   /**
-   * pgpool's messages in its own transaction. The exchange ends with the last of their `answers`. After an error the
-   * server discards the following exchanges up to a Sync. The last message must be a Close: a cancel request can end
-   * a Parse, Bind or Execute behind its answer, and that error would be taken for one of the next exchange.
+   * Internal messages in an internal transaction; ends after `responseCount` responses. After an
+   * error the server discards exchanges until Sync. The last message must be a Close: a cancel
+   * request can fail a Parse, Bind or Execute after its response, and the error would be attributed
+   * to the next exchange.
    */
   | { readonly kind: "flush"; readonly answers: number };
 
 const byQuery: ExchangeEnd = { kind: "query" };
 const bySync: ExchangeEnd = { kind: "sync" };
 
-/** Each message in front of a Flush must have one answer, apart from rows. */
+/** Each message before a Flush must produce exactly one response, apart from rows. */
 export function endOf(messages: Uint8Array): ExchangeEnd {
   if (messages[0] === FRONTEND.Query || messages[0] === FRONTEND.FunctionCall) return byQuery;
   const last = messages.length - HEADER_SIZE;
@@ -52,16 +53,14 @@ export class Exchange {
   readonly collect: ((row: Uint8Array) => void) | undefined;
   /** Changes a ParameterDescription for the client. */
   readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
-  /** The client does not get notices of this exchange. */
   readonly quiet: boolean;
   /**
-   * An earlier exchange by pgpool that this one needs on the same node. When that has failed, so has this
-   * one.
+   * An internal exchange on the same node that this one depends on. Its failure fails this one too.
    */
   readonly before: Exchange | undefined;
-  /** The type of the last message that completed something, or E for an error. */
+  /** Type of the last completion message, or E for an error. */
   kind = 0;
-  /** The number of messages of the extended protocol that were answered before an error. */
+  /** The number of extended protocol messages completed before any error. */
   completed = 0;
   /** The number of changed rows for each CommandComplete. */
   readonly rowCounts: number[] = [];
@@ -71,28 +70,34 @@ export class Exchange {
   outcome: Uint8Array | undefined;
   /** The ErrorResponse. */
   error: Uint8Array | undefined;
-  /** The number of messages that the client has received, apart from notices, in which nodes may differ. */
+  /**
+   * The number of messages forwarded to the client, excluding notices, which may differ between
+   * nodes.
+   */
   heard = 0;
-  /** The last notices that the client has received, counted by SQLSTATE, and the value of `heard` at that time. */
+  /**
+   * The most recently forwarded notices, counted by SQLSTATE, and the value of `forwarded` at that
+   * time.
+   */
   #notices: { readonly at: number; readonly counts: Map<string | undefined, number> } | undefined;
-  /** The messages for the client without the result. */
+  /** Messages buffered for the client, excluding `completion`. */
   readonly kept: Uint8Array[] = [];
   /**
-   * `copying`: the server is reading data for COPY. `answered`: the answer is complete (see `ExchangeEnd`). `lost`: the
-   * connection was lost before that.
+   * `copying`: the server is in copy-in mode. `answered`: the response is complete (see
+   * `ExchangeEnd`). `lost`: the connection was lost first.
    */
   state: "sent" | "copying" | "answered" | "lost" = "sent";
-  /** Is called at its ReadyForQuery, before the answers behind that are read. */
+  /** Called at ReadyForQuery, before later responses are read. */
   onAnswered: (() => void) | undefined;
-  /** Returns another error for the client in place of the server's, if needed. */
+  /** Optionally replaces the server's error for the client. */
   instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
-  /** For each message, whether it is pgpool's own Parse, Bind or Close, whose success the client does not see. */
+  /** Marks internal Parse, Bind and Close messages, whose completions are not forwarded. */
   hidden: readonly (boolean | undefined)[] | undefined;
-  /** `Replica.ask` sets it from the messages. */
+  /** Set by `Replica.send`. */
   end: ExchangeEnd = byQuery;
   /** The messages execute only a COMMIT, a ROLLBACK or a PREPARE TRANSACTION. */
   endsTransaction = false;
-  /** The server has sent a ParameterStatus in its answer. */
+  /** The response included a ParameterStatus. */
   hasChangedParameter = false;
   /** The CopyInResponse until the client has received it. */
   copyResponse: Uint8Array | undefined;
@@ -121,7 +126,6 @@ export class Exchange {
     return this.state === "answered";
   }
 
-  /** Whether more of the answer will come. */
   get isDue(): boolean {
     return !this.isAnswered && !this.lost;
   }
@@ -130,12 +134,12 @@ export class Exchange {
     return this.state === "copying";
   }
 
-  /** Whether the server has sent a CommandComplete. A cancel request may cause an error behind it. */
+  /** Whether CommandComplete was received. A cancel request may still cause an error after it. */
   get hasExecuted(): boolean {
     return this.rowCounts.length > 0;
   }
 
-  /** The client receives this notice. */
+  /** Call for each notice forwarded to the client. */
   noteNotice(frame: Uint8Array): void {
     if (this.#notices?.at !== this.heard) this.#notices = { at: this.heard, counts: new Map() };
     const { counts } = this.#notices;
@@ -143,22 +147,22 @@ export class Exchange {
     counts.set(code, (counts.get(code) ?? 0) + 1);
   }
 
-  /** Whether the client has received anything behind the first `count` messages that are no notices. */
+  /** Whether anything was forwarded after the first `count` non-notice messages. */
   isHeardBehind(count: number): boolean {
     return this.heard > count || this.#notices?.at === count;
   }
 
-  /** The number of CommandComplete messages that the client has received, if it receives this answer. */
+  /** The number of CommandComplete messages sent to the client, if this response is forwarded. */
   get statementsHeard(): number {
     return this.rowCounts.length - (this.outcome?.[0] === BACKEND.CommandComplete ? 1 : 0);
   }
 
-  /** The `kept` messages and the outcome. */
+  /** `buffered` followed by `completion`. */
   get whole(): readonly Uint8Array[] {
     return this.outcome === undefined ? this.kept : [...this.kept, this.outcome];
   }
 
-  /** The messages of another node's answer that the client has not received from this one. */
+  /** Filters another node's response down to the messages that this exchange has not forwarded. */
   unheardOf(frames: readonly Uint8Array[]): Uint8Array[] {
     const notices = new Map(this.#notices?.at === this.heard ? this.#notices.counts : undefined);
     let at = 0;
@@ -172,7 +176,7 @@ export class Exchange {
     });
   }
 
-  /** The error has come behind the CommandComplete, and has undone nothing. */
+  /** For an error that came after CommandComplete and rolled nothing back. */
   forgetError(): void {
     this.error = undefined;
     this.kind = BACKEND.CommandComplete;

@@ -14,7 +14,7 @@ type Conclusion = { readonly asked: readonly Asked[]; readonly refusal: Uint8Arr
 export class GroupEnds {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
-  /** The COMMIT of `endBehindRead`. */
+  /** The COMMIT sent by `commitAfterRead`. */
   #sent: Asked | undefined;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
@@ -23,8 +23,8 @@ export class GroupEnds {
   }
 
   /**
-   * Sends the COMMIT of pgpool's own transaction right behind its reads, when it consists of nothing else. It changes
-   * no rows, so it needs no turn. After an error the server rolls back instead. `finish` must follow.
+   * Pipelines the COMMIT of an internal transaction that only reads. It changes no rows, so it
+   * needs no turn. After an error the server rolls back instead. `finish` must follow.
    */
   endBehindRead(replica: Replica, protocol: Protocol): void {
     const exchange = replica.ask(new Exchange("nothing"), ownMessages[protocol].commit);
@@ -32,8 +32,8 @@ export class GroupEnds {
   }
 
   /**
-   * Ends pgpool's own transaction, if there is one, by commit or rollback. Returns the error of that end.
-   * When `last` is given, the main node's answer may still be due afterwards.
+   * Commits or rolls back the internal transaction, if any, and returns the resulting error. With
+   * `last`, the main node's response may still be pending afterwards.
    */
   *finish(protocol: Protocol, last?: LastCommit): Script<Uint8Array | undefined> {
     const group = this.#group;
@@ -60,7 +60,8 @@ export class GroupEnds {
       messages.rollback,
       last,
     );
-    // A cancel request may have ended the COMMIT before it was executed. The client must not find that transaction.
+    // A cancel request may have stopped the COMMIT before it ran. The client must not see the
+    // failed transaction.
     const failed = group.members.filter(({ status }) => status === FAILED);
     if (failed.length > 0) yield* group.ask(failed, "ROLLBACK", protocol);
     group.noteOwn("none");
@@ -76,10 +77,10 @@ export class GroupEnds {
   }
 
   /**
-   * Commits on the other nodes first and on the main node last, because other sessions wait for the main
-   * node's locks. One of the other nodes commits before all: when it refuses, no node has committed, and
-   * none will. When the transaction may be SERIALIZABLE the main node does, since only it knows what the
-   * transactions have read. When `last` is due afterwards, `asked` lacks the main node.
+   * Commits on the main node last, because other sessions wait for its locks. One other node
+   * commits first; if it fails, no node commits. For a possibly SERIALIZABLE transaction the main
+   * node goes first, since only it knows what the transactions have read. If `last` is pending
+   * afterwards, `exchanges` omits the main node.
    */
   *conclude(
     targets: readonly Replica[],
@@ -109,7 +110,7 @@ export class GroupEnds {
       yield "answers";
       ahead.commit = "free";
       const first = asked[0]?.exchange;
-      // A node that is lost, or has failed behind its commit, has not refused.
+      // A lost connection or an error after the commit is not a rejection.
       refusal = first?.lost || first?.hasExecuted ? undefined : first?.failure;
       // A node whose connection has ended meanwhile lacks the commit. Detached nodes are not in `links` any
       // more.
@@ -133,8 +134,8 @@ export class GroupEnds {
         yield "answers";
       }
     } else {
-      // When the transaction still exists on that node, it has not tried to commit. So the transaction has
-      // failed on all nodes.
+      // If the transaction still exists on that node, it never tried to commit, so leave it failed
+      // on all nodes.
       const undoing = ahead?.status === FAILED ? failingMessages : rollback;
       for (const replica of group.alive(targets)) {
         if (replica !== ahead) replica.ask(new Exchange("nothing"), undoing);
@@ -148,8 +149,9 @@ export class GroupEnds {
   }
 
   /**
-   * Lets the main node check deferred keys before any node commits. The checks take locks, and could end in a deadlock
-   * there when another node has committed. Returns undefined unless they fail.
+   * Checks deferred constraints on the main node before any node commits. The checks take locks and
+   * could otherwise deadlock there after another node has committed. Returns undefined unless they
+   * fail.
    */
   *#checkDeferred(
     targets: readonly Replica[],
@@ -164,7 +166,8 @@ export class GroupEnds {
     group.progress = "bound";
     const refusal = yield* checkDeferredKeys(this.#host, group, main);
     if (refusal === undefined) return;
-    // The main node answers the Parse and the Bind of the COMMIT. Its Execute counts as failed, as it only rolls back.
+    // The main node responds to the COMMIT's Parse and Bind. Its Execute only rolls back, so it
+    // counts as failed.
     const exchange = ask(main);
     yield "answers";
     if (exchange.hasExecuted) exchange.completed--;
@@ -180,7 +183,9 @@ export class GroupEnds {
     return { asked: [{ replica: main, exchange }], refusal };
   }
 
-  /** One node has refused the statement, and the others can still undo it. Returns its exchange. */
+  /**
+   * Undoes a statement on the other nodes after one node rejected it. Returns that node's exchange.
+   */
   *undo(
     sql: string,
     unit: NodeRequest,

@@ -1,7 +1,7 @@
 /**
- * Implements lobj_lock_table. A lo_creat by function call would give a new large object a different OID on
- * each node. So pgpool asks the main node for an OID, and calls lo_create with it on all nodes. When a
- * question fails the call is sent unchanged.
+ * Implements lobj_lock_table. A lo_creat FunctionCall would assign a different OID on each node, so
+ * pgpool gets an OID from the main node and calls lo_create with it everywhere. If a lookup fails,
+ * the call is sent unchanged.
  */
 import {
   createWithNumber,
@@ -17,7 +17,7 @@ import type { Prelude, PreludeSteps, Script } from "./scripts.ts";
 
 export class LargeObjects {
   readonly #group: ReplicaGroup;
-  /** The OIDs of lo_creat and lo_create, which are asked for at the first use. */
+  /** The OIDs of lo_creat and lo_create, looked up on first use. */
   #functions: readonly [creat: number, create: number] | undefined;
 
   constructor(group: ReplicaGroup) {

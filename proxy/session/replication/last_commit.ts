@@ -1,7 +1,8 @@
 /**
- * In native replication, the COMMIT or ROLLBACK on the main node, when all other nodes have executed it and the client
- * has sent its next request. The session goes on as if the main node had succeeded too. Until its answer the session
- * sends the client nothing else, and begins only what the main node runs first (`Batch.behindOthers`).
+ * Native replication: pipelines the main node's COMMIT or ROLLBACK once all other nodes have
+ * executed it and the client's next request has arrived. The session assumes success. Until the
+ * response arrives it sends the client nothing else, and starts only work that the main node runs
+ * first (`Batch.afterInFlight`).
  */
 import { IDLE } from "../protocol/due_response.ts";
 import { readyWith, text } from "../protocol/messages.ts";
@@ -15,7 +16,7 @@ interface Session extends ReplicaGroupHost {
   readonly hasNews: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
   readonly isFollowed: boolean;
-  /** The next messages must `hear` the main node before anything else is told. */
+  /** Makes the next messages `wait` for the main node before sending anything to the client. */
   followCommit(): void;
   ready(last?: Uint8Array): void;
 }
@@ -23,7 +24,7 @@ interface Session extends ReplicaGroupHost {
 type Due = {
   readonly main: Asked;
   readonly others: readonly Asked[];
-  /** A ReadyForQuery follows the answer, with the message that has completed the statement in front of it. */
+  /** Set if ReadyForQuery must follow the response, preceded by the completion message `last`. */
   ready?: { readonly last: Uint8Array | undefined };
 };
 
@@ -39,8 +40,9 @@ export class LastCommit {
   }
 
   /**
-   * Whether the session may go on without the main node's answer. In snapshot isolation the turn of the commit must end
-   * first. Changed definitions and parameters decide how the next statement is parsed and routed.
+   * Whether the session may continue without the main node's response. In snapshot isolation the
+   * commit's turn must end first. DDL and parameter changes affect how the next statement is parsed
+   * and routed.
    */
   mayBeLeft(others: readonly Asked[]): boolean {
     const session = this.#session;
@@ -50,12 +52,12 @@ export class LastCommit {
     return others.every(hasEnded) && session.isFollowed;
   }
 
-  /** Whether the client has yet to be told the answer to such a COMMIT or ROLLBACK. */
+  /** Whether the client still awaits the response to a deferred COMMIT or ROLLBACK. */
   get isDue(): boolean {
     return this.#due !== undefined;
   }
 
-  /** The client gets the end of its answer as soon as `main` has answered. */
+  /** The client gets the rest of its response when `main` responds. */
   leave(main: Asked, others: readonly Asked[]): void {
     const session = this.#session;
     const { replica, exchange } = main;
@@ -64,11 +66,11 @@ export class LastCommit {
     replica.status = IDLE;
     exchange.onAnswered = () => this.#answered(due);
     session.followCommit();
-    // The node gets the COMMIT even if an exception in the next message ends the session.
+    // Flush now, in case an exception in the next message terminates the session.
     if (!replica.flush()) session.client.stream.pauseForNodes();
   }
 
-  /** Returns whether the client gets this ReadyForQuery later, with the main node's answer. */
+  /** Returns whether this ReadyForQuery is deferred until the main node responds. */
   defersReady(last: Uint8Array | undefined): boolean {
     if (this.#due !== undefined) this.#due.ready = { last };
     return this.isDue;
@@ -79,7 +81,7 @@ export class LastCommit {
     const { replica, exchange } = main;
     this.#due = undefined;
     replica.commit = "free";
-    // The statement behind the COMMIT could not be cancelled when the client left.
+    // The statement after the COMMIT could not be cancelled when the client disconnected.
     if (session.isClientGone && replica.isCancellable) void session.replication.cancel(replica);
     const { differences } = session.group;
     const agreement = exchange.failure && differences.agreementOf([main, ...others]);
@@ -92,7 +94,9 @@ export class LastCommit {
     if (ready !== undefined) session.ready(ready.last);
   }
 
-  /** Waits for the answers of the nodes. If the main node was lost, the client gets the rest from another one. */
+  /**
+   * Waits for pending responses. If the main node was lost, forwards the rest from another node.
+   */
   *hear(): Script {
     yield "answers";
     if (this.#due === undefined) return;

@@ -1,6 +1,7 @@
 /**
- * A cancel request that arrives while a server logs the duration of a statement causes an error behind the
- * CommandComplete. Outside of a transaction block the statement may be committed by then, so all nodes must run it.
+ * A cancel request that arrives while a server logs a statement's duration causes an error after
+ * CommandComplete. Outside a transaction block the statement may already be committed, so all nodes
+ * must run it.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
@@ -13,8 +14,8 @@ import type { ReplicaGroup } from "./replica_group.ts";
 import type { Asked, NodeRequest, Script } from "./scripts.ts";
 
 /**
- * PostgreSQL commits these at their Execute. CALL, DO and the last step of CREATE INDEX CONCURRENTLY and its like wait
- * for the Sync, so an error in front of that undoes them.
+ * PostgreSQL commits these at Execute. CALL, DO and the last step of commands like CREATE INDEX
+ * CONCURRENTLY commit at Sync, so an earlier error rolls them back.
  */
 const committing: ReadonlySet<string> = new Set([
   "CreatedbStmt",
@@ -34,14 +35,17 @@ function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
   return tag === "AlterDatabaseStmt" ? movesDatabase.test(sql) : committing.has(tag);
 }
 
-/** The number of statements in a Query. Where its tokens are not read, semicolons in strings make it too high. */
+/**
+ * The number of statements in a Query. Long queries are not tokenized, so semicolons in strings
+ * inflate the count.
+ */
 function statementCount(query: Uint8Array, texts: TextParameters): number {
   const sql = sqlOfQuery(query, texts);
   if (query.length <= WHOLE_SIZE_MAX) return statementRanges(sql, texts.standardStrings).length;
   return sql.split(";").filter((part) => /\S/.test(part)).length;
 }
 
-/** Takes the answer for a success if the node has committed all of `unit` before its error. */
+/** Treats the response as a success if the node committed all of `request` before the error. */
 export function forgetLateError(
   unit: NodeRequest,
   { replica, exchange }: Asked,
@@ -59,8 +63,8 @@ export function forgetLateError(
 }
 
 /**
- * Behind AND CHAIN or ROLLBACK TO such an error fails a transaction that has done nothing since. So that node
- * rolls back to the same place once more.
+ * After AND CHAIN or ROLLBACK TO, a late error aborts a transaction that has done nothing since.
+ * That node can roll back to the same point again.
  */
 export function* undoLateErrors(
   group: ReplicaGroup,

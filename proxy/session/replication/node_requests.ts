@@ -1,7 +1,4 @@
-/**
- * Compares the answers of several nodes to the same messages, and decides in which order the nodes run
- * them.
- */
+/** Compares the nodes' responses to a request, and decides the order in which the nodes run it. */
 
 import { ABORTING } from "../../../core/routing/agreement.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -14,7 +11,7 @@ import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
-/** Whether all nodes have succeeded with the same result. This is the usual case, and needs no text. */
+/** Fast check for the common case, without building any strings. */
 export function isSame(asked: readonly Asked[]): boolean {
   const main = asked[0]?.exchange;
   return asked.every(({ exchange: { failure, kind, rowCounts } }) => {
@@ -29,34 +26,37 @@ const sqlstateOf = (error: Uint8Array): string => fieldOf(error, "C") ?? "";
 export const isAborted = ({ failure: error }: Exchange): boolean =>
   error !== undefined && ABORTING.has(sqlstateOf(error));
 
-/** The same, or lock_timeout has ended the statement, which may wait for a read that only this node has run. */
+/**
+ * Like `isAborted`, plus lock_timeout: the statement may be blocked by a read that ran only on this
+ * node.
+ */
 export const isGivenUp = (exchange: Exchange): boolean =>
   isAborted(exchange) ||
   (exchange.failure !== undefined && sqlstateOf(exchange.failure) === "55P03");
 
-/** The nodes by the number of statements that they have completed. Among equals the main node stays in front. */
+/** Sorts nodes by completed statements, descending. The main node wins ties. */
 export const furthestFirst = (asked: readonly Asked[]): readonly Replica[] =>
   asked
     .toSorted((a, b) => b.exchange.rowCounts.length - a.exchange.rowCounts.length)
     .map(({ replica }) => replica);
 
 /**
- * Whether all nodes may run the messages at once, as they take no locks for which other sessions could
- * wait.
+ * Whether the request takes no locks that could block other sessions, so that node order does not
+ * matter.
  */
 export function mayRunAtOnce({ facts, executes, looks, prelude }: NodeRequest): boolean {
   const { statement, multiStatement } = facts;
   if (!executes || prelude !== undefined) return false;
-  // Drivers reset their connections by such a string, or by DISCARD ALL.
+  // Drivers reset connections with such a query string, or with DISCARD ALL.
   if (multiStatement) return facts.onlySettings && !facts.endsWithin && facts.inBlock !== "undone";
-  // The Parse of a write behind the SET locks its table.
+  // Parsing a write after the SET locks its table.
   if (statement.kind === "set" || discardsAll(statement)) return !looks;
   if (statement.kind !== "transaction") return false;
   const { kind } = statement.control;
   return kind === "begin" || kind === "savepoint" || kind === "release";
 }
 
-/** Whether pgpool commits its own transaction before it lets the nodes execute this text. */
+/** Whether the internal transaction must be committed before this query runs. */
 export function commitsOwn(facts: StatementFacts): boolean {
   const { statement, multiStatement, inBlock } = facts;
   if (inBlock !== "refused" || statement.kind === "unparsable") return false;

@@ -1,4 +1,6 @@
-/** A session's wait for its nodes, as the search for deadlocks sees it (proxy/engine/deadlock_search.ts). */
+/**
+ * A session's wait for its nodes, as seen by deadlock detection (proxy/engine/deadlock_search.ts).
+ */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Replica } from "./replica.ts";
 
@@ -15,7 +17,7 @@ interface Group {
 }
 
 export class NodeWait {
-  /** The number of ticks in a row at which an answer was due, without a byte from any node in between. */
+  /** Consecutive ticks with a response pending and no data from any node. */
   ticks = 0;
   readonly #group: Group;
   readonly #plain: { stop(): void };
@@ -29,7 +31,7 @@ export class NodeWait {
     this.ticks = this.#group.members.some(({ busy }) => busy) ? this.ticks + 1 : 0;
   }
 
-  /** The nodes whose answers are due. */
+  /** The nodes with pending responses. */
   get nodes(): readonly NodeId[] {
     return this.#group.members.filter(({ busy }) => busy).map(({ id }) => id);
   }

@@ -1,8 +1,8 @@
 /**
- * In native replication, sends a client's BEGIN together with the messages behind it. The node that runs these
- * first gets all of them before one Sync, so it discards them when the BEGIN fails. The other nodes get the
- * BEGIN alone at the same time. In snapshot isolation all nodes take their snapshots right behind it. SAVEPOINT,
- * RELEASE and SET may follow the BEGIN in the same way, or have its place within a block.
+ * Native replication: pipelines a client's BEGIN with the following messages. The first node gets
+ * them all before one Sync, so it discards them if BEGIN fails. The other nodes get only BEGIN, in
+ * parallel. In snapshot isolation all nodes take their snapshots right after it. SAVEPOINT, RELEASE
+ * and SET can follow BEGIN in the same way, or take its role inside a block.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "../protocol/due_response.ts";
@@ -18,8 +18,8 @@ export type Begun =
   /** No node is in a transaction, or it has failed on all. The client has the error. */
   | { readonly kind: "failed"; readonly completed: number }
   /**
-   * All nodes are in the transaction. `first` is undefined when its node was lost before the client had an
-   * answer to the messages behind the BEGIN.
+   * All nodes are in the transaction. `first` is undefined if its node was lost before any response
+   * after BEGIN was forwarded.
    */
   | { readonly kind: "begun"; readonly first: Asked | undefined };
 
@@ -27,15 +27,21 @@ export type OpeningOptions = {
   readonly host: ReplicaGroupHost;
   readonly group: ReplicaGroup;
   readonly opening: Opening;
-  /** The node that gets all messages, and what the client receives of its answer. */
+  /** The node that gets all messages, and how its response is forwarded. */
   readonly replica: Replica;
   readonly audience: Audience;
-  /** Whether the other nodes must take their snapshots with the read behind the BEGIN (`ReplicaGroup.lacksSnapshots`). */
+  /**
+   * Whether the other nodes must take their snapshots along with the read after BEGIN
+   * (`ReplicaGroup.lacksSnapshots`).
+   */
   readonly sharesSnapshot: boolean;
   ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange;
 };
 
-/** Waits for the turn if the nodes take snapshots. Returns false when a cancel request has ended that in an open block. */
+/**
+ * Acquires the turn if snapshots are needed. Returns false if the wait was cancelled inside an open
+ * block.
+ */
 export function* takeTurn(group: ReplicaGroup, { snapshotAfter }: Opening): Script<boolean> {
   if (snapshotAfter === 0) return true;
   if (group.inTransaction) return yield* group.turn.takeForSnapshot();
@@ -56,7 +62,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   if (sharesSnapshot) group.shareSnapshot(rest);
   const snapshots =
     snapshotAfter > 0 ? group.askSnapshots(rest, { replica, exchange, after: snapshotAfter }) : [];
-  // Behind a BEGIN that pgpool has answered, these queries end with a Flush.
+  // After a BEGIN with an early response, these queries end with a Flush.
   if (sharesSnapshot || snapshotAfter > 0) group.syncEarly(replica);
   yield "answers";
   const others = asked.filter((each) => !each.exchange.lost);
@@ -64,7 +70,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   let told = exchange;
   let first: Asked | undefined = { replica, exchange };
   if (exchange.lost && !hasRefused) {
-    // The client receives the rest of the answer to the BEGIN from another node.
+    // Forward the rest of the BEGIN response from another node.
     const next = others[0]?.exchange ?? (yield* group.nobodyLeft(replica.why));
     const frames = next.whole;
     for (const frame of exchange.unheardOf(frames)) host.toClient(frame);
@@ -85,7 +91,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   const unbegun = late.filter((each) => isOnlyBegin || each.replica.status === IDLE);
   const refusing = isBegin ? yield* beginAgain(group, unbegun, head.sql) : [];
   if (refusing.length > 0) {
-    // Only the BEGIN is compared. The first node's own answer may end with the error of a later message.
+    // Compare only BEGIN. The first node's response may end with a later message's error.
     const begun = new Exchange("nothing");
     begun.kind = BACKEND.CommandComplete;
     const answers = group.members.map(
@@ -95,8 +101,8 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
     if (agreement.kind === "kinds") yield* group.differences.kindsDiffer(head.sql, agreement);
     return yield* group.nobodyLeft();
   }
-  // The turn is over, so a node that lacks its snapshot would get another one than the first node.
-  // Only a BEGIN can be repeated, as any other statement has made the transaction fail.
+  // The turn is over, so a node without a snapshot would now get a different one. Only BEGIN can be
+  // retried; any other failure has aborted the transaction.
   const lacking = snapshotAfter > 0 || !isOnlyBegin ? [...late, ...snapshots] : [];
   const isStopped = told.completed < (isOnlyBegin ? count : Math.max(count, snapshotAfter));
   const ownError = told.lost && !isStopped ? undefined : told.failure;
@@ -118,7 +124,7 @@ export function* beginWith(options: OpeningOptions): Script<Begun> {
   return { kind: "failed", completed: told.completed };
 }
 
-/** Returns those that refuse the BEGIN once more. */
+/** Returns the nodes that reject BEGIN again. */
 function* beginAgain(
   group: ReplicaGroup,
   late: readonly Asked[],
@@ -133,8 +139,8 @@ function* beginAgain(
 }
 
 /**
- * Rolls back on the other nodes when all have got a BEGIN at once, and a cancel request has ended it on the main node,
- * which is the first of `asked`. Returns false when the answers differ for another reason.
+ * Rolls back the other nodes when a parallel BEGIN was cancelled on the main node (first in
+ * `exchanges`). Returns false if the responses differ for another reason.
  */
 export function* undoBegin(group: ReplicaGroup, asked: readonly Asked[]): Script<boolean> {
   const [main] = asked;

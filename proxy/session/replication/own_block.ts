@@ -1,6 +1,7 @@
 /**
- * In native replication, the transaction block in which pgpool runs the client's implicit transaction. It keeps the
- * locks on the main node until all nodes have run the statements, and undoes these when one node refuses.
+ * Native replication: the internal transaction block that wraps the client's implicit transaction.
+ * It holds locks on the main node until all nodes have run the statements, and rolls back if any
+ * node fails.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -23,7 +24,6 @@ export class OwnBlock {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   readonly #ends: GroupEnds;
-  /** Whether the open block has nothing but CALL and DO. */
   #hasOnlyCode = false;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup, ends: GroupEnds) {
@@ -32,7 +32,10 @@ export class OwnBlock {
     this.#ends = ends;
   }
 
-  /** Ends or begins the block as these messages need it. Returns whether it has begun, or an error that ends them. */
+  /**
+   * Ends or begins the block as the request requires. Returns whether one was begun, or an error
+   * that fails the request.
+   */
   *prepare(unit: NodeRequest, targets: readonly Replica[]): Script<boolean | Uint8Array> {
     const group = this.#group;
     const error = group.internal && unit.executes ? yield* this.#meet(unit) : undefined;
@@ -44,7 +47,7 @@ export class OwnBlock {
     return opens;
   }
 
-  /** Whether the messages must run in a new block; or an error that ends them. */
+  /** Returns whether the request needs a new block, or an error that fails it. */
   *#isNeeded(unit: NodeRequest, targets: readonly Replica[]): Script<boolean | Uint8Array> {
     const { facts, executes, last, lasting } = unit;
     const group = this.#group;
@@ -56,11 +59,11 @@ export class OwnBlock {
   }
 
   /**
-   * Handles a transaction statement behind other work of its segment, where the client has no transaction
-   * block but pgpool has one. PostgreSQL lets BEGIN make that work part of the new block, and lets COMMIT
-   * commit it. A statement that needs a block is an error, which undoes the work. A query
-   * string with its own transactions ends pgpool's transaction too. So does a CALL or
-   * DO that may commit, behind nothing but others of their kind. Returns the error of that end.
+   * Handles transaction control after other work in the segment, while only the internal block is
+   * open. As in PostgreSQL, BEGIN adopts that work and COMMIT commits it. A statement that requires
+   * a block fails and rolls it back. The internal block also ends before a query string with
+   * transaction control, and before a CALL or DO that may commit if only CALL and DO preceded it.
+   * Returns any error from ending the block.
    */
   *#meet({ facts, protocol }: NodeRequest): Script<Uint8Array | undefined> {
     if (begins(facts) && !facts.multiStatement) {
@@ -68,15 +71,16 @@ export class OwnBlock {
       return undefined;
     }
     if (facts.inBlock !== "refused" || facts.statement.kind === "unparsable") return undefined;
-    // Code that may commit would fail in the block. Other writes before it keep the block, so that its error undoes them.
+    // A CALL or DO that commits would fail in the block. After other writes the block stays open,
+    // so that the error rolls them back.
     if (runsCode(facts) && this.#hasOnlyCode) {
       const isAtomic = yield* this.#isAtomicCall(facts);
       if (isAtomic === false) return yield* this.#ends.finish(protocol);
       return isAtomic === true ? undefined : isAtomic;
     }
     const lasts = commitsOwn(facts);
-    // PostgreSQL refuses the same statements in a block, and the error undoes the earlier work, as in a
-    // pipeline.
+    // PostgreSQL rejects the same statements in a block, and the error rolls back earlier work, as
+    // in a pipeline.
     const isError = facts.statement.kind === "transaction" || (needsBlock(facts) && !this.#isBlock);
     if (!lasts && !isError) return undefined;
     if (!lasts) this.#group.abandon();
@@ -84,15 +88,15 @@ export class OwnBlock {
     return lasts ? error : undefined;
   }
 
-  /** From PostgreSQL 18 on, the statements behind the first one of a pipeline are in a transaction block. */
+  /** Since PostgreSQL 18, statements after the first in a pipeline run in a transaction block. */
   get #isBlock(): boolean {
     const { main } = this.#group;
     return main !== undefined && this.#host.replication.majorOf(main) >= 18;
   }
 
   /**
-   * Whether the statement calls a procedure whose code cannot commit; or the error of that question, such as that of a
-   * cancel request. The answer is not cached, as an outdated one would make the CALL fail.
+   * Returns whether the called procedure cannot commit, or the lookup's error (e.g. a cancel). Not
+   * cached, since a stale result would make the CALL fail.
    */
   *#isAtomicCall({ procedure }: StatementFacts): Script<boolean | Uint8Array> {
     if (procedure === undefined) return false;

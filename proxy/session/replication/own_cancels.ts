@@ -1,18 +1,24 @@
-/** The cancel requests that pgpool sends for a session that goes on afterwards, by itself or for the client. */
+/** Tracks cancel requests, internal or from the client, for a session that continues afterwards. */
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
 export class OwnCancels {
   readonly #host: ReplicaGroupHost;
   #count = 0;
-  /** The number of cancel requests that the client has sent. One that finds the nodes idle, as between two questions of pgpool, must still fail its statement. */
+  /**
+   * Cancel requests from the client. One that finds the nodes idle, e.g. between internal queries,
+   * must still fail the statement.
+   */
   ofClient = 0;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
   }
 
-  /** The next statement must wait while this is true, as a request could cancel it. That may be a COMMIT on one node. */
+  /**
+   * While true, the next statement must wait or it could be cancelled instead. It might be a COMMIT
+   * on one node.
+   */
   get areUnderWay(): boolean {
     return this.#count > 0;
   }

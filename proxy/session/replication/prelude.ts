@@ -1,6 +1,6 @@
 /**
- * Prepares a statement for several nodes, in its own transaction: takes the locks of insert_lock, and asks
- * the main node for values that are put into the statement (core/sql/rewrite/insert_lock.ts, rewrite.ts).
+ * Setup for a multi-node statement, in the same transaction: acquires the insert_lock locks and
+ * queries the main node for values to substitute (core/sql/rewrite/insert_lock.ts, rewrite.ts).
  */
 import { type InsertLock, takeInsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import { askedSql } from "../../../core/sql/rewrite/rewrite.ts";

@@ -1,6 +1,7 @@
 /**
- * Above READ COMMITTED a query finds the catalogs as of its transaction's snapshot, but a write uses the present
- * definitions. So the columns of a table that has changed since the snapshot are read on another connection.
+ * Above READ COMMITTED, catalog queries see the transaction's snapshot but writes use the current
+ * schema. The columns of a table altered since the snapshot are therefore read on a separate
+ * connection.
  */
 
 import { columnsSql } from "../../../core/sql/rewrite/table_columns.ts";
@@ -18,7 +19,7 @@ import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script, Values } from "./scripts.ts";
 
-/** These settings decide which table a name means, and how the server prints its columns. */
+/** These settings affect name resolution and how the server prints column definitions. */
 const settings = ["search_path", "DateStyle", "IntervalStyle", "client_encoding", "role"];
 
 const settingsSql = settings
@@ -26,8 +27,8 @@ const settingsSql = settings
   .join(", ");
 
 /**
- * The values of these settings if the table has changed, and otherwise an empty text. That is also the value when this
- * transaction may have created or altered the table, as another connection would not see that.
+ * Selects these settings if the table has changed, else an empty string. Also empty if this
+ * transaction may have created or altered the table, which another connection would not see.
  */
 function settingsIfChangedSql(table: WrittenTable, hasRedefined: boolean): string {
   const unlessOwn = hasRedefined ? ` AND NOT ${isLockedHereSql(table)}` : "";
@@ -56,7 +57,7 @@ const serializationFailure = ({ message }: Error): Uint8Array =>
 export class PresentColumns {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
-  /** Whether the other connection has not answered yet. */
+  /** Whether a query on the separate connection is pending. */
   isAwaited = false;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
@@ -64,7 +65,10 @@ export class PresentColumns {
     this.#group = group;
   }
 
-  /** Returns the main node's answer to these questions with the present columns; undefined when that node is lost. */
+  /**
+   * Returns the lookup results with the current columns substituted; undefined if the main node is
+   * lost.
+   */
   *inAnswer(
     main: Replica,
     questions: readonly CatalogQuestion[],
@@ -92,7 +96,7 @@ export class PresentColumns {
     return { values: present, error: undefined };
   }
 
-  /** The answer comes in hex digits, so that it has the bytes which the session's own connection would give. */
+  /** The result is hex-encoded to preserve the bytes that the session's connection would return. */
   *#askApart(main: Replica, table: WrittenTable, setUp: string): Script<string | Error> {
     const { router, replication } = this.#host;
     // The session itself may hold a lock on the table, or make another client wait for one.

@@ -1,6 +1,6 @@
 /**
- * The connection to one of several servers with the same data, in native replication. It sends the messages
- * of each `Exchange`, and reads the answer into it.
+ * A connection to one node in native replication. Sends the messages of each `Exchange` and reads
+ * the response into it.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { hasAt } from "../../../core/wire/compare.ts";
@@ -18,7 +18,7 @@ import { Ring } from "../protocol/ring.ts";
 import { fieldOf, isFatal, isLastWarning } from "../protocol/server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
-/** The events of a replica. They are called while received bytes are being read, and must not call back. */
+/** Callbacks invoked while parsing received data. They must not re-enter the replica. */
 export interface ReplicaEvents {
   /** Complete messages for the client. */
   toClient(bytes: Uint8Array): void;
@@ -30,8 +30,8 @@ export interface ReplicaEvents {
   noteFatal(replica: Replica, frame: Uint8Array): void;
   noteFrame(replica: Replica, type: number): void;
   /**
-   * A ParameterStatus, a notification, or a notice without a statement. `exchange` is what the server is
-   * answering meanwhile.
+   * A ParameterStatus, a notification, or a notice outside a statement. `exchange` is the one in
+   * progress, if any.
    */
   aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void;
 }
@@ -46,18 +46,18 @@ export class Replica extends NodeLink {
     return this.#asked.size > 0 || this.passed > this.answered;
   }
 
-  /** Whether nothing is due from the server, and no part of a message has arrived. */
+  /** Whether no exchange is pending and no partial message is buffered. */
   get isFree(): boolean {
     return this.#asked.size === 0 && this.#decoder.missing === 0 && !this.lost;
   }
 
-  /** The number of queries that `pass` has sent, and of the answers that have come. */
+  /** Queries sent by `sendFastPath`, and responses received for them. */
   passed = 0;
   answered = 0;
 
   /**
-   * Sends `count` queries whose answers `PlainStatements` reads. When a script takes over, its `ask` for the
-   * same queries sends nothing. Returns false when the server accepts bytes more slowly than they come.
+   * Sends `count` queries whose responses `ReplicationFastPath` reads. If a script takes over,
+   * `send` does not resend them. Returns false on backpressure.
    */
   pass(queries: Uint8Array, count = 1): boolean {
     this.touched = true;
@@ -65,18 +65,18 @@ export class Replica extends NodeLink {
     return this.sink.send(queries);
   }
 
-  /** The statement that was sent last, while `ports.notes` has counted it but lacks its text. */
+  /** The last statement sent, if it was counted in the statistics without its SQL. */
   counted: { readonly sql: string } | undefined;
 
-  /** All answers were read, or a script has taken over. */
+  /** Call when all responses were read or a script has taken over. */
   forgetPassed(): void {
     this.passed = this.answered = 0;
   }
 
   /**
-   * The part of this node in a commit. `ahead`: it commits before all others, and when it refuses, no node
-   * commits. `bound`: another node has committed the same work or will do so, and this node must commit too.
-   * `undoing`: all nodes roll back, which the end of this node's connection does too.
+   * This node's role in a commit. `ahead`: it commits first, and if it fails no node commits.
+   * `bound`: it must commit, since another node has or will. `undoing`: all nodes roll back, so
+   * losing this connection is harmless.
    */
   commit: "free" | "ahead" | "bound" | "undoing" = "free";
 
@@ -84,15 +84,15 @@ export class Replica extends NodeLink {
     return this.busy && (this.commit === "free" || this.commit === "ahead");
   }
 
-  /** pgpool has cancelled what the server is running, which fails with this error instead. */
+  /** Replaces the server's error after an internal cancel request. */
   insteadOfCancel: Uint8Array | undefined;
 
-  /** Whether the server has answered everything, or waits for data of COPY. */
+  /** Whether no response is pending, or the server is waiting for COPY data. */
   get rests(): boolean {
     return this.#asked.size === 0 || this.#asked.peek()?.state === "copying";
   }
 
-  /** Sends `messages` with the next `flush`, together with earlier ones. */
+  /** Queues `messages` for the next `flush`. */
   ask(exchange: Exchange, messages: Uint8Array): Exchange {
     if (this.lost) {
       exchange.state = "lost";
@@ -106,7 +106,7 @@ export class Replica extends NodeLink {
     return exchange;
   }
 
-  /** Sends data of COPY, or the message that ends them. */
+  /** Queues COPY data, or the message that ends it. */
   add(bytes: Uint8Array): void {
     if (this.lost) return;
     const last = this.#unsent.at(-1);
@@ -115,7 +115,7 @@ export class Replica extends NodeLink {
     else this.#unsent[this.#unsent.length - 1] = joined;
   }
 
-  /** Returns false when the server accepts bytes more slowly than they come. */
+  /** Returns false on backpressure. */
   flush(): boolean {
     const unsent = this.#unsent;
     const [first] = unsent;
@@ -126,10 +126,9 @@ export class Replica extends NodeLink {
     return this.sink.send(bytes);
   }
 
-  /** The reason why the connection was lost. */
   why = "";
 
-  /** The connection was lost. No further answers will come. */
+  /** Marks the connection and all pending exchanges as lost. */
   lose(why: string): void {
     this.connection = "lost";
     this.why = why;
@@ -154,7 +153,7 @@ export class Replica extends NodeLink {
     this.#chunk = nothing;
     if (at === chunk.length) return;
     this.#decoder.add(chunk.subarray(at));
-    this.#decoder.next(); // the message is not complete, and its beginning is kept
+    this.#decoder.next(); // buffers the partial message
   }
 
   /** Completes a message from an earlier chunk. Returns the number of its bytes in this chunk. */
@@ -177,7 +176,7 @@ export class Replica extends NodeLink {
   #frame(from: number, to: number, events: ReplicaEvents): void {
     const type = this.#chunk[from] as number;
     events.noteFrame(this, type);
-    // These messages may come at any time, and belong to no answer.
+    // Asynchronous messages are not part of any response.
     if (type === BACKEND.ParameterStatus || type === BACKEND.NotificationResponse) {
       this.#tell(events);
       events.aside(this, this.#raw(from, to), this.#asked.peek());
@@ -210,7 +209,7 @@ export class Replica extends NodeLink {
 
   /** Returns whether the client receives the message unchanged. */
   #note(type: number, from: number, to: number, events: ReplicaEvents): boolean {
-    // The warning of a crash or an immediate shutdown is not for the client, whose session goes on with other nodes.
+    // Hide crash and immediate shutdown warnings, since the session continues on other nodes.
     if (type === BACKEND.NoticeResponse && isLastWarning(this.#raw(from, to))) return false;
     const exchange = this.#asked.peek();
     if (exchange === undefined) {
@@ -291,7 +290,7 @@ export class Replica extends NodeLink {
     const { audience } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
     exchange.state = "sent";
-    // A FATAL is no error of the statement, as the session may go on with other nodes.
+    // FATAL does not fail the statement, since the session may continue on other nodes.
     if (isFatal(raw)) {
       this.#endsWith(raw, exchange.hasExecuted, events);
       return false;
@@ -325,7 +324,7 @@ export class Replica extends NodeLink {
   /** The server had completed its work before this error. */
   hasCompleted = false;
 
-  /** After the result of one statement the answer to the next one begins. */
+  /** Forwards or buffers the previous statement's completion once the next response begins. */
   #tellOutcome(exchange: Exchange, events: ReplicaEvents): void {
     const { outcome } = exchange;
     if (outcome === undefined) return;
@@ -339,7 +338,7 @@ export class Replica extends NodeLink {
     exchange.heard++;
   }
 
-  /** Ends the exchange if this was the last answer in front of its Flush. */
+  /** Completes the exchange if this was the last response before its Flush. */
   #endsWithoutSync(exchange: Exchange): boolean {
     const { end } = exchange;
     if (end.kind !== "flush" || exchange.completed !== end.answers) return false;
@@ -382,7 +381,7 @@ export class Replica extends NodeLink {
   }
 }
 
-/** The longest size by message type; -1 for types that servers do not send. */
+/** Maximum size by message type; -1 for types that servers do not send. */
 const sizeMax = new Float64Array(256).fill(-1);
 for (const type of Object.values(BACKEND)) sizeMax[type] = backendBodySizeMax(type);
 const knownSizeMax: BodySizeMax = (type) => sizeMax[type] as number;

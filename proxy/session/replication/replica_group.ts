@@ -36,7 +36,7 @@ export const failingMessages = Buffer.concat([
   parseOf(OWN_NAME, "send invalid query from pgpool to abort transaction"),
   syncMessage,
 ]);
-/** Makes the server take its snapshot. The answer has the isolation level too. */
+/** Makes the server take its snapshot, and returns the read-only flag and isolation level. */
 const snapshotMessages = runAnew(
   "SELECT pg_catalog.current_setting('transaction_read_only'), " +
     "pg_catalog.current_setting('transaction_isolation')",
@@ -63,16 +63,16 @@ export class ReplicaGroup {
   readonly #transaction: ClientTransaction;
   readonly links: (Replica | undefined)[] = [];
   /**
-   * Whether the running statement may be given up when the client disconnects. `bound`: it may not, as a
-   * node may have committed it or taken numbers from a sequence. `others_run`: the main node has finished
-   * it, and the other nodes are running it.
+   * Whether the running statement can be abandoned on client disconnect. `bound`: no, a node may
+   * have committed it or consumed sequence values. `others_run`: the main node has finished and the
+   * others are running it.
    */
   progress: "free" | "bound" | "others_run" = "free";
   /** While `others_run`: the main node has committed nothing of the statement, and will not. */
   mayUndoMain = false;
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
-  /** An error has kept some nodes from setting or releasing a savepoint. `failTogether` must follow. */
+  /** An error kept some nodes from setting or releasing a savepoint. `abortOnAll` must follow. */
   savepointsDiffer = false;
 
   readonly turn: SnapshotTurn;
@@ -88,9 +88,9 @@ export class ReplicaGroup {
     this.cancels = new OwnCancels(host);
   }
 
-  // ---------------------------------------------------------------- who they are
+  // ---------------------------------------------------------------- members
 
-  /** Whether the open transaction is pgpool's own. */
+  /** Whether the open transaction is an internal one. */
   get internal(): boolean {
     const { own } = this.#transaction;
     return own === "open" || own === "doomed";
@@ -102,19 +102,20 @@ export class ReplicaGroup {
   }
   #members: readonly Replica[] = [];
 
-  /** The list of nodes has changed. */
+  /** Call after `links` changes or a connection is lost. */
   changed(): void {
     this.#members = this.links.filter((link) => link !== undefined && !link.lost) as Replica[];
   }
 
-  /**
-   * The main node, which has the lowest id. It runs statements first, and the client receives its answers.
-   */
+  /** The node with the lowest id. It runs statements first, and its responses are forwarded. */
   get main(): Replica | undefined {
     return this.#members[0];
   }
 
-  /** The node that tells the status of the client's transaction; undefined while pgpool's own one is open. */
+  /**
+   * The node that reports the client's transaction status; undefined during an internal
+   * transaction.
+   */
   get primaryLink(): Replica | undefined {
     return this.internal ? undefined : this.main;
   }
@@ -159,15 +160,16 @@ export class ReplicaGroup {
     for (const replica of this.members) replica.commit = "free";
   }
 
-  /** pgpool's own transaction, if there is one, will not be committed. */
+  /** Prevents the internal transaction, if any, from committing. */
   abandon(): void {
     if (this.internal) this.#transaction.own = "doomed";
   }
 
   /**
-   * Sends BEGIN to a node that pgpool's transaction does not include yet. It has no Sync, so when a cancel request ends
-   * it, the server discards the statement behind it, and does not commit that as a transaction of its own.
-   * `readProtocol`: only a plain read in this protocol follows, which may run in any case.
+   * Sends BEGIN to a node that has not joined the internal transaction. There is no Sync, so if
+   * BEGIN is cancelled the server discards the next statement instead of autocommitting it.
+   * `readProtocol`: only a stateless read in this protocol follows, which is safe to run
+   * regardless.
    */
   open(replica: Replica, readProtocol?: Protocol): void {
     if (!this.internal && this.#early.length === 0) return;
@@ -177,12 +179,12 @@ export class ReplicaGroup {
     this.#begins.set(replica, exchange);
     this.#unchecked.push({ replica, exchange });
   }
-  /** The BEGIN of pgpool's transaction on each node. */
+  /** The internal BEGIN on each node. */
   readonly #begins = new Map<Replica, Exchange>();
 
   /**
-   * Sends all nodes a BEGIN, SAVEPOINT or RELEASE that pgpool answers itself (early_answers.ts). Its error is that of the
-   * next statement. A BEGIN is sent as in `open`.
+   * Sends all nodes a BEGIN, SAVEPOINT or RELEASE that gets an early response (early_responses.ts).
+   * Any error is reported for the next statement. BEGIN is sent as in `open`.
    */
   sendEarly(sql: string, query: Uint8Array): void {
     const isBegin = !this.inTransaction;
@@ -209,21 +211,30 @@ export class ReplicaGroup {
     return this.#begins.get(replica)?.isAnswered === false;
   }
 
-  /** Sends pgpool's messages in front of a statement. No Sync comes between an unanswered BEGIN and that statement. */
+  /**
+   * Sends internal messages before a statement, with no Sync between a pending BEGIN and that
+   * statement.
+   */
   askInFront(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
     const begin = this.#begins.get(replica);
     const flushes = begin?.isAnswered === false && begin.end.kind === "flush";
     return replica.ask(exchange, Buffer.concat([messages, flushes ? closeAndFlush : syncMessage]));
   }
 
-  /** pgpool's BEGINs and queries for snapshots, until the client has the outcome of the messages behind them. */
+  /**
+   * Internal BEGINs and snapshot queries, tracked until the client gets the outcome of the
+   * following messages.
+   */
   readonly #unchecked: Asked[] = [];
 
   get hasUnchecked(): boolean {
     return this.#unchecked.length > 0;
   }
 
-  /** The error of such a BEGIN or query, on any node or on this one. The client's messages fail with it. */
+  /**
+   * The error of an unchecked internal query, on any node or the given one. It fails the client's
+   * request.
+   */
   ownError(on?: Replica): Uint8Array | undefined {
     for (const { replica, exchange } of this.#unchecked) {
       if (exchange.error && exchange.isAnswered && replica === (on ?? replica))
@@ -236,7 +247,7 @@ export class ReplicaGroup {
     if (this.hasUnchecked) this.#unchecked.length = this.#early.length = 0;
   }
 
-  /** Sends the client the error, or the one from which it follows, and makes the transaction fail on all nodes. */
+  /** Sends the client the error, or its internal cause, and aborts the transaction on all nodes. */
   *fail(error: Uint8Array): Script {
     yield* this.turn.taken();
     this.#host.toClient(this.ownError() ?? error);
@@ -249,13 +260,14 @@ export class ReplicaGroup {
   readonly #isAlive = (each: Replica): boolean => !each.lost && this.links[each.id] === each;
 
   /**
-   * The client's transaction has failed on one node, so it must fail on all. When their savepoints differ, a ROLLBACK TO
-   * would keep other rows on each. So they get a failed transaction without savepoints in its place.
+   * Propagates a transaction failure to all nodes. If their savepoints differ, ROLLBACK TO would
+   * keep different rows on each, so the transaction is replaced by a failed one without savepoints.
    */
   *failTogether(): Script {
     if (this.#early.length > 0) yield "answers";
     const hasEarlyError = this.#early.some(({ exchange }) => exchange.error !== undefined);
-    // Behind a ROLLBACK TO, a node whose query for the snapshot has failed would take another one than the rest.
+    // After ROLLBACK TO, a node whose snapshot query failed would take a different snapshot from
+    // the rest.
     const lacksSnapshot = this.hasSnapshot && this.ownError() !== undefined;
     const areApart = this.savepointsDiffer || hasEarlyError || lacksSnapshot;
     this.savepointsDiffer = false;
@@ -268,7 +280,7 @@ export class ReplicaGroup {
       if (begun.length > 0) yield* this.ask(begun, "ROLLBACK");
       return;
     }
-    // A node that has refused the BEGIN would commit the statements that the others refuse.
+    // A node that rejected BEGIN would autocommit statements that the others reject.
     const { rollback, begin } = ownMessages.extended;
     let unfailed = this.members.filter(({ status }) => areApart || status !== FAILED);
     while (unfailed.length > 0) {
@@ -283,7 +295,6 @@ export class ReplicaGroup {
     }
   }
 
-  /** Ends the session, as no server is left. */
   *nobodyLeft(why = "no DB node is left"): Script<never> {
     const message = "unable to read data from DB node";
     this.#host.client.end(
@@ -293,7 +304,7 @@ export class ReplicaGroup {
     return yield* over();
   }
 
-  /** pgpool's own transaction begins, or has ended. */
+  /** Called when the internal transaction begins or ends. */
   noteOwn(own: "open" | "none"): void {
     const { router } = this.#host;
     this.#begins.clear();
@@ -311,7 +322,9 @@ export class ReplicaGroup {
     return this.members.filter((each) => each.status !== IDLE || this.#isOpening(each));
   }
 
-  /** These nodes have parsed or run the statement. Behind a write all nodes have looked at data. */
+  /**
+   * Records that these nodes parsed or ran the statement. After a write, all nodes have a snapshot.
+   */
   noteRead(facts: StatementFacts, replicas: readonly Replica[]): void {
     const { statement, endsWithin, multiStatement } = facts;
     const transaction = this.#transaction;
@@ -319,13 +332,14 @@ export class ReplicaGroup {
       (statement.kind === "select" || statement.kind === "write") && !multiStatement;
     if (hasLooked && transaction.status === "T") transaction.isSnapshotShared = true;
     if (replicas.length > 1 || !transaction.hasBegun || transaction.wroteData) return;
-    // The last node runs a query string alone, whose read may belong to a transaction that has ended.
+    // The last remaining node runs query strings alone, and their read may belong to a finished
+    // transaction.
     transaction.hasReadAlone ||= statement.kind === "select" && !endsWithin;
   }
 
   /**
-   * PostgreSQL refuses another isolation level behind a query. The node that has read may be lost before it says so.
-   * So all nodes get a query in front of such a statement.
+   * PostgreSQL rejects an isolation level change after a query. The node that ran the read may be
+   * lost before reporting that, so all nodes get a dummy query before such a statement.
    */
   showReads(facts: StatementFacts): void {
     const transaction = this.#transaction;
@@ -344,8 +358,8 @@ export class ReplicaGroup {
   }
 
   /**
-   * Lets these nodes take their snapshots now. At the transaction's first write they would see what has been committed since
-   * the read, and store other rows than the node that has read.
+   * Makes these nodes take their snapshots now. If they waited for the first write, they would see
+   * later commits and store different rows from the node that ran the read.
    */
   shareSnapshot(replicas: readonly Replica[]): void {
     this.#transaction.isSnapshotShared = true;
@@ -361,9 +375,9 @@ export class ReplicaGroup {
   // ---------------------------------------------------------------- snapshot isolation
 
   /**
-   * Asks for the snapshot before the first statement of a transaction that reads data. It does not wait for the
-   * answers, so the statement can be sent in the same write. `nodes`: the transaction uses no others.
-   * Returns false when a cancel request has ended the wait for the turn.
+   * Requests snapshots before the transaction's first data access. Does not wait for responses, so
+   * the statement can go in the same write. `nodes`: the only nodes that the transaction uses.
+   * Returns false if the wait for the turn was cancelled.
    */
   *takeSnapshot(
     {
@@ -384,8 +398,8 @@ export class ReplicaGroup {
   }
 
   /**
-   * The session's turn has come. `others` take their snapshots by messages that they have been sent. Returns the
-   * exchanges with `nodes`.
+   * The session must hold the turn. `others` take their snapshots through messages already sent.
+   * Returns the exchanges for `nodes`.
    */
   askSnapshots(nodes: readonly Replica[], ...others: readonly Taking[]): readonly Asked[] {
     const rows: Uint8Array[] = [];
@@ -403,9 +417,9 @@ export class ReplicaGroup {
     return asked;
   }
 
-  // ---------------------------------------------------------------- questions of our own
+  // ---------------------------------------------------------------- internal queries
 
-  /** Asks all these nodes the same at once, and returns their answers. */
+  /** Runs a query on these nodes in parallel. */
   *ask(
     replicas: readonly Replica[],
     sql: string,
@@ -420,7 +434,7 @@ export class ReplicaGroup {
     }));
   }
 
-  /** Asks one node for one row. Undefined when the node was lost. */
+  /** Queries one node for one row. Undefined if the node was lost. */
   *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
     const { rows, exchange } = askOwn(replica, requestOf(sql, protocol));
     yield "answers";
@@ -437,7 +451,7 @@ export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly excha
 const requestOf = (sql: string, protocol: Protocol): Uint8Array =>
   protocol === "simple" ? queryMessage(sql) : runOwnSync(sql);
 
-/** Runs a statement of pgpool's own and collects its rows. */
+/** Sends an internal query and collects its rows. */
 export function askOwn(replica: Replica, message: Uint8Array): OwnQuestion {
   const rows: Uint8Array[] = [];
   const collect = (row: Uint8Array) => rows.push(row);

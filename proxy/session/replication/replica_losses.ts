@@ -25,7 +25,7 @@ export class ReplicaLosses {
     this.#session = session;
   }
 
-  /** Whether it is still open if a lost node has failed. */
+  /** Whether a disconnected node has yet to be confirmed up or down. */
   get areJudged(): boolean {
     return this.#doubtful.size > 0;
   }
@@ -37,7 +37,7 @@ export class ReplicaLosses {
     if (!link.lost) {
       this.#drop(link, message);
       this.#session.group.changed();
-      this.#session.client.stream.nodeDrained(); // it may be the one that accepted no more bytes
+      this.#session.client.stream.nodeDrained(); // this node may have caused the backpressure
       if (isMember) {
         this.#doubtful.add(link);
         replication.lost(link);
@@ -71,7 +71,7 @@ export class ReplicaLosses {
     for (const link of this.#retiring) this.#letGo(link);
   }
 
-  /** The node is running, so the session must end. */
+  /** The node is up and stays in the cluster, so the session must be terminated. */
   isAlive(link: Replica): void {
     const session = this.#session;
     const { group, replication } = session;
@@ -91,8 +91,8 @@ export class ReplicaLosses {
       session.client.end(end);
       return;
     }
-    // The other nodes have not committed yet, and roll back when their connections close. A server that has
-    // refused a COMMIT with its last error has not committed either.
+    // The other nodes have not committed and roll back on disconnect. A server that rejected COMMIT
+    // with a FATAL error has not committed either.
     const hasRefused = link.lastWords !== undefined && !link.hasCompleted;
     if (link.commit === "ahead" && !hasRefused) group.differences.parted(link);
     for (const each of group.members) {

@@ -67,8 +67,8 @@ export type NodeQuery = {
   readonly rewriting: Rewriting | undefined;
   readonly locks: readonly InsertLock[];
   /**
-   * The text is a part of the client's query string, behind the text `before`. `isInBlock`: PostgreSQL runs the whole
-   * string in one block, so a statement such as LOCK or VACUUM does not run as it would alone.
+   * Set if the SQL is part of the client's query string, following `before`. `isInBlock`:
+   * PostgreSQL runs the whole string in one block, which affects statements such as LOCK or VACUUM.
    */
   readonly part?: {
     readonly before: string;
@@ -78,13 +78,16 @@ export type NodeQuery = {
 };
 
 /**
- * Whether the main node runs the original text, and tells the time for the other nodes in the same write. The
- * statement runs in a transaction, which has one time for all its statements.
+ * Whether the main node gets the original SQL and a timestamp request in one write. This works
+ * inside a transaction, where all statements share one timestamp.
  */
 export const isAskedAlong = ({ rewriting, facts }: NodeQuery): boolean =>
   rewriting?.steady === true && facts.inBlock === "undone";
 
-/** The number of statements whose CommandComplete the client has received. It hears the first node that is not lost. */
+/**
+ * The number of CommandComplete messages forwarded, which come from the first node that is not
+ * lost.
+ */
 const statementsHeard = (asked: readonly Asked[]): number =>
   asked.find(({ exchange }) => !exchange.lost)?.exchange.statementsHeard ?? 0;
 
@@ -99,7 +102,7 @@ export class ReplicatedQueries {
     this.#largeObjects = new LargeObjects(session.group);
   }
 
-  /** Runs a Query behind which a whole segment has been received. A BEGIN is sent together with that. */
+  /** Runs a Query that is followed by a complete segment. A BEGIN is batched with that segment. */
   *queryBeforeSegment(raw: Uint8Array): Script {
     const { router, group, names } = this.#session;
     if (
@@ -122,7 +125,7 @@ export class ReplicatedQueries {
     yield* this.query(raw);
   }
 
-  /** `said`: the text that the client sent, when pgpool has changed it. */
+  /** `originalSql`: the client's SQL, if pgpool has changed it. */
   *query(raw: Uint8Array, said?: string): Script {
     const { router, destinations, names, own } = this.#session;
     const isLong = raw.length > WHOLE_SIZE_MAX;
@@ -168,7 +171,7 @@ export class ReplicatedQueries {
     else yield* batch.isEmpty ? run : batch.behindOthers(run, first);
   }
 
-  /** The catalogs are asked when the earlier reads are answered. */
+  /** Catalog lookups wait for in-flight reads. */
   *#decide(facts: StatementFacts, sql: string): Script<Destination> {
     const { batch } = this.#segments;
     if (!batch.isAtStart) yield* batch.hearAhead();
@@ -178,7 +181,7 @@ export class ReplicatedQueries {
   #cut(sql: string, facts: StatementFacts): readonly QueryPart[] {
     const { router, group, names } = this.#session;
     if (!facts.multiStatement || group.internal) return none;
-    // Only in a query string do the nodes get the names of the statements that pgpool answers itself.
+    // Do not split: internal statement names reach the nodes only within a multi-statement query.
     if (names.statements.ownNamesIn(facts).length > 0) return none;
     const status = router.transaction.told;
     const context = { status, factsOf: (part: string) => router.facts(part) };
@@ -238,7 +241,7 @@ export class ReplicatedQueries {
     return { raw, sql, facts, why, replicas, rewriting, locks };
   }
 
-  /** Runs a query on its nodes. `PlainStatements` has sent it to the nodes in `sent`. */
+  /** Runs a query on its nodes. The fast path has already sent it to those in `sent`. */
   *run(query: NodeQuery, sent: readonly Replica[] = none): Script {
     yield* this.#run(query, sent);
   }
@@ -312,7 +315,7 @@ export class ReplicatedQueries {
     const outcome = yield* this.#session.runs.run(
       {
         ...simpleUnit,
-        protocol: "extended", // a Query by pgpool would remove the client's unnamed statement
+        protocol: "extended", // an internal Query would destroy the client's unnamed statement
         sql: "function call",
         facts,
         looks: true,
@@ -326,7 +329,10 @@ export class ReplicatedQueries {
     yield* this.#conclude(facts, outcome, replicas, "extended");
   }
 
-  /** Sends ReadyForQuery after the end of pgpool's own transaction. Returns whether a node has refused that end. */
+  /**
+   * Ends the internal transaction and sends ReadyForQuery. Returns whether ending it failed on a
+   * node.
+   */
   *#conclude(
     facts: StatementFacts,
     { failed, untold, readyTold }: Outcome,
@@ -335,7 +341,8 @@ export class ReplicatedQueries {
   ): Script<boolean> {
     let error: Uint8Array | undefined;
     if (!readyTold) {
-      // The router hears of changed definitions only below. COPY may have consumed the Sync or Flush behind the Query.
+      // The router is not notified of DDL until below. COPY may have consumed the Sync or Flush
+      // after the Query.
       const mustWait = facts.redefines !== "nothing" || mayReadCopyData(facts);
       const last = mustWait ? undefined : this.#session.lastCommit;
       if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol, last);
@@ -353,7 +360,7 @@ export class ReplicatedQueries {
     );
   }
 
-  /** Answers a text of several statements of which pgpool answers some by itself. */
+  /** Handles a multi-statement query that includes pgpool commands. */
   *#answerParts(parts: readonly TextPart[], sql: string, facts: StatementFacts): Script {
     yield* this.#segments.runPending();
     const answer = yield* this.#session.destinations.known(() =>
@@ -367,7 +374,7 @@ export class ReplicatedQueries {
     yield* this.#answer(answer, facts);
   }
 
-  /** Sends pgpool's own answer to a Query, which also ends the earlier messages of the segment. */
+  /** Sends an internal response to a Query, which also ends the open segment. */
   *#answer(answer: Uint8Array | AskingFailed, facts: StatementFacts): Script {
     this.#session.names.querySent(facts, this.#session.group.failed);
     if (!(answer instanceof Uint8Array)) {

@@ -1,7 +1,7 @@
 /**
- * Runs the client's messages on several servers that do not replicate by themselves, in native replication
- * and snapshot isolation. Each message starts a script (see `ReplicaGroup`), and the next message waits until
- * that has ended. So all nodes run the statements in the same order.
+ * The request handler for native replication and snapshot isolation, where pgpool replicates
+ * statements. Each message starts a script (see `ReplicaGroup`) and the next waits for it, so all
+ * nodes run statements in the same order.
  */
 
 import { ProtocolViolation } from "../../../core/base/errors.ts";
@@ -65,7 +65,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly keepsMessages = true;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
-  /** What is wrong with a message of the client. The session ends when the messages before it are answered. */
+  /**
+   * A client protocol violation. The session is terminated once earlier messages have their
+   * responses.
+   */
   #violation: string | undefined;
 
   constructor(client: HandledSession, replication: ReplicationPorts, options: SessionOptions) {
@@ -124,7 +127,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#told.observer;
   }
   set observer(observer: Observer | undefined) {
-    // Each reload sets the observer, and so ends the decisions on known statements.
+    // Every reload sets the observer, which invalidates the fast path's cached routes.
     this.#plain.stop();
     this.#told.observer = observer;
   }
@@ -136,7 +139,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.discarding ? "sync" : "request";
   }
 
-  /** Sends the gathered messages. */
+  /** Sends the queued messages. */
   flush(): void {
     for (const replica of this.group.members) {
       if (!replica.flush()) this.client.stream.pauseForNodes();
@@ -150,7 +153,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   query(bytes: Uint8Array, at: number, end: number): boolean {
-    // The first view of an array makes the runtime move its bytes.
+    // Avoid a subarray: the first view of an array makes the runtime move its bytes.
     const raw = end - at === bytes.length ? bytes : bytes.subarray(at, end);
     if (hasSegmentAt(bytes, end))
       return this.#start(this.#queries.queryBeforeSegment(raw), bytes, end);
@@ -182,7 +185,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#start(this.#segments.close(bytes.subarray(at, end)), bytes, at);
   }
 
-  /** PostgreSQL ignores a Flush or a Sync while COPY reads. */
+  /** PostgreSQL ignores Flush and Sync in copy-in mode. */
   flushMessage(): boolean {
     return this.#scripts.hasScript || this.#start(this.#segments.runPending());
   }
@@ -209,18 +212,18 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   terminate(): boolean {
     if (this.#scripts.hasScript) return this.client.leftInCopy();
-    // The connections serve the next client, so nothing may be due on them.
+    // The connections will be reused, so no response may be pending.
     if (this.group.turn.isTaking) return !this.#start(this.group.turn.taken());
     this.client.finish({ kind: "terminate" });
     return true;
   }
 
-  // ---------------------------------------------------------------- plain statements
+  // ---------------------------------------------------------------- fast path
 
   get isSteady(): boolean {
     const { backend_clustering_mode, num_init_children } = this.replication.settings();
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
-    if (this.router.transaction.serializable.isPossible) return false; // see `GroupEnds.conclude`
+    if (this.router.transaction.serializable.isPossible) return false; // see `CommitCoordinator.endTransaction`
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
     if (this.group.hasUnchecked) return false;
     if (
@@ -304,7 +307,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     runInOwnGuard(this.ports, () => this.#proceed());
   }
 
-  // ---------------------------------------------------------------- what the client is told
+  // ---------------------------------------------------------------- client output
 
   toClient(bytes: Uint8Array): void {
     this.#told.toClient(bytes);
@@ -415,16 +418,16 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return true;
   }
 
-  // ---------------------------------------------------------------- what is remembered
+  // ---------------------------------------------------------------- state tracking
 
-  /** `isParsed`: pgpool has tried to parse the text. */
+  /** `isParsed`: pgpool tried to parse the SQL. */
   noteSent(facts: StatementFacts, sql: string, isParsed = true): void {
     this.router.noteSent(facts);
     this.ports.notes.statement(sql);
     if (isParsed && facts.reason === "unparsable") this.ports.notes.unparsable(sql);
   }
 
-  /** A statement has been answered. */
+  /** Called when a statement's response is complete. */
   noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
     const { router, group } = this;
     router.noteReady(router.transaction.told);
@@ -446,24 +449,24 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.noteDone(facts, failed, replicas);
     if (!failed) this.group.noteRead(facts, replicas);
     if (this.group.inTransaction) return;
-    this.router.noteReady("I"); // its definitions are committed
+    this.router.noteReady("I"); // its DDL is committed
     this.names.queryEnded();
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- termination
 
   violation(message: string): void {
     this.client.violation(message);
   }
 
-  /** Whether earlier messages than the present one still wait for the nodes. */
+  /** Considers only messages before the current one. */
   get #isAnswering(): boolean {
     if (this.#scripts.hasScript && !this.#scripts.isStepping)
       return this.#scripts.pause !== "client";
     return this.group.members.some(({ rests }) => !rests);
   }
 
-  /** All nodes run what some have run, although the client has left. */
+  /** Work started on some nodes must finish on all, even after the client disconnects. */
   leave(error: Uint8Array | undefined): boolean {
     if (this.#told.isGone) return this.#scripts.isStepping; // a script that runs now cannot continue
     this.#plain.stop();
@@ -478,7 +481,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     }
     if (progress === "free" || this.#scripts.isStepping || this.#scripts.pause === "client") {
       if (!this.lastCommit.isDue) return true;
-      // The script is given up, but the main node must finish its commit.
+      // Abandon the script, but let the main node finish its commit.
       this.#scripts.replace(this.lastCommit.hear());
     }
     this.#told.isGone = true;

@@ -1,4 +1,4 @@
-/** Runs one script of a session at a time, and continues it as soon as it need not wait. */
+/** Runs a session's scripts one at a time, and resumes them when their wait ends. */
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
 import type { Destinations } from "./destinations.ts";
@@ -18,7 +18,10 @@ export class ScriptRunner {
   #script: Script | undefined;
   #pause: Pause | undefined;
   #isStepping = false;
-  /** The received bytes while a script runs, and where the request begins that could follow a commit in it. */
+  /**
+   * The client's chunk while a script runs, and the offset of the request that could be pipelined
+   * after a commit.
+   */
   #received: Uint8Array | undefined;
   #nextAt = 0;
 
@@ -37,7 +40,7 @@ export class ScriptRunner {
     return this.#pause;
   }
 
-  /** Whether the present call comes from within the script. */
+  /** Whether the script is on the call stack. */
   get isStepping(): boolean {
     return this.#isStepping;
   }
@@ -64,7 +67,7 @@ export class ScriptRunner {
     this.#nextAt = nextAt;
   }
 
-  /** Gives up the present script. This one begins when the nodes have answered. */
+  /** Abandons the current script. The new one starts once the nodes have responded. */
   replace(script: Script): void {
     this.#script = script;
     this.#pause = "answers";
@@ -105,7 +108,7 @@ export class ScriptRunner {
       void parserReloading.then(() => session.wake());
       return true;
     }
-    // The other nodes must commit nothing that a node would lack which stays in the cluster.
+    // Commit nothing while a disconnected node may stay in the cluster and miss it.
     if (this.#losses.areJudged && this.#pause !== "client") return true;
     switch (this.#pause) {
       case undefined:

@@ -15,9 +15,9 @@ import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 
 /**
- * A script waits for `answers` (all nodes have answered, and the state of lost ones is known), for the
- * data of the `client`, for a slow `reader` to take what it was sent, for its `turn`, or for a table's
- * `columns` from another connection.
+ * What a script waits for. `answers`: all nodes have responded and the state of lost ones is known.
+ * `client`: COPY data. `reader`: the client socket has drained. `turn`: the snapshot or commit
+ * turn. `columns`: a column lookup on a separate connection.
  */
 export type Pause = "answers" | "client" | "reader" | "turn" | "columns";
 export type Script<T = void> = Generator<Pause, T, void>;
@@ -33,33 +33,35 @@ export type NodeRequest = {
   readonly repeatable: boolean;
   /** The implicit transaction ends with these messages: the client waits for ReadyForQuery. */
   readonly last: boolean;
-  /** A Sync behind these messages would end what they begin: they execute something, or make a portal. */
+  /**
+   * The messages execute something or create a portal, so a Sync after them would end their work.
+   */
   readonly lasting: boolean;
   /** Whether a node takes its snapshot for these messages, unless it has one. */
   readonly looks: boolean;
   /**
-   * The preparation in the same transaction: locks, and questions to the main node whose answers change the
-   * messages. Returns the error that has ended it.
+   * Setup in the same transaction: locks, and main node queries whose results are substituted into
+   * the messages. Returns the error, if any.
    */
   readonly prelude: PreludeSteps | undefined;
   /** The locks that `prelude` takes on the tables whose sequences the statement uses. */
   readonly numbered: readonly InsertLock[];
   /**
-   * Receives the start time of the transaction, for which the main node is asked in the same write as the messages.
-   * The messages for the other nodes contain it.
+   * Receives the transaction start time, requested from the main node in the same write. It is
+   * substituted into the other nodes' messages.
    */
   readonly along: Question["answer"] | undefined;
-  /** The messages for this node, up to one that is answered with ReadyForQuery. */
+  /** The messages for this node, ending with one that produces ReadyForQuery. */
   message(replica: Replica): Uint8Array;
   /** Changes a ParameterDescription for the client. */
   readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
   /** What this node needs before the messages. */
   before(replica: Replica): MissingStatements | undefined;
-  /** The messages will be sent to this node. `exchange` will have the answer. */
+  /** Called when the messages are queued for this node. `exchange` receives the response. */
   note(replica: Replica, exchange: Exchange): void;
   /** The statements that the messages of a batch execute. */
   readonly statements?: readonly Executed[];
-  /** The client's BEGIN, savepoints and SETs in front of the messages, which no node has been sent yet. */
+  /** The client's leading BEGIN, savepoints and SETs, not yet sent to any node. */
   readonly opening?: Opening;
 };
 
@@ -70,7 +72,7 @@ export type Opening = {
   readonly begin: NodeRequest;
   /** The number of its messages. */
   readonly count: number;
-  /** The BEGIN with the messages behind it. */
+  /** BEGIN together with the following messages. */
   readonly whole: NodeRequest;
   /** In snapshot isolation: the number of these messages after which a node has its snapshot; 0 when none takes it. */
   readonly snapshotAfter: number;
@@ -79,24 +81,27 @@ export type Opening = {
 export type MissingStatements = {
   /** The messages that prepare the missing statements, without a Sync. */
   readonly messages: Uint8Array[];
-  /** These are called when the messages have failed, so that the statements are still missing. */
+  /** Called if the messages fail, to mark the statements as missing again. */
   readonly undo: Undo[];
 };
 
 export type Undo = (failed: Exchange) => void;
 
-/** `done`, or the error of pgpool's own statement; undefined when the main node was lost. */
+/** `done`, or the internal query's error; undefined if the main node was lost. */
 export type Prelude = "done" | Uint8Array | undefined;
 
 export type Outcome = {
   readonly failed: boolean;
-  /** The number of messages that were answered before an error. */
+  /** The number of messages completed before any error. */
   readonly completed: number;
   /** The last CommandComplete or similar message, if the client has not received it yet. */
   readonly untold: Uint8Array | undefined;
   /** The client has received ReadyForQuery too. */
   readonly readyTold: boolean;
-  /** The only node that has run the messages was lost when the client had received so many CommandComplete messages. */
+  /**
+   * Set if the only executing node was lost: the number of CommandComplete messages forwarded until
+   * then.
+   */
   readonly lostAfter?: number;
 };
 
@@ -112,7 +117,7 @@ export type Question = {
   answer(values: Values): void;
 };
 
-/** The answer of a node to pgpool's own statement. */
+/** One node's result for an internal query. */
 export type OwnAnswer = {
   readonly rows: readonly Uint8Array[];
   readonly error: Uint8Array | undefined;
@@ -126,17 +131,17 @@ export interface ReplicaGroupHost {
   readonly replication: ReplicationPorts;
   readonly router: SessionRouter;
   readonly others: OtherSessions;
-  /** Whether the client has not read what it was sent, so that its socket takes no more. */
+  /** Whether the client socket is applying backpressure. */
   readonly isClientFull: boolean;
   toClient(bytes: Uint8Array): void;
-  /** The session's turn has come. */
+  /** Resumes the waiting script. */
   wake(): void;
 }
 
 /** A node and its exchange. */
 export type Asked = { readonly replica: Replica; readonly exchange: Exchange };
 
-/** Sends each node a Sync within the client's transaction, where that ends nothing. */
+/** Sends each node a Sync, which has no effect inside the client's transaction block. */
 export function* syncAll(replicas: readonly Replica[]): Script {
   for (const replica of replicas) replica.ask(new Exchange("nothing"), syncMessage);
   yield "answers";

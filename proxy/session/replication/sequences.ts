@@ -1,8 +1,8 @@
 /**
- * Sets sequences to the same values on all nodes after a failed INSERT. Rows get the same numbers on all
- * nodes because INSERTs into one table run one after the other (insert_lock). An INSERT that has failed on
- * one node has used numbers there, but must not run on the others. The transaction still holds the lock, so
- * no other session uses the sequences meanwhile.
+ * Resynchronizes sequences after a failed INSERT. Nodes assign the same values because insert_lock
+ * serializes INSERTs per table. An INSERT that failed on one node has consumed values there but
+ * must not run on the others. The transaction still holds the lock, so no other session uses the
+ * sequences meanwhile.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import {
@@ -28,7 +28,10 @@ export class Savepoints {
     return this.#names?.includes(name) === true;
   }
 
-  /** The statement that returns to the innermost savepoint, or to the beginning of an equal transaction. */
+  /**
+   * The statement that rolls back to the innermost savepoint, or restarts the transaction with the
+   * same characteristics.
+   */
   get undo(): string | undefined {
     if (this.#names === undefined) return undefined;
     const last = this.#names.at(-1);
@@ -80,7 +83,7 @@ export class Savepoints {
 
 const controlWords = /\b(?:savepoint|release|rollback|begin|start|commit|end|abort)\b/i;
 
-/** The numbers that a session's failed statements have used on some nodes only. */
+/** Handles sequence values that failed statements consumed on only some nodes. */
 export class UsedNumbers {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
@@ -93,7 +96,10 @@ export class UsedNumbers {
     this.#abandoned = abandoned;
   }
 
-  /** Uses the numbers on all these nodes, whose transaction has failed on some. The first one has got furthest. */
+  /**
+   * Advances sequences to match the first node, which got furthest. The transaction has failed on
+   * some of the nodes.
+   */
   *level(unit: NodeRequest, replicas: readonly Replica[]): Script {
     if (unit.numbered.length === 0) return;
     const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.savepoints.undo;
@@ -110,7 +116,10 @@ export class UsedNumbers {
     if (why !== undefined) this.warn(unit, why);
   }
 
-  /** Like `level`, when it is not known which node has got furthest. The statement must have succeeded on a node, which still holds the lock. */
+  /**
+   * Like `sync`, when it is unknown which node got furthest. The statement must have succeeded on
+   * one node, which still holds the lock.
+   */
   *levelAmong(unit: NodeRequest, replicas: readonly Replica[]): Script {
     for (const first of replicas)
       yield* this.level(unit, [first, ...replicas.filter((each) => each !== first)]);

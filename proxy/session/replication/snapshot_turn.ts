@@ -1,6 +1,6 @@
 /**
- * In snapshot isolation, lets transactions take their snapshots and commit one after the other. So a
- * transaction sees the same commits on all nodes (proxy/session/handler/snapshots.ts).
+ * Snapshot isolation: serializes snapshots against commits, so that a transaction sees the same
+ * commits on all nodes (proxy/session/handler/snapshots.ts).
  */
 import type { GateUse, Turn } from "../handler/snapshots.ts";
 import { valuesOf } from "../protocol/messages.ts";
@@ -8,7 +8,7 @@ import type { TurnPhase } from "./node_wait.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
 
-/** The node has its snapshot when it has answered `after` messages of the exchange, or else all of them. */
+/** The node has its snapshot after completing `after` messages of the exchange (default: all). */
 export type Taking = Asked & { readonly after?: number };
 
 const isDue = ({ exchange, after = Number.POSITIVE_INFINITY }: Taking): boolean =>
@@ -20,7 +20,7 @@ export class SnapshotTurn {
   #turn: Turn | undefined;
   #toldIsolation = false;
   #isReadOnly = false;
-  /** The nodes that were asked for their snapshots in this turn, and the rows of their answers. */
+  /** This turn's snapshot requests and their result rows. */
   #taking: { readonly asked: readonly Taking[]; readonly rows: readonly Uint8Array[] } | undefined;
 
   /** `links` are the session's connections by node id. */
@@ -30,8 +30,8 @@ export class SnapshotTurn {
   }
 
   /**
-   * Waits for the turn. pgpool stops reading from the nodes while the client does not read, and a turn could not
-   * end then. So the session first waits for its client, and reads from the nodes as long as the turn `needs` them.
+   * Waits for the turn. Client backpressure pauses node reads, which would block its release. So
+   * wait for the client to drain first, and keep reading from the nodes that the turn `needs`.
    */
   *take(use: GateUse): Script {
     yield* this.taken();
@@ -44,7 +44,7 @@ export class SnapshotTurn {
     if (this.#host.isClientFull) for (const link of this.#links) link?.sink.resume();
   }
 
-  /** Like `take`, for a snapshot. Returns false when `giveUpSnapshot` has ended the wait. */
+  /** Like `acquire`. Returns false if `cancelSnapshotWait` interrupted the wait. */
   *takeForSnapshot(): Script<boolean> {
     this.#mayGiveUp = true;
     yield* this.take("snapshot");
@@ -53,7 +53,7 @@ export class SnapshotTurn {
   }
   #mayGiveUp = false;
 
-  /** The client has sent a cancel request. Returns whether that has ended a wait. */
+  /** Handles a client cancel request. Returns whether it interrupted a wait. */
   giveUpSnapshot(): boolean {
     if (!this.#mayGiveUp || !this.isAwaited) return false;
     this.leave();
@@ -64,22 +64,21 @@ export class SnapshotTurn {
     return this.#turn?.state === "waiting";
   }
 
-  /** Ends the turn, so that others may continue. */
   leave(): void {
     if (this.#turn !== undefined) this.#host.replication.leave(this.#turn);
     this.#turn = undefined;
   }
 
   /**
-   * The turn ends as soon as these nodes have answered the query for the snapshot, even if they are running the
-   * client's statement by then.
+   * Releases the turn once these nodes respond to the snapshot query, even if the client's
+   * statement is still running.
    */
   endsWith(asked: readonly Taking[], rows: readonly Uint8Array[]): void {
     this.#taking = { asked, rows };
     this.heard();
   }
 
-  /** Whether a node has not answered the query for the snapshot yet. */
+  /** Whether the snapshot query is pending on any node. */
   get isTaking(): boolean {
     return this.#taking !== undefined;
   }
@@ -97,13 +96,15 @@ export class SnapshotTurn {
     if (this.isTaking) yield "answers";
   }
 
-  /** Whether other sessions may be waiting for this node's answer. */
+  /** Whether other sessions may be waiting for this node's response. */
   needs(link: Replica): boolean {
     if (this.#turn?.use === "commit") return this.#turn.state === "inside";
     return this.#taking?.asked.some((each) => each.replica === link && isDue(each)) === true;
   }
 
-  /** A node has answered, or is lost. Ends the turn if all nodes have their snapshots. */
+  /**
+   * Called when a node responds or is lost. Releases the turn once all nodes have their snapshots.
+   */
   heard(): void {
     const taking = this.#taking;
     if (taking === undefined || taking.asked.some(isDue)) return;
@@ -112,10 +113,7 @@ export class SnapshotTurn {
     this.#noteSnapshot(taking.rows.at(-1));
   }
 
-  /**
-   * Reads the server's answer with the snapshot: whether the transaction is read-only, and its isolation
-   * level.
-   */
+  /** Reads the read-only flag and isolation level from the snapshot query's row. */
   #noteSnapshot(row: Uint8Array | undefined): void {
     const [readOnly, isolation] = valuesOf(row) ?? [];
     this.#isReadOnly = readOnly === "on";
@@ -128,7 +126,7 @@ export class SnapshotTurn {
     this.#host.replication.warn("transaction isolation level is read committed", detail);
   }
 
-  /** Tells the router whether the transaction with the last snapshot is read-only. */
+  /** Passes the last snapshot's read-only flag to the router. */
   tellRouter(): void {
     this.#host.router.session.noteReadOnly(this.#isReadOnly);
   }

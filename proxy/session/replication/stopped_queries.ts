@@ -1,7 +1,7 @@
 /**
- * A deadlock, a cancel request or lock_timeout stops a statement on the main node only. When that is in a query string
- * with its own COMMIT, the other nodes must commit what the main node has committed, and nothing behind it. They must
- * also get the savepoints that it has set.
+ * A deadlock, cancel request or lock_timeout interrupts a statement on the main node only. If the
+ * query string contains COMMIT, the other nodes must commit exactly what the main node did. They
+ * must also set the same savepoints.
  */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
@@ -13,13 +13,13 @@ import { isAborted, isGivenUp } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { Asked, NodeRequest } from "./scripts.ts";
 
-/** The grammar accepts this statement, so it fails only when those before it have run. */
+/** Syntactically valid, so it fails only after the preceding statements have run. */
 const failingSql = "SELECT CAST('the main node has stopped here' AS pg_catalog.int4)";
 const savepointWords = /\b(?:savepoint|release|rollback)\b/i;
 
 /**
- * What the other nodes run when the main node has given this answer; undefined when they must run nothing. After a
- * success or an error of another kind they run all of `unit`.
+ * The request for the other nodes, given the main node's response; undefined if they must run
+ * nothing. Unless it was interrupted, they run all of `request`.
  */
 export function forOthers(
   unit: NodeRequest,
@@ -27,12 +27,13 @@ export function forOthers(
   texts: TextParameters,
 ): NodeRequest | undefined {
   if (!isGivenUp(exchange)) return unit;
-  // The other nodes still run a CALL or DO, which may have committed. It usually stops there behind the same commits.
+  // The other nodes still run a CALL or DO, which may have committed. It usually stops there after
+  // the same commits.
   if (isOutsideOfBlock(unit, replica) && !runsCode(unit.facts)) return undefined;
   if (unit.protocol !== "simple") return isAborted(exchange) ? undefined : unit;
   const { facts } = unit;
   const count = exchange.rowCounts.length;
-  // The answer shows the commits also of a text that pgpool has not parsed.
+  // The response reveals commits even in SQL that pgpool has not parsed.
   const hasEnded = exchange.commits > 0 || (facts.endsWithin && count > facts.endsAfter);
   const mayHaveSavepoint = count > 0 && replica.status !== IDLE && savepointWords.test(unit.sql);
   if (!hasEnded && !mayHaveSavepoint)
@@ -44,7 +45,7 @@ export function forOthers(
   return { ...unit, message: () => message };
 }
 
-/** Whether something of a failed answer may outlast its error, by a commit or a savepoint. */
+/** Whether a commit or savepoint may preserve part of a failed request. */
 export const mayOutlastError = ({ facts, sql }: NodeRequest, { exchange }: Asked): boolean =>
   exchange.commits > 0 || (mayHoldSeveral(facts) && savepointWords.test(sql));
 
@@ -78,10 +79,12 @@ export function mayHaveLeftSteps(unit: NodeRequest, { replica, exchange }: Asked
 const isOutsideOfBlock = ({ executes, facts }: NodeRequest, { status }: Replica): boolean =>
   executes && status === IDLE && facts.inBlock === "refused" && !mayHoldSeveral(facts);
 
-/** A write is refused a block only when it is so long that pgpool has read just its beginning. */
+/**
+ * A write runs without an internal block only if it is so long that just its prefix was analyzed.
+ */
 const mayCommit = ({ endsWithin, statement: { kind }, inBlock }: StatementFacts): boolean =>
   endsWithin || kind === "unparsable" || (kind === "write" && inBlock === "refused");
 
-/** The index behind the first `count` statements. */
+/** The offset just past the first `count` statements. */
 export const endOfStatements = (sql: string, count: number, standardStrings: boolean): number =>
   statementRanges(sql, standardStrings)[count - 1]?.to ?? sql.length;

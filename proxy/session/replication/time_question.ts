@@ -1,6 +1,6 @@
 /**
- * Asks the main node when its transaction began, in front of a write that tells this time. The question is a
- * FunctionCall, which the server neither parses nor plans.
+ * Requests the transaction start time from the main node before a write that uses it. A
+ * FunctionCall needs no parsing or planning.
  */
 import { momentText } from "../../../core/sql/syntax/time_of_day.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
@@ -20,7 +20,7 @@ export const timeQuestion = encodeFrontend({
   resultFormat: 1,
 });
 
-/** The question with a Query behind it. Sockets send one piece faster than two. */
+/** Prepends the request to a Query, since one buffer is sent faster than two. */
 export function withTimeQuestion(query: Uint8Array): Uint8Array {
   const both = new Uint8Array(timeQuestion.length + query.length);
   both.set(timeQuestion);
@@ -33,13 +33,13 @@ const VALUE_AT = HEADER_SIZE + 4;
 const READY_AT = VALUE_AT + 8;
 export const TIME_ANSWER_SIZE = READY_AT + HEADER_SIZE + 1;
 
-/** Whether the bytes begin with the usual answer. */
+/** Whether the bytes start with a success response to `timestampRequest`. */
 export const beginsWithTime = (bytes: Uint8Array): boolean =>
   bytes[0] === BACKEND.FunctionCallResponse &&
   int32(bytes, 1) === READY_AT - 1 &&
   bytes[READY_AT] === BACKEND.ReadyForQuery &&
   bytes[TIME_ANSWER_SIZE - 1] === IN_TRANSACTION;
 
-/** The time in a FunctionCallResponse, as a text for the other nodes. */
+/** Formats the timestamp in a FunctionCallResponse for the other nodes. */
 export const timeIn = (answer: Uint8Array): string =>
   momentText(int32(answer, VALUE_AT) * 2 ** 32 + (int32(answer, VALUE_AT + 4) >>> 0));

@@ -19,7 +19,7 @@ export class ToldClient implements ReplicaEvents {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   observer: Observer | undefined;
-  /** The client has left. */
+  /** The client has disconnected. */
   isGone = false;
   #isFull = false;
   /** The ParameterStatus messages by name that the client has received. */
@@ -28,7 +28,7 @@ export class ToldClient implements ReplicaEvents {
   readonly #parameters = new Map<string, Uint8Array>();
   /** The last ParameterStatus of each name from each node. */
   readonly #reported = new WeakMap<Replica, Map<string, Uint8Array>>();
-  /** Notifications that came during a statement, or with a COMMIT by pgpool. */
+  /** Notifications received during a statement or an internal COMMIT. */
   readonly #notifications: Uint8Array[] = [];
 
   constructor(
@@ -75,7 +75,7 @@ export class ToldClient implements ReplicaEvents {
     return [...this.#notifications.splice(0), ...this.#newParameters()];
   }
 
-  /** A setting that a rollback of pgpool's own transaction has undone is not reported. */
+  /** Omits settings reverted by the rollback of an internal transaction. */
   #newParameters(): readonly Uint8Array[] {
     const changed = [...this.#parameters].filter(([name, frame]) => {
       const old = this.#told.get(name);
@@ -86,7 +86,7 @@ export class ToldClient implements ReplicaEvents {
     return changed.map(([, frame]) => frame);
   }
 
-  // ---------------------------------------------------------------- what the nodes say
+  // ---------------------------------------------------------------- node events
 
   clientStatus(): number {
     return this.#group.status;

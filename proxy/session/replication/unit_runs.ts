@@ -1,6 +1,6 @@
 /**
- * Runs statements in native replication. A single node answers the client directly. Of several nodes the
- * main node runs the statement first, then the others, and their answers are compared.
+ * Executes requests in native replication. A single node's response is forwarded directly. With
+ * several nodes the main node runs first, then the others, and the responses are compared.
  */
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
@@ -67,7 +67,7 @@ export class UnitRuns {
   readonly #numbers: UsedNumbers;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
-  /** The running unit, once a node has got it. */
+  /** The running request, once sent to a node. */
   #sent: NodeRequest | undefined;
 
   constructor(host: Session, group: ReplicaGroup, ends: GroupEnds) {
@@ -90,7 +90,7 @@ export class UnitRuns {
       }
     }
     this.#group.checked();
-    // no BEGIN has made it the client's transaction
+    // BEGIN failed, so the transaction stays internal
     if (this.#isQuiet && outcome.failed) this.#host.router.transaction.own = "doomed";
     const { statement, multiStatement } = unit.facts;
     const hasEnded = unit.executes && !outcome.failed && !multiStatement && isChained(statement);
@@ -112,7 +112,10 @@ export class UnitRuns {
     return this.#numbers.savepoints.has(name);
   }
 
-  /** The session ends with a connection, so only some nodes may have run the present statement. */
+  /**
+   * A lost connection terminates the session, so only some nodes may have run the current
+   * statement.
+   */
   noteBroken(why: string): void {
     if (this.#sent !== undefined) this.#numbers.warn(this.#sent, why);
   }
@@ -132,7 +135,7 @@ export class UnitRuns {
     const only = targets[0];
     if (only === undefined) return yield* this.#group.nobodyLeft();
     if (targets.length === 1) {
-      // The reading node is asked too, as the read may fail before it takes a snapshot.
+      // Include the reading node, since the read may fail before it takes a snapshot.
       if (unit.looks && this.#group.lacksSnapshots) this.#group.shareSnapshot(this.#group.members);
       this.#group.syncEarly(only);
       if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
@@ -151,7 +154,7 @@ export class UnitRuns {
     return outcome;
   }
 
-  /** Runs the messages together with the client's BEGIN in front of them. */
+  /** Runs the request pipelined after the client's BEGIN. */
   *#open(unit: NodeRequest, opening: Opening, targets: readonly Replica[]): Script<Outcome> {
     const group = this.#group;
     const [replica] = targets;
@@ -181,7 +184,7 @@ export class UnitRuns {
     return outcome;
   }
 
-  /** Whether the notices of a BEGIN are hidden, as they are about a transaction that the client does not know. */
+  /** BEGIN would warn about the internal transaction, which the client must not see. */
   get #isQuiet(): boolean {
     return this.#host.router.transaction.own === "adopted";
   }
@@ -190,7 +193,7 @@ export class UnitRuns {
     this.#sent = unit;
     this.#group.open(replica);
     const before = this.#bring(unit, replica);
-    // When the preparation fails the client receives its error, and not the one that follows from it.
+    // If setup fails, the client must get that error rather than the follow-on one.
     const passes = audience === "all" || audience === "answer";
     const held = passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : audience;
     const options = { before, quiet: this.#isQuiet, parameters: unit.parameters };
@@ -211,7 +214,9 @@ export class UnitRuns {
 
   readonly #brought: { readonly exchange: Exchange; readonly undo: Undo[] }[] = [];
 
-  /** Runs the messages on one node, and passes on its answer as it comes. `sent`: it has them already. */
+  /**
+   * Runs the request on one node and streams its response. `sent`: the exchange, if already sent.
+   */
   *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
     if (unit.prelude !== undefined) {
       const prelude = yield* this.#prelude(unit.prelude, [replica]);
@@ -223,7 +228,7 @@ export class UnitRuns {
       }
       if (prelude !== "done") return prelude;
     }
-    // When a BEGIN within pgpool's transaction fails, the transaction stays pgpool's.
+    // If BEGIN fails inside the internal transaction, the transaction stays internal.
     const isOver = unit.last && !this.#group.internal && !this.#isQuiet;
     const exchange = sent ?? this.#ask(unit, replica, isOver ? "all" : "answer");
     yield "answers";
@@ -248,13 +253,13 @@ export class UnitRuns {
     };
   }
 
-  /** The main node was lost. The client receives the rest of the answer from another node. */
+  /** If the main node was lost, forwards the rest of the response from another node. */
   #tellKept(main: Exchange | undefined, asked: readonly Asked[]): void {
     if (main?.lost === false) return;
     const next = asked.find(({ exchange }) => !exchange.lost)?.exchange;
     if (next === undefined) return;
     const rest = main?.unheardOf(next.whole) ?? [...next.whole];
-    // The outcome is told when all nodes agree, unless a notice behind it has brought it to the client already.
+    // The completion waits until all nodes agree, unless a later notice has already flushed it.
     next.outcome = rest.at(-1) === next.outcome ? rest.pop() : undefined;
     for (const frame of rest) this.#host.toClient(frame);
   }
@@ -271,8 +276,8 @@ export class UnitRuns {
   }
 
   /**
-   * Runs the messages on the main node first, then on the others, and compares the answers. `sent`: the main
-   * node has run them.
+   * Runs the request on the main node, then on the others, and compares the responses. `sent`: the
+   * main node has already run it.
    */
   *#together(
     unit: NodeRequest,
@@ -284,7 +289,7 @@ export class UnitRuns {
     const isInBlock = this.#group.internal || this.#group.inTransaction;
     if (sent === undefined) this.abandoned.mainBegins();
     const { standardStrings, encoding } = this.#host.router;
-    const texts = { standardStrings, encoding }; // the answer may change them
+    const texts = { standardStrings, encoding }; // the response may change them
     const isAlone = this.#host.replication.settings().num_init_children === 1;
     const isHarmless = sent === undefined && mayRunAtOnce(unit);
     const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
@@ -307,8 +312,8 @@ export class UnitRuns {
       if (!isUnbrought && mayHaveLeftSteps(unit, first))
         this.#host.replication.warn(STEPS_LEFT, `${STOPPED}: ${unit.sql}`);
       if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {
-        // When the preparation has failed on the main node, the messages have not run there, and must not
-        // run elsewhere.
+        // If setup failed on the main node, the request did not run there and must not run
+        // elsewhere.
         if (!isUnbrought)
           this.#host.replication.warn(
             `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
@@ -341,7 +346,7 @@ export class UnitRuns {
     return yield* this.#agree(unit, heard, isInBlock);
   }
 
-  /** Undefined when the main node was lost. Then everything is repeated with the next one. */
+  /** Undefined if the main node was lost; the caller retries on the next one. */
   *#prelude(
     steps: PreludeSteps,
     replicas: readonly Replica[],
@@ -357,9 +362,7 @@ export class UnitRuns {
     return { replica, exchange: this.#ask(unit, replica, audience) };
   }
 
-  /**
-   * Runs the messages on the first node. When that is lost, the next node runs them, as no other one has.
-   */
+  /** If the first node is lost, retries on the next, since no other node has run the request. */
   *#first(unit: NodeRequest, targets: readonly Replica[]): Script<Asked | Outcome> {
     for (;;) {
       const alive = this.#group.alive(targets);
@@ -378,8 +381,8 @@ export class UnitRuns {
         return yield* this.#fail(told.exchange.error, exchange);
       }
       if (!exchange.lost) {
-        // The others run the same messages even after an error here, as the failed statement may have left
-        // effects, such as used numbers.
+        // The others run the request even after an error here, since it may have side effects such
+        // as consumed sequence values.
         const time = told?.rows[0];
         if (time !== undefined) unit.along?.([timeIn(time)]);
         return asked;
@@ -445,7 +448,7 @@ export class UnitRuns {
     return this.#group.internal || this.#group.inTransaction || !executes;
   }
 
-  /** One node has undone the statement because of other sessions or a cancel request, so it is undone on all. */
+  /** Aborts on all nodes after one aborted because of concurrent sessions or a cancel request. */
   *#abort(
     error: Uint8Array,
     unit: NodeRequest,

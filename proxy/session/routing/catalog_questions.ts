@@ -1,6 +1,6 @@
 /**
- * The questions to the catalogs on which a session's routing depends: the statement that asks them, what its
- * answer tells the session, and how long that is valid.
+ * A session's catalog queries for routing: builds the SQL, applies the results and tracks their
+ * validity.
  */
 
 import type { Log } from "../../../core/base/ports.ts";
@@ -13,7 +13,7 @@ import { mayChangeSettings } from "../../routing/replicated.ts";
 import { noteIsolation, type RoutingSession } from "../../routing/session_routing.ts";
 import type { SessionCluster } from "./session_cluster.ts";
 
-/** The default isolation level of transactions is asked again after this time. */
+/** How long the default isolation level is cached. */
 const ISOLATION_EXPIRE_MS = 10_000;
 /** A session does not repeat a failed internal query for this long, because each attempt can cost a timeout. */
 export const RETRY_AFTER_MS = 10_000;
@@ -25,9 +25,9 @@ export class CatalogQuestions {
   readonly #clock: () => number;
   readonly #log: Log | undefined;
   #asked = false;
-  /** Answers for the last decision are still valid for further questions about the same statement. */
+  /** The last decision's results remain valid for further lookups on the same statement. */
   #decided = false;
-  /** The last question that was sent to a server. */
+  /** The last query sent. */
   #sql = "";
   #isolationAskedAt = 0;
   #retryAt = 0;
@@ -46,14 +46,14 @@ export class CatalogQuestions {
     this.#log = options.log;
   }
 
-  /** Whether a question was sent for a decision. Its answer may be valid only once. */
+  /** Whether the decision needed a query, whose results may be valid only once. */
   get areOpen(): boolean {
     return this.#asked || this.#decided;
   }
 
   /**
-   * One statement that answers all questions in one row. `mayLook`: the waiting statement takes a snapshot
-   * of the data, so this one may too.
+   * Builds one query that returns all lookups in one row. `mayTakeSnapshot`: the waiting statement
+   * takes a snapshot, so this query may too.
    */
   sqlOf(questions: readonly CatalogQuestion[], mayLook = false): string {
     this.#asked = true;
@@ -61,7 +61,7 @@ export class CatalogQuestions {
     return this.#sql;
   }
 
-  /** `row` is the answer of this node; undefined when the question has failed. */
+  /** `row` is undefined if the query failed. */
   answered(
     questions: readonly CatalogQuestion[],
     row: readonly (string | null)[] | undefined,
@@ -75,7 +75,7 @@ export class CatalogQuestions {
     }
     const standby = node !== this.#cluster.primary;
     const { state } = this.#cluster;
-    // The question for the first statement takes the snapshot itself.
+    // For the first statement, the lookup itself takes the snapshot.
     const hasSnapshot = this.#session.snapshotNode !== undefined;
     const source = {
       oldSnapshot: this.snapshotIsOld,
@@ -97,7 +97,10 @@ export class CatalogQuestions {
     return hasBegun && isolation !== "read_committed";
   }
 
-  /** Whether this answer may lack definitions that other sessions have committed since the transaction's snapshot. */
+  /**
+   * Whether this result may miss DDL that other sessions committed after the transaction's
+   * snapshot.
+   */
   mayMissDefinitions(
     questions: readonly CatalogQuestion[],
     row: readonly (string | null)[],
@@ -113,7 +116,7 @@ export class CatalogQuestions {
     this.#retryAt = this.#clock() + RETRY_AFTER_MS;
   }
 
-  /** The next statement is decided, for which answers about the last one are not valid. */
+  /** Discards results that were valid only for the previous statement. */
   deciding(): void {
     const { catalogAccess } = this.#catalog;
     catalogAccess.isSuspended &&= this.#clock() < this.#retryAt;
@@ -123,28 +126,31 @@ export class CatalogQuestions {
     this.#catalog.decided();
   }
 
-  /** The decision was taken with the answers. */
+  /** Marks the results as used. */
   decided(): void {
     if (!this.#asked) return;
     this.#asked = false;
     this.#decided = true;
   }
 
-  /** Earlier answers may not be valid behind this statement. */
+  /** Invalidates results that this statement may affect. */
   noteSent(facts: StatementFacts, statements: PreparedStatements): void {
     if (facts.statement.kind === "transaction") this.doubtIsolation();
     if (!this.#catalog.dependsOnSettings || !mayChangeSettings(facts, statements)) return;
     this.#catalog.doubtSettings();
-    this.#decided = true; // the next `deciding` then removes the columns
+    this.#decided = true; // the next `beforeDecision` then drops the cached columns
   }
 
-  /** The answers were for an explanation only. */
+  /** Discards results fetched only for EXPLAIN ROUTE. */
   explained(): void {
     this.#asked = false;
     this.#catalog.decided();
   }
 
-  /** A reload of the server's configuration can change the default isolation level without a message. `at`: when it is needed. */
+  /**
+   * A server configuration reload can silently change the default isolation level. `at`: when the
+   * value is needed.
+   */
   doubtIsolation(at?: number): void {
     if (this.#session.defaultIsolation === "unknown") return;
     const age = (at ?? this.#clock()) - this.#isolationAskedAt;

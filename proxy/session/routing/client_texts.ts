@@ -1,4 +1,4 @@
-/** Reads the texts of one session, by the parameters that its primary has reported last. */
+/** Decodes a session's SQL using the parameters last reported by its primary. */
 import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
 import { beginningOf, byteText, text, valuesOf } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
@@ -11,9 +11,12 @@ export const sqlOfQuery = (query: Uint8Array, { encoding }: TextParameters): str
 const ENCODING_AT = 5 + "client_encoding\0".length;
 const UTF8_AS_NUMBER = int32(new TextEncoder().encode(UTF8), 0);
 
-/** Reads the ParameterStatus of client_encoding. A server has one name for each encoding, but keeps that of old JDBC drivers. */
+/**
+ * Reads the ParameterStatus for client_encoding. The server canonicalizes names, except UNICODE for
+ * old JDBC drivers.
+ */
 export function encodingIn(frame: Uint8Array | undefined): string {
-  // Each log-in comes here, so the usual name is not decoded.
+  // Runs at every login, so avoid decoding the common case.
   if (frame === undefined || int32(frame, ENCODING_AT) === UTF8_AS_NUMBER) return UTF8;
   const name = byteText(frame, ENCODING_AT, frame.length - 1);
   return name === "UNICODE" ? UTF8 : name;
@@ -41,7 +44,7 @@ export class ClientTexts {
     return escapeFor(beginningOf(bytes, from, to), this.encoding);
   }
 
-  /** The columns of a DataRow that answers a question of pgpool on the session's connection. */
+  /** Decodes a DataRow from an internal query on the session's connection. */
   valuesIn(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
     return valuesOf(row)?.map((value) => value && escapeFor(value, this.encoding));
   }

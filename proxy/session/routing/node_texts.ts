@@ -1,6 +1,6 @@
 /**
- * In native replication, changes the text of a statement before several nodes run it, and says which tables
- * must be locked first.
+ * Native replication: rewrites statements for several nodes and determines which tables to lock
+ * first.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -32,13 +32,16 @@ type Surroundings = {
   facts(sql: string): StatementFacts;
 };
 
-/** Compares two results of `basisOf`. Without its table a statement stays as it is, since no node could prepare it again. */
+/**
+ * Compares two results of `dependenciesOf`. A statement whose table is missing is left alone, since
+ * no node could re-prepare it.
+ */
 export const needsRenewal = (before: readonly unknown[], now: readonly unknown[]): boolean =>
   now.some((each, i) => each !== before[i]) && !now.includes(undefined) && !now.includes(noTable);
 
 export class NodeTexts {
   readonly #with: Surroundings;
-  /** The PREPAREs in the present statement that pgpool has rewritten, by their text. A name may occur twice. */
+  /** The rewritten PREPAREs of the current query, keyed by SQL because a name may occur twice. */
   readonly rewritten = new Map<string, NodeText>();
 
   constructor(surroundings: Surroundings) {
@@ -46,8 +49,8 @@ export class NodeTexts {
   }
 
   /**
-   * The changes of the statement's text for several nodes (core/sql/rewrite/rewrite.ts); undefined when there are
-   * none. Must be called after the decision on its route, and before the next decision.
+   * The SQL rewrite for several nodes (core/sql/rewrite/rewrite.ts), if any. Call after routing
+   * this statement and before routing the next.
    */
   rewriting(facts: StatementFacts, sql: string): Rewriting | undefined {
     this.rewritten.clear();
@@ -59,12 +62,12 @@ export class NodeTexts {
     return rewriting;
   }
 
-  /** Resolves when the parser can read statements again; undefined when it can. */
+  /** Resolves when the parser has reloaded; undefined if it is ready. */
   get parserReloading(): Promise<void> | undefined {
     return this.#with.parser.reloading;
   }
 
-  /** Whether the nodes get the text as it is, although it may need values of the main node. */
+  /** Whether the SQL is sent unchanged although it may need values from the main node. */
   isLeftUnread(facts: StatementFacts, sql: string): boolean {
     if (!facts.isAnalysed) return true;
     return isLongerThan(sql, TEXT_LENGTH_MAX) && needsRewriting(facts, this.#rewriteContext);
@@ -84,8 +87,8 @@ export class NodeTexts {
   }
 
   /**
-   * The table of a prepared write may have got a default with the current time since its PREPARE. Such a
-   * default must be filled in, too, so the statement is prepared again on every node.
+   * The target table may have gained a current-time default since PREPARE. That must be substituted
+   * too, so the statement is re-prepared on every node.
    */
   renewPrepared(name: string): void {
     const known = this.#with.statements.bySql(name);
@@ -100,8 +103,8 @@ export class NodeTexts {
   }
 
   /**
-   * What the statement's rewriting depends on: the columns of its tables, and the values that were added to the statements
-   * that it executes. The objects stay the same until the definitions are asked again.
+   * What the rewrite depends on: its tables' columns and the values added to the statements it
+   * executes. Object identity is stable until the catalogs are queried again.
    */
   basisOf({ fills, executed }: StatementFacts): readonly unknown[] {
     const { columnsOf, addedTo } = this.#rewriteContext;

@@ -1,4 +1,4 @@
-/** Routes the plain statements of one session, by remembered routes where that is possible. */
+/** Routes a session's stateless statements, using cached routes where possible. */
 
 import type { Clock } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
@@ -23,7 +23,7 @@ import {
   type RoutingFacts,
 } from "./remembered_routes.ts";
 
-/** The `SessionRouter`, as far as this class needs it. */
+/** The subset of `SessionRouter` used here. */
 interface Router {
   readonly session: RoutingSession;
   readonly catalog: SessionCatalog;
@@ -50,7 +50,7 @@ export class PlainRoutes {
   #remembered: RememberedRoutes;
   #remembersAlone: boolean;
 
-  /** `common`: the routes of all new sessions, which this one uses until its state changes. */
+  /** `shared`: the cache of all new sessions, used until this session's state changes. */
   constructor(router: Router, engine: Engine, common: RememberedRoutes | undefined) {
     this.#router = router;
     this.#engine = engine;
@@ -58,7 +58,7 @@ export class PlainRoutes {
     this.#remembersAlone = common === undefined;
   }
 
-  /** What the routes of plain statements depend on; undefined when none may be remembered. */
+  /** The current cache dependencies; undefined if routes cannot be cached. */
   get #grounds(): RoutingFacts | undefined {
     const { catalog, freshness, hasFollowedCluster, rules } = this.#router;
     if (!hasFollowedCluster || !isSteady(rules) || freshness?.alwaysAsks) return undefined;
@@ -67,7 +67,9 @@ export class PlainRoutes {
     return { cluster, rules, generation: database.generation, engine: this.#engine, database };
   }
 
-  /** Like `SessionRouter.decide`, for a plain statement. Its route is remembered outside of a transaction. */
+  /**
+   * Like `SessionRouter.decide`, for a stateless statement. Caches the route outside a transaction.
+   */
   decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     if (this.#router.session.status !== "I") return this.#decideInTransaction(facts, sql, protocol);
     const grounds = this.#grounds;
@@ -90,16 +92,19 @@ export class PlainRoutes {
   }
 
   /**
-   * Like `decide`, outside of a transaction and without `freshness`. When the route is not remembered, the session
-   * decides a second time. So this returns undefined at once when no route can be remembered, or when each decision is logged.
+   * Like `decide`, outside a transaction and without `freshness`. An uncached route is decided a
+   * second time, so this returns undefined if caching is impossible or decisions are logged.
    */
   decideToRemember(facts: StatementFacts, protocol: Protocol): NodesRoute | undefined {
     if (this.#grounds === undefined || this.#router.logsDecisions) return undefined;
-    const route = this.decide(facts, "", protocol); // no rule reads the text while routes are remembered
+    const route = this.decide(facts, "", protocol); // no rule reads the SQL while routes are cacheable
     return route.kind === "nodes" ? route : undefined;
   }
 
-  /** The statement may be decided again before it is sent. So only `SessionRouter.notePlainSent` records its snapshot. */
+  /**
+   * The statement may be routed again before it is sent, so only `SessionRouter.onStatelessSent`
+   * records its snapshot.
+   */
   #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
     const { catalog, session } = this.#router;
     const { snapshotNode } = session;
@@ -110,12 +115,17 @@ export class PlainRoutes {
     return route;
   }
 
-  /** A route in a transaction may be relayed, so the grounds end with the facts that were used for it. */
+  /**
+   * Expires cached routes with the catalog entries they used, since the fast path may reuse them.
+   */
   noteDecided(): void {
     this.#remembered.endBy(this.#router.catalog.takeExpiry());
   }
 
-  /** Whether the catalogs show that these functions leave nothing in the session. The grounds end with that knowledge. */
+  /**
+   * Whether the catalogs show that these functions create no session state. Cached routes expire
+   * with those entries.
+   */
   areHarmless(runs: readonly FunctionName[]): boolean {
     const { catalog } = this.#router;
     if (runs.length === 0) return true;
@@ -125,15 +135,18 @@ export class PlainRoutes {
     return areHarmless;
   }
 
-  /** What the last decision in a transaction depends on; undefined when it may not hold in the next transaction. */
+  /**
+   * The dependencies of the last in-transaction decision; undefined if it may be invalid in the
+   * next transaction.
+   */
   groundsInTransaction(facts: StatementFacts, isOnStandby: boolean): RouteGrounds | undefined {
     const isOnce = this.#router.catalog.hasFactsOfTransaction || showsPrepared(facts.readTables);
     return isOnStandby && isOnce ? undefined : this.currentGrounds;
   }
 
   /**
-   * Whether this BEGIN would lead to the isolation level of the stage `next` again. The session's default must be
-   * valid as long as the grounds, since a relayed BEGIN does not check its age.
+   * Whether this BEGIN would again give the isolation level of stage `next`. The cached default
+   * must outlive the dependencies, since the fast path does not check its age.
    */
   mayBeginAgain(facts: StatementFacts, next: Stage, grounds: RouteGrounds): boolean {
     if (!takesDefaultIsolation(facts)) return true;
@@ -142,7 +155,10 @@ export class PlainRoutes {
     return session.defaultIsolation === isolationIn(next);
   }
 
-  /** The node to which `decide` would send such a statement again; undefined when it would decide or ask. */
+  /**
+   * The node of the statement's cached route; undefined if `decide` would need to route it or run a
+   * lookup.
+   */
   knownNode(facts: StatementFacts): NodeId | undefined {
     const grounds = this.#grounds;
     if (grounds === undefined) return undefined;
@@ -153,7 +169,7 @@ export class PlainRoutes {
     return node;
   }
 
-  /** Whether `decide` would send such a statement to this node again, as it has done on these grounds. */
+  /** Whether the route to this node, cached under these dependencies, is still valid. */
   mayRouteAgain(facts: StatementFacts, node: NodeId, grounds: RouteGrounds): boolean {
     const present = this.#grounds;
     if (present === undefined || grounds !== this.#remembered.grounds) return false;
@@ -161,24 +177,22 @@ export class PlainRoutes {
     return isCurrent && this.#router.freshness?.shows(facts, node) !== false;
   }
 
-  /** What all remembered routes depend on. It is another object after each change. */
+  /** The dependencies of all cached routes. The object is replaced on every invalidation. */
   get currentGrounds(): RouteGrounds | undefined {
     const { grounds } = this.#remembered;
     return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
   }
 
-  /** What the remembered route of such a statement depends on; undefined when it has none, or one to another node. */
+  /** Undefined unless the statement has a cached route to this node. */
   groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
     return this.#remembered.groundsOf(facts, node);
   }
 
-  /**
-   * Whether the next read of this kind may go to the same node, if that has all changes that the read must
-   * see.
-   */
+  /** Whether the next such read may use the same node, subject to the freshness check. */
   #isUsual({ notBalanced, why, nodes }: NodesRoute): boolean {
     if (this.#router.freshness === undefined) {
-      // Other sessions may know more of a function, and the log tells why each read is not balanced.
+      // Other sessions may have more function metadata, and the log must give the reason for every
+      // unbalanced read.
       return notBalanced === undefined || (this.#remembersAlone && !this.#router.logsDecisions);
     }
     return why === "load_balanced" && nodes[0] !== this.#engine.state.primary;
@@ -194,7 +208,7 @@ export class PlainRoutes {
     if (this.#remembersAlone) this.#remembered.forget();
   }
 
-  /** The state of this session has changed. */
+  /** Call when the session's state changes. */
   forget(): void {
     if (this.#remembersAlone) {
       this.#remembered.forget();

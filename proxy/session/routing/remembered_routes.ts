@@ -1,37 +1,36 @@
 /**
- * Remembers the routes of a session's plain statements. A statement takes the same route again while nothing
- * has changed on which the decision depends. All routes end when the first of their facts from the catalogs
- * expires.
+ * Caches the routes of stateless statements while their dependencies are unchanged. All routes
+ * expire with the earliest catalog entry they used.
  */
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 
-/** All routes are forgotten after this time, so that those of other statements find room. */
+/** The cache is cleared after this time to make room for other statements. */
 export const ROUTE_LIFE_MS = 10_000;
-/** The most routes of one session, and of all new sessions of a database together. */
+/** Capacity of a session's private cache, and of the one shared by a database's new sessions. */
 const OWN_COUNT_MAX = 256;
 const SHARED_COUNT_MAX = 1000;
 const DATABASES_MAX = 1000;
 
-/** The facts for routing that all sessions share. */
+/** Routing inputs that all sessions share. */
 export type RoutingFacts = {
   readonly cluster: ClusterState;
   readonly rules: RoutingRules;
-  /** Grows each time the known facts about the database's tables become invalid. */
+  /** Incremented whenever the database's cached table metadata is invalidated. */
   readonly generation: number;
-  /** Where the present values are. `coarseNow` is the time of the engine's last tick. */
+  /** Sources of the current values. `coarseNow` is the time of the engine's last tick. */
   readonly engine: { readonly state: ClusterState; readonly coarseNow: number };
   readonly database: { readonly generation: number };
 };
 
-/** What remembered routes depend on, and when they end. */
+/** The dependencies and expiry time of cached routes. */
 export type RouteGrounds = RoutingFacts & { until: number };
 
 /**
- * Whether the routes still hold for a session whose rules are the same. This uses the time of the engine's last
- * tick, so a route may end up to a second late.
+ * Whether the routes are still valid, assuming unchanged rules. Uses the coarse clock, so expiry
+ * may be up to a second late.
  */
 export const areCurrent = (grounds: RouteGrounds): boolean =>
   grounds.engine.state === grounds.cluster &&
@@ -39,7 +38,7 @@ export const areCurrent = (grounds: RouteGrounds): boolean =>
   grounds.engine.coarseNow < grounds.until;
 
 export class RememberedRoutes {
-  /** The first statement. Most idle sessions have one, for which a Map would take much memory. */
+  /** Stored inline: most idle sessions have one statement, and a Map would waste memory. */
   #first: StatementFacts | undefined;
   #firstRoute: NodesRoute | undefined;
   #others: Map<StatementFacts, NodesRoute> | undefined;
@@ -54,7 +53,7 @@ export class RememberedRoutes {
     return this.holdFor(present, now) ? this.#routeOf(facts) : undefined;
   }
 
-  /** Whether there are routes that still hold. Otherwise they are forgotten. */
+  /** Returns whether there are valid routes, and clears stale ones. */
   holdFor({ cluster, rules, generation }: RoutingFacts, now: number): boolean {
     const grounds = this.#grounds;
     if (grounds === undefined) return false;
@@ -69,7 +68,7 @@ export class RememberedRoutes {
     return facts === this.#first ? this.#firstRoute : this.#others?.get(facts);
   }
 
-  /** May only be called when `find` has found nothing. No route is remembered beyond `until`. */
+  /** Call only after `find` has missed. The whole cache expires by `expiresAt`. */
   keep(facts: StatementFacts, route: NodesRoute, grounds: RoutingFacts, until: number): void {
     if (this.#grounds === undefined) {
       this.#first = facts;
@@ -82,7 +81,7 @@ export class RememberedRoutes {
     if (this.#others.size < this.#countMax) this.#others.set(facts, route);
   }
 
-  /** No route is remembered beyond this time. */
+  /** Moves the cache's expiry earlier if needed. */
   endBy(until: number): void {
     if (this.#grounds !== undefined && until < this.#grounds.until) this.#grounds.until = until;
   }
@@ -91,12 +90,11 @@ export class RememberedRoutes {
     return this.#grounds;
   }
 
-  /** Undefined unless the remembered route of such a statement leads to this node. */
+  /** Undefined unless the statement has a cached route to this node. */
   groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
     return this.#routeOf(facts)?.main === node ? this.#grounds : undefined;
   }
 
-  /** The state of the session has changed. */
   forget(): void {
     this.#first = undefined;
     this.#firstRoute = undefined;
@@ -106,8 +104,8 @@ export class RememberedRoutes {
 }
 
 /**
- * The routes of sessions that have run nothing but plain reads and transactions of them. They are in the same
- * state, so that the first read of a client mostly needs no new decision.
+ * Route caches for sessions that have run only stateless reads, in transactions or not. Their state
+ * is identical, so a client's first read is usually a cache hit.
  */
 export class FirstRoutes {
   /** By database and load-balance node. */
@@ -125,6 +123,6 @@ export class FirstRoutes {
   }
 }
 
-/** Whether routing would decide the same for the same statement again. */
+/** Whether the same statement always gets the same route under these rules. */
 export const isSteady = (rules: RoutingRules): boolean =>
   !rules.statementLevel && !rules.tracksWrites && rules.primaryPatterns.length === 0;

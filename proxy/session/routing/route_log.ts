@@ -1,4 +1,4 @@
-/** Pgpool-II's lines about load balancing, which the log has at the level DEBUG1. */
+/** Pgpool-II's DEBUG1 log messages about load balancing. */
 
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
@@ -11,7 +11,7 @@ export function logChoice(log: Log | undefined, node: NodeId | undefined): void 
   log.write("DEBUG1", "selecting load balance node", { detail: `selected backend id is ${node}` });
 }
 
-/** `sql` is the statement as the log may show it. */
+/** `sql` must already be redacted. */
 export function logNotBalanced(
   log: Log,
   { why, notBalanced }: NodesRoute,

@@ -1,6 +1,6 @@
 /**
- * Routing for one session. It combines the decisions of proxy/routing with the state of the session, the
- * current cluster and rules, and the known catalog entries.
+ * Routing for one session. Combines proxy/routing with the session state, the current cluster and
+ * rules, and cached catalog entries.
  */
 
 import type { Log, Random } from "../../../core/base/ports.ts";
@@ -51,7 +51,7 @@ import { logChoice, logNotBalanced } from "./route_log.ts";
 import { routeOfPid, routeOfTakenName } from "./routes_ahead.ts";
 import { SessionCluster } from "./session_cluster.ts";
 
-/** The engine's facts for routing, which are read again for each decision. */
+/** The engine state used by routing, re-read for each decision. */
 export interface RoutingEngine {
   readonly parser: StatementParser;
   readonly state: ClusterState;
@@ -61,17 +61,17 @@ export interface RoutingEngine {
   readonly random: Random;
   /** The time of the last tick, in milliseconds. */
   readonly coarseNow: number;
-  /** The node on which this server process serves a client of pgpool, or will serve the next one. */
+  /** The node of the active or pooled connection with this backend PID. */
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
   readonly firstRoutes?: FirstRoutes | undefined;
   readonly commonRequests: CommonRequests;
-  /** The statement as the log may show it, without passwords. */
+  /** Redacts passwords for logging. */
   shown?(sql: string): string;
 }
 
 interface RoutedRequests {
-  /** Whether the session must stay with its node, as a running message may begin a transaction. */
+  /** True while an in-flight message may begin a transaction. */
   readonly mustKeepNode: boolean;
 }
 
@@ -79,13 +79,13 @@ export class SessionRouter extends ClientTexts {
   readonly #engine: RoutingEngine;
   readonly session: RoutingSession;
   readonly statements = new StatementRegistry();
-  /** The known tables and functions, including those of this session. */
+  /** Cached table and function metadata, including session-local objects. */
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
   readonly questions: CatalogQuestions;
   readonly plain: PlainRoutes;
-  /** The texts of statements for several nodes, in native replication. */
+  /** Used only in native replication. */
   get texts(): NodeTexts {
     this.#texts ??= new NodeTexts({
       statements: this.statements,
@@ -149,7 +149,7 @@ export class SessionRouter extends ClientTexts {
   /** Undefined while `read_consistency` is `eventual`. */
   freshness: Freshness | undefined;
 
-  /** Sets the client's own rules after PGPOOL SET; undefined for the common ones. */
+  /** Overrides the rules after PGPOOL SET; undefined restores the global ones. */
   useRules(rules: RoutingRules | undefined): void {
     this.plain.forget();
     this.#ownRules = rules;
@@ -193,7 +193,7 @@ export class SessionRouter extends ClientTexts {
     return this.#cluster.primary;
   }
 
-  /** The node for writes in the last decision. There is one also while `primary` is not known. */
+  /** The write node of the last decision. Defined even while `primary` is unknown. */
   get routedPrimary(): NodeId {
     return primaryOf(this.#cluster.state);
   }
@@ -208,7 +208,10 @@ export class SessionRouter extends ClientTexts {
     return this.#log?.enabled("DEBUG1") === true;
   }
 
-  /** The session has moved to that primary. During the next failover its routes must not name the earlier one. */
+  /**
+   * Call after the session moves to a new primary, so that routes during the next failover do not
+   * use the old one.
+   */
   followCluster(): void {
     this.#cluster.follow();
   }
@@ -223,12 +226,12 @@ export class SessionRouter extends ClientTexts {
     return this.#engine.commonRequests;
   }
 
-  /** The pattern of texts with the same route; undefined when there is none. */
+  /** A pattern matching queries with the same route, if there is one. */
   patternOf(sql: string): Uint8Array | undefined {
     return this.standardStrings ? this.#engine.parser.patternOf(sql) : undefined;
   }
 
-  /** The facts about a long text, of which only the beginning is parsed. */
+  /** Analyzes a long query from its prefix alone. */
   factsOfBeginning(beginning: string): StatementFacts {
     return this.#engine.parser.factsOfBeginning(beginning);
   }
@@ -252,7 +255,7 @@ export class SessionRouter extends ClientTexts {
     )
       return primaryAwaited;
     if (route.kind === "nodes" && route.notBalanced !== undefined) {
-      // The function may also be called by a view, of which the text of the statement shows nothing.
+      // The function may be called by a view, which the SQL does not reveal.
       if (route.why === "writing_function") {
         if (!this.catalog.temporariesPossible) this.plain.forget();
         this.catalog.noteTemporaries("created");
@@ -260,11 +263,12 @@ export class SessionRouter extends ClientTexts {
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
     }
-    // The function of a view may create a temporary table, whatever has sent the read to the primary.
+    // A view's function may create a temporary table, regardless of why the read goes to the
+    // primary.
     if (route.kind === "nodes" && route.why !== "load_balanced" && facts.readTables.length > 0)
       this.catalog.doubtTemporaries();
     if (route.kind !== "ask") this.questions.decided();
-    // The answer may hold until the next write, which must therefore not be relayed.
+    // The result may be cached until the next write, which therefore must not take the fast path.
     else if (route.questions.some(({ kind }) => kind === "temporary")) this.plain.forget();
     return route;
   }
@@ -276,19 +280,22 @@ export class SessionRouter extends ClientTexts {
     return { cluster, rules: this.rules, random, catalog, writes: this.#writes, freshness };
   }
 
-  /** Whether the settings may treat functions in a plain read as writes. */
+  /** Whether the settings may treat functions in a stateless read as writes. */
   get mindsCalls(): boolean {
     const { onWrite, tracksWrites } = this.rules;
     return tracksWrites || onWrite === "always";
   }
 
-  /** Whether the settings let a write change the routes of reads beyond its transaction, or by its tables. */
+  /** Whether a write can affect read routing beyond its transaction, or per table. */
   get mindsWrites(): boolean {
     const rules = this.rules;
     return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
   }
 
-  /** Whether a BEGIN of its own has opened the transaction, nothing has failed, and its reads keep their node. */
+  /**
+   * Whether a standalone BEGIN opened the transaction, it has not failed, and its reads stay on one
+   * node.
+   */
   get isInPlainTransaction(): boolean {
     const { status, failed, begunOn } = this.session;
     return status === "T" && !failed && begunOn !== "primary" && !this.rules.statementLevel;
@@ -297,8 +304,8 @@ export class SessionRouter extends ClientTexts {
   readonly #log: Log | undefined;
 
   /**
-   * The decision that `decide` would take now, with an explanation. Changes nothing. Its questions are
-   * asked as for `decide`.
+   * Explains the route that `decide` would return, without side effects. Lookups are handled as for
+   * `decide`.
    */
   preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
     this.#followCode();
@@ -343,7 +350,7 @@ export class SessionRouter extends ClientTexts {
       : routeOfPid(facts, protocol, this.#engine, routes);
   }
 
-  /** The session's requests, as soon as there is a session. */
+  /** Set once the session exists. */
   requests: RoutedRequests | undefined;
 
   acceptAnyNode(): void {
@@ -360,7 +367,7 @@ export class SessionRouter extends ClientTexts {
     return !leavesNothing || this.mindsWrites || this.freshness !== undefined;
   }
 
-  /** Like `noteSent`, for a plain statement on which this router may not have decided. */
+  /** Like `onSent`, for a stateless statement that may have bypassed this router. */
   notePlainSent(facts: StatementFacts, node: NodeId): void {
     if (looksAtData(facts)) this.session.noteSnapshot(node);
     this.noteSent(facts);
@@ -379,14 +386,14 @@ export class SessionRouter extends ClientTexts {
     noteWriteSent(this.session, facts, this.rules);
   }
 
-  /** The next statements are routed before this BEGIN has been answered. `noteDone` follows as usual. */
+  /** Lets later statements be routed while this BEGIN is pending. `onDone` must still follow. */
   assumeBegun(facts: StatementFacts): void {
     noteSuccess(this.session, facts, this.rules, this.catalog, []);
   }
 
   noteReady(status: TransactionStatus): void {
     this.session.noteReady(status);
-    // In a pipeline each statement can be a transaction of its own, with its own changes.
+    // In a pipeline each statement can be a separate transaction with separate changes.
     if (!this.session.hasBegun) this.catalog.transactionEnded();
   }
 
@@ -402,7 +409,7 @@ export class SessionRouter extends ClientTexts {
     const { failed } = this.session;
     this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
     noteSuccess(this.session, facts, rules, this.catalog, nodes);
-    // The code of a function is not known yet, or may have left something.
+    // A function has not been looked up yet, or may have changed session state.
     if (facts.runs.length > 0 && this.session.ran.size > 0) this.plain.forget();
     if (this.session.mayHaveCreated) this.#followCode();
     if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
@@ -410,7 +417,7 @@ export class SessionRouter extends ClientTexts {
     this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
   }
 
-  /** The text has failed, but what it did before may last. */
+  /** The query string failed, but effects before the error may persist. */
   noteDoneInPart(facts: StatementFacts): void {
     this.plain.forget();
     notePartialSuccess(this.session, facts, this.rules, this.catalog);
@@ -436,13 +443,18 @@ export class SessionRouter extends ClientTexts {
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
   }
 
-  /** The client keeps a connection whose settings are unknown, so no other one can be given them. */
+  /**
+   * The client is pinned to a connection with unknown settings, which cannot be replayed elsewhere.
+   */
   noteSettingsStay(): void {
     this.noteObjectsFound();
     this.session.setOnPrimary = "session";
   }
 
-  /** The client shares connections and holds none. Each one that it gets is given all of its settings. */
+  /**
+   * Transaction pooling: the client has no connection, and its settings are replayed on each one it
+   * acquires.
+   */
   noteSettingsFollow(): void {
     const { setOnPrimary, ran } = this.session;
     if (setOnPrimary !== "session" && ran.size === 0) return;
@@ -455,7 +467,7 @@ export class SessionRouter extends ClientTexts {
     if (takeTemporaries(this.session, this.catalog)) this.noteObjectsFound();
   }
 
-  /** Code may have made a temporary table that hides a known one. */
+  /** A function may have created a temporary table that shadows a cached one. */
   noteObjectsFound(): void {
     this.plain.forget();
     this.catalog.forgetTemporaries();
@@ -477,7 +489,6 @@ export class SessionRouter extends ClientTexts {
     this.session.lostNodes.add(node);
   }
 
-  /** The session has a new connection to a node whose connection was lost. */
   regained(node: NodeId): void {
     this.plain.forget();
     this.session.lostNodes.delete(node);

@@ -1,4 +1,7 @@
-/** The routes of statements about an object that exists on certain nodes only. They come before all rules. */
+/**
+ * Routes for statements about objects that exist only on certain nodes. They override all other
+ * rules.
+ */
 import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -18,8 +21,8 @@ export function routeOfPid(
 }
 
 /**
- * A PREPARE with a name that is taken goes to a node that has the name, so that PostgreSQL reports the
- * error. When no node has it, it is reserved on the primary.
+ * A PREPARE with a duplicate name goes to a node that has it, so that PostgreSQL reports the error.
+ * If no node does, the name is reserved on the primary.
  */
 export function routeOfTakenName(
   { statement }: StatementFacts,

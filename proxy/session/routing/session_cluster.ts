@@ -53,8 +53,8 @@ export class SessionCluster {
   }
 
   /**
-   * The session has waited long enough for a primary. It uses any live node, although that may refuse
-   * writes.
+   * Called when the wait for a primary times out. Any live node is then used, although it may
+   * reject writes.
    */
   acceptAnyNode(): void {
     this.#acceptsAnyNode = true;

@@ -1,7 +1,7 @@
 /**
- * The names that a client has given to prepared statements, portals and cursors, and what its messages do to
- * them. This class knows which names a simple query replaces and which portals SQL closes. When a message turns
- * out to be discarded, it restores the earlier meaning of the name.
+ * Tracks a client's prepared statement, portal and cursor names, including those that a simple
+ * query replaces or SQL closes. If the server discards a message, the name's previous entry is
+ * restored.
  */
 import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -49,9 +49,9 @@ export const isChange = (subject: unknown): subject is NameChange =>
 export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
   readonly statements: StatementRegistry<S>;
   readonly portals = new PortalNames<S, L>();
-  /** Cursors of SQL's DECLARE. Some may have ended with their transaction. */
+  /** Cursors from DECLARE. Some may have closed with their transaction. */
   cursors: Set<string> = emptySet;
-  /** Is created with the first statement that pgpool answers itself, as few sessions have one. */
+  /** Created lazily, since few sessions have internal statements. */
   own: OwnStatements | undefined;
   #serial = 0;
   /** The serial numbers of the last simple queries that removed the unnamed statement and portal. */
@@ -59,9 +59,9 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   #lastExecuted = 0;
   /** The portal of the last Execute, unless a simple query has followed. Nothing is sent while CLOSE ALL runs. */
   #running: string | undefined;
-  /** The number of Close messages for named statements that were not answered yet. */
+  /** Counts Close messages for named statements only. */
   #closings = 0;
-  /** While there are any: the segment of the last Close of each name. */
+  /** While any Close is pending: the segment of each name's last Close. */
   #closedIn: Map<string, number> | undefined;
 
   constructor(statements: StatementRegistry<S>) {
@@ -73,7 +73,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return ++this.#serial;
   }
 
-  /** Reads a Describe or Close message. Undefined when its name has no end. */
+  /** Reads a Describe or Close message. Undefined if its name is unterminated. */
   named(bytes: Uint8Array, at: number, end: number): Named<S, L> | undefined {
     const nameEnd = endOfText(bytes, at + 6, end);
     if (nameEnd < 0) return undefined;
@@ -83,7 +83,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return { kind, name, statement, portal: kind === "P" ? this.portals.get(name) : undefined };
   }
 
-  // ---------------------------------------------------------------- messages, sent on trust
+  // ---------------------------------------------------------------- optimistic updates
 
   parse(statement: S): S {
     this.statements.make(statement);
@@ -112,7 +112,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return closing;
   }
 
-  /** The nodes `links` have answered the message that made the change. */
+  /** Confirms or undoes the change once `links` have responded to its message. */
   settled(change: NameChange<S, L>, links: readonly NodeLink[], outcome: Outcome): void {
     if (change instanceof Closing) this.#closed(change, outcome);
     else if (change instanceof Prepared) this.#parsed(change, links, outcome);
@@ -138,7 +138,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       return;
     }
     const removed = kind === "S" ? this.#lastQuery : this.#lastExecuted;
-    if (name === "" && serial < removed) return; // a later query has removed it all the same
+    if (name === "" && serial < removed) return; // a later query removed it anyway
     this.statements.notClosed(statement);
     this.portals.reopen(portal);
   }
@@ -186,7 +186,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     if (closed === "none") return;
     for (const last of this.portals.values()) {
       if (closed === "others" && last.name === this.#running) continue;
-      // A Bind behind the statement makes a new portal, unless it is discarded.
+      // A Bind after the statement creates a new portal, unless it is discarded.
       for (let portal: Portal<S, L> | undefined = last; portal; portal = portal.previous)
         if (portal.isAnswered) portal.isOpen = closed === "some" ? "maybe" : "no";
     }
@@ -197,20 +197,20 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     this.own?.clearPortals();
   }
 
-  /** A Query has ended its transaction. Messages behind it may have made portals already. */
+  /** A Query ended its transaction. Later pipelined messages may already have created portals. */
   queryEnded(): void {
     this.portals.transactionEnded();
     this.own?.clearPortals();
   }
 
-  // ---------------------------------------------------------------- questions
+  // ---------------------------------------------------------------- lookups
 
-  /** Whether a name that was closed may be taken again: the server discards a Close behind an error. */
+  /** Whether a closed name may be restored, since the server discards a Close after an error. */
   get mayReopen(): boolean {
     return this.#closings > 0;
   }
 
-  /** Whether no statement has this name, but one may get it back when its Close is discarded. */
+  /** Whether the name is free now, but would be restored if its Close is discarded. */
   mayBeReopened(name: string): boolean {
     return name !== "" && this.mayReopen && this.statements.parsed(name) === undefined;
   }
@@ -220,17 +220,20 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     return this.#closedIn?.has(name) === true;
   }
 
-  /** Whether an earlier segment than this one has closed the statement, and may have failed before that. */
+  /**
+   * Whether the statement's Close is in an earlier segment, which may have failed before reaching
+   * it.
+   */
   mayBeTaken(name: string, segment: number): boolean {
     return (this.#closedIn?.get(name) ?? segment) !== segment;
   }
 
-  /** Whether pgpool answers messages about this name itself. */
+  /** Whether pgpool handles messages for this name without a server. */
   owns(kind: NameTarget, name: string): boolean {
     return this.own?.has(kind, name) === true;
   }
 
-  /** The name in a DEALLOCATE if only pgpool knows that statement. */
+  /** The name in a DEALLOCATE of an internal statement. */
   ownDeallocated({ statement, multiStatement }: StatementFacts): string | undefined {
     if (statement.kind !== "deallocate" || multiStatement) return undefined;
     const { name } = statement;

@@ -1,11 +1,11 @@
-/** The columns of a statement's result, and whether they are those that the client was told. */
+/** Reads a statement's result columns and compares them with those described to the client. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { endOfFrame } from "../protocol/server_frames.ts";
 
-/** Has PostgreSQL's text, and the name of its function, which some drivers check. */
+/** Matches PostgreSQL's message and routine name, which some drivers check. */
 export const columnsChanged = encodeBackend({
   kind: "ErrorResponse",
   fields: [
@@ -18,13 +18,13 @@ export const columnsChanged = encodeBackend({
 });
 
 /**
- * Compares names and types, as PostgreSQL does, but not the tables of the columns. `areCopies`: the servers
- * are copies of each other, so that user-defined types have the same OIDs on all.
+ * Compares names and types but not source tables, as PostgreSQL does. `arePhysicalReplicas`:
+ * user-defined types have the same OIDs on all servers.
  */
 export function areSame(told: Columns, found: Columns, areCopies: boolean): boolean {
   if (told === undefined || found === undefined) return true;
   if (told.length !== found.length) return false;
-  // A loop allocates nothing. This runs for each Bind on a shared connection.
+  // A plain loop avoids allocation. This runs for every Bind in transaction pooling.
   for (let at = 0; at < told.length; at++) {
     if (!isSameColumn(told[at] as RowField, found[at] as RowField, areCopies)) return false;
   }
@@ -43,23 +43,23 @@ export const FIRST_OWN_OID = 16384;
 /** Empty for a statement that returns no rows; undefined while they are not known. */
 export type Columns = readonly RowField[] | undefined;
 
-/** Returns a function that reads the columns in the answer to a Describe, and passes them to `told`. */
+/** Returns a handler that passes the columns of a Describe response to `described`. */
 export const columnsFor =
   (told: (columns: Columns) => void) =>
   (frame: Uint8Array): void => {
     if (frame[0] !== BACKEND.ParameterDescription) told(columnsOf(frame));
   };
 
-/** The answer to a Describe of a statement. */
+/** The response to a statement Describe. */
 export type Description = {
   readonly answer: Uint8Array;
-  /** The number of changes of definitions when the statement was parsed. */
+  /** The DDL generation when the statement was parsed. */
   readonly generation: number;
 };
 
 /**
- * Returns a function that reads the answer to a Describe of a statement. `told` receives both of its messages
- * together, and the columns.
+ * Returns a handler for a statement Describe response. `described` gets both messages concatenated,
+ * and the columns.
  */
 export function descriptionFor(told: (description: Uint8Array, columns: Columns) => void) {
   let parameters: Uint8Array | undefined;
@@ -69,15 +69,15 @@ export function descriptionFor(told: (description: Uint8Array, columns: Columns)
   };
 }
 
-/** The ParameterDescription with which the answer to a Describe of a statement begins. */
+/** The leading ParameterDescription of a statement Describe response. */
 export const parametersIn = (description: Uint8Array): Uint8Array =>
   description.subarray(0, endOfFrame(description, 0));
 
-/** The columns in the answer to a Describe of a statement. */
+/** The columns in a statement Describe response. */
 export const columnsIn = (description: Uint8Array): Columns =>
   columnsOf(description.subarray(endOfFrame(description, 0)));
 
-/** Whether the answer to a Describe of a statement has columns. */
+/** Whether a statement Describe response has columns. */
 export const hasColumns = (description: Uint8Array): boolean =>
   description[endOfFrame(description, 0)] !== BACKEND.NoData;
 
@@ -88,8 +88,8 @@ export function columnsOf(frame: Uint8Array): Columns {
 }
 
 /**
- * Whether a change of definitions can change the columns. It cannot when the statement uses neither tables
- * nor functions.
+ * Whether DDL can change the result columns, which requires the statement to use a table or
+ * function.
  */
 export const mayChange = ({
   readTables,

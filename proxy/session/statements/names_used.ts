@@ -1,7 +1,7 @@
 /**
- * Finds names of prepared statements that a text may execute, make or remove. When the text is a single
- * statement of this kind, the facts have the name. In any other text each word may be a name. The text is
- * read only once, however many statements the session has prepared.
+ * Finds the prepared statement names that a query may execute, create or deallocate. For a single
+ * such statement the analysis has the name; otherwise any word may be one. The SQL is scanned once,
+ * however many statements are prepared.
  */
 
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
@@ -12,14 +12,14 @@ import type { StatementText } from "./statement_ahead.ts";
 const none: readonly never[] = [];
 
 /**
- * `name`: the text can only remove the statement, or fail as the name is taken. pgpool then only reserves the name,
- * since the statement may have become invalid.
+ * `name`: the query only deallocates the statement or fails on the duplicate name. pgpool then just
+ * reserves the name, since the statement may have become invalid.
  */
 export type Use = "statement" | "name";
 
 /**
- * What a text needs of each name, in an order in which a statement comes before those that execute it. `executed`: the
- * statements of Parse that the text runs, each by the one before it.
+ * How a query uses each name, in dependency order. `executed`: the chain of protocol-level
+ * statements that it executes.
  */
 export function namesUsed(
   text: StatementText,

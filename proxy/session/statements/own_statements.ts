@@ -1,7 +1,7 @@
 /**
- * Prepared statements that pgpool answers itself and no server knows: SHOW pool_nodes and the like, PGPOOL
- * commands, and DEALLOCATE of one of them. Each message about them is answered when all earlier answers
- * have come, so they need no place in the order of answers (manual: "Extended Query").
+ * Prepared statements that pgpool handles without a server: SHOW pool_nodes and the like, PGPOOL
+ * commands, and DEALLOCATE of those. Their messages are handled only when no responses are pending,
+ * so they need no entry in the pending queue (manual: "Extended Query").
  */
 
 import { type AdminAnswer, encodeAnswer } from "../../../core/admin/answer.ts";
@@ -33,7 +33,7 @@ export type OwnAnswer =
   | { readonly kind: "error"; readonly response: Uint8Array }
   /** The bytes are not a valid message. */
   | { readonly kind: "broken"; readonly why: string }
-  /** The catalogs must be asked first. Then the message must be given again. */
+  /** A catalog lookup is needed; retry the message afterwards. */
   | AskRoute;
 
 type Explain = (sql: string) => Table | AskRoute;
@@ -82,7 +82,7 @@ export class OwnStatements {
     this.#statements.set(name, new OwnStatement(name, { kind: "deallocate", name: deallocated }));
   }
 
-  /** The answer to a Bind, Describe, Execute or Close of such a statement or portal. */
+  /** Responds to a Bind, Describe, Execute or Close of an internal statement or portal. */
   answer(frame: Frame): OwnAnswer {
     try {
       return this.#answer(decodeFrontend(frame));
@@ -172,7 +172,7 @@ export class OwnStatements {
     portal.rows = rows.slice(count);
     const writer = new ByteWriter();
     writeRows(writer, rows.slice(0, count));
-    // PostgreSQL does not check either whether more rows follow.
+    // Like PostgreSQL, suspend without checking for more rows.
     if (rowsMax > 0 && count === rowsMax) writeBackend(writer, { kind: "PortalSuspended" });
     else writeBackend(writer, { kind: "CommandComplete", tag: `SELECT ${count}` });
     return done(writer.take());
@@ -194,7 +194,7 @@ const failed = (code: string, message: string): OwnAnswer => ({
   response: errorResponse({ severity: "ERROR", code, message }),
 });
 
-/** Has PostgreSQL's text. */
+/** Matches PostgreSQL's message. */
 export const alreadyPrepared = (name: string): Uint8Array =>
   errorResponse({
     severity: "ERROR",
@@ -210,7 +210,7 @@ export const alreadyOpen = (portal: string): Uint8Array =>
     message: `cursor "${portal}" already exists`,
   });
 
-/** Has PostgreSQL's text. */
+/** Matches PostgreSQL's message. */
 export const severalCommands = errorResponse({
   severity: "ERROR",
   code: "42601",

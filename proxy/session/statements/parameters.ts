@@ -12,7 +12,10 @@ import type { Prepared } from "./statements.ts";
 /** PostgreSQL infers the type of a parameter that is declared as 0 or as `unknown`. */
 const INFERRED = [0, 705];
 
-/** The statement's ParameterDescription. Undefined when a server has inferred a type and has not told it. */
+/**
+ * The statement's ParameterDescription. Undefined if a server inferred a type that has not been
+ * described.
+ */
 export function parametersOf(statement: Prepared): Uint8Array | undefined {
   const answer = statement.description?.answer;
   if (answer !== undefined) return parametersIn(answer);
@@ -20,7 +23,7 @@ export function parametersOf(statement: Prepared): Uint8Array | undefined {
   return parameterTypes && encodeBackend({ kind: "ParameterDescription", parameterTypes });
 }
 
-/** The same for the statement of this name, which SQL's PREPARE may have made. */
+/** Like `parametersOf`, by name, including SQL-level prepared statements. */
 export function parametersByName(
   statements: StatementRegistry,
   name: string,
@@ -33,8 +36,9 @@ export function parametersByName(
 export const infersTypes = (statement: Prepared): boolean => declaredTypes(statement) === undefined;
 
 /**
- * The statement's Parse with the types that its first server has inferred. Another one would infer other types when
- * a column has changed, and misread binary values. `areCopies`: user-defined types have the same OIDs on all servers.
+ * The statement's Parse with the types inferred by its first server. After a column change, another
+ * server could infer different types and misread binary values. `arePhysicalReplicas`: user-defined
+ * types have the same OIDs on all servers.
  */
 export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array {
   const { message, description, parameterTypes } = statement;
@@ -51,8 +55,8 @@ export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array 
 }
 
 /**
- * The same for a statement of SQL's PREPARE, which could declare types only by their names. Undefined when its own
- * text must be repeated: it leaves no type to the server, or a declared one has another OID there.
+ * Like `typedParse`, for SQL-level PREPARE, which can declare types only by name. Undefined if the
+ * original SQL must be replayed: no type is inferred, or a declared type has a different OID there.
  */
 export function typedParseOfSql(
   { name, sql, told }: Pick<SqlStatement, "name" | "sql" | "told">,
@@ -72,15 +76,16 @@ export function typedParseOfSql(
     .map(({ to }) => !/^"?unknown"?$/i.test(sql.slice(text.fromOf(to - 1), text.toOf(to - 1))));
   if (types.every((_, i) => declared[i])) return undefined;
   if (parameterTypes.some((type, i) => type === 0 && declared[i])) return undefined;
-  // Blanks keep the positions in errors, counted from the word PREPARE.
+  // Pad with spaces to preserve error positions, which count from PREPARE.
   const queryAt = text.toOf(asAt);
   const query = sql.slice(0, queryAt).replace(/./gsu, " ") + sql.slice(queryAt);
   return encodeFrontend({ kind: "Parse", statement: name, sql: query, parameterTypes });
 }
 
 /**
- * Whether a Bind follows the unnamed Parse at [at, end), and has a text for each parameter whose type the server
- * infers. This is how drivers run a statement once, so pgpool does not ask for the types.
+ * Whether the unnamed Parse at [at, end) is followed by a Bind that uses text format for all
+ * inferred parameters. Drivers run one-shot statements this way, so pgpool does not query the
+ * types.
  */
 export function isBoundAsText(bytes: Uint8Array, at: number, end: number): boolean {
   const isBound = bytes[end] === FRONTEND.Bind && endOfFrame(bytes, end) <= bytes.length;
@@ -111,8 +116,8 @@ function declaredTypes({ parameterCount, parameterTypes }: Prepared): number[] |
 }
 
 /**
- * PostgreSQL's error when a Bind has another number of values than it has formats for them, or than its statement
- * has parameters. The formats begin at `at`.
+ * PostgreSQL's error for a Bind whose value count does not match its formats or the statement's
+ * parameters. The formats begin at `at`.
  */
 export function miscountError(
   bytes: Uint8Array,

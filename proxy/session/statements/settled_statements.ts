@@ -1,6 +1,6 @@
 /**
- * The prepared statements that take their names only when they exist for certain: those of SQL's PREPARE, and
- * those that pgpool answers itself. Unlike a Parse that was sent to a server, they are never undone.
+ * Prepared statements that are registered only once they certainly exist: SQL-level and internal
+ * ones. Unlike a Parse sent to a server, they are never undone.
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type {
@@ -27,9 +27,12 @@ abstract class SettledStatement {
   readonly name: string;
   previous: undefined;
   readonly state = "confirmed";
-  /** It is older than any Parse or Close that is not answered yet. */
+  /** Older than any pending Parse or Close. */
   readonly serial = 0;
-  /** The registry lists the statements that a node may have. The statement adds its name when a node gets it. */
+  /**
+   * The registry's set of names that may exist on a node. The statement adds its name when prepared
+   * on one.
+   */
   placedNames: Set<string> | undefined;
 
   constructor(name: string) {
@@ -40,9 +43,9 @@ abstract class SettledStatement {
   abstract isOn(link: NodeLink): boolean;
 }
 
-/** A statement of SQL's PREPARE, with the nodes that have it. */
+/** An SQL-level prepared statement and the nodes that have it. */
 export class SqlStatement extends SettledStatement implements KnownStatement {
-  /** The list is replaced and never changed, as routes refer to it. */
+  /** Replaced rather than mutated, since routes refer to it. */
   nodes: readonly NodeId[];
   readonly sql: string;
   readonly reads: boolean;
@@ -57,15 +60,15 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   readonly setting: KnownStatement["setting"];
   /** The columns of the tables in `fills`. */
   filled: readonly (TableColumns | undefined)[] = none;
-  /** The text with which it is prepared on another node. */
+  /** The SQL used to prepare it on another node. */
   text: string;
   added: readonly string[] = none;
   /** The number of the first parameter in `added`. */
   first = 0;
-  /** A server's answer to a Describe, and the columns in it; undefined when none was asked. */
+  /** The Describe response and its columns; undefined until described. */
   told: { readonly description: Uint8Array; readonly columns: Columns } | undefined;
 
-  /** `facts` describe the whole text, of which `prepare` is one statement. */
+  /** `analysis` covers the whole query string that contains `prepare`. */
   constructor(
     prepare: StatementFacts["prepares"][number],
     facts: StatementFacts,
@@ -86,13 +89,13 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
     this.setting = facts;
   }
 
-  /** Its ParameterDescription; undefined when it may have parameters and no server was asked. */
+  /** Its ParameterDescription; undefined if it may have parameters and has not been described. */
   get parameters(): Uint8Array | undefined {
     if (this.told !== undefined) return parametersIn(this.told.description);
     return withoutParameters.test(this.sql) ? parametersIn(bareStatement) : undefined;
   }
 
-  /** The answer to a Describe, if the statement is known to have no columns. */
+  /** The Describe response, if the statement is known to return no columns. */
   get descriptionWithoutColumns(): Uint8Array | undefined {
     const { told, sql } = this;
     if (told !== undefined) return hasColumns(told.description) ? undefined : told.description;
@@ -126,7 +129,7 @@ export type OwnAction =
   | { readonly kind: "command"; readonly sql: string; readonly facts: StatementFacts }
   | { readonly kind: "deallocate"; readonly name: string };
 
-/** A statement of Parse that pgpool answers. */
+/** A protocol-level statement that pgpool handles without a server. */
 export class OwnStatement extends SettledStatement {
   readonly action: OwnAction;
 

@@ -1,7 +1,7 @@
 /**
- * Prepared statements on server connections that clients share. A text with its parameter types has one
- * name by pgpool there, whatever name the client uses. So it is parsed once on each connection, and other
- * clients use it too.
+ * Prepared statements in transaction pooling. Each combination of SQL and parameter types gets one
+ * server-side name, whatever clients call it, so it is parsed once per connection and reused across
+ * clients.
  */
 
 import { encodeText } from "../../../core/wire/text.ts";
@@ -12,13 +12,16 @@ import type { Columns, Description } from "./columns.ts";
 
 export class SharedStatement {
   readonly name: string;
-  /** The Parse behind a Close of the name, so that it works whether or not the statement exists. */
+  /** Close followed by Parse, which works whether or not the statement exists. */
   readonly messages: Uint8Array;
-  /** The settings that can change the meaning of the text. */
+  /** The settings that can change the meaning of the SQL. */
   readonly settings: string;
-  /** Undefined when no server was asked yet. */
+  /** Undefined until described. */
   description: Description | undefined;
-  /** The first ParameterDescription of a server. A statement of this name is kept only where it has these types. */
+  /**
+   * The first ParameterDescription received. The statement is cached only on connections where it
+   * has these types.
+   */
   parameters: Uint8Array | undefined;
 
   /** `parse` is the client's message. */
@@ -39,14 +42,17 @@ export interface StatementSharing {
   /** Returns the shared statement for this Parse message, whatever name the client has given. */
   of(parse: Uint8Array): SharedStatement;
   /**
-   * The columns of the statement if the connection to this node has it. `columns` is undefined when they
-   * were not asked for yet.
+   * The cache entry if this node's connection has the statement. `columns` is undefined until
+   * described.
    */
   find(link: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined;
-  /** The statement will be parsed there again. Returns another one that must be closed to make room. */
+  /**
+   * Call before parsing the statement there again. Returns an evicted statement, which must be
+   * closed.
+   */
   renew(link: NodeLink, statement: SharedStatement): SharedStatement | undefined;
   /**
-   * The Parse was answered. Must be called in the order of `renew`. Returns whether the text has the same meaning for
+   * Call for each Parse response, in `reprepare` order. Returns whether the SQL means the same for
    * other clients.
    */
   parsed(link: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean;
@@ -56,7 +62,7 @@ export interface StatementSharing {
   doubt(link: NodeLink, statement: SharedStatement): void;
 }
 
-/** The number of remembered texts. A later text gets a new name each time. */
+/** At this size the cache is cleared, and statements get new names. */
 const TEXTS_MAX = 10_000;
 
 /** The shared statements of one user and database. */
@@ -77,13 +83,12 @@ export class SharedStatements {
   }
 }
 
-/** The most statements on one server connection, as PostgreSQL keeps a plan for each. */
+/** Limited because PostgreSQL keeps a plan for each statement. */
 const KEPT_MAX = 200;
 
 type Kept = {
   /** Undefined when the statement of this name may have changed or may not exist. */
   found: { readonly columns: Columns } | undefined;
-  /** The number of Parse messages without an answer. */
   underWay: number;
 };
 

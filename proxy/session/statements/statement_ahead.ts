@@ -1,4 +1,4 @@
-/** Finds the statement of a message that has arrived, but that the session has not handled yet. */
+/** Peeks at the statement of a message that was received but not yet handled. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
@@ -12,7 +12,10 @@ export type StatementText = { readonly facts: StatementFacts; readonly sql: stri
 export const endOfMessage = (bytes: Uint8Array, at: number): number =>
   at + 1 + Math.max(4, int32(bytes, at + 1));
 
-/** The statement of the Query, Parse or Bind at `at`. A text whose first two letters match `ignored` is not analysed. */
+/**
+ * The statement of the Query, Parse or Bind at `at`. SQL whose first two characters match `ignored`
+ * is not analyzed.
+ */
 export function statementAhead(
   router: SessionRouter,
   bytes: Uint8Array,
@@ -21,7 +24,7 @@ export function statementAhead(
 ): StatementText | undefined {
   const type = bytes[at];
   const end = endOfMessage(bytes, at);
-  // A Parse has the statement's name in front, and a Bind that of the portal.
+  // Parse starts with the statement name, and Bind with the portal name.
   const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
   if (!hasName && type !== FRONTEND.Query) return undefined;
   const from = hasName ? endOfText(bytes, at + HEADER_SIZE, end) + 1 : at + HEADER_SIZE;

@@ -1,9 +1,9 @@
 /**
- * The prepared statements of a session, by name. As in PostgreSQL, Parse and SQL's PREPARE share one name
- * space. So do the statements that pgpool answers itself.
+ * A session's prepared statements by name. As in PostgreSQL, Parse and PREPARE share one namespace,
+ * which also holds internal statements.
  *
- * A Parse takes its name when it is sent, and a PREPARE when it has succeeded. Until a Parse is answered, its
- * `previous` keeps what the name stood for.
+ * Parse registers its name when sent, and PREPARE on success. While a Parse is pending, its
+ * `previous` holds the name's prior entry.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -19,9 +19,12 @@ import { mayUseNames } from "../protocol/effects.ts";
 import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
 import { type NamedStatement, Prepared, TrustedNames } from "./statements.ts";
 
-/** Knows which connections the session still has. */
+/** Locates statements on the session's current connections. */
 export interface ParsedPlaces<S extends Prepared> {
-  /** The nodes on which SQL finds a statement of Parse, ascending; undefined when it does not exist for SQL. */
+  /**
+   * The nodes where a protocol-level statement is visible to SQL, ascending; undefined if it does
+   * not exist for SQL.
+   */
   nodesOf(statement: S): readonly NodeId[] | undefined;
 }
 
@@ -31,12 +34,12 @@ export class StatementRegistry<S extends Prepared = Prepared>
   extends TrustedNames<NamedStatement<S>>
   implements PreparedStatements
 {
-  /** Is set as soon as there is a session. */
+  /** Set once the session exists. */
   places: ParsedPlaces<S> | undefined;
-  /** The number of names that stand for a statement of SQL's PREPARE. */
+  /** The number of SQL-level prepared statements. */
   #sqlCount = 0;
   /**
-   * The names of the statements that a node may have. A client may keep thousands of statements, of which a shared
+   * Names that may exist on a node. A client may have thousands of statements, while a pooled
    * connection has only those of the last transaction.
    */
   #placed: Set<string> | undefined;
@@ -75,20 +78,22 @@ export class StatementRegistry<S extends Prepared = Prepared>
     if (this.#sqlCount > 0 && this.get(name) instanceof SqlStatement) this.#sqlCount--;
   }
 
-  // ---------------------------------------------------------------- what a name stands for
+  // ---------------------------------------------------------------- lookup by name
 
-  /** The statement of this name if a Parse has made it for servers. */
+  /** The protocol-level statement of this name, unless it is internal. */
   parsed(name: string): S | undefined {
     const statement = this.get(name);
     return statement instanceof Prepared ? statement : undefined;
   }
 
-  /** The same as SQL sees it, which cannot name the unnamed statement. */
+  /** Like `parsed`, excluding the unnamed statement, which SQL cannot reference. */
   parsedNamed(name: string): S | undefined {
     return name === "" ? undefined : this.parsed(name);
   }
 
-  /** The statement of this name if SQL's PREPARE has made it. A later Parse of the name is expected to fail. */
+  /**
+   * The SQL-level prepared statement of this name. A later Parse of the name is expected to fail.
+   */
   bySql(name: string): SqlStatement | undefined {
     return sqlIn(this.getNamed(name));
   }
@@ -97,19 +102,18 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return this.#sqlCount > 0;
   }
 
-  /** Whether PostgreSQL would refuse a second statement of this name. */
+  /** Whether PostgreSQL would reject this name as a duplicate. */
   isTaken(name: string): boolean {
     return this.getNamed(name) !== undefined;
   }
 
-  /** Whether pgpool answers the statement of this name itself. */
   isOwn(name: string): boolean {
     return this.getNamed(name) instanceof OwnStatement;
   }
 
   /**
-   * The names of statements that pgpool answers itself and that a text prepares or deallocates. No server has
-   * them, so they must be reserved where the text runs.
+   * The internal statement names that a query prepares or deallocates. No server has them, so they
+   * must be reserved where it runs.
    */
   ownNamesIn({ prepares, deallocates }: StatementFacts): readonly string[] {
     if (prepares.length === 0 && deallocates.length === 0) return none;
@@ -122,7 +126,9 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return [...this.values()].map(({ name }) => name).filter((name) => name !== "");
   }
 
-  /** The statements that SQL's EXECUTE runs. One made by Parse can be an EXECUTE itself. */
+  /**
+   * The chain of statements that EXECUTE runs. A protocol-level statement can itself be an EXECUTE.
+   */
   executedBy({ statement }: StatementFacts): readonly S[] {
     const found: S[] = [];
     let executes = statement;
@@ -135,7 +141,10 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return found;
   }
 
-  /** For SQL's EXECUTE of a SET or RESET that a Parse has made, the facts of that statement. Otherwise `facts`. */
+  /**
+   * For an EXECUTE of a protocol-level SET or RESET, returns that statement's analysis; otherwise
+   * `analysis`.
+   */
   settingRunBy(facts: StatementFacts): StatementFacts {
     if (facts.statement.kind !== "execute" || facts.multiStatement) return facts;
     const run = this.executedBy(facts).at(-1)?.facts;
@@ -150,7 +159,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return statement && nodes && knownAs(statement, nodes);
   }
 
-  // ---------------------------------------------------------------- which nodes have it
+  // ---------------------------------------------------------------- node tracking
 
   /** Whether SQL finds a statement of this name on the node. */
   isOn(link: NodeLink, name: string): boolean {
@@ -172,11 +181,11 @@ export class StatementRegistry<S extends Prepared = Prepared>
   }
 
   /**
-   * The connection to this node has none of the statements any more. Returns whether it may have had one under a
-   * name of the client.
+   * Marks all statements as missing on this connection. Returns whether it may have had one under a
+   * client's name.
    */
   moveAway(link: NodeLink): boolean {
-    // A repeated PREPARE may have run there although it has ended with an error.
+    // A replayed PREPARE may have taken effect despite an error.
     let hadNames = this.parsed("")?.moveAway(link) === true || this.hasBySql;
     for (const name of this.#placed ?? none) {
       const bySql = this.bySql(name);
@@ -203,7 +212,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
     if (!isPlaced) this.#placed?.delete(name);
   }
 
-  /** The session has a new connection to this node. Statements of Parse refer to the old one. */
+  /** Called for a new connection to this node. Protocol-level statements refer to the old link. */
   reconnected(node: NodeId): void {
     for (const statement of this.values()) sqlIn(statement)?.removeNode(node);
   }
@@ -211,8 +220,8 @@ export class StatementRegistry<S extends Prepared = Prepared>
   // ---------------------------------------------------------------- SQL
 
   /**
-   * A text has succeeded on these nodes, and may have removed and prepared statements. `rewritten` has those
-   * that the nodes got in another form.
+   * Applies the PREPAREs and DEALLOCATEs of a query that succeeded on these nodes. `rewritten` has
+   * the PREPAREs that were rewritten.
    */
   sqlDone(
     facts: StatementFacts,
@@ -221,14 +230,14 @@ export class StatementRegistry<S extends Prepared = Prepared>
     rewritten?: ReadonlyMap<string, NodeText>,
   ): void {
     const { statement, deallocates, multiStatement } = facts;
-    // DISCARD PLANS removes plans and not statements. (Pgpool-II forgets the statements too.)
+    // DISCARD PLANS removes plans, not statements. (Pgpool-II drops the statements too.)
     if (discardsAll(statement)) this.clearNamed();
     if (statement.kind === "deallocate" && !multiStatement) this.#deallocate(statement.name ?? "");
     for (const name of deallocates) this.#deallocate(name);
     this.prepared(facts, leftPrepared(facts), nodes, catalog, rewritten);
   }
 
-  /** These nodes have run some `prepares` of a text. No error behind a PREPARE undoes it. */
+  /** Registers `prepares` that ran on these nodes. A later error does not undo PREPARE. */
   prepared(
     facts: StatementFacts,
     prepares: StatementFacts["prepares"],
@@ -250,7 +259,10 @@ export class StatementRegistry<S extends Prepared = Prepared>
     else this.delete(name);
   }
 
-  /** Parse messages of the same name may have been sent behind the PREPARE. It comes before them. */
+  /**
+   * Inserts the statement before any pending Parse of the same name that was sent after the
+   * PREPARE.
+   */
   #add(statement: SqlStatement): void {
     let later: Prepared | undefined;
     let each: NamedStatement | undefined = this.get(statement.name);
@@ -265,7 +277,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
     }
   }
 
-  // ---------------------------------------------------------------- answers to Parse and Close
+  // ---------------------------------------------------------------- Parse and Close responses
 
   /** Removes the earlier entries of the name too, which a discarded Close may have left. */
   closed(name: string, serial: number): void {
@@ -292,7 +304,8 @@ export class StatementRegistry<S extends Prepared = Prepared>
    */
   notParsed(statement: S, links: readonly NodeLink[], skipped: boolean): void {
     for (const link of links) statement.forget(link);
-    // A connection may have lost the shared statement meanwhile, which the client never had.
+    // The shared statement may have been evicted meanwhile, although it never existed for the
+    // client.
     if (statement.state === "sent") statement.forget(nowhere);
     if (statement.exists) return;
     if (!skipped && statement.name === "") statement.previous = undefined;
@@ -300,14 +313,14 @@ export class StatementRegistry<S extends Prepared = Prepared>
   }
 }
 
-/** The statement of SQL's PREPARE that has the name, or had it before Parse messages that are not answered. */
+/** The SQL-level statement that has the name, skipping pending Parse messages. */
 function sqlIn(named: NamedStatement | undefined): SqlStatement | undefined {
   let statement = named;
   while (statement instanceof Prepared) statement = statement.previous;
   return statement instanceof SqlStatement ? statement : undefined;
 }
 
-/** A statement of Parse as routing needs it for SQL's EXECUTE and DEALLOCATE. */
+/** Adapts a protocol-level statement for routing EXECUTE and DEALLOCATE. */
 const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): KnownStatement => ({
   nodes,
   reads: facts.destination === "either",

@@ -15,73 +15,77 @@ import type { SharedStatement } from "./shared_statements.ts";
 /** Marks the Execute of a portal whose statement pgpool does not know. */
 export const UNKNOWN = "unknown";
 
-/** What a name stands for: a statement of Parse, one of SQL's PREPARE, or one that pgpool answers. */
+/** A protocol-level, SQL-level or internal prepared statement. */
 export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | OwnStatement;
 
 /**
- * What has become of the latest Parse of a statement. `sent`: no node has answered it, so later segments cannot
- * rely on it. `repeated`: the same for pgpool's Parse of a statement that the client has already. `discarded`: it was
- * discarded or has failed, and no node has the statement.
+ * The state of a statement's latest Parse. `sent`: pending, so later segments cannot rely on it.
+ * `repeated`: likewise, for an internal re-Parse of an existing statement. `discarded`: skipped or
+ * failed, and no node has the statement.
  */
 export type ParseState = "sent" | "repeated" | "confirmed" | "discarded";
 
 /**
- * What has become of the Bind of a portal. `refused`: the server has sent an error before it made the portal,
- * and the name is not given back yet. After other errors the portal exists, and counts as `confirmed`.
+ * The state of a portal's Bind. `refused`: it failed before creating the portal, and the name is
+ * not yet released. After other errors the portal exists and counts as `confirmed`.
  */
 type BindState = Exclude<ParseState, "repeated"> | "refused";
 
-/** A statement of Parse that servers answer. */
+/** A protocol-level prepared statement that runs on servers. */
 export class Prepared {
   readonly name: string;
   readonly sql: string;
   readonly facts: StatementFacts;
   /** The Parse message as the client sent it. */
   readonly message: Uint8Array;
-  /** The Parse message for standbys, without options that they refuse. */
+  /** The Parse message without the options that standbys reject. */
   readonly otherMessage: Uint8Array | undefined;
   readonly #on: NodeLink[] = [];
-  /** The registry lists the statements that a node may have. The statement adds its name when a node gets it. */
-  placedNames: Set<string> | undefined;
   /**
-   * The shared statement, when clients share connections; undefined when the server has the client's own
-   * name.
+   * The registry's set of names that may exist on a node. The statement adds its name when prepared
+   * on one.
    */
+  placedNames: Set<string> | undefined;
+  /** Set in transaction pooling; undefined if the server uses the client's name. */
   shared: SharedStatement | undefined;
   /** Nodes that have a shared statement also under the client's name, for SQL's EXECUTE. */
   readonly #named: NodeLink[] = [];
-  /** A number that grows with each Parse and Close. */
+  /** Increases with each Parse and Close. */
   readonly serial: number;
-  /** The earlier statement of this name. The name stands for it again when this Parse was discarded. */
+  /** The name's prior statement, restored if this Parse is discarded. */
   previous: NamedStatement<this> | undefined;
   state: ParseState = "sent";
   /**
-   * How the statement was made. `parse`: a node was sent the client's Parse. `long_parse`: the same, but the text
-   * was too long to be kept. `cache`: the query cache has answered the Parse, so the statement exists although no
-   * node may have it. `sql`: SQL has made it, and there was no Parse.
+   * `parse`: the client's Parse was sent to a node. `long_parse`: likewise, but too long to store.
+   * `cache`: the query cache responded to the Parse, so the statement may exist on no node. `sql`:
+   * created by SQL, without a Parse.
    */
   origin: "parse" | "long_parse" | "cache" | "sql" = "parse";
   /**
-   * For the query cache: the number of changes of definitions when a server last parsed or executed the
-   * statement, or when it was sent last. PostgreSQL may refuse a plan from before a change, as its columns
-   * may differ.
+   * For the query cache: the DDL generation when a server last parsed or executed the statement,
+   * and when it was last sent. PostgreSQL may reject an older plan if its columns changed.
    */
   definitions = 0;
   sentUnder = 0;
-  /** For the query cache: how often the settings by which PostgreSQL reads constants had changed before the Parse. */
+  /**
+   * For the query cache: the generation, at Parse time, of the settings that affect how literals
+   * are parsed.
+   */
   styles = 0;
-  /** The first answer to a Describe of it. Where clients share connections, pgpool asks behind the Parse. */
+  /**
+   * The first Describe response. In transaction pooling, pgpool sends a Describe after the Parse.
+   */
   description: Description | undefined;
   /**
-   * Whether the description was right for this client when its Parse was answered. Others may have seen other
-   * tables. Undefined before the answer.
+   * Whether the description was valid for this client when its Parse completed; other clients may
+   * see different tables. Undefined until then.
    */
   isDescriptionRight: boolean | undefined;
-  /** How often definitions had changed when the statement was last known to return the same columns. */
+  /** The DDL generation at which the result columns were last verified. */
   generation = 0;
-  /** The columns that the client knows; undefined when it has not asked. */
+  /** The columns described to the client, if any. */
   columns: readonly RowField[] | undefined;
-  /** The values that each Bind adds as parameters behind the client's, with the number of the first one. */
+  /** The parameters that each Bind appends to the client's, and the number of the first. */
   added: { readonly asked: readonly string[]; readonly first: number } | undefined;
   parsedIn: number;
   /** The segment (messages up to a Sync) in which the statement was last routed, and its nodes. */
@@ -114,7 +118,7 @@ export class Prepared {
     for (const link of options.links) this.#on.push(link);
   }
 
-  /** The nodes that have the statement, or will have it after their answer. */
+  /** The nodes that have the statement or a pending Parse for it. */
   get on(): readonly NodeLink[] {
     return this.#on;
   }
@@ -134,7 +138,7 @@ export class Prepared {
     return this.#named.length > 0 || this.#on.some(isSomewhere);
   }
 
-  /** The same Parse was sent to these nodes only. It may find other types and columns than the earlier one. */
+  /** The same Parse was sent again, to these nodes only. Types and columns may differ this time. */
   parsedAnew(links: readonly NodeLink[], why: RouteReason): void {
     this.links = links;
     this.why = why;
@@ -212,14 +216,13 @@ export class Prepared {
     this.placedNames?.add(this.name);
   }
 
-  /** The name on the servers. */
   get nameThere(): string {
     return this.shared?.name ?? this.name;
   }
 
   /**
-   * The node will not have the statement any more, and the next Bind prepares it again. Returns whether the
-   * node had it under a client's name.
+   * Marks the statement as missing on the node, so the next Bind re-prepares it. Returns whether
+   * the node had it under a client's name.
    */
   moveAway(link: NodeLink): boolean {
     const wasThere = this.loseOn(link);
@@ -227,7 +230,10 @@ export class Prepared {
     return this.unnameOn(link);
   }
 
-  /** A Bind will not find the statement on the node, though SQL may. Returns whether it did. */
+  /**
+   * Makes the statement unavailable to Bind on this node, though SQL may still find it. Returns
+   * whether it was available.
+   */
   loseOn(link: NodeLink): boolean {
     const index = this.#on.indexOf(link);
     if (index < 0) return false;
@@ -236,7 +242,7 @@ export class Prepared {
     return true;
   }
 
-  /** Returns whether the node knew a shared statement by the client's name. */
+  /** Returns whether the node had the shared statement under the client's name. */
   unnameOn(link: NodeLink): boolean {
     const namedAt = this.#named.indexOf(link);
     if (namedAt >= 0) this.#named.splice(namedAt, 1);
@@ -258,9 +264,9 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   readonly why: RouteReason;
   /** The segment in which it was bound. */
   readonly segment: number;
-  /** Whether SQL has closed it since. `maybe`: its node must be asked. */
+  /** SQL can close a portal. `maybe`: its node must be queried. */
   isOpen: "yes" | "maybe" | "no" = "yes";
-  /** The earlier portal of this name. The name stands for it again when this Bind was discarded. */
+  /** The name's prior portal, restored if this Bind is discarded. */
   previous: this | undefined;
   state: BindState = "sent";
 
@@ -272,7 +278,7 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
     this.segment = segment;
   }
 
-  /** Whether the answer to the Bind is complete. */
+  /** Whether the Bind response is complete. */
   get isAnswered(): boolean {
     return this.state === "confirmed" || this.state === "discarded";
   }
@@ -281,19 +287,18 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
 /** A map by name. The unnamed entry is replaced without being closed. */
 export class Names<T> {
   #unnamed: T | undefined;
-  /** Is created with the first named entry. */
+  /** Created lazily. */
   #named: Map<string, T> | undefined;
 
   get(name: string): T | undefined {
     return name === "" ? this.#unnamed : this.#named?.get(name);
   }
 
-  /** As SQL sees the entries, which cannot name the unnamed one. */
+  /** Excludes the unnamed entry, which SQL cannot reference. */
   getNamed(name: string): T | undefined {
     return this.#named?.get(name);
   }
 
-  /** Whether there are other entries than the unnamed one. */
   get hasNamed(): boolean {
     return this.#named !== undefined && this.#named.size > 0;
   }
@@ -327,7 +332,7 @@ export class Names<T> {
   }
 }
 
-/** A statement or portal that a message of the extended protocol makes under a name. */
+/** A statement or portal created by an extended protocol message. */
 interface Trusted<T> {
   readonly name: string;
   previous: T | undefined;
@@ -335,8 +340,8 @@ interface Trusted<T> {
 }
 
 /**
- * Names that stay right although pgpool does not wait for the answers. A message may turn out to be
- * discarded after an error when later messages with the same name were already sent.
+ * A name map that is updated without waiting for responses. After an error, a message may be
+ * discarded when later ones with the same name were already sent.
  */
 export class TrustedNames<T extends Trusted<T>> extends Names<T> {
   make(made: T): void {
@@ -380,12 +385,15 @@ export class PortalNames<S extends Prepared, L extends NodeLink> extends Trusted
     }
   }
 
-  /** A transaction has ended, and its portals with it. Messages behind its end may have made others. */
+  /** Drops the ended transaction's portals, but not those from later pipelined messages. */
   transactionEnded(): void {
     for (const { name } of this.values()) this.closed(name);
   }
 
-  /** Removes the portals of this name whose Bind was answered, which a discarded Close may have left. */
+  /**
+   * Removes the portals of this name whose Bind has completed, including any restored by a
+   * discarded Close.
+   */
   closed(name: string): void {
     let later = this.get(name);
     if (later === undefined) return;

@@ -1,6 +1,6 @@
 /**
- * What the summaries of all nodes tell about the code of one database. Reading one may take seconds, or fail. So they
- * only add to the quick question of `HiddenCode`.
+ * Merges all nodes' code summaries for one database. Loading one may take seconds or fail, so they
+ * only supplement the quick check of `ImplicitCode`.
  */
 import type { Log } from "../../../core/base/ports.ts";
 import type { KnownFunctions } from "./known_functions.ts";
@@ -8,9 +8,9 @@ import type { KnownFunctions } from "./known_functions.ts";
 export class CodeSummaries {
   readonly #log: Pick<Log, "write">;
   readonly #database: string;
-  /** Whether views or policies most probably set something. */
+  /** Whether views or policies probably change session state. */
   isInReads = false;
-  /** Whether the plans of a connection may contain the value that one client has for a setting such as `app.tenant`. */
+  /** Whether cached plans may embed one client's value of a setting such as `app.tenant`. */
   hasSettingsInPlans = false;
   #hasWarnedUnread = false;
 
@@ -19,7 +19,7 @@ export class CodeSummaries {
     this.#database = database;
   }
 
-  /** A standby may lack the newest code, so only the primary can tell that some code is gone. */
+  /** A standby may lag, so only the primary can clear a flag. */
   learn(known: KnownFunctions, isPrimary: boolean): void {
     const { isInReads, wronglyImmutable, state } = known;
     if (state === "unread") this.#warnUnread();

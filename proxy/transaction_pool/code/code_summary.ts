@@ -1,4 +1,4 @@
-/** The query for the code of a database that runs although no statement names it, and for the version of all its code. */
+/** Queries for a database's implicitly invoked code and its code version. */
 import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";
 import { asciiName } from "./function_effects.ts";
@@ -32,13 +32,16 @@ export const codeVersionSql = `pg_catalog.concat(${[
 ].join(", ")})`;
 
 export type CodeSummary = {
-  /** The application's own settings that functions and views may make. */
+  /** Custom settings that functions and views may set. */
   readonly settings: readonly string[];
   /** The functions of triggers, except where function and table belong to an extension. Undefined when there are neither triggers nor rules. */
   readonly ofTriggers: readonly string[] | undefined;
-  /** Those of views, rules, policies, defaults, constraints, operators, casts and aggregates, unless an extension has made them. */
+  /**
+   * Non-extension functions used by views, rules, policies, defaults, constraints, operators, casts
+   * and aggregates.
+   */
   readonly unnamed: readonly string[];
-  /** Whether a view or a rule itself calls a function of PostgreSQL that may change the session. */
+  /** Whether a view or rule directly calls a built-in function that may change session state. */
   readonly isInViews: boolean;
   /** Whether the change by a view may outlast its transaction. */
   readonly lastsInViews: boolean;

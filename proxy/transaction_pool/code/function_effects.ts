@@ -1,6 +1,6 @@
 /**
- * Finds out whether functions may leave something in the session. It follows the calls in the source of SQL and
- * PL/pgSQL functions, by names in any schema. Other languages count as leaving something, and so does volatile code in C.
+ * Determines whether functions may change session state. Follows calls in SQL and PL/pgSQL source
+ * by name, in any schema. Other languages and volatile C functions are assumed stateful.
  */
 import { lastingFunctions, writingFunctions } from "../../../core/sql/analysis/own_functions.ts";
 import { literal } from "../session_settings.ts";
@@ -12,7 +12,7 @@ import {
 } from "./source_patterns.ts";
 
 /**
- * `reads`: it leaves nothing itself, but may reach code that it does not name, as that of a view or an operator. `writes`: it may
+ * `reads`: stateless itself, but may reach implicit code, as in a view or operator. `writes`: may
  * also fire triggers.
  */
 const effects = ["nothing", "reads", "writes", "leaves"] as const;
@@ -21,13 +21,19 @@ export type FunctionEffect = (typeof effects)[number];
 export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
   effects.indexOf(a) >= effects.indexOf(b) ? a : b;
 
-/** A prepared statement keeps the meaning that these settings gave to its text. For search_path and the role PostgreSQL parses it anew. */
+/**
+ * A prepared statement retains the effect of these settings. PostgreSQL reparses it for search_path
+ * and role changes.
+ */
 const parserSettings = [
   String.raw`time\s*zone|timezone_abbreviations|datestyle|intervalstyle|lc_monetary|xml\s*option`,
   "array_nulls|transform_null_equals|standard_conforming_strings|client_encoding|names",
 ].join("|");
 
-/** Code that may change the session. A local setting of the parser counts, as it stays in what the transaction prepares. */
+/**
+ * SET LOCAL of a parser setting counts too, since it persists in statements that the transaction
+ * prepares.
+ */
 const leaving = [
   settingPattern,
   String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
@@ -36,7 +42,7 @@ const leaving = [
   String.raw`${statementStart}(create|listen|load|prepare|deallocate|discard|reset)\M`,
 ].join("|");
 
-/** Beside one of these, `sourceWithoutComments` may take code for a comment, or a comment for a string. */
+/** These can make `sourceWithoutComments` mistake code for a comment, or a comment for a string. */
 const misread = String.raw`\\'|\$\w*\$|/\*(?:[^*]|\*+[^*/])*/\*`;
 
 /** The group is the name. */
@@ -46,7 +52,7 @@ const quotedCall = String.raw`"([^"]+)"\s*\(`;
 /** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
 const computing = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
 
-/** An SQL expression: `proname`, or an empty text when that would have to be converted to the client's encoding. */
+/** An SQL expression: `proname`, or '' if it would need encoding conversion. */
 export const asciiName = "CASE WHEN proname ~ '^[ -~]+$' THEN proname::pg_catalog.text ELSE '' END";
 
 export const array = (names: readonly string[]): string =>
@@ -86,10 +92,10 @@ const describedSql = (names: readonly string[]): string => `
   WHERE proname = ANY (${array(names)})`;
 
 type Rows = readonly (readonly (string | undefined)[])[];
-/** All functions of one name. */
+/** Covers all overloads of a name. */
 type Described = { effect: FunctionEffect; readonly calls: Set<string> };
 
-/** The effects of the functions with these names. `query` resolves to undefined when it fails, and then so does this. */
+/** Resolves to undefined if `query` does, which signals failure. */
 export async function readEffects(
   names: readonly string[],
   query: (sql: string) => Promise<Rows | undefined>,
@@ -114,7 +120,7 @@ export async function readEffects(
   return new Map(names.map((name) => [name, effectWithCalls(name, described)]));
 }
 
-/** A name without a function counts as leaving something, as the function may be made at any time. */
+/** An unknown name counts as stateful, since the function may be created at any time. */
 function effectWithCalls(name: string, described: ReadonlyMap<string, Described>): FunctionEffect {
   let worst: FunctionEffect = "nothing";
   const reached = new Set([name]);

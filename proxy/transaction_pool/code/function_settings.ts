@@ -1,6 +1,6 @@
 /**
- * A function may set a name of the application's own, such as `app.tenant`. No server lists such settings, and the
- * client's text does not show them. So the names are read from the source of the database's functions.
+ * Extracts custom setting names such as `app.tenant` from function source, since neither
+ * pg_settings nor the client's SQL shows them.
  */
 import { settingName } from "../../../core/sql/analysis/tree_findings.ts";
 import { EQUALS } from "../../cache/catalog_names.ts";
@@ -11,16 +11,16 @@ const NAMES_MAX = 200;
 
 const part = "[a-z_][a-z0-9_$]*";
 const ownName = new RegExp(String.raw`^${part}(?:\.${part})+$`);
-/** Quotes are doubled where the code stands in a string. The group is the name, of which parts may be quoted. */
+/** Quotes are doubled inside a string literal. Captures the name, whose parts may be quoted. */
 const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)?)("?${part}(?:"?\."?${part})+)`;
 
-/** An SQL expression: the names with blanks between them. It reads all source, which may take a second. */
+/** An SQL expression: the space-separated names. Scans all source, which may take a second. */
 export const namesInFunctionsSql = `(SELECT pg_catalog.string_agg(name, ' ') FROM (
   SELECT DISTINCT found[1] AS name
   FROM pg_catalog.pg_proc AS function, pg_catalog.regexp_matches(prosrc, ${literal(assignment)}, 'gi') AS found
   WHERE ${isUsersFunction} ORDER BY name LIMIT ${NAMES_MAX}) AS names)`;
 
-/** Reads the value of `namesInFunctionsSql`, and adds the application's own among the names `inTrees`. */
+/** Parses the result of `namesInFunctionsSql` and adds the custom names from `inTrees`. */
 export function namesIn(column: string | undefined, inTrees: readonly string[]): readonly string[] {
   const inSource = (column ?? "").replaceAll('"', "").split(" ");
   const names = new Set([...inSource, ...inTrees].map(settingName));

@@ -1,7 +1,7 @@
 /**
- * Triggers, rules, defaults, views and policies run code that no statement names, and that code may set something in the
- * session, such as whose rows are visible. That must not reach the next client. So the server is
- * asked from time to time whether the database has such code.
+ * Triggers, rules, defaults, views and policies run code implicitly. It may change session state,
+ * such as a row security tenant, which must not leak to the next client. The database is checked
+ * periodically for such code.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -11,7 +11,7 @@ import type { CodeSummaries } from "./code_summaries.ts";
 import { KnownFunctions } from "./known_functions.ts";
 import { isOf, isUserOid, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
 
-/** How long an answer is valid, as triggers may also be created directly on the server. */
+/** Results expire because triggers can be created directly on the server. */
 const BELIEVED_MS = 60_000;
 
 export class HiddenCode {
@@ -19,11 +19,11 @@ export class HiddenCode {
   readonly summaries: CodeSummaries;
   #mayLeave = true;
   #until = Number.NEGATIVE_INFINITY;
-  /** Whether reads may run such code too. The last answer holds until the next. */
+  /** Whether reads may run such code too. Does not expire. */
   isInReads = false;
   /** By node id, as a standby may have older functions. */
   readonly #functions: (KnownFunctions | undefined)[] = [];
-  /** How often definitions may have changed. */
+  /** Incremented on possible DDL. */
   generation = 0;
 
   constructor(clock: () => number, summaries: CodeSummaries) {
@@ -41,8 +41,8 @@ export class HiddenCode {
   }
 
   /**
-   * Whether it is known that the functions of a statement leave nothing on this node, nor does the code that they reach.
-   * `isKept`: the client keeps its connection, for a reason that any code of users may end.
+   * Whether the statement's functions and all code that they reach are known to be stateless on
+   * this node. If `isPinned`, any user-defined code counts, since it may remove the pin reason.
    */
   areCallsHarmless(node: NodeId, { runs }: StatementFacts, isKept: boolean): boolean {
     if (runs.some(({ schema }) => schema === "pg_temp")) return false;
@@ -62,27 +62,29 @@ export class HiddenCode {
     return this.#mayLeave || !this.isKnown || this.functionsOn(node).mayWritesLeave;
   }
 
-  /** Whether a statement may have a hidden effect on the session. */
+  /** Whether the statement may change session state implicitly. */
   mayLeave(node: NodeId, facts: StatementFacts): boolean {
     if (this.mayReadsLeave && mayUseTables(facts)) return true;
     return writes(facts) && this.#mayWritesLeave(node);
   }
 
-  /** Whether the server must be asked after this statement, so that pgpool knows the code also where clients only read. */
+  /**
+   * Whether to inspect after this statement, so that read-only workloads also refresh the cache.
+   */
   takeRenewal(node: NodeId, facts: StatementFacts): boolean {
     if (!mayUseTables(facts)) return false;
     const functions = this.functionsOn(node);
     return !functions.isBelieved && functions.state !== "reading" && functions.takeRenewal();
   }
 
-  /** Definitions may have changed, so the server must be asked again. */
+  /** Called on possible DDL. */
   doubt(ofFunctions = true): void {
     if (ofFunctions) for (const functions of this.#functions) functions?.doubt();
     this.generation++;
     this.#until = Number.NEGATIVE_INFINITY;
   }
 
-  /** `generation` is that of the time of the question. An answer from before a change is not believed. */
+  /** Ignores the result if it was invalidated since the query started at `generation`. */
   learn(mayLeave: boolean, generation: number): void {
     if (generation !== this.generation) return;
     this.#mayLeave = mayLeave;
@@ -94,8 +96,8 @@ const writes = ({ statement: { kind }, changedTables }: StatementFacts): boolean
   kind === "write" || kind === "copy" || kind === "execute" || changedTables.length > 0;
 
 /**
- * The facts show only the tables of a text's first statement, and none of a cursor. The relay tells of only
- * one of several reads of tables, so this must treat them alike (`areAlike` in relayed_routes.ts).
+ * The analysis lists only the first statement's tables, and none for a cursor. The fast path
+ * reports only one of several table reads, so all must be treated alike (see `areAlike`).
  */
 function mayUseTables(facts: StatementFacts): boolean {
   const { statement, multiStatement, onlySettings, readTables } = facts;
@@ -115,8 +117,8 @@ const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
   WHERE ${sourceWithoutComments} OPERATOR(pg_catalog.~*) $pgpool$${settingPattern}$pgpool$)`;
 
 /**
- * An SQL expression: whether a view or a policy calls a function that changes the session. Each read is then followed by
- * questions, so a function that merely could do so does not count.
+ * An SQL expression: whether a view or policy calls a function that changes session state. Only
+ * likely cases count, since every read then needs an inspection.
  */
 export const hiddenInReadsSql = isCalledBy("pg_rewrite", "pg_policy");
 

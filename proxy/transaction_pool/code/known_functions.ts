@@ -1,21 +1,21 @@
 /**
- * What pgpool knows of the functions of one database on one server: the names of the settings in their source, and
- * which of them leave nothing in the session. After a call of those the server need not be asked, which takes it some
- * milliseconds. All of that is believed while the server tells the same version of its code.
+ * Caches function metadata per database and server: the setting names in their source, and which
+ * are stateless. Calls to those skip the inspection, which takes milliseconds. Valid while the code
+ * version is unchanged.
  */
 import type { CodeSummary } from "./code_summary.ts";
 import { type FunctionEffect, worseOf } from "./function_effects.ts";
 import { noSetters, type Setters } from "./setting_calls.ts";
 
-/** The version is asked again after this time, as functions may also be replaced directly on the server. */
+/** The version is polled because functions can be replaced directly on the server. */
 const RENEWED_AFTER_MS = 10_000;
-/** Until it is told, one call in this time is followed by the question. */
+/** Until a refresh succeeds, one call per interval triggers it. */
 const RETRIED_AFTER_MS = 1000;
-/** Without an answer no call is trusted after this time. */
+/** Without a refresh, all calls count as stateful after this time. */
 const BELIEVED_MS = 60_000;
 const EFFECTS_MAX = 10_000;
 
-/** Reads the catalogs on a connection. Each method resolves to undefined when the server does not answer. */
+/** Catalog lookups. Each resolves to undefined on failure. */
 export interface FunctionReader {
   summary(): Promise<CodeSummary | undefined>;
   effectsOf(names: readonly string[]): Promise<ReadonlyMap<string, FunctionEffect> | undefined>;
@@ -24,17 +24,17 @@ export interface FunctionReader {
 
 export class KnownFunctions {
   readonly #clock: () => number;
-  /** The application's own settings that they may make. */
+  /** Custom settings that the functions may set. */
   settings: readonly string[] = [];
-  /** Whether views, defaults, operators and their like may leave something. */
+  /** Whether views, defaults, operators and the like may change session state. */
   mayUnnamedLeave = true;
   /** The same for the triggers, rules, defaults and constraints that a write reaches. */
   mayWritesLeave = true;
-  /** Whether views or policies most probably set something. The last answer holds until the next. */
+  /** Whether views or policies probably change session state. Does not expire. */
   isInReads = false;
   wronglyImmutable: CodeSummary["wronglyImmutable"];
   #effects = new Map<string, FunctionEffect>();
-  /** Names that were called, and whose effect is not known. */
+  /** Cache misses to load. */
   readonly #wanted = new Set<string>();
   /** The value of `codeVersionSql` for which the summary was read, or is being read. */
   #version: string | undefined;
@@ -42,19 +42,19 @@ export class KnownFunctions {
   #askAt = Number.NEGATIVE_INFINITY;
   #renewAt = Number.NEGATIVE_INFINITY;
   #until = Number.NEGATIVE_INFINITY;
-  /** How often functions may have changed. */
+  /** Incremented on invalidation. */
   generation = 0;
 
   constructor(clock: () => number) {
     this.#clock = clock;
   }
 
-  /** Whether the next question must include the version. */
+  /** Whether the next inspection must include the version. */
   get needsVersion(): boolean {
     return this.#clock() >= this.#askAt;
   }
 
-  /** `unread`: no server has told a version, or the reading has failed. */
+  /** `unread`: no version yet, or loading failed. */
   get state(): "unread" | "reading" | "read" {
     if (this.#version === undefined) return "unread";
     return this.#reading === undefined ? "read" : "reading";
@@ -69,7 +69,7 @@ export class KnownFunctions {
     this.#askAt = this.#until = Number.NEGATIVE_INFINITY;
   }
 
-  /** The worst effect of functions with these names. Unknown ones are read at the next `learnEffects`. */
+  /** The worst effect of these functions. The next `loadEffects` loads unknown ones. */
   effectOf(names: readonly string[]): FunctionEffect {
     let worst: FunctionEffect = this.isBelieved ? "nothing" : "leaves";
     for (const name of names) {
@@ -82,7 +82,7 @@ export class KnownFunctions {
     return worst;
   }
 
-  /** Whether the caller must have the server asked after its call, so that the version is renewed. */
+  /** Whether the caller must trigger an inspection to refresh the version. */
   takeRenewal(): boolean {
     const now = this.#clock();
     if (now < this.#renewAt) return false;
@@ -91,8 +91,8 @@ export class KnownFunctions {
   }
 
   /**
-   * A server has told `version` to a question of this `generation`; undefined when the user may not know it. Resolves
-   * when the summary of that version is read. Only the first caller reads it.
+   * Records the `version` from a query started at `generation`; undefined if the user lacks the
+   * privilege. Resolves when its summary is loaded. Concurrent callers share one load.
    */
   async learnVersion(
     version: string | undefined,
@@ -139,13 +139,13 @@ export class KnownFunctions {
   async learnEffects(reader: FunctionReader): Promise<void> {
     if (this.#wanted.size === 0 || !this.isBelieved) return;
     if (this.#effects.size >= EFFECTS_MAX) this.#effects = new Map();
-    // A new version replaces the map, and the answer is then lost with the old one.
+    // A new version replaces the map, which discards this stale result.
     const effects = this.#effects;
     const names = [...this.#wanted];
     this.#wanted.clear();
     for (const name of names) effects.set(name, "leaves");
     const read = await reader.effectsOf(names);
-    if (read === undefined) this.#version = undefined; // all is read anew with the next version
+    if (read === undefined) this.#version = undefined; // forces a full reload
     for (const [name, effect] of read ?? []) effects.set(name, effect);
   }
 }

@@ -1,6 +1,7 @@
 /**
- * Finds whether views, policies, rules, triggers, defaults or constraints reach a function that most probably sets something. Each
- * statement is then followed by a question, so an overload that is not used, or a name in a message, does not count.
+ * Finds whether views, policies, rules, triggers, defaults or constraints reach a function that
+ * probably changes a setting. Every statement then needs an inspection, so unused overloads and
+ * names in messages are excluded.
  */
 import { catalogOid } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";

@@ -1,6 +1,6 @@
 /**
- * Expressions with which a server searches the source of functions. Those that `remainsSql` uses run with the client's
- * search_path, so their operators have a schema.
+ * SQL expressions for searching function source. Those in `sessionStateSql` run with the client's
+ * search_path, so their operators are schema-qualified.
  */
 import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
 
@@ -14,7 +14,7 @@ export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FRO
 export const isLasting = (schema: string): string =>
   `NOT ${schema} ${EQUALS} ANY (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname OPERATOR(pg_catalog.~) '^pg_temp_')`;
 
-/** Whether a row of pg_rewrite is a user's and is not temporary, and whether reads run it. */
+/** Whether a pg_rewrite row is user-defined and permanent, and whether it is a SELECT rule. */
 export const isLastingRule = `${isUserOid("oid")} AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
 export const isViewRule = "ev_type = '1'";
 
@@ -32,7 +32,10 @@ export const statementStart = String.raw`(^|;|\m(begin|then|else|loop)\M)\s*`;
 /** The arguments of a call, with parentheses up to three levels deep. */
 const anyArguments = [1, 2, 3].reduce((inner) => String.raw`(?:[^()]|\(${inner}\))*`, "[^()]*");
 
-/** Code that most probably changes the session when it runs. A `set_config` counts unless its last argument is plainly `true`. */
+/**
+ * Code that probably changes session state. `set_config` counts unless its last argument is a
+ * literal `true`.
+ */
 export const settingPattern =
   String.raw`set_config"?\s*\((?!${anyArguments},\s*true\s*(?:::\s*\w+\s*)?\))|setseed|advisory_lock` +
   String.raw`|${statementStart}set\s+(?!\s|local\s)`;

@@ -1,6 +1,6 @@
 /**
- * Finds the calls that change the session in the stored parse trees of views, rules and functions. pg_depend lacks the uses
- * of PostgreSQL's own functions, whose OIDs are the same in all versions.
+ * Finds stateful calls in the stored parse trees of views, rules and functions. pg_depend omits
+ * built-in functions, but their OIDs are stable across versions.
  */
 import { literal } from "../session_settings.ts";
 import { isLastingRule, isUsersFunction, isViewRule } from "./source_patterns.ts";
@@ -33,7 +33,7 @@ export function outlastsTransaction(tree: string): boolean {
   return false;
 }
 
-/** A call whose first argument is a constant. The group has its bytes, without the four that tell its length. */
+/** A call with a constant first argument. Captures its bytes after the 4-byte length. */
 const namedCall = String.raw`${SET_CONFIG}[^{]*\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]`;
 
 /**
@@ -53,7 +53,10 @@ export const namesInTrees = (trees: readonly string[]): readonly string[] =>
 
 const constantTrue = /^\{CONST .*:constvalue 1 \[[0 ]* 1 /;
 
-/** `call` begins within the node of a call. Each node stands in braces, and a backslash escapes a character of a name. */
+/**
+ * `call` starts inside a call node. Nodes are enclosed in braces, and a backslash escapes a
+ * character in a name.
+ */
 function lastArgument(call: string): string {
   let [depth, from] = [0, 0];
   for (const { 0: found, index } of call.matchAll(/\\.|[{}]/g)) {

@@ -1,6 +1,6 @@
-/** Gives views of received data in buffers that lie behind each other. A view is kept, as making one is slower. */
+/** Caches typed array views of contiguous receive buffers, since creating a view is slower. */
 
-/** The number of views that are kept for each buffer, for data of different lengths. */
+/** Cached views per buffer, for different lengths. */
 const VIEWS = 16;
 
 export class BufferViews {
@@ -8,7 +8,7 @@ export class BufferViews {
   readonly #distance: number;
   readonly #views: (Uint8Array | undefined)[];
 
-  /** `distance` is the number of bytes from the beginning of one buffer to that of the next. */
+  /** `stride` is the byte distance between the starts of consecutive buffers. */
   constructor(memory: ArrayBuffer, buffers: number, distance: number) {
     this.#memory = memory;
     this.#distance = distance;

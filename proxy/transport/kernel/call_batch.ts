@@ -17,7 +17,6 @@ import {
 } from "./layout.ts";
 import { addressOf, errno, fixedMemory, highHalf, libc, lowHalf } from "./libc.ts";
 
-/** The most calls in a batch. */
 export const BATCH_MAX = 32;
 
 const CALL_WORDS = iocb.size / 4;
@@ -31,15 +30,15 @@ export class CallBatch {
   readonly #libc = libc();
   readonly #reads: boolean;
   readonly #submitCall: number;
-  /** A struct iocb for each call. The list of their addresses, which io_submit takes, follows them. */
+  /** One struct iocb per call, followed by the pointer array for io_submit. */
   readonly #calls: Int32Array;
   readonly #listAt: Pointer;
-  /** The kernel's context, which is also the address of the ring with the results. */
+  /** The AIO context, which is also the address of the completion ring. */
   readonly #context: Pointer;
-  /** Undefined where the kernel refuses such batches. */
+  /** Undefined if AIO is unavailable. */
   readonly #ring: Int32Array | undefined;
   #count = 0;
-  /** For each call of the last batch, its number of bytes or its negated error. */
+  /** The byte count or negated errno of each call in the last batch. */
   readonly results = new Int32Array(BATCH_MAX);
 
   constructor(operation: "read" | "write", processor: Processor) {
@@ -70,17 +69,17 @@ export class CallBatch {
     calls[at + LENGTH] = length;
   }
 
-  /** Makes the calls that were added, in their order, and fills `results`. */
+  /** Executes the queued calls in order and fills `results`. */
   run(): void {
     const count = this.#count;
     this.#count = 0;
     const ring = this.#ring;
-    // The kernel stops at a call that it does not accept.
+    // io_submit stops at the first call it rejects.
     const done = count > 1 && ring !== undefined ? this.#submit(count, ring) : 0;
     for (let call = done; call < count; call++) this.results[call] = this.#runAlone(call);
   }
 
-  /** Returns the number of calls that the kernel has made. */
+  /** Returns the number of calls submitted. */
   #submit(count: number, ring: Int32Array): number {
     const done = this.#libc.ioSubmit(this.#submitCall, this.#context, count, this.#listAt);
     const entries = ring[aioRing.entries / 4] as number;
@@ -115,7 +114,10 @@ function openContext(setup: number): Pointer {
   return Number(new BigUint64Array(context.buffer)[0]) as Pointer;
 }
 
-/** Undefined unless the context is a ring of Linux. Sandboxes such as gVisor only imitate the calls. */
+/**
+ * Undefined unless the context is a real Linux AIO ring. Sandboxes such as gVisor only emulate the
+ * calls.
+ */
 function ringOf(context: Pointer): Int32Array | undefined {
   if (context === 0) return undefined;
   const header = new Uint32Array(toArrayBuffer(context, 0, aioRing.size));

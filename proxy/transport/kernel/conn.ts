@@ -1,6 +1,6 @@
 /**
- * A connection on a socket of this event loop. For TLS the descriptor is passed to the runtime's TLS
- * library, and this object passes calls on.
+ * A connection on the kernel transport. For TLS, the descriptor is handed to the runtime and this
+ * object delegates to it.
  */
 import { adoptDescriptor } from "../bun.ts";
 import type {
@@ -37,8 +37,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   readonly #socket: EpollSocket;
   readonly #descriptor: number;
   /**
-   * `ending`: what is queued still goes out, nothing else is accepted. `securing`: the descriptor is
-   * on its way to the runtime; `secured`: it is there.
+   * `ending`: flushing queued data; new writes are ignored. `securing`: the descriptor is being
+   * handed to the runtime. `secured`: the runtime owns it.
    */
   #phase: "open" | "ending" | "closed" | "securing" | "secured" = "open";
   #peerFinished = false;
@@ -62,7 +62,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
 
   get peerAccountId(): number | undefined {
     if (this.peer.kind !== "unix" || this.#phase !== "open") return undefined;
-    const credentials = new Int32Array(3); // process, user, group: unix(7)
+    const credentials = new Int32Array(3); // pid, uid, gid: unix(7)
     const [into, size] = [addressOf(credentials), new Int32Array([credentials.byteLength])];
     const { getsockopt } = libc();
     const asked = getsockopt(this.#descriptor, SOL_SOCKET, SO_PEERCRED, into, addressOf(size));
@@ -110,10 +110,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     if (this.#phase === "open") this.#socket.pause();
   }
 
-  /**
-   * If the peer has disconnected meanwhile, its remaining data and the end of the connection are reported
-   * now.
-   */
+  /** If the peer disconnected while paused, delivers the remaining data and then the close. */
   resume(): void {
     if (this.#secured !== undefined) {
       this.#secured.resume();
@@ -121,7 +118,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     }
     if (!this.delivery.paused) return;
     this.delivery.resume();
-    // Reading goes on only when the handler has received all kept data, or these would accumulate.
+    // Resume reading only after the queued data is delivered, or the queue would grow.
     if (!this.delivery.holdsData) this.#readOn();
   }
 
@@ -151,8 +148,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     }
     this.#phase = "ending";
     this.delivery.mute();
-    // Further data of the peer are read and ignored: closing a socket with unread data resets the
-    // connection, and the reset may overtake the last message.
+    // Keep reading and discarding: closing with unread data sends an RST, which may overtake the
+    // last message.
     this.#socket.resume();
     if (this.#socket.unsent === 0) this.#finishSending();
     else this.#socket.tellWhenSent();
@@ -163,7 +160,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     else this.#abort(undefined);
   }
 
-  // ---------------------------------------------------------------- what the socket says
+  // ---------------------------------------------------------------- socket events
 
   onSent(): void {
     if (this.#phase === "open") this.delivery.drained();
@@ -171,8 +168,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   }
 
   /**
-   * The peer sends no more. PostgreSQL's protocol has no use for half a connection, so this ends it;
-   * what is already queued for the peer still goes out, for as long as it goes on reading.
+   * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
+   * peer keeps reading, then close.
    */
   onPeerFinished(): void {
     this.#peerFinished = true;
@@ -200,9 +197,9 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     this.delivery.close(error);
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- closing
 
-  /** All data were sent. The peer gets a short time to read them and to close the connection too. */
+  /** Everything is sent. Linger so that the peer can read it and close. */
   #finishSending(): void {
     if (this.#peerFinished) {
       this.#close();
@@ -261,7 +258,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
       throw failure;
     }
     const { descriptor, received } = detached;
-    // The runtime's library reads until there are no more data, so the socket must be non-blocking.
+    // The runtime reads until EAGAIN, so the socket must be non-blocking.
     libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | O_NONBLOCK);
     const conn = await adoptDescriptor(descriptor, this.peer, received);
     conn.handler = this.delivery.handler;

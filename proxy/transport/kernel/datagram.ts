@@ -11,7 +11,7 @@ export function sendDatagram(path: string, text: string): void {
     const bytes = encodeSockaddr({ kind: "unix", path });
     const isAbstract = path.startsWith("@");
     if (isAbstract) bytes[2] = 0;
-    const length = bytes.length - (isAbstract ? 1 : 0); // no NUL ends such a name
+    const length = bytes.length - (isAbstract ? 1 : 0); // abstract names are not NUL-terminated
     if (libc().connect(descriptor, addressOf(bytes), length) !== 0) {
       throw errorOf(errno(), `connect to ${path}`);
     }

@@ -25,9 +25,9 @@ export interface Acceptor {
   close(): Promise<void>;
 }
 
-/** The most clients that are accepted from a listener in one turn. The others wait in its backlog. */
+/** Maximum accepts per listener and loop iteration. The rest wait in the backlog. */
 const ACCEPTED_MAX = 64;
-/** The pause after a failed accept, in milliseconds. There may be no free descriptor or memory. */
+/** Backoff after a failed accept, for example when out of descriptors or memory. */
 const ACCEPT_PAUSE_MS = 100;
 
 export class EpollPoller {

@@ -1,7 +1,4 @@
-/**
- * The common parts of all sockets on one epoll descriptor: their watchers, and the turn in which they are
- * read and written.
- */
+/** State shared by all sockets on an epoll descriptor: the watchers and the I/O batch. */
 import { EPOLL_BUFFER_SIZE, EpollTurn } from "./epoll_turn.ts";
 import {
   EPOLL_CTL_ADD,
@@ -15,7 +12,7 @@ import { addressOf, errno, errorOf, fixedMemory, type Libc, libc } from "./libc.
 
 const EVENTS_MAX = 1024;
 
-/** Is called when its descriptor can be read or written, or has an error. */
+/** Notified when its descriptor is readable, writable or in error. */
 export interface Watcher {
   ready(events: number): void;
 }
@@ -29,7 +26,7 @@ export class EpollShared {
   onWork: () => void = () => {};
 
   readonly turn: EpollTurn;
-  /** Has a copy of the data that are being written outside of a batch. */
+  /** Staging buffer for unbatched writes. */
   readonly toSend = fixedMemory(EPOLL_BUFFER_SIZE);
 
   readonly #eventWords: number;

@@ -1,6 +1,6 @@
 /**
- * A connected socket on epoll. It is read when it has data. Short data that are sent while handlers run are
- * written in a batch behind them, and all others at once, as far as the kernel accepts them.
+ * A connected socket on epoll. Small writes made by handlers are batched and flushed after the
+ * handlers return. Other writes go to the kernel immediately.
  */
 import type { Pointer } from "bun:ffi";
 import { SendQueue } from "../send_queue.ts";
@@ -39,7 +39,7 @@ export interface SocketOwner {
 }
 
 const FLAGS = MSG_DONTWAIT | MSG_NOSIGNAL;
-/** How many bytes are still read during a pause. Most pauses end before that. */
+/** Bytes still read while paused. Most pauses end before this limit. */
 const PAUSED_BYTES_MAX = 32 * 1024;
 const nothing = new Uint8Array(0);
 
@@ -53,13 +53,13 @@ export class EpollSocket implements Watcher, BatchedSocket {
   #isOpen = true;
   #paused = false;
   #pausedBytes = 0;
-  /** The socket was read, and `received` is still to come. */
+  /** A read is in the batch and `onRead` is pending. */
   #isBeingRead = false;
   gatheredAt = 0;
   gatheredSize = 0;
-  /** The data that the kernel has not accepted. While there are any, nothing is gathered. */
+  /** Data that the kernel has not accepted. Writes are not batched until it drains. */
   #queue: SendQueue | undefined;
-  /** The error of a write, or 0. It is reported when all that the peer has sent was read. */
+  /** The errno of a failed write, or 0. Reported after all of the peer's data has been read. */
   #failure = 0;
   /** The owner waits for `onSent`. */
   #isAwaited = false;
@@ -175,10 +175,7 @@ export class EpollSocket implements Watcher, BatchedSocket {
     else if (isGone) this.#stopWatching();
   }
 
-  /**
-   * Stops watching the socket during a pause, because epoll would report again and again that the peer has
-   * disconnected.
-   */
+  /** Unregisters a paused socket, because epoll would report the hangup repeatedly. */
   #stopWatching(): void {
     this.#isWatched = false;
     this.#shared.forget(this.descriptor);
@@ -203,7 +200,7 @@ export class EpollSocket implements Watcher, BatchedSocket {
       this.#delivery.data(this.#turn.lend(buffer, result));
     } else if (result === 0) {
       this.#want(this.#events & ~EPOLLIN);
-      // After the pause the socket is read again.
+      // EOF is read again on resume.
       if (this.#paused) this.#owner.onFinishedInPause();
       else this.#owner.onPeerFinished();
     }
@@ -235,7 +232,7 @@ export class EpollSocket implements Watcher, BatchedSocket {
     this.#events = events;
   }
 
-  // ---------------------------------------------------------------- the end
+  // ---------------------------------------------------------------- closing
 
   #break(error: number): void {
     this.fail(errorOf(error, "connection lost"));
@@ -277,7 +274,7 @@ export class EpollSocket implements Watcher, BatchedSocket {
     });
   }
 
-  /** Ends `detach` when all data were sent, and what was read is known. */
+  /** Completes `detach` once no writes or reads are pending. */
   #giveUpWhenDone(): void {
     const detached = this.#detached;
     if (detached === undefined || this.unsent > 0 || this.#isBeingRead) return;

@@ -1,6 +1,6 @@
 /**
- * Serves the sockets that epoll has found readable, up to 32 at a time: one batch reads them, then their owners
- * get the data, and a second batch writes what these have sent meanwhile.
+ * Serves up to 32 readable sockets at a time: one batch reads them, their handlers run, and a
+ * second batch writes the handlers' output.
  */
 import { asError } from "../delivery.ts";
 import { markAsLent } from "../lent_memory.ts";
@@ -10,27 +10,30 @@ import type { Processor } from "./layout.ts";
 import { type FixedMemory, fixedMemory } from "./libc.ts";
 
 export const EPOLL_BUFFER_SIZE = 64 * 1024;
-/** The buffers begin at different places of their pages, so that they use different lines of the processor's cache. */
+/** Staggers the buffers' page offsets to avoid CPU cache conflicts. */
 const BUFFER_DISTANCE = EPOLL_BUFFER_SIZE + 320;
-/** The copies of data that wait for the batch lie behind the buffers. */
+/** The staging area for batched writes follows the receive buffers. */
 const COPIES_AT = BATCH_MAX * BUFFER_DISTANCE;
 const COPIES_END = COPIES_AT + 64 * 1024;
-/** More data for one socket are worth a system call of their own. */
+/** Larger writes to one socket are worth a separate system call. */
 const GATHERED_MAX = 8 * 1024;
 
 /** A socket that is read and written in batches. */
 export interface BatchedSocket {
   readonly descriptor: number;
-  /** The data that wait for the batch: their place in the turn's memory, and their size, which is 0 without any. */
+  /** Offset and size of the pending write in the batch memory. The size is 0 if there is none. */
   gatheredAt: number;
   gatheredSize: number;
-  /** Returns whether the socket still wants to be read. Then `received` follows. */
+  /** Returns whether the socket should still be read. If so, `onRead` follows. */
   beginReading(): boolean;
-  /** `result` is the number of bytes in `buffer`, or a negated error. */
+  /** `result` is the byte count in `buffer`, or a negated errno. */
   received(result: number, buffer: number): void;
-  /** `received` has thrown, so the socket's data are lost. */
+  /** `onRead` threw, so the socket's data is lost. */
   fail(error: Error): void;
-  /** The kernel has not accepted these data; `error` is 0 when it has accepted others. This must not call the owner. */
+  /**
+   * Queues data that the kernel did not accept. `error` is 0 for a short write. Must not call the
+   * owner.
+   */
   notSent(rest: Uint8Array, error: number): void;
 }
 
@@ -39,15 +42,15 @@ export class EpollTurn {
   readonly #views = new BufferViews(this.memory.bytes.buffer, BATCH_MAX, BUFFER_DISTANCE);
   readonly #reads: CallBatch;
   readonly #writes: CallBatch;
-  /** The arrays keep their length, and these numbers tell how much of them is in use. */
+  /** Fixed-length arrays with separate counts. */
   readonly #readers: (BatchedSocket | undefined)[] = new Array(BATCH_MAX).fill(undefined);
   #readerCount = 0;
   readonly #writers: (BatchedSocket | undefined)[] = new Array(BATCH_MAX).fill(undefined);
   #writerCount = 0;
-  /** Whether the owners are getting their data, so that the batch of writes is still to come. */
+  /** True while handlers run, before the write batch is flushed. */
   #isGathering = false;
   #copiesEnd = COPIES_AT;
-  /** The view that an owner was given last, and its place in the memory. */
+  /** The last view passed to a handler, and its offset in `memory`. */
   #lent: Uint8Array | undefined;
   #lentAt = 0;
 
@@ -57,7 +60,7 @@ export class EpollTurn {
     this.#writes = new CallBatch("write", processor);
   }
 
-  /** The socket has data, or has ended. It is read by the next `serve` at the latest. */
+  /** Queues a readable socket. It is read no later than the next `serve`. */
   read(socket: BatchedSocket): void {
     this.#readers[this.#readerCount++] = socket;
     if (this.#readerCount === BATCH_MAX) this.serve();
@@ -83,27 +86,30 @@ export class EpollTurn {
       try {
         socket.received(this.#reads.results[buffer] as number, buffer);
       } catch (error) {
-        socket.fail(asError(error)); // the data of the other sockets are only in these buffers
+        socket.fail(asError(error)); // continue, or the other sockets' data would be lost
       }
     }
     this.#isGathering = false;
     this.write();
   }
 
-  /** The data in a buffer, which are valid until the end of `serve`. */
+  /** A view of a receive buffer, valid until `serve` returns. */
   lend(buffer: number, length: number): Uint8Array {
     this.#lentAt = buffer * BUFFER_DISTANCE;
     this.#lent = this.#views.of(buffer, length);
     return this.#lent;
   }
 
-  /** The place of received data in the memory; -1 for other data, and for short parts, which are quicker to copy. */
+  /**
+   * The offset of received data in `memory`; -1 for other data and for short slices, which are
+   * cheaper to copy.
+   */
   placeOf(bytes: Uint8Array): number {
     if (bytes === this.#lent) return this.#lentAt;
     return bytes.length > 2048 && bytes.buffer === this.memory.bytes.buffer ? bytes.byteOffset : -1;
   }
 
-  /** Adds data to those that the next batch writes to the socket. Returns false when they must be written alone. */
+  /** Adds data to the socket's batched write. Returns false if it must be written separately. */
   gather(socket: BatchedSocket, bytes: Uint8Array): boolean {
     const before = socket.gatheredSize;
     const size = before + bytes.length;
@@ -117,7 +123,7 @@ export class EpollTurn {
     return true;
   }
 
-  /** Copies data behind the socket's earlier ones. Returns false when there is no room. */
+  /** Appends to the socket's staged data. Returns false if there is no room. */
   #copy(socket: BatchedSocket, bytes: Uint8Array): boolean {
     const { gatheredAt, gatheredSize } = socket;
     const memory = this.memory.bytes;
@@ -133,7 +139,7 @@ export class EpollTurn {
     return true;
   }
 
-  /** Writes all gathered data. */
+  /** Flushes the write batch. */
   write(): void {
     const writers = this.#writers;
     const count = this.#writerCount;

@@ -1,6 +1,6 @@
 /**
- * Constants and structures of Linux's system calls, as in the headers of the kernel and of libc. A test
- * compares them with the headers for both processors.
+ * Linux system call constants and struct layouts. A test checks them against the kernel and libc
+ * headers for both architectures.
  */
 
 export type Processor = "x64" | "arm64";
@@ -54,7 +54,7 @@ export const EAGAIN = 11;
 export const ECONNABORTED = 103;
 export const EINPROGRESS = 115;
 
-/** epoll(7). The structure has no padding on x86-64 alone. */
+/** epoll(7). struct epoll_event is packed only on x86-64. */
 export const EPOLLIN = 0x1;
 export const EPOLLOUT = 0x4;
 export const EPOLLERR = 0x8;
@@ -70,7 +70,7 @@ export const epollEvent: Readonly<Record<Processor, EpollEventLayout>> = {
   arm64: { size: 16, data: 8 },
 };
 
-/** io_submit(2): <linux/aio_abi.h>. The numbers of its system calls differ between the processors. */
+/** io_submit(2): <linux/aio_abi.h>. System call numbers vary by architecture. */
 export const IOCB_CMD_PREAD = 0;
 export const IOCB_CMD_PWRITE = 1;
 
@@ -87,7 +87,7 @@ export const iocb = {
   length: 32,
 } as const;
 export const ioEvent = { size: 32, data: 0, result: 16 } as const;
-/** The beginning of the ring of results, which the events follow. No header has it: see Linux's fs/aio.c. */
+/** The completion ring header, followed by the events. Defined only in Linux's fs/aio.c. */
 export const aioRing = {
   size: 32,
   entries: 4,
@@ -96,7 +96,7 @@ export const aioRing = {
   incompatibleFeatures: 24,
 } as const;
 
-/** Bytes of the structures, and where their members are. */
+/** Struct sizes and member offsets, in bytes. */
 export const msghdr = { size: 56, iov: 16, iovLength: 24, control: 32, controlLength: 40 } as const;
 export const cmsghdr = { size: 16, length: 0, level: 8, type: 12 } as const;
 export const iovec = { size: 16, base: 0, length: 8 } as const;

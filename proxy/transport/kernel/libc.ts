@@ -1,4 +1,4 @@
-/** Calls the system calls for sockets directly in libc. Each call costs some nanoseconds more than in C. */
+/** FFI bindings for libc's socket calls. The overhead is a few nanoseconds per call. */
 import { dlopen, type Pointer, ptr, read, FFIType as T, toArrayBuffer } from "bun:ffi";
 import { getSystemErrorMap } from "node:util";
 import { systemError } from "../refusal.ts";
@@ -40,7 +40,7 @@ const symbols = {
   __errno_location: { args: [], returns: T.ptr },
 } as const;
 
-/** syscall(2) has a variable number of arguments, so each form is declared as a function of its own. */
+/** syscall(2) is variadic, so each signature needs a separate binding. */
 const setupForm = { syscall: { args: [T.i64, T.u32, T.ptr], returns: T.i32 } } as const;
 const submitForm = {
   syscall: { args: [T.i64, T.ptr, T.u64_fast, T.ptr], returns: T.i32 },
@@ -69,13 +69,12 @@ function exists(name: string): boolean {
 
 let opened: Libc | undefined;
 
-/** Throws where there is no libc of a known kind. */
+/** Throws if no supported libc is found. */
 export function libc(): Libc {
   opened ??= open();
   return opened;
 }
 
-/** The error of the last call. */
 export function errno(): number {
   const at = libc().__errno_location();
   return at === null ? 0 : read.i32(at, 0);
@@ -89,25 +88,23 @@ export function errorOf(number: number, what: string): Error & { readonly code: 
   return systemError(code, `${what}: ${message}`);
 }
 
-/** Memory for the kernel, which never moves and is never freed. */
+/** Memory shared with the kernel. It never moves and is never freed. */
 export type FixedMemory = { readonly address: Pointer; readonly bytes: Uint8Array<ArrayBuffer> };
 
 export function fixedMemory(size: number): FixedMemory {
   const address = libc().mmap(null, size, PROT_READ_WRITE, MAP_PRIVATE_ANONYMOUS, -1, 0);
   const pointer = Number(address) as Pointer;
-  // An error is -1, which is the highest address as a pointer.
+  // MAP_FAILED (-1) appears as the highest address.
   if (pointer <= 0 || pointer > Number.MAX_SAFE_INTEGER) throw errorOf(errno(), "mmap");
   return { address: pointer, bytes: new Uint8Array(toArrayBuffer(pointer, 0, size)) };
 }
 
-/**
- * The address of an array. Its `buffer` must have been used before, since its first use may move the data.
- */
+/** Accesses `buffer` before taking the address, because the first access may move the data. */
 export function addressOf(view: Int32Array | Uint8Array): Pointer {
   void view.buffer;
   return Number(ptr(view)) as Pointer;
 }
 
-/** An address as two numbers of 32 bits. */
+/** The 32-bit halves of an address. */
 export const lowHalf = (address: number): number => address | 0;
 export const highHalf = (address: number): number => (address / 2 ** 32) | 0;

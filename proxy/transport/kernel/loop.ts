@@ -7,7 +7,7 @@ import { drainMicrotasks } from "bun:jsc";
 import { hasPendingImmediate } from "../immediate.ts";
 import type { EpollPoller } from "./epoll.ts";
 
-/** How long the runtime's timers may have to wait while there is work. */
+/** Maximum delay of the runtime's timers under load. */
 const TURN_MS = 20;
 /** The same when there is no traffic for some time, as waking up has a cost too. */
 const IDLE_TURN_MS = 50;

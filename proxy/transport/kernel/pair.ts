@@ -1,4 +1,4 @@
-/** Makes a pair of connected sockets between two processes (socketpair(2)). */
+/** socketpair(2) and related helpers for child processes. */
 import { constants } from "node:os";
 import {
   AF_UNIX,
@@ -23,10 +23,9 @@ export function socketPair(): readonly [number, number] {
 
 export const closeDescriptor = (descriptor: number): void => void libc().close(descriptor);
 
-/** Closes the descriptor in programs that this process runs. */
 export const closeWhenRunning = (descriptor: number): void =>
   void libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
 
-/** Makes the kernel kill this process when its parent has ended. */
+/** Has the kernel kill this process when its parent exits. */
 export const endWithParent = (): void =>
   void libc().prctl(PR_SET_PDEATHSIG, constants.signals.SIGKILL);

@@ -1,6 +1,4 @@
-/**
- * Passes descriptors to another process (unix(7), SCM_RIGHTS). Each is sent with a number, its label.
- */
+/** Passes descriptors to another process (unix(7), SCM_RIGHTS), each with a numeric label. */
 import {
   cmsghdr,
   iovec,
@@ -14,14 +12,14 @@ import {
 import { errno, errorOf, type FixedMemory, fixedMemory, libc } from "./libc.ts";
 
 const LABEL_SIZE = 8;
-/** The offsets in one piece of memory: the header, the list of pieces, the label, and the control message. */
+/** Offsets within one allocation: msghdr, iovec, label, control message. */
 const at = {
   iov: msghdr.size,
   label: msghdr.size + iovec.size,
   control: msghdr.size + iovec.size + LABEL_SIZE,
 } as const;
 const CONTROL_SIZE = cmsghdr.size + 4;
-/** The size for the kernel, which includes the padding after the descriptor. */
+/** CMSG_SPACE: includes the padding after the descriptor. */
 const CONTROL_SPACE = cmsghdr.size + 8;
 
 type Message = { readonly memory: FixedMemory; readonly view: DataView };
@@ -45,7 +43,7 @@ function message(): Message {
   return prepared;
 }
 
-/** Sends a copy of the descriptor on the socket `way`. Throws when the socket is full or closed. */
+/** Sends a duplicate of the descriptor over `socket`. Throws if the socket is full or closed. */
 export function sendDescriptor(way: number, descriptor: number, label: number): void {
   const { memory, view } = message();
   view.setFloat64(at.label, label, true);
@@ -58,12 +56,12 @@ export function sendDescriptor(way: number, descriptor: number, label: number): 
 }
 
 export type Received = {
-  /** Undefined when this process has too many open. The kernel has closed it then. */
+  /** Undefined if this process is out of descriptors, in which case the kernel has closed it. */
   readonly descriptor: number | undefined;
   readonly label: number;
 };
 
-/** The next message of `sendDescriptor`; undefined when there is none. */
+/** Receives the next message from `sendDescriptor`, if any. */
 export function receiveDescriptor(way: number): Received | undefined {
   const { memory, view } = message();
   const size = libc().recvmsg(way, memory.address, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);

@@ -3,7 +3,7 @@ import { plainAddress } from "../address.ts";
 import type { PeerAddress } from "../conn.ts";
 import { AF_INET, AF_INET6, AF_UNIX } from "./layout.ts";
 
-/** The longest of them is sockaddr_un: a family and 108 bytes of path. */
+/** The size of sockaddr_un, the largest: the family plus a 108-byte path. */
 export const SOCKADDR_SIZE_MAX = 110;
 
 export type SocketAddress =
@@ -15,7 +15,7 @@ export function familyOf(address: SocketAddress): number {
   return address.host.includes(":") ? AF_INET6 : AF_INET;
 }
 
-/** `scopeOf` returns the number of an interface, for addresses such as fe80::1%eth0. */
+/** `scopeOf` returns the interface index for addresses such as fe80::1%eth0. */
 export function encodeSockaddr(
   address: SocketAddress,
   scopeOf: (name: string) => number = Number,
@@ -47,7 +47,7 @@ export function decodePeer(bytes: Uint8Array): PeerAddress | undefined {
   const family = pairOf(bytes[1], bytes[0]);
   if (family === AF_UNIX) return { kind: "unix" };
   const port = pairOf(bytes[2], bytes[3]);
-  // `join` makes one string. A template keeps its parts, which take three times the memory.
+  // `join` creates a flat string. A template creates a rope, which takes three times the memory.
   if (family === AF_INET)
     return { kind: "tcp", host: [bytes[4], bytes[5], bytes[6], bytes[7]].join("."), port };
   if (family !== AF_INET6) return undefined;
@@ -72,7 +72,7 @@ function groupOf(text: string): readonly number[] {
   return [a * 256 + b, c * 256 + d];
 }
 
-/** The form of RFC 5952, with IPv4 addresses in ::ffff:0:0/96 written as such. */
+/** RFC 5952 format, with dotted notation for ::ffff:0:0/96. */
 function textOf(groups: readonly number[]): string {
   const isMapped = groups.slice(0, 5).every((group) => group === 0) && groups[5] === 0xffff;
   if (isMapped) {

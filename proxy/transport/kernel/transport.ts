@@ -131,7 +131,9 @@ function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
   return { port: own?.kind === "tcp" ? own.port : undefined, close, sockets: [socket] };
 }
 
-/** Uses a socket of another process, which accepts clients there until this one does. */
+/**
+ * Adopts an inherited listening socket. The other process keeps accepting until this one starts.
+ */
 function goOnListening(
   poller: EpollPoller,
   socket: SharedSocket,
@@ -140,7 +142,7 @@ function goOnListening(
   onAccepted: OnAccepted,
 ): Listener {
   const { descriptor } = socket;
-  // Commands that this process runs must not inherit the socket.
+  // Child processes must not inherit the socket.
   libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
   // Releases that used io_uring hand over blocking sockets.
   libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | O_NONBLOCK);
@@ -167,14 +169,14 @@ function open(
 ): void {
   const peer = kind === "unix" ? { kind } : nameOf(libc().getpeername, descriptor);
   if (peer === undefined) {
-    libc().close(descriptor); // the client has disconnected before it was accepted
+    libc().close(descriptor); // the client disconnected before accept
     return;
   }
   const conn = new KernelConn(poller, descriptor, peer);
   try {
     onConn(conn);
   } catch {
-    // The owner has failed to accept this connection, and the client must not wait.
+    // Do not leave the client hanging if `onConn` throws.
     conn.destroy();
   }
 }
@@ -218,7 +220,7 @@ function nameOf(
   return decodePeer(name);
 }
 
-/** The number of an interface, which is given by its name or number. */
+/** Resolves an interface name or number to its index. */
 function scopeOf(interfaceName: string): number {
   const addresses = networkInterfaces()[interfaceName] ?? [];
   const scoped = addresses.find((address) => address.family === "IPv6" && address.scopeid > 0);

@@ -1,13 +1,10 @@
-/**
- * Blocking functions for sockets, during which the thread does nothing else. `untilMs` is a time of
- * `performance.now()`.
- */
+/** Blocking socket I/O. `deadlineMs` is a `performance.now()` timestamp. */
 import { EINTR, MSG_DONTWAIT, MSG_NOSIGNAL, POLLIN, POLLOUT } from "./layout.ts";
 import { addressOf, errno, libc } from "./libc.ts";
 
 const BUFFER_SIZE = 64 * 1024;
 
-/** Sends data. Returns what could not be sent, which is usually nothing. */
+/** Returns the unsent remainder, usually empty. */
 export function sendNow(descriptor: number, bytes: Uint8Array, untilMs: number): Uint8Array {
   let rest = bytes;
   while (rest.length > 0) {
@@ -20,7 +17,7 @@ export function sendNow(descriptor: number, bytes: Uint8Array, untilMs: number):
   return rest;
 }
 
-/** The received data; undefined when there are none in time, or the connection is closed. */
+/** Undefined on timeout or close. */
 export function receiveNow(descriptor: number, untilMs: number): Uint8Array | undefined {
   if (!isReady(descriptor, POLLIN, untilMs)) return undefined;
   const buffer = new Uint8Array(BUFFER_SIZE);
@@ -28,7 +25,7 @@ export function receiveNow(descriptor: number, untilMs: number): Uint8Array | un
   return length > 0 ? buffer.subarray(0, length) : undefined;
 }
 
-/** Whether a write would not wait. It would not when it fails, either. */
+/** Whether a write would return immediately, even if with an error. */
 export const takesDataNow = (descriptor: number): boolean => isReady(descriptor, POLLOUT, 0);
 
 /**

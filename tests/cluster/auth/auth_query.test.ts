@@ -1,6 +1,6 @@
 /**
- * Log-ins without a list of passwords: auth_user asks the primary for the verifier, against which the
- * client proves itself; its own key then logs in to every server.
+ * Login without a password file: auth_user fetches the verifier from the primary, the client
+ * authenticates against it, and its client key is used to log in to every server.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -79,7 +79,7 @@ describe.each([
   ["session", ["host all postgres all trust", "host all all all md5"]],
   ["session", ["host all all all trust"]],
 ])("pool_mode = %s, pool_hba.conf: %p", (pool_mode, hba) => {
-  test("the right password lets in, now and from a kept connection, and no other does", async () => {
+  test("only the correct password is accepted, on new and pooled connections", async () => {
     await using own = new Scope();
     const pgpool = await start(own, {
       config: { pool_mode, statement_level_load_balance: true },
@@ -114,7 +114,7 @@ describe.each([
   });
 });
 
-test("a role that may not log in, or whose password has expired, is refused at once", async () => {
+test("a role that may not log in, or whose password has expired, is rejected immediately", async () => {
   await using own = new Scope();
   const pgpool = await start(own);
   expect(await attempt(pgpool, "bob", "secret")).toBe("in");
@@ -132,7 +132,7 @@ test("a role that may not log in, or whose password has expired, is refused at o
   await pgpool.logged(/user "bob" has no password, or one that has expired/);
 });
 
-test("a remembered answer is asked anew after a failure", async () => {
+test("a cached result is refreshed after a failure", async () => {
   await using own = new Scope();
   const pgpool = await start(own, {
     config: { auth_query_lifetime: "1h", connection_cache: false },
@@ -147,7 +147,7 @@ test("a remembered answer is asked anew after a failure", async () => {
   expect(await attempt(pgpool, "bob", "secret")).toBe("in");
 });
 
-test("a role without the right to look is told in the log, with the cure", async () => {
+test("a missing privilege is logged with a hint", async () => {
   await using own = new Scope();
   const pgpool = await start(own, { config: { auth_dbname: "test" } });
   expect(await attempt(pgpool, "alice", "secret")).toBe(wrong);
@@ -158,7 +158,7 @@ test("a role without the right to look is told in the log, with the cure", async
   expect(pgpool.log()).not.toContain("SCRAM-SHA-256$");
 });
 
-test("a check before the start tells whether the role may look", async () => {
+test("a check before startup verifies the role's privileges", async () => {
   await using own = new Scope();
   const check = async (auth_dbname: string) => {
     const pgpool = await start(own, { startLater: true, config: { auth_dbname } });
@@ -176,7 +176,7 @@ test("a check before the start tells whether the role may look", async () => {
   expect(bad.said).toContain('In database "test": GRANT SELECT (rolname, rolpassword');
 });
 
-test("a database has a query, a role and a place of its own", async () => {
+test("the auth query, user and database can be set per database", async () => {
   await using own = new Scope();
   await primary.sql(`CREATE FUNCTION public.password_of(name text, OUT text, OUT text)
     LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog
@@ -195,7 +195,7 @@ test("a database has a query, a role and a place of its own", async () => {
   expect(await attempt(pgpool, "alice", "secret", "postgres")).not.toBe("in");
 });
 
-test("operators are asked for their passwords, too, where each database has its own", async () => {
+test("admin users are also authenticated with per-database settings", async () => {
   await using own = new Scope();
   const pgpool = await start(own, { config: { auth_dbname: "", admin_users: "alice" } });
   const client = { user: "alice", database: "pgbouncer" };
@@ -208,7 +208,7 @@ test("operators are asked for their passwords, too, where each database has its 
   expect([await login("secret"), await login("wrong")]).toEqual([undefined, "28P01"]);
 });
 
-test("servers that store other verifiers are named, with the cure, and served with one that they share", async () => {
+test("mismatched verifiers are reported with a hint, and a common verifier works", async () => {
   await using own = new Scope();
   const servers = [await Postgres.create(own), await Postgres.create(own)];
   for (const server of servers) {
@@ -244,7 +244,7 @@ test("servers that store other verifiers are named, with the cure, and served wi
   expect(await login()).toBeUndefined();
 }, 120_000);
 
-describe("a primary that cannot be asked", () => {
+describe("an unavailable primary", () => {
   const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
   const unchecked = "57P03 the password cannot be checked now";
 
@@ -252,7 +252,7 @@ describe("a primary that cannot be asked", () => {
     ["by_rule", "session", { hba }],
     ["in_session", "session", {}],
     ["sharing", "transaction", {}],
-  ])("makes no password wrong, and delays no later log-in: %s", async (role, pool_mode, rules) => {
+  ])("does not count as a wrong password or delay later logins: %s", async (role, pool_mode, rules) => {
     await using own = new Scope();
     await primary.createRole(role, "secret");
     await primary.sql(grant.replace("checker", role), "postgres");
@@ -288,7 +288,7 @@ describe("a primary that cannot be asked", () => {
 });
 
 test.each(["session", "transaction"])(
-  "pool_mode = %s: a password that is changed during a log-in lets no later client in",
+  "pool_mode = %s: a password replaced during a login is invalid for later clients",
   async (pool_mode) => {
     await using own = new Scope();
     const user = `slow_${pool_mode}`;
@@ -308,7 +308,7 @@ test.each(["session", "transaction"])(
 );
 
 test.each(["session", "transaction"])(
-  "pool_mode = %s: log-ins by a kept connection do not each try to connect auth_user to a full server",
+  "pool_mode = %s: logins on a pooled connection do not each try to connect auth_user to a full server",
   async (pool_mode) => {
     await using own = new Scope();
     const role = `shut_out_${pool_mode}`;
@@ -340,7 +340,7 @@ describe.each([
   ["scram-sha-256", "scram-sha-256"],
   ["md5", "scram-sha-256"],
   ["scram-sha-256", "md5"],
-])("a password that is changed from %s to %s while the client proves it", (before, after) => {
+])("a password changed from %s to %s during authentication", (before, after) => {
   const user = `${before}_${after}`.replaceAll("-", "");
   const login = { user, database: "test", password: "old" };
   const md5 = ["host all postgres all trust", "host all all all md5"];
@@ -384,7 +384,7 @@ describe.each([
 });
 
 test.each(["session", "transaction"])(
-  "pool_mode = %s: a slow auth_query does not let the old password in by a kept connection",
+  "pool_mode = %s: a slow auth_query does not allow the old password on a pooled connection",
   async (pool_mode) => {
     await using own = new Scope();
     const user = `kept_${pool_mode}`;

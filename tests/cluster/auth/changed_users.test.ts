@@ -26,7 +26,7 @@ async function prepare(nodes: readonly Postgres[], sql: string) {
 const bondsOf = async (pgpool: Pgpool) =>
   (await pgpool.show("pool_clients")).map(({ keeps_connection_for: reason }) => reason).join("");
 
-test("a client keeps its connection while its role may not read its settings", () =>
+test("a client is pinned while its role cannot read its settings", () =>
   withTeam(1, { pool_mode: "transaction", backend_weight0: 0 }, async ({ pgpool, nodes }) => {
     const { primary, standby } = await prepare(
       nodes,
@@ -51,7 +51,7 @@ test("a client keeps its connection while its role may not read its settings", (
     await client.terminate();
   }));
 
-test("a client keeps its connection while it has a setting that only a function may make", () =>
+test("a client is pinned while it has a setting that only a function can set", () =>
   withTeam(1, { pool_mode: "transaction", backend_weight0: 0 }, async ({ pgpool, nodes }) => {
     await prepare(
       nodes,
@@ -74,7 +74,7 @@ test("a client keeps its connection while it has a setting that only a function 
 
 for (const pool_mode of ["session", "transaction"]) {
   const config = { pool_mode, backend_weight0: 0, default_pool_size: 1, num_init_children: 1 };
-  setUserTest(`the extension set_user changes one client alone in mode ${pool_mode}`, () =>
+  setUserTest(`the set_user extension affects only one client in ${pool_mode} mode`, () =>
     withTeam(1, config, async ({ pgpool, nodes }) => {
       await prepare(
         nodes,
@@ -96,7 +96,7 @@ for (const pool_mode of ["session", "transaction"]) {
   );
 }
 
-test("a connection is not kept when reset_query_list leaves it another user", () =>
+test("a connection is not pooled if reset_query_list leaves it with another user", () =>
   withTeam(1, { reset_query_list: "ABORT", num_init_children: 1 }, async ({ pgpool, nodes }) => {
     await prepare(nodes, "");
     for (const _client of ["first", "next"]) {

@@ -1,6 +1,6 @@
 /**
- * SCRAM bound to encrypted connections (SCRAM-SHA-256-PLUS), on both sides of pgpool: whoever stands between
- * two of them with a certificate of their own lets nobody in. And TLS from the first byte towards servers.
+ * Channel binding (SCRAM-SHA-256-PLUS) defeats a man in the middle on either side of pgpool. Also
+ * tests direct TLS to servers.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { readFileSync } from "node:fs";
@@ -107,7 +107,7 @@ async function between(mine: Scope, target: { host: string; port: number }): Pro
 }
 
 psqlTest(
-  "clients that insist on channel binding get in, and past nobody in the middle",
+  "clients that require channel binding connect, but not through a man in the middle",
   async () => {
     await using mine = new Scope();
     const pgpool = await start(mine);
@@ -121,7 +121,7 @@ psqlTest(
 );
 
 psqlTest(
-  "servers are logged in to with channel binding, and past nobody in the middle",
+  "server logins use channel binding and fail through a man in the middle",
   async () => {
     await using mine = new Scope();
     const port = await between(mine, server);
@@ -131,7 +131,7 @@ psqlTest(
   },
 );
 
-psqlTest("with one certificate for both, a client may bind itself to the server", async () => {
+psqlTest("with a shared certificate, a client can use channel binding to the server", async () => {
   await using mine = new Scope();
   const { cert, key } = await serverCertificate(scope);
   const config = { ssl_cert: cert, ssl_key: key };
@@ -142,7 +142,7 @@ psqlTest("with one certificate for both, a client may bind itself to the server"
 });
 
 directTest(
-  "TLS from the first byte, for servers of PostgreSQL 17 and later",
+  "direct TLS to PostgreSQL 17 and later",
   async () => {
     await using mine = new Scope();
     const install = await findPostgres("conda-forge");

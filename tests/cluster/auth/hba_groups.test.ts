@@ -1,4 +1,7 @@
-/** Rules of pool_hba.conf for groups: a server tells who belongs to what, as PostgreSQL itself decides it. */
+/**
+ * Group rules in pool_hba.conf. Role membership is looked up on a server and follows PostgreSQL's
+ * rules.
+ */
 import { afterAll, beforeAll, expect } from "bun:test";
 import {
   Pgpool,
@@ -54,7 +57,7 @@ async function admitted(pgpool: Pgpool): Promise<readonly string[]> {
   return all;
 }
 
-groupTest("+group and samerole: members of members, and superusers as others", async () => {
+groupTest("+group and samerole include indirect members and do not special-case superusers", async () => {
   await using own = new Scope();
   const group = await start(own, ["host all +staff all trust"]);
   expect(await admitted(group)).toEqual(["alice"]);
@@ -69,7 +72,7 @@ groupTest("+group and samerole: members of members, and superusers as others", a
   expect(await admitted(group)).toEqual(["alice"]);
 });
 
-groupTest("nobody comes in by a later line while groups cannot be known", async () => {
+groupTest("a failed membership lookup does not fall through to later rules", async () => {
   await using own = new Scope();
   const rules = ["host all +staff all reject", "host all all all trust"];
   const alone = await start(own, rules, { config: {} });

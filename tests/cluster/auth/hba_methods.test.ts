@@ -1,7 +1,4 @@
-/**
- * Rules of pool_hba.conf by which somebody else vouches for a client: LDAP servers, the system at the
- * other end of a Unix socket, an authority that has signed a certificate.
- */
+/** External authentication in pool_hba.conf: LDAP, peer and client certificates. */
 import { afterAll, beforeAll, expect, spyOn } from "bun:test";
 import dns from "node:dns/promises";
 import { askLdap } from "../../../proxy/auth/ldap.ts";
@@ -56,7 +53,7 @@ async function attempt(
 }
 
 ldapTest(
-  "ldap: by bind and by search, encrypted or not, by the first server that answers",
+  "ldap: simple bind and search+bind, with and without TLS, on the first available server",
   async () => {
     await using own = new Scope();
     const authority = await Authority.create(own, "ldap");
@@ -100,7 +97,7 @@ ldapTest(
   120_000,
 );
 
-ldapTest("ldap: the password is used towards servers where the rule says so", async () => {
+ldapTest("ldap: the password is used for server logins if the rule enables it", async () => {
   await using own = new Scope();
   const tls = await (await Authority.create(own, "ldap")).issue("localhost");
   const { port } = await startSlapd(own, tls, { alice: "secret", bob: "other" });
@@ -178,7 +175,7 @@ psqlTest("a replication rule does not grant access to the console", async () => 
   expect(stderr).toContain("no pg_hba.conf entry for replication connection");
 });
 
-hbaTest("peer: who is at the other end of a Unix socket, by name or by a map", async () => {
+hbaTest("peer: authenticates the OS user by name or user map", async () => {
   await using own = new Scope();
   const me = (await mustRun(["id", "-un"])).trim();
   const pgpool = await start(own, {
@@ -200,7 +197,7 @@ hbaTest("peer: who is at the other end of a Unix socket, by name or by a map", a
   expect(await attempt(socket, "alice", "")).toBeUndefined();
 });
 
-psqlTest("certificates: by a map, and besides a password", async () => {
+psqlTest("certificates: with a user map, and in addition to a password", async () => {
   await using own = new Scope();
   const authority = await Authority.create(own, "clients");
   const server = await authority.issue("localhost");

@@ -1,6 +1,6 @@
 /**
- * Logging in while things are not as they were a moment ago: nodes that disagree, pool_passwd
- * edited, its key missing, a log-in that hangs when pgpool stops; and what servers say meanwhile.
+ * Login edge cases: inconsistent nodes, an edited pool_passwd, a missing key, a hung login at
+ * shutdown, and server notices.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { writeFileSync } from "node:fs";
@@ -63,7 +63,7 @@ describe("nodes that disagree", () => {
   test.each([
     ["the primary", () => primary],
     ["the standby", () => standby],
-  ])("let nobody in by a wrong password when only %s asks for one", async (_, strict) => {
+  ])("reject a wrong password when only %s requires one", async (_, strict) => {
     await using own = new Scope();
     await primary.setHba([trust]);
     await standby.setHba([trust]);
@@ -82,10 +82,10 @@ describe("nodes that disagree", () => {
   });
 });
 
-describe("in front of one server, without pool_passwd", () => {
+describe("with one server and no pool_passwd", () => {
   const scram = ["host all postgres all trust", "host all all all scram-sha-256"];
 
-  test("a client that leaves when it is asked for its password, as psql does, harms nobody", async () => {
+  test("a disconnect at the password request, as by psql, is harmless", async () => {
     await using own = new Scope();
     await primary.setHba(scram);
     const pgpool = await start(own, { config: { failover_on_backend_error: true } });
@@ -107,7 +107,7 @@ describe("in front of one server, without pool_passwd", () => {
 describe("pool_passwd", () => {
   const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
 
-  test("edited while pgpool runs counts from the next log-in on, pooled or not", async () => {
+  test("edits apply to the next login, pooled or not", async () => {
     await using own = new Scope();
     const pgpool = await start(own, { hba, passwd: ["alice:first"] });
     const write = (text: string) => writeFileSync(join(pgpool.dir, "pool_passwd"), text);
@@ -124,7 +124,7 @@ describe("pool_passwd", () => {
     expect(await attempt(pgpool, "bob", "first")).toBeUndefined();
   });
 
-  test("with AES entries and no key, or another one, keeps out only those whose entry it is", async () => {
+  test("with a missing or wrong key rejects only users with AES entries", async () => {
     const aes = encryptPassword(Buffer.from("secret"), derivePoolKey(Buffer.from("the key")));
     const passwd = [`alice:AES${aes}`, "bob:TEXTsecret"];
     const keys: [string | undefined, boolean][] = [
@@ -144,7 +144,7 @@ describe("pool_passwd", () => {
   });
 });
 
-describe("a log-in that hangs", () => {
+describe("a login that hangs", () => {
   const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
   const begin = startupPacket({ user: "alice", database: "test" });
   const stuck: [string, Uint8Array[], string][] = [
@@ -153,7 +153,7 @@ describe("a log-in that hangs", () => {
     ["before its TLS handshake", [sslRequest], "S"],
     ["at its password", [begin], "R"],
   ];
-  test.each(stuck)("%s does not keep pgpool from stopping", async (_, bytes, answer) => {
+  test.each(stuck)("%s does not block shutdown", async (_, bytes, answer) => {
     await using own = new Scope();
     const { key, cert } = await serverCertificate(scope);
     const config = { ssl: true, ssl_key: key, ssl_cert: cert, log_connections: true };
@@ -188,7 +188,7 @@ describe("a log-in that hangs", () => {
   });
 });
 
-test("what a server says while it lets a client in reaches that client, once", async () => {
+test("server notices during login reach the client once", async () => {
   await using own = new Scope();
   const mock = await MockPostgres.create(own, {
     onLogin: async (session) => {

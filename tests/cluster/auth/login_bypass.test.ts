@@ -1,6 +1,6 @@
 /**
- * Ways past a log-in that other poolers have had. The server trusts pgpool, so that whoever pgpool lets
- * in is in.
+ * Authentication bypasses known from other poolers. The server trusts pgpool, so pgpool's check is
+ * the only one.
  */
 // No second run: somebody may have got in who must not.
 
@@ -65,7 +65,7 @@ async function attempt(pgpool: Pgpool, login: Attempt): Promise<string | undefin
 /** What a careless program takes for the password of somebody who has none. */
 const guesses = ["", "md5", "NULL", "null", "undefined", "SCRAM-SHA-256", "secret"];
 
-test.each(methods)("%s: a role without a valid password has none", async (method) => {
+test.each(methods)("%s: a role without a valid password cannot log in", async (method) => {
   await using own = new Scope();
   const pgpool = await start(own, {
     hba: [admin, `host all all all ${method}`],
@@ -80,7 +80,7 @@ test.each(methods)("%s: a role without a valid password has none", async (method
   expect(await attempt(pgpool, { user: "alice", password: "secret" })).toBe("in");
 });
 
-test.each(methods)("%s: an entry without a password lets nobody in", async (method) => {
+test.each(methods)("%s: an entry without a password allows no login", async (method) => {
   await using own = new Scope();
   const entries = [
     "blank:",
@@ -106,7 +106,7 @@ test.each(methods)("%s: an entry without a password lets nobody in", async (meth
   expect(await attempt(pgpool, { user: "alice", password: "" })).not.toBe("in");
 });
 
-test("a replication connection meets the rule that is for its user", async () => {
+test("a replication connection matches the rule for its user", async () => {
   await using own = new Scope();
   const pgpool = await start(own, {
     hba: [admin, "host all alice all scram-sha-256", "host all all all trust"],
@@ -120,7 +120,7 @@ test("a replication connection meets the rule that is for its user", async () =>
   }
 });
 
-test("the owner of a database, or a client, does not choose what auth_query reads", async () => {
+test("neither a database owner nor a client controls what auth_query reads", async () => {
   await using own = new Scope();
   await primary.sql(`CREATE SCHEMA forged;
     CREATE TABLE forged.pg_authid AS SELECT rolname, 'forged'::text AS rolpassword, true AS rolcanlogin,
@@ -141,7 +141,7 @@ test("the owner of a database, or a client, does not choose what auth_query read
   await primary.sql("ALTER DATABASE test RESET search_path");
 });
 
-test("what a client is asked does not tell which users exist", async () => {
+test("authentication requests do not reveal which users exist", async () => {
   await using own = new Scope();
   const salting = { salt: new Uint8Array(16).fill(7), iterations: 5000 };
   const keys = deriveScramKeys({ password: encodeText("secret"), ...salting });

@@ -1,4 +1,4 @@
-/** Guessing passwords: who does it waits, and nobody else does. */
+/** Password guessing delays only the guessing client. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   type ErrorFields,
@@ -49,8 +49,8 @@ const setups = {
   },
 } as const;
 
-describe.each(Object.keys(setups) as (keyof typeof setups)[])("when %s asks", (kind) => {
-  test("one who guesses waits, without a place, and nobody else does", async () => {
+describe.each(Object.keys(setups) as (keyof typeof setups)[])("when %s requests the password", (kind) => {
+  test("only the guessing client is delayed, and it holds no slot", async () => {
     await using own = new Scope();
     const httpPort = await freePort();
     const setup = setups[kind];
@@ -106,7 +106,7 @@ describe.each(Object.keys(setups) as (keyof typeof setups)[])("when %s asks", (k
 const psqlTest = await testNeeding("psql");
 
 psqlTest(
-  "psql, which first comes without a password, never waits for that",
+  "psql's first attempt without a password causes no delay",
   async () => {
     await using own = new Scope();
     const pgpool = await Pgpool.create(own, {

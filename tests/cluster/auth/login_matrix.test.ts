@@ -1,8 +1,7 @@
 /**
- * Who gets in: every method of pool_hba.conf against every demand of the backend and every kind of
- * pool_passwd entry, with the right and the wrong password, on fresh and on pooled connections, in
- * front of two nodes and of one. The table is that of the real Pgpool-II 4.3.5 but for the cells
- * where ours is stricter, which are marked.
+ * Login matrix: pool_hba.conf method, backend method and pool_passwd entry type, with correct and
+ * wrong passwords, new and pooled connections, and one and two nodes. Matches Pgpool-II 4.3.5
+ * except for the marked cells, where we are stricter.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { createHash } from "node:crypto";
@@ -221,7 +220,7 @@ describe.each([
     [true, false],
     [true, true],
   ])(
-    "enable_pool_hba %p, allow_clear_text_frontend_auth %p: as the table says",
+    "enable_pool_hba %p, allow_clear_text_frontend_auth %p: matches the matrix",
     async (hba, allowClear) => {
       await using own = new Scope();
       const pgpool = await Pgpool.create(own, {

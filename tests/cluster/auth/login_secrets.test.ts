@@ -1,4 +1,4 @@
-/** Passwords, and what is as good as one, appear in no log and in no answer, however much is logged. */
+/** Passwords and equivalent secrets never appear in logs or responses, at any log level. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { createHash } from "node:crypto";
 import { derivePoolKey, encryptPassword } from "../../../core/auth/pool_key.ts";
@@ -211,13 +211,13 @@ const ways: readonly [string, () => Partial<PgpoolOptions>, string?][] = [
 ];
 
 for (const [way, options, asks] of ways) {
-  test(`asked ${way}`, () => nothingLeaks(options(), asks), 60_000);
+  test(`password requested ${way}`, () => nothingLeaks(options(), asks), 60_000);
 }
 
 const ldapTest = await testNeeding("slapd", "openssl");
 
 ldapTest(
-  "asked for an LDAP server",
+  "password requested for LDAP",
   async () => {
     await using own = new Scope();
     const tls = await (await Authority.create(own, "ldap")).issue("localhost");

@@ -1,4 +1,4 @@
-/** An event trigger on `login` (PostgreSQL 17) runs once for each client, although pgpool keeps connections. */
+/** An event trigger on `login` (PostgreSQL 17) runs once for each client, despite pooling. */
 import { afterAll, beforeAll, expect } from "bun:test";
 import {
   findPostgres,
@@ -81,7 +81,7 @@ for (const mode of ["session", "transaction"]) {
     }
   });
 
-  triggerTest(`in ${mode} mode the trigger sees each log-in, and may refuse it`, async () => {
+  triggerTest(`in ${mode} mode the trigger sees each login, and may refuse it`, async () => {
     await using own = new Scope();
     const { pgpool, login } = await prepare(own, mode, `refusals_${mode}`);
     const { database } = login;
@@ -100,7 +100,7 @@ for (const mode of ["session", "transaction"]) {
 }
 
 triggerTest(
-  "the trigger runs once for a log-in while all shared connections are in use",
+  "the trigger runs once for a login while all shared connections are in use",
   async () => {
     await using own = new Scope();
     const { pgpool, login } = await prepare(own, "transaction", "busy");
@@ -114,7 +114,7 @@ triggerTest(
   },
 );
 
-triggerTest("a superuser who shares connections gets past a broken trigger", async () => {
+triggerTest("in transaction pooling a superuser can bypass a broken trigger", async () => {
   await using own = new Scope();
   const { pgpool, login } = await prepare(own, "transaction", "broken");
   await primary.sql(
@@ -131,7 +131,7 @@ triggerTest("a superuser who shares connections gets past a broken trigger", asy
 });
 
 triggerTest(
-  "neither idle connections nor clients without a password keep a log-in out",
+  "neither idle connections nor unauthenticated clients block a login",
   async () => {
     await using own = new Scope();
     const { pgpool } = await prepare(own, "transaction", "crowded");
@@ -149,7 +149,7 @@ triggerTest(
   },
 );
 
-triggerTest("log-ins take turns with transactions when the role may have no more", async () => {
+triggerTest("logins alternate with transactions at the role's connection limit", async () => {
   await using own = new Scope();
   const { pgpool } = await prepare(own, "transaction", "tight");
   await primary.sql("CREATE ROLE bob LOGIN CONNECTION LIMIT 1");

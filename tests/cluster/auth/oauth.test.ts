@@ -1,4 +1,4 @@
-/** The method `oauth` of PostgreSQL 18: a client's token goes through to a single server. */
+/** PostgreSQL 18's `oauth` method: the client's token is passed through to a single server. */
 import { expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -74,7 +74,7 @@ async function show(pgpool: Pgpool, token: string): Promise<Talk> {
 }
 
 oauthTest(
-  "a token is judged by the one server, and refused with a reason where connections are shared",
+  "a token is validated by the single server, and rejected with a reason in transaction pooling",
   async () => {
     await using scope = new Scope();
     const install = await findPostgres("conda-forge");

@@ -1,4 +1,4 @@
-/** Rules `pam` of pool_hba.conf, with services of PAM that a script answers for. */
+/** `pam` rules in pool_hba.conf, with scripted PAM services. */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { lookupService } from "node:dns/promises";
 import { readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -79,7 +79,7 @@ async function attempt(target: Target, user: string, password: string) {
   return error && { C: error.C, text: Object.values(error).join(" ") };
 }
 
-pamTest("pam: a service judges password and account, and nobody waits for another", async () => {
+pamTest("pam: checks password and account without blocking other logins", async () => {
   await using own = new Scope();
   const { name, dir } = pamService(own);
   const pgpool = await Pgpool.create(own, {
@@ -116,7 +116,7 @@ pamTest("pam: a service judges password and account, and nobody waits for anothe
   await eventually(() => !helpers.some(isAlive));
 });
 
-pamTest("pam: servers get the password where the rule says so, and PAM a host's name", async () => {
+pamTest("pam: rule options pass the password to servers and the host name to PAM", async () => {
   await using own = new Scope();
   const { name, dir } = pamService(own);
   await primary.createRole("dora", "right horse");

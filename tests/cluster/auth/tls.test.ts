@@ -1,6 +1,6 @@
 /**
- * TLS on both sides of the binary: what psql and a modern client may ask for, client certificates,
- * what is refused before encryption is complete, and how PostgreSQL's own certificate is verified.
+ * Client and server TLS: negotiation, client certificates, rejection of early plaintext, and server
+ * certificate verification.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
@@ -92,7 +92,7 @@ async function fingerprint(pgpool: Pgpool): Promise<string> {
 }
 
 describe("psql", () => {
-  psqlTest("gets in, or does not, by sslmode and by hostssl and hostnossl", async () => {
+  psqlTest("is accepted or rejected according to sslmode, hostssl and hostnossl", async () => {
     const hba = [
       "host all postgres all trust",
       "hostssl all alice all trust",
@@ -121,14 +121,14 @@ describe("psql", () => {
     });
   });
 
-  psqlTest("with ssl off is served in the clear, unless it insists", async () => {
+  psqlTest("uses plaintext with ssl off, unless it requires TLS", async () => {
     await withPgpool({ config: { ssl: false } }, async (pgpool) => {
       expect(await psql(pgpool, { PGSSLMODE: "prefer" })).toBe("postgres");
       expect(await psql(pgpool, { PGSSLMODE: "require" })).toContain("does not support SSL");
     });
   });
 
-  psqlTest("by a cert rule is who its certificate says, and nobody else", async () => {
+  psqlTest("can log in only as its certificate's user under a cert rule", async () => {
     const [alice, shouting, nul, forged] = await Promise.all([
       authority.issue("alice"),
       authority.issue("ALICE"),
@@ -161,7 +161,7 @@ describe("psql", () => {
 describe("a client", () => {
   const login = startupPacket({ user: "postgres", database: "test" });
 
-  test("may begin with TLS at once, if it names the protocol", async () => {
+  test("can use direct TLS with ALPN", async () => {
     await withPgpool({ config: tlsConfig() }, async (pgpool) => {
       const socket = await dial(pgpool, { ALPNProtocols: ["postgresql"] });
       expect(socket.alpnProtocol).toBe("postgresql");
@@ -199,7 +199,7 @@ describe("a client", () => {
   });
 
   test.each([[[]], [["http/1.1"]]])(
-    "that begins with TLS at once and offers %p is not served",
+    "that uses direct TLS and offers %p is rejected",
     async (ALPNProtocols) => {
       await withPgpool({ config: tlsConfig() }, async (pgpool) => {
         const answer = dial(pgpool, { ALPNProtocols }).then(async (socket) => {
@@ -219,7 +219,7 @@ describe("a client", () => {
     ["SSLRequest, a query", Buffer.concat([sslRequest, frame("Q", Buffer.from("SELECT 1\0"))])],
     ["two SSLRequests", Buffer.concat([sslRequest, sslRequest])],
   ];
-  test.each(stuffed)("that sends more in the clear behind %s is refused", async (_, bytes) => {
+  test.each(stuffed)("that sends plaintext after %s is rejected", async (_, bytes) => {
     await withPgpool({ config: tlsConfig() }, async (pgpool) => {
       const client = await RawClient.connect(pgpool.tcp);
       client.send(bytes);
@@ -230,7 +230,7 @@ describe("a client", () => {
     });
   });
 
-  test("asking twice for GSSAPI is refused; once and then in the clear is served", async () => {
+  test("can fall back to plaintext after one GSSAPI request, but a second is rejected", async () => {
     await withPgpool({ config: tlsConfig() }, async (pgpool) => {
       const twice = await RawClient.connect(pgpool.tcp);
       twice.send(gssRequest, gssRequest);
@@ -274,7 +274,7 @@ test("the statement of a client that leaves while it waits for a shared connecti
   });
 });
 
-test("TLS that cannot be had stops the start, and the file is named", async () => {
+test("an unusable TLS file fails startup and is named in the error", async () => {
   await using mine = new Scope();
   const config = { ...tlsConfig(), ssl_key: (await authority.issue("another")).key };
   const pgpool = await Pgpool.create(mine, { backends: [server], config, startLater: true });
@@ -332,7 +332,7 @@ describe("PostgreSQL", () => {
   test.each([
     ["verified against ssl_ca_cert", () => ({ ssl_ca_cert: authority.cert })],
     ["taken as it is without one", () => ({})],
-  ])("that insists on TLS is %s", async (_, extra) => {
+  ])("that requires TLS is %s", async (_, extra) => {
     const config = { ...tlsConfig(), ...extra() };
     await withPgpool({ backends: [secured], config }, async (pgpool) => {
       await pgpool.untilServing();
@@ -341,7 +341,7 @@ describe("PostgreSQL", () => {
     });
   });
 
-  test("with a certificate of another authority is refused", async () => {
+  test("with a certificate from another CA is rejected", async () => {
     const config = { ...tlsConfig(), ssl_ca_cert: stranger.cert };
     await withPgpool({ backends: [secured], config }, async (pgpool) => {
       const client = await RawClient.connect(pgpool.tcp);
@@ -353,7 +353,7 @@ describe("PostgreSQL", () => {
     });
   });
 
-  test("without TLS is spoken to in the clear", async () => {
+  test("without TLS gets a plaintext connection", async () => {
     await withPgpool({ config: tlsConfig() }, async (pgpool) => {
       await pgpool.untilServing();
       expect(await pgpool.sql(encrypted)).toEqual([{ ssl: "f" }]);

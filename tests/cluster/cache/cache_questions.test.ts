@@ -1,4 +1,4 @@
-/** What the query cache reads in the catalogs of a server. */
+/** Catalog lookups of the query cache. */
 import { expect, test } from "bun:test";
 import { cacheSql, databaseAnswer } from "../../../proxy/cache/cache_questions.ts";
 import { Postgres, Scope } from "../harness/harness.ts";

@@ -1,6 +1,6 @@
 /**
- * The query cache never tells a client what PostgreSQL would not have told it at that moment under
- * its own rights: each answer through pgpool is compared with that of a twin session on the server.
+ * The query cache returns only what PostgreSQL would return at that moment with the client's
+ * privileges. Each response is compared with that of a direct session.
  */
 // No second run: a client may have been told what is no longer true.
 
@@ -68,26 +68,26 @@ async function twins(
   return made;
 }
 
-describe("is kept", () => {
+describe("is cached", () => {
   test.each([...kept])("%s", async (sql) => {
     const client = await twins();
     expect(await countHits(pgpool, () => client.thrice(sql))).toBeGreaterThanOrEqual(2);
   });
 });
 
-describe("is not kept, and right", () => {
+describe("is correct and not cached", () => {
   test.each(notKept.map((row) => [...row] as [string, string]))("%s: %s", async (_, sql) => {
     const client = await twins("postgres");
     expect(await countHits(pgpool, () => client.thrice(sql))).toBe(0);
   });
 
-  test("a table of the list of unsafe ones", async () => {
+  test("a table in the unsafe list", async () => {
     await writer.rows("CREATE TABLE unsafe_one AS SELECT 1 AS i");
     const client = await twins();
     expect(await countHits(pgpool, () => client.thrice("SELECT * FROM unsafe_one"))).toBe(0);
   });
 
-  test("a temporary table in the place of another", async () => {
+  test("a temporary table that shadows another table", async () => {
     const [first, second] = [await twins(), await twins()];
     await first.thrice("SELECT b FROM t WHERE i = 1");
     await second.both("CREATE TEMP TABLE t AS SELECT 1 AS i, 'temporary' AS b");
@@ -98,7 +98,7 @@ describe("is not kept, and right", () => {
   });
 });
 
-describe("belongs to those settings and that role alone", () => {
+describe("is keyed by settings and role", () => {
   const everything = "SELECT i, b, at, n, f FROM t WHERE i < 4 ORDER BY i";
 
   test.each([...settings])("%s", async (setting) => {
@@ -118,7 +118,7 @@ describe("belongs to those settings and that role alone", () => {
     await set.thrice(everything);
   });
 
-  test("a setting of the start-up packet", async () => {
+  test("a startup parameter", async () => {
     const sql = "SELECT at, b FROM t WHERE i = 3";
     const plain = await twins("alice");
     await plain.thrice(sql);
@@ -129,7 +129,7 @@ describe("belongs to those settings and that role alone", () => {
     await plain.thrice(sql);
   });
 
-  test("ALTER ROLE and ALTER DATABASE SET count for those who log in afterwards", async () => {
+  test("ALTER ROLE and ALTER DATABASE SET apply to later logins", async () => {
     const sql = "SELECT at FROM t WHERE i = 4";
     const before = await twins("alice");
     await before.thrice(sql);
@@ -151,7 +151,7 @@ describe("belongs to those settings and that role alone", () => {
     expect((await there.same("SELECT * FROM private")).codes).toEqual(["42P01"]);
   });
 
-  test("a role taken in a transaction and given back at its end", async () => {
+  test("a transaction-local role", async () => {
     const client = await twins("alice");
     await writer.rows("CREATE TABLE mine AS SELECT 1 AS i; GRANT SELECT ON mine TO alice");
     await client.thrice("SELECT * FROM mine");
@@ -175,7 +175,7 @@ describe("belongs to those settings and that role alone", () => {
     await client.thrice(sql);
   });
 
-  test("a schema in the search path that one may look into from now on", async () => {
+  test("a schema in the search path that becomes accessible", async () => {
     const client = await twins("alice", { options: "-c search_path=hidden,public" });
     await client.thrice("SELECT b FROM t WHERE i = 3");
     await writer.rows("GRANT USAGE ON SCHEMA hidden TO alice");
@@ -183,7 +183,7 @@ describe("belongs to those settings and that role alone", () => {
   });
 });
 
-describe("is forgotten with", () => {
+describe("is invalidated by", () => {
   test.each(forgotten.map((row) => [...row] as [string, string, string, string]))(
     "%s",
     async (_, made, read, change) => {
@@ -200,7 +200,7 @@ describe("is forgotten with", () => {
     },
   );
 
-  test("most of these were answered from memory before", async () => {
+  test("most of these were cache hits before", async () => {
     const client = await twins();
     await writer.rows("CREATE TABLE y (i int)");
     const hits = await countHits(pgpool, async () => {
@@ -212,7 +212,7 @@ describe("is forgotten with", () => {
     expect(hits).toBe(10);
   });
 
-  test("what is written elsewhere leaves it alone", async () => {
+  test("unrelated writes do not invalidate it", async () => {
     await writer.rows("CREATE TABLE calm AS SELECT 1 AS i; CREATE TABLE busy (i int)");
     const client = await twins();
     await client.thrice("TABLE calm");
@@ -221,7 +221,7 @@ describe("is forgotten with", () => {
     expect(await countHits(pgpool, () => client.same("TABLE calm"))).toBe(1);
   });
 
-  test("what monitors ask and pools say when they reset a connection leaves it alone", async () => {
+  test("monitoring and reset queries do not invalidate it", async () => {
     const client = await twins();
     await client.thrice("TABLE t");
     const asked = [
@@ -250,7 +250,7 @@ describe("is forgotten with", () => {
 describe("in the extended protocol", () => {
   const one = "SELECT i, b, n FROM t WHERE i = $1";
 
-  test("answers depend on types, values, formats and what is described", async () => {
+  test("responses depend on types, values, formats and Describe", async () => {
     const client = await twins();
     const hits = await countHits(pgpool, async () => {
       for (let i = 0; i < 3; i++) {
@@ -267,7 +267,7 @@ describe("in the extended protocol", () => {
     expect(hits).toBeGreaterThanOrEqual(2 * 4 * 4);
   });
 
-  test("what no server has seen yet is there when it is asked for", async () => {
+  test("a statement not yet sent to a server exists when needed", async () => {
     const client = await twins();
     for (let i = 0; i < 3; i++) await client.sameFrames(parse("", one), ...run("", ["1"]));
     await client.sameFrames(describeStatement(""), sync);
@@ -278,7 +278,7 @@ describe("in the extended protocol", () => {
     await client.sameFrames(...run("", ["1"])); // a simple query has taken its name
   });
 
-  test("a value that is a date of today is not kept", async () => {
+  test("a value relative to the current date is not cached", async () => {
     const client = await twins();
     const sql = "SELECT count(*) FROM t WHERE d < $1::date";
     const again = async () => {
@@ -287,7 +287,7 @@ describe("in the extended protocol", () => {
     expect(await countHits(pgpool, again)).toBe(0);
   });
 
-  test("a statement whose result has become another is refused, as by PostgreSQL", async () => {
+  test("a statement whose result type changed is rejected, as in PostgreSQL", async () => {
     await writer.rows("CREATE TABLE px AS SELECT 1 AS i");
     const [old, fresh] = [await twins(), await twins()];
     const sql = "SELECT * FROM px";
@@ -321,7 +321,7 @@ describe("in a transaction", () => {
     await client.thrice(sql);
   });
 
-  test("reads of committed rows come from memory, until it has written", async () => {
+  test("READ COMMITTED uses the cache until the first write", async () => {
     await writer.rows("CREATE TABLE tx AS SELECT 1 AS i");
     const client = await twins();
     await client.thrice("TABLE tx");
@@ -337,7 +337,7 @@ describe("in a transaction", () => {
     expect(await read()).toEqual([{ i: "2" }]);
   });
 
-  test("SET TRANSACTION knows of a read that no server has seen", async () => {
+  test("SET TRANSACTION accounts for an earlier cache hit", async () => {
     const client = await twins();
     await client.thrice("TABLE t");
     await client.both("BEGIN");
@@ -347,7 +347,7 @@ describe("in a transaction", () => {
     await client.both("ROLLBACK");
   });
 
-  test.each(["REPEATABLE READ", "SERIALIZABLE"])("%s has a snapshot of its own", async (level) => {
+  test.each(["REPEATABLE READ", "SERIALIZABLE"])("%s has its own snapshot", async (level) => {
     await writer.rows("CREATE TABLE IF NOT EXISTS snap AS SELECT 1 AS i");
     const client = await twins();
     await client.thrice("TABLE snap");
@@ -361,7 +361,7 @@ describe("in a transaction", () => {
   });
 });
 
-describe("what runs code of a user's", () => {
+describe("user-defined code", () => {
   test("a temporary function that writes", async () => {
     await writer.rows("CREATE TABLE by_temp (i int)");
     const [reader, client] = [await twins(), await twins()];
@@ -374,7 +374,7 @@ describe("what runs code of a user's", () => {
     expect((await reader.thrice("TABLE by_temp")).rows).toEqual([["1"]]);
   });
 
-  test("a function that promises to change nothing, and sets something", async () => {
+  test("a non-volatile function that changes a setting", async () => {
     await writer.rows(
       "CREATE FUNCTION f_sets() RETURNS text LANGUAGE plpgsql STABLE AS 'BEGIN RETURN set_config(''TimeZone'', ''Asia/Tokyo'', false); END'",
     );
@@ -397,7 +397,7 @@ describe("what runs code of a user's", () => {
       "CREATE VIEW v_sets AS SELECT set_config('search_path', 'other', false)",
       "TABLE v_sets",
     ],
-  ])("%s that sets something", async (_, made, setting) => {
+  ])("%s that changes a setting", async (_, made, setting) => {
     await writer.rows(made);
     const [reader, client] = [await twins(), await twins()];
     const sql = "SELECT b FROM t WHERE i = 5";
@@ -407,7 +407,7 @@ describe("what runs code of a user's", () => {
     await reader.thrice(sql);
   });
 
-  test("a cursor, whenever it is fetched from", async () => {
+  test("every fetch from a cursor", async () => {
     await writer.rows(
       "CREATE TABLE by_fetch (i int); CREATE FUNCTION f_fetch() RETURNS int LANGUAGE sql AS 'INSERT INTO by_fetch VALUES (1) RETURNING i'",
     );
@@ -422,7 +422,7 @@ describe("what runs code of a user's", () => {
   });
 });
 
-test("a writer that leaves in the middle of its statement is waited for", async () => {
+test("the cache waits for a writer that disconnects mid-statement", async () => {
   await writer.rows("CREATE TABLE left_behind AS SELECT 1 AS i");
   const reader = await twins();
   await reader.thrice("TABLE left_behind");
@@ -450,7 +450,7 @@ test("a writer that leaves in the middle of its statement is waited for", async 
   );
 });
 
-test("bytes and numbers stay within their bounds, whatever is asked", async () => {
+test("size and entry limits hold for any queries", async () => {
   const own = await Pgpool.create(scope, {
     backends: [server],
     config: {
@@ -474,7 +474,7 @@ test("bytes and numbers stay within their bounds, whatever is asked", async () =
   client.destroy();
 });
 
-test("operators can look at it and clear it", async () => {
+test("admins can inspect and clear it", async () => {
   const client = await twins();
   await client.thrice("SELECT * FROM t WHERE i = 9");
   expect(await countHits(pgpool, () => client.same("SELECT * FROM t WHERE i = 9"))).toBe(1);
@@ -493,7 +493,7 @@ test("operators can look at it and clear it", async () => {
   expect(await shown(pgpool, "pool_cache_stats", "forgotten_by_command")).toBeGreaterThan(0);
 });
 
-test("memqcache_expire is the life of a result", async () => {
+test("results expire after memqcache_expire", async () => {
   const own = await Pgpool.create(scope, {
     backends: [server],
     config: { memory_cache_enabled: true, memqcache_expire: 1 },
@@ -513,7 +513,7 @@ test("memqcache_expire is the life of a result", async () => {
   client.destroy();
 });
 
-test("lists and memqcache_auto_cache_invalidation are read again with the configuration", async () => {
+test("lists and memqcache_auto_cache_invalidation are reloadable", async () => {
   const own = await Pgpool.create(scope, {
     backends: [server],
     config: { memory_cache_enabled: true },
@@ -553,7 +553,7 @@ test.each([
   ["SET statement_timeout = '5s'", true],
   ["SET statement_timeout = '900ms'", false],
   ["REVOKE SELECT ON pg_proc FROM public; SET ROLE pg_monitor", false],
-])("after %s a session may renew the cache's definitions: %p", async (sql, may) => {
+])("after %s a session may refresh the cache's metadata: %p", async (sql, may) => {
   const rows = await server.sql(
     `BEGIN; ${sql}; ${cacheSql([{ kind: "settings" }])} AS answer; ROLLBACK`,
   );

@@ -1,4 +1,4 @@
-/** The cases for the tests of the query cache, as tables. */
+/** Test cases for the query cache. */
 
 export const objects: readonly string[] = [
   "CREATE ROLE alice LOGIN; CREATE ROLE bob LOGIN; CREATE ROLE team; GRANT team TO alice",

@@ -25,7 +25,7 @@ async function start(
 }
 
 describe(`with the query cache (seed ${seed})`, () => {
-  test("no session reads what a commit has overtaken, or sees its own past undone", async () => {
+  test("reads are monotonic and never stale", async () => {
     await using scope = new Scope();
     const server = await Postgres.create(scope);
     for (const sql of objects) await server.sql(sql);
@@ -39,7 +39,7 @@ describe(`with the query cache (seed ${seed})`, () => {
     expect(watched.undone()).toEqual([]);
   }, 300_000);
 
-  test("what a standby that lags has answered is not kept past a commit", async () => {
+  test("a lagging standby's result is not cached past a commit", async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);
     for (const sql of objects) await primary.sql(sql);
@@ -66,7 +66,7 @@ describe(`with the query cache (seed ${seed})`, () => {
   }, 300_000);
 });
 
-test("a history finds what cannot be", () => {
+test("the history checker detects anomalies", () => {
   const history = new History();
   history.acknowledge(1, 5, 10);
   history.read({ session: "a", key: 1, value: 4, sentAt: 9 });

@@ -1,4 +1,4 @@
-/** The query cache while other sessions, definitions and servers change beside a reader. */
+/** The query cache under concurrent session, schema and server changes. */
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
@@ -79,7 +79,7 @@ test("a lost writer is awaited, although it is newer than a transaction's view o
   reader.leave();
 });
 
-test("a trigger that is made while a pipeline waits counts for its writes", async () => {
+test("a trigger created while a pipeline waits applies to its writes", async () => {
   await pgpool.sql(`CREATE TABLE fired AS SELECT 1 AS i; CREATE TABLE noted AS SELECT 1 AS i;
     CREATE TABLE later (i int); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
     'BEGIN UPDATE noted SET i = new.i; RETURN new; END'`);
@@ -108,7 +108,7 @@ test("a trigger that is made while a pipeline waits counts for its writes", asyn
 });
 
 test.each(["SELECT fill($)", "SELECT 1; SELECT fill($)", "INSERT INTO filling VALUES ($)"])(
-  "the temporary table that %s makes is its session's alone",
+  "a temporary table created by %s is private to its session",
   async (call) => {
     await pgpool.sql(`CREATE TABLE IF NOT EXISTS plain (i int);
       CREATE OR REPLACE FUNCTION fill(n int) RETURNS int LANGUAGE plpgsql AS
@@ -170,7 +170,7 @@ const untilPrimary = (within: Pgpool, node: number) =>
     { what: `node ${node} to be the primary` },
   );
 
-test("what a standby has answered in place of a primary is forgotten at its promotion", () =>
+test("results from a standby that stood in for the primary are invalidated on promotion", () =>
   withoutPrimary(async (team, standby) => {
     expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "1" }]);
     await standby.promote();
@@ -178,7 +178,7 @@ test("what a standby has answered in place of a primary is forgotten at its prom
     expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "2" }]);
   }));
 
-test("a session that stays on that standby when the primary is back keeps no results", () =>
+test("a session that stays on that standby when the primary is back caches no results", () =>
   withoutPrimary(async (team) => {
     const staying = await RawClient.login(team.pgpool.tcp, login);
     await staying.rows("SELECT pg_advisory_lock(1)");

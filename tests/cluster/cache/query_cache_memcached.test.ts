@@ -1,6 +1,6 @@
 /**
- * The query cache in memcached: several pgpools share it, it outlives them, and losing it costs speed
- * alone. Whatever is found in it, the answers are PostgreSQL's.
+ * The query cache in memcached is shared between pgpools and survives restarts. Its loss or
+ * corruption affects only performance.
  */
 // No second run: a client may have been told what is no longer true.
 
@@ -110,7 +110,7 @@ async function write(pgpool: Pgpool, text: string): Promise<void> {
   await pgpool.sql(text);
 }
 
-test("what one pgpool has kept another shows, and what one writes is void for both", async () => {
+test("two pgpools share results and invalidations", async () => {
   const [first, second] = [await twins(pgpools[0]), await twins(pgpools[1])];
   await untilHit(first, pgpools[0]);
   const before = await hitsOf(pgpools[1]);
@@ -131,7 +131,7 @@ test("what one pgpool has kept another shows, and what one writes is void for bo
   await untilHit(second, pgpools[1]);
 });
 
-test("definitions and rights that one changes the other heeds", async () => {
+test("DDL and privilege changes through one pgpool apply to the other", async () => {
   await write(pgpools[0], "CREATE ROLE eve LOGIN; GRANT SELECT ON t TO eve");
   const eve = await Twins.login(pgpools[1], server, { user: "eve" });
   open.push(eve);
@@ -144,7 +144,7 @@ test("definitions and rights that one changes the other heeds", async () => {
   expect((await eve.thrice(sql)).rows.length).toBeGreaterThan(0);
 });
 
-test("triggers that one creates the other heeds when it writes", async () => {
+test("triggers created through one pgpool apply to the other's writes", async () => {
   await write(pgpools[0], "CREATE TABLE log (i int); CREATE TABLE noted (i int)");
   const reader = await twins(pgpools[0]);
   await untilHit(reader, pgpools[0], "SELECT count(*) FROM log");
@@ -163,7 +163,7 @@ test("triggers that one creates the other heeds when it writes", async () => {
   expect((await reader.same("SELECT count(*) FROM log")).rows).toEqual([["1"]]);
 });
 
-test("results outlive a restart, but not one with --clear-oidmaps", async () => {
+test("results survive a restart, but not one with --clear-oidmaps", async () => {
   const before = await startPgpool();
   await before.untilServing();
   await untilHit(await twins(before), before);
@@ -182,7 +182,7 @@ test("results outlive a restart, but not one with --clear-oidmaps", async () => 
   await untilHit(another, cleared);
 });
 
-test("what is cut short, changed or somebody else's is not shown", async () => {
+test("truncated, modified or foreign entries are ignored", async () => {
   const client = await twins(pgpools[0]);
   const texts = [1, 2, 3, 4].map((i) => `SELECT b, ${i} FROM t WHERE i = 1`);
   for (const text of texts) await untilHit(client, pgpools[0], text);
@@ -214,7 +214,7 @@ test("what is cut short, changed or somebody else's is not shown", async () => {
   for (const text of texts) await untilHit(client, pgpools[0], text);
 });
 
-test("without memcached everything goes on, and what comes back is void", async () => {
+test("queries work during a memcached outage, and old entries are invalid afterwards", async () => {
   const [reader, other] = [await twins(pgpools[0]), await twins(pgpools[1])];
   await untilHit(reader, pgpools[0]);
   memcached.signal("SIGSTOP");
@@ -239,7 +239,7 @@ test("without memcached everything goes on, and what comes back is void", async 
   await untilHit(other, pgpools[1]);
 }, 300_000);
 
-test("readers and writers of two pgpools never see what was overtaken", async () => {
+test("concurrent clients of two pgpools never read stale data", async () => {
   await write(pgpools[0], "CREATE TABLE c (v int); INSERT INTO c VALUES (0)");
   const login = (pgpool: Pgpool) =>
     RawClient.login(pgpool.tcp, { user: "postgres", database: "test" }, 30_000);

@@ -1,6 +1,6 @@
 /**
- * Runs the same statements through pgpool and directly on PostgreSQL with equal log-ins, and compares the
- * answers. So a wrong answer of the cache is found.
+ * Runs the same statements through pgpool and directly as the same user, and compares the responses
+ * to detect wrong cache hits.
  */
 import { expect } from "bun:test";
 import {

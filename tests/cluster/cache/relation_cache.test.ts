@@ -1,7 +1,6 @@
 /**
- * What pgpool knows of tables and functions, on each PostgreSQL of this machine: what views and
- * partitions hide, that nothing is asked twice, and that no answer outlives what it was about. The
- * servers' logs are the witnesses of every question.
+ * The relation cache on each installed PostgreSQL: views, partitions, reuse and invalidation.
+ * Lookups are counted from the server logs.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -128,11 +127,11 @@ for (const install of await everyPostgres()) {
       ["a stable function", "f_stable()", 1],
       ["a name of a WITH query", "(WITH w AS (SELECT 1) SELECT * FROM w) AS x", 1],
     ];
-    test.each(rows)("%s is read where it can be: %s", async (_, from, node) => {
+    test.each(rows)("%s is routed to a node that can read it: %s", async (_, from, node) => {
       expect(await session((client) => where(client, from))).toBe(node);
     });
 
-    test("after a write one question about temporary objects serves for all tables", async () => {
+    test("after a write one temporary object lookup covers all tables", async () => {
       const reads = async (client: RawClient) => {
         for (const from of ["t, v", "p", "m"]) expect(await where(client, from)).toBe(1);
       };
@@ -167,7 +166,7 @@ for (const install of await everyPostgres()) {
           "ROLLBACK TO s",
         ],
       ],
-    ])("a temporary table that %s since that question is read on the primary", async (_, texts) => {
+    ])("a temporary table that %s since that lookup is read on the primary", async (_, texts) => {
       await using own = new Scope();
       const at = await start(own, { disable_load_balance_on_write: "off" });
       await session(
@@ -192,7 +191,7 @@ for (const install of await everyPostgres()) {
       [[strict, reset, ...transaction, reset], 0, 1],
       [[strict, "BEGIN", reset, "ROLLBACK", ...transaction, reset], 1, 1],
     ])(
-      "after %j a transaction asks %d times for its level, and reads on node %d",
+      "after %j a transaction looks up its isolation level %d times and reads on node %d",
       (texts, count, node) =>
         session(async (client) => {
           await where(client, "(VALUES (1)) AS one");
@@ -204,7 +203,7 @@ for (const install of await everyPostgres()) {
         }),
     );
 
-    test("with one node a session asks neither for its level nor for its temporary tables", async () => {
+    test("with one node, isolation level and temporary tables are not looked up", async () => {
       await using own = new Scope();
       const at = await Pgpool.create(own, { backends: [primary] });
       await at.untilServing();
@@ -254,7 +253,7 @@ for (const install of await everyPostgres()) {
       }),
     );
 
-    test("nothing is asked twice, whoever asks, in whatever session, role and search path", async () => {
+    test("no lookup is repeated across sessions, roles and search paths", async () => {
       const read = async (client: RawClient) => {
         const seen: unknown[] = [];
         for (const from of ["t", "v_deep", "p", "f_vol()", "shadow"])
@@ -289,7 +288,7 @@ for (const install of await everyPostgres()) {
       expect(longSession).toBe(0);
     });
 
-    test("a definition that is changed is known at once, by every session", async () => {
+    test("DDL is visible to all sessions immediately", async () => {
       await session(async (mine) => {
         const other = await pgpool.loginWhole({ user: "u1", database: "test" });
         const changes: readonly [string, string, number][] = [
@@ -313,7 +312,7 @@ for (const install of await everyPostgres()) {
       });
     }, 300_000);
 
-    test("what a transaction defines is its own until it commits, and nobody's after ROLLBACK", async () => {
+    test("uncommitted DDL is private to its transaction and discarded by ROLLBACK", async () => {
       await session(async (mine) => {
         const other = await pgpool.loginWhole({ user: "u1", database: "test" });
         for (const [end, node] of [
@@ -338,7 +337,7 @@ for (const install of await everyPostgres()) {
       });
     });
 
-    test("a temporary table is known to its session alone", async () => {
+    test("a temporary table is visible only to its session", async () => {
       await session(async (mine) => {
         await mine.rows("CREATE TEMP TABLE p AS SELECT 1 AS i");
         expect(await where(mine, "p")).toBe(0);
@@ -348,7 +347,7 @@ for (const install of await everyPostgres()) {
       expect(await session((other) => where(other, "p"))).toBe(1);
     });
 
-    test("what EXPLAIN ANALYZE or a view's function has created is known as well", async () => {
+    test("objects created by EXPLAIN ANALYZE or a view's function are detected", async () => {
       await primary.sql(`CREATE FUNCTION make() RETURNS int LANGUAGE plpgsql AS
         'BEGIN CREATE TEMP TABLE made AS SELECT 1 AS i; RETURN 1; END'`);
       await primary.sql("CREATE VIEW v_make AS SELECT make()");
@@ -364,7 +363,7 @@ for (const install of await everyPostgres()) {
       });
     });
 
-    test("another database of the same name is another one", async () => {
+    test("a recreated database does not reuse cache entries", async () => {
       await primary.sql("CREATE DATABASE doubled", "postgres");
       await primary.sql("CREATE TABLE t AS SELECT 1 AS i", "doubled");
       await standby.catchUpWith(primary);
@@ -385,7 +384,7 @@ for (const install of await everyPostgres()) {
     });
 
     test.each(["SHOW work_mem", "", "PGPOOL EXPLAIN ROUTE SELECT 1", "LOCK TABLE t"])(
-      "SET TRANSACTION may follow %j, as without us",
+      "SET TRANSACTION may follow %j, as on a direct connection",
       async (first) => {
         await session(async (client) => {
           await client.rows("SET default_transaction_isolation TO DEFAULT"); // its level is to be asked
@@ -401,7 +400,7 @@ for (const install of await everyPostgres()) {
       },
     );
 
-    test("relcache_expire: what nobody saw being changed is noticed when it is over", async () => {
+    test("relcache_expire: external changes are detected after expiry", async () => {
       await using own = new Scope();
       const at = await start(own, { relcache_expire: 1 });
       await session(
@@ -427,7 +426,7 @@ for (const install of await everyPostgres()) {
       );
     }, 300_000);
 
-    test("relcache_size: the cache is small, the answers are right", async () => {
+    test("relcache_size: results are correct with a small cache", async () => {
       await using own = new Scope();
       const at = await start(own, { relcache_size: 1 });
       await session(
@@ -441,7 +440,7 @@ for (const install of await everyPostgres()) {
       );
     });
 
-    test("enable_shared_relcache = off: each session learns for itself", async () => {
+    test("enable_shared_relcache = off: each session has its own cache", async () => {
       const asked: number[] = [];
       for (const enable_shared_relcache of [true, false]) {
         await using own = new Scope();
@@ -455,7 +454,7 @@ for (const install of await everyPostgres()) {
       expect(asked).toEqual([0, 3]);
     });
 
-    test("relcache_query_target: the node for reads is asked, but for what only the primary knows", async () => {
+    test("relcache_query_target: lookups use the read node unless they need the primary", async () => {
       await using own = new Scope();
       const target = { relcache_query_target: "load_balance_node", check_temp_table: "none" };
       const at = await start(own, target);

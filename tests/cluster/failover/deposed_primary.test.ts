@@ -1,4 +1,4 @@
-/** The primary changes while the former one still takes writes: that server acknowledges nothing more. */
+/** A former primary that still accepts writes must acknowledge no more commits. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -114,7 +114,7 @@ pgTest("the primary is detached when a node is attached that was promoted after 
 );
 
 pgTest(
-  "a transaction goes on when its own server is attached as an ALWAYS_PRIMARY node",
+  "a transaction continues when its own server is attached as an ALWAYS_PRIMARY node",
   async () => {
     await using scope = new Scope();
     const server = await Postgres.create(scope);
@@ -162,7 +162,7 @@ rewindTest("without sr_check_period a former primary gets reads again when it is
   );
 });
 
-pgTest("a former primary that is attached does not replace one that fails to answer", () =>
+pgTest("a former primary that is attached does not replace one that fails to respond", () =>
   withTeam(1, { health_check_period: 0, connect_timeout: 1000 }, async (team) => {
     const { pgpool } = team;
     const { standby } = await createTable(team);

@@ -1,4 +1,6 @@
-/** `cluster_source = dns`: each address of a name is a server, as a headless service of Kubernetes has them. */
+/**
+ * `cluster_source = dns`: each resolved address is a server, as with a Kubernetes headless Service.
+ */
 
 import { expect } from "bun:test";
 import { connect, createServer } from "node:net";
@@ -64,7 +66,7 @@ async function readingOn({ port }: Postgres, pgpool: Pgpool): Promise<RawClient>
 }
 
 pgTest(
-  "a server that gets an address is served, one that loses its own is drained, and the primary is followed",
+  "added addresses are used, removed ones are drained, and the primary is tracked",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

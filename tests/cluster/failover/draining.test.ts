@@ -1,4 +1,4 @@
-/** A node is detached gracefully under load: what runs there ends, and nobody else notices. */
+/** Graceful detach under load: running work completes and other clients are unaffected. */
 // No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
@@ -51,7 +51,7 @@ const portOf = async (client: RawClient) =>
 
 describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %s", (pool_mode) => {
   pgTest(
-    "lets the transactions on a standby end, and holds nobody",
+    "lets standby transactions finish without blocking clients",
     () =>
       withTeam(1, { pool_mode, backend_weight0: 0 }, async ({ nodes, pgpool }: Team) => {
         const [primary, standby] = nodes;
@@ -125,7 +125,7 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
   );
 
   pgTest(
-    "lets the transactions on the primary end, and writes go on with the next one",
+    "lets transactions on the primary finish, and writes continue on the new one",
     () =>
       withTeam(1, { pool_mode }, async ({ nodes, pgpool, scope }: Team) => {
         const [primary, standby] = nodes;
@@ -159,7 +159,7 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
     120_000,
   );
 
-  pgTest("lets the statements in front of a Sync end on the primary", async () => {
+  pgTest("lets the statements before a Sync end on the primary", async () => {
     await using scope = new Scope();
     const server = await Postgres.create(scope);
     // The second node is the same server, so it can take the writes at once.

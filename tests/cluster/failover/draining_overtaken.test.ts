@@ -1,4 +1,4 @@
-/** A node really goes down while it is drained: sessions lose it as they would without the drain. */
+/** A node fails during a drain: sessions see an ordinary node failure. */
 // No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
@@ -86,7 +86,7 @@ describe.each([
 });
 
 for (const [way, overtake] of Object.entries(ways))
-  pgTest(`a switchover that drains the primary is refused after ${way}`, () =>
+  pgTest(`a switchover that drains the primary is rejected after ${way}`, () =>
     withTeam(1, { ...patient, health_check_test: true, failover_command: "true" }, async (team) => {
       const writer = await RawClient.login(team.pgpool.tcp, login);
       await writer.rows("BEGIN; SELECT 1");

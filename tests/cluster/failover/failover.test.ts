@@ -57,7 +57,7 @@ describe("a standby", () => {
 
 describe("the primary", () => {
   pgTest(
-    "that is killed is replaced by what failover_command promotes, which returns by itself",
+    "that is killed is replaced by the node that failover_command promotes, which is attached automatically",
     async () => {
       await using own = new Scope();
       own.giveToOwner(own.dir);
@@ -147,7 +147,7 @@ describe("failover_method = promote", () => {
 
 describe("a server that hangs", () => {
   pgTest(
-    "as a standby is detached by the time limit of its check, and delays no log-in",
+    "as a standby is detached on health check timeout and delays no login",
     async () => {
       await withTeam(1, { health_check_timeout1: 2 }, async ({ nodes, pgpool }) => {
         nodes[1]?.suspend();
@@ -166,7 +166,7 @@ describe("a server that hangs", () => {
   );
 
   pgTest(
-    "as the primary is not replaced, for it is not certain that it is gone; it returns by itself",
+    "as the primary is not replaced, since it may be alive, and is reattached automatically",
     async () => {
       const config = { failover_method: "promote", health_check_timeout0: 2 };
       await withTeam(1, config, async ({ nodes, pgpool }) => {
@@ -192,7 +192,7 @@ describe("a server that hangs", () => {
   );
 });
 
-describe("a backend that is none", () => {
+describe("an invalid backend", () => {
   const strange: readonly [
     title: string,
     place: () => Promise<{ host: string; port: number; close(): void }>,
@@ -239,7 +239,7 @@ describe("commands", () => {
     ["is ended by a signal", "kill -9 $$", /a command (was ended by SIGKILL|exited with 137)/],
   ];
   pgTest(
-    "that fail, print megabytes or are missing are logged, and the failover goes on",
+    "that fail, print megabytes or are missing are logged, and the failover continues",
     async () => {
       await using own = new Scope();
       own.giveToOwner(own.dir);
@@ -271,7 +271,7 @@ describe("commands", () => {
   );
 
   pgTest(
-    "that hang hold up the next transition and nothing else",
+    "that hang block only the next transition",
     async () => {
       await using own = new Scope();
       own.giveToOwner(own.dir);
@@ -303,7 +303,7 @@ describe("commands", () => {
   );
 
   pgTest(
-    "follow_primary_command runs for each node that is down, and what it attaches comes back",
+    "follow_primary_command runs for each node that is down, and can reattach it",
     async () => {
       await using own = new Scope();
       own.giveToOwner(own.dir);
@@ -327,9 +327,9 @@ describe("commands", () => {
   );
 });
 
-describe("signs of failure", () => {
+describe("failure detection", () => {
   pgTest(
-    "pg_terminate_backend is none, and the shutdown of a standby is one",
+    "a standby shutdown is a node failure, pg_terminate_backend is not",
     async () => {
       const config = { failover_on_backend_shutdown: true, health_check_period: 0 };
       await withTeam(1, config, async ({ nodes, pgpool }) => {
@@ -355,7 +355,7 @@ describe("signs of failure", () => {
   );
 
   for (const [id, wanted] of ["down up", "up down"].entries())
-    pgTest(`the shutdown of node ${id} is one when only an idle session notices it`, () => {
+    pgTest(`the shutdown of node ${id} is detected by an idle session`, () => {
       const others = { failover_on_backend_error: false, health_check_period: 0 };
       const config = { ...others, connection_cache: false, search_primary_node_timeout: 1 };
       return withTeam(1, { ...config, failover_on_backend_shutdown: true }, ({ nodes, pgpool }) =>
@@ -367,7 +367,7 @@ describe("signs of failure", () => {
     });
 
   pgTest(
-    "a false primary is detached, when that is wanted",
+    "a false primary is detached if configured",
     async () => {
       await withTeam(2, { detach_false_primary: true }, async ({ nodes, pgpool }) => {
         for (const [i, node] of nodes.entries()) {
@@ -392,7 +392,7 @@ describe("signs of failure", () => {
   );
 
   pgTest(
-    "health_check_test believes its file, and a status file that cannot be written stops nobody",
+    "health_check_test follows its file, and an unwritable status file is not fatal",
     async () => {
       await withTeam(1, { health_check_test: true }, async ({ pgpool }) => {
         const draft = join(pgpool.dir, "pgpool_status.new");
@@ -409,7 +409,7 @@ describe("signs of failure", () => {
 
 describe("a standby that flaps", () => {
   pgTest(
-    "comes and goes without a wrong state, and stays in the end",
+    "never has an invalid state and ends up attached",
     async () => {
       const config = { auto_failback: true, auto_failback_interval: 0 };
       await withTeam(1, config, async ({ nodes, pgpool }) => {
@@ -435,7 +435,7 @@ describe("a standby that flaps", () => {
   );
 });
 
-describe("an operator's orders", () => {
+describe("admin commands", () => {
   const { FAILOVERS = "8" } = process.env;
   pgTest(
     `detach and attach a standby ${FAILOVERS} times under load, and no client notices (FAILOVERS=n)`,
@@ -460,7 +460,7 @@ describe("an operator's orders", () => {
   );
 
   pgTest(
-    "promote a standby over the primary's head, which leaves the others to follow",
+    "promote a standby while the primary is up, leaving the others to follow",
     async () => {
       await withTeam(1, {}, async ({ pgpool }) => {
         expect(await pcp(pgpool, "promote_node", "1")).toMatchObject({ code: 0 });

@@ -1,6 +1,6 @@
 /**
- * What operators see and order, live: SHOW, commands, graceful orders, settings that are reloaded,
- * a pgpool_status that is broken, and a cluster that has no primary, or two.
+ * Administration of a live cluster: SHOW, admin commands, graceful detach, reloads, a corrupt
+ * pgpool_status, and zero or two primaries.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -67,7 +67,7 @@ const time = /^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d$/;
 const real = /^\d+\.\d{6}$/;
 
 describe("SHOW", () => {
-  pgTest("pool_nodes tells what each server says of itself", async () => {
+  pgTest("pool_nodes shows the state reported by each server", async () => {
     await untilShown("pool_nodes", 0, { pg_status: "up", pg_role: "primary", role: "primary" });
     const row = await untilShown("pool_nodes", 1, {
       pg_status: "up",
@@ -108,7 +108,7 @@ describe("SHOW", () => {
     expect(Number(max_duration)).toBeGreaterThanOrEqual(Number(min_duration));
   });
 
-  pgTest("pool_backend_stats counts what each node was sent, and its errors", async () => {
+  pgTest("pool_backend_stats counts statements and errors per node", async () => {
     const before = await pgpool.show("pool_backend_stats");
     const client = await RawClient.login(pgpool.tcp, login);
     await client.rows("CREATE TABLE counted (a int)");
@@ -126,9 +126,9 @@ describe("SHOW", () => {
   });
 });
 
-describe("orders", () => {
+describe("admin commands", () => {
   pgTest(
-    "a node that is detached is still looked at, and attached with failback_command",
+    "a node that is detached is still monitored, and attached with failback_command",
     async () => {
       expect(await pcp(pgpool, "detach_node", "1")).toMatchObject({ stderr: "" });
       await untilShown("pool_nodes", 1, {
@@ -151,7 +151,7 @@ describe("orders", () => {
     },
   );
 
-  pgTest("given gracefully wait for what runs on the node, and give up in time", async () => {
+  pgTest("in graceful mode wait for running work, with a timeout", async () => {
     const parameters = { application_name: "reader" };
     const client = await pgpool.loginWhole({ ...login, parameters });
     await client.rows("BEGIN");
@@ -168,7 +168,7 @@ describe("orders", () => {
     expect(await pcp(pgpool, "attach_node", "1")).toMatchObject({ stderr: "" });
   });
 
-  pgTest("a new health_check_period counts at once, for one node alone too", async () => {
+  pgTest("a new health_check_period applies immediately, also per node", async () => {
     pgpool.reload({ health_check_period1: 0 });
     await untilShown("pool_nodes", 1, { pg_status: "unknown" });
     const totals = async () => {
@@ -182,7 +182,7 @@ describe("orders", () => {
     await untilShown("pool_nodes", 1, { pg_status: "up" });
   });
 
-  pgTest("a disk that takes nothing for a while does not make pgpool_status forget", async () => {
+  pgTest("pgpool_status survives a temporarily unwritable disk", async () => {
     const draft = join(pgpool.dir, "pgpool_status.new");
     mkdirSync(draft); // where the new text is written first, a directory is in the way
     expect(await pcp(pgpool, "detach_node", "1")).toMatchObject({ stderr: "" });
@@ -197,7 +197,7 @@ describe("orders", () => {
   });
 
   pgTest(
-    "a standby that others promote has the writes, and its old primary nothing at all",
+    "an externally promoted standby gets the writes, and the old primary no traffic",
     async () => {
       await standby.promote();
       await untilShown("pool_nodes", 1, { pg_role: "primary", role: "primary" });
@@ -209,14 +209,14 @@ describe("orders", () => {
   );
 });
 
-describe("orders that cannot be", () => {
+describe("invalid admin commands", () => {
   const orders: readonly [string, string, string][] = [
     ["detach_node", "7", "node id: 7 is out of range"],
     ["attach_node", "7", "node id: 7 is out of range"],
     ["promote_node", "7", "node id 7 is not valid"],
     ["attach_node", "1", "there was nothing to do"],
   ];
-  pgTest("are refused with an error, and change nothing", async () => {
+  pgTest("are rejected with an error, and change nothing", async () => {
     const before = await statuses(pgpool);
     for (const [command, node, why] of orders) {
       const { stderr } = await pcp(pgpool, command, node);
@@ -250,7 +250,7 @@ describe("pgpool_status", () => {
     ],
   ];
   pgTest(
-    "that is broken keeps nobody from starting",
+    "that is corrupt does not prevent startup",
     async () => {
       await using own = new Scope();
       const config = { ...checked(2), health_check_period: 0 };
@@ -276,7 +276,7 @@ describe("pgpool_status", () => {
 
 describe("without a primary", () => {
   pgTest(
-    "reads are served, writes get the server's error, and who is promoted is found",
+    "reads are served, writes get the server's error, and a promotion is detected",
     async () => {
       await using own = new Scope();
       const source = await Postgres.create(own);

@@ -1,6 +1,6 @@
 /**
- * Failover without scripts, live: the primary's role that goes round, old primaries that come back as
- * they were, a hung primary that is fenced, and PostgreSQL's newest version.
+ * Built-in failover: repeated promotions, old primaries that return without a rewind, fencing of a
+ * hung primary, and the newest PostgreSQL.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -81,7 +81,7 @@ async function leadLatecomer(pgpool: Pgpool, nodes: readonly Postgres[], primary
 describe("failover_method = promote", () => {
   const { ROUNDS = "3" } = process.env;
   rewindTest(
-    `the role goes round ${ROUNDS} times, each old primary rewound, and nothing acknowledged is lost (ROUNDS=n)`,
+    `${ROUNDS} rounds of promotion and rewind lose no acknowledged write (ROUNDS=n)`,
     async () => {
       await withTeam(
         2,
@@ -122,7 +122,7 @@ describe("failover_method = promote", () => {
   );
 
   newestTest(
-    "on PostgreSQL 18 the heir has the others' slots, and an old primary as it was is turned away",
+    "on PostgreSQL 18 the new primary has the standbys' slots, and an unrewound old primary is rejected",
     async () => {
       const install = await findPostgres("conda-forge");
       const config = { failover_method: "promote" };
@@ -170,7 +170,7 @@ describe("failover_method = promote", () => {
 });
 
 rewindTest(
-  "standbys whose default is serializable are promoted and led to the new primary",
+  "standbys whose default is serializable are promoted and repointed to the new primary",
   () =>
     withTeam(2, { failover_method: "promote" }, async ({ nodes, pgpool }) => {
       await pgpool.logged(/if node 0 is lost a standby will be promoted/);
@@ -223,9 +223,9 @@ rewindTest(
   90_000,
 );
 
-describe("a standby of a standby", () => {
+describe("a cascading standby", () => {
   rewindTest(
-    "keeps nobody from being promoted, whatever it calls its source",
+    "does not block promotion, however it names its upstream",
     async () => {
       const settings = { cluster_name: "two words" }; // they are not quoted in the walreceiver's conninfo
       await withTeam(
@@ -254,7 +254,7 @@ describe("a standby of a standby", () => {
 
 describe("fence_command", () => {
   rewindTest(
-    "lets a hung primary be replaced once it succeeds; and the last node comes back by itself",
+    "lets a hung primary be replaced once it succeeds, and the last node is reattached automatically",
     async () => {
       await using own = new Scope();
       own.giveToOwner(own.dir);

@@ -1,6 +1,6 @@
 /**
  * Failovers and failbacks in a row, under load: standbys are detached and attached, standbys and
- * primaries are stopped or killed, and come back as standbys. After each turn pgpool must see the
+ * primaries are stopped or killed, and come back as standbys. After each round pgpool must see the
  * cluster as it is, and in the end nothing may have leaked or been lost. FAILOVERS=200 for a longer
  * run, SOAK_SEED=n to repeat one.
  */

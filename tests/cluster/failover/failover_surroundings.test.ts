@@ -1,4 +1,6 @@
-/** Failover, recovery and the watchdog while the clock is set, descriptors are lacking, or pgpool is stopped. */
+/**
+ * Failover, recovery and the watchdog under clock changes, file descriptor exhaustion and shutdown.
+ */
 import { expect } from "bun:test";
 import { readdirSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -54,7 +56,7 @@ async function withClock(scope: Scope, config: Config) {
   return { pgpool, setClock };
 }
 
-clockTest("time limits of clients do not depend on the time of day", async () => {
+clockTest("client timeouts do not depend on the wall clock", async () => {
   await using scope = new Scope();
   const config = { client_idle_limit: 600, connection_life_time: 600, workers: 2 };
   const { pgpool, setClock } = await withClock(scope, config);
@@ -79,7 +81,7 @@ clockTest("time limits of clients do not depend on the time of day", async () =>
   for (const client of [idle, silent]) await client.terminate();
 });
 
-clockTest("health checks go on when the clock is set back", async () => {
+clockTest("health checks continue when the clock is set back", async () => {
   await using scope = new Scope();
   const { pgpool, setClock } = await withClock(scope, checked(1));
   const lastCheck = async () => {
@@ -92,7 +94,7 @@ clockTest("health checks go on when the clock is set back", async () => {
   await eventually(lastCheck, (at) => at < before);
 });
 
-limitTest("a command is started when there are descriptors again", async () => {
+limitTest("a command starts once file descriptors are available", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
   const nodes = [primary, await primary.createStandby()];
@@ -113,7 +115,7 @@ limitTest("a command is started when there are descriptors again", async () => {
   });
 });
 
-limitTest("a leader without descriptors gives up the address when its lease ends", async () => {
+limitTest("a leader out of file descriptors releases the delegate IP when its lease expires", async () => {
   await using scope = new Scope();
   const ip = script(scope, "ip");
   script(scope, "ping");
@@ -137,7 +139,7 @@ limitTest("a leader without descriptors gives up the address when its lease ends
   expect(pgpool.log()).not.toContain("internal error");
 });
 
-test("a stop tells the operator why the recovery has ended", async () => {
+test("a recovery aborted by shutdown reports the reason", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
   writeFileSync(join(primary.dataDir, "copy"), "#!/bin/sh\nsleep 60\n", { mode: 0o755 });

@@ -1,4 +1,4 @@
-/** samples/kubernetes.yaml without Kubernetes: its environment, probes and end, on this machine. */
+/** Runs the environment, probes and shutdown of samples/kubernetes.yaml locally. */
 import { expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -52,7 +52,7 @@ function documents() {
 }
 
 podTest(
-  "its container is ready when it serves, and ends when it is told to",
+  "the container is ready once it serves, and stops on request",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -16,7 +16,7 @@ import {
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
 pgTest(
-  "its answers do not make a node the primary that was detached meanwhile",
+  "stale results do not make a detached node the primary",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -1,4 +1,4 @@
-/** What is under way when a primary is drained or replaced stays whole, although that server still runs. */
+/** In-flight work stays atomic when a running primary is drained or replaced. */
 // No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
 import { rmSync } from "node:fs";
@@ -142,7 +142,7 @@ describe.each(["session", "transaction"])("with pool_mode = %s", (mode) => {
     }),
   );
 
-  pgTest("a log-in that a drain overtakes waits for the next primary", () =>
+  pgTest("a login interrupted by a drain waits for the new primary", () =>
     withTwoAddresses(mode, async (team) => {
       const holder = await connect(team);
       for (const sql of ["BEGIN", "INSERT INTO notes VALUES (1)"]) await holder.rows(sql);
@@ -177,7 +177,7 @@ pgTest(
     ),
 );
 
-pgTest("a log-in that waits for a promotion is not told of a hot standby", async () => {
+pgTest("a login that waits for a promotion does not report a hot standby", async () => {
   await using scope = new Scope();
   const primary = await createServer(scope);
   const standby = await primary.createStandby();
@@ -200,7 +200,7 @@ pgTest("a log-in that waits for a promotion is not told of a hot standby", async
   });
 });
 
-pgTest("a log-in that begins without a primary waits for a search that overtakes it", async () => {
+pgTest("a login that begins without a primary waits for a search that starts later", async () => {
   await using scope = new Scope();
   const standby = await (await createServer(scope)).createStandby();
   // Without a lost primary an attachment asks the servers only once, so its command makes it last.

@@ -1,7 +1,4 @@
-/**
- * What a session loses with a server, and what it keeps: restarts, crashes, terminated backends,
- * hung standbys, with real servers.
- */
+/** Effects of server loss on sessions: restarts, crashes, terminated backends and hung standbys. */
 // No second run: rows may be lost, or differ between servers.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
@@ -64,8 +61,8 @@ async function backendOf(client: RawClient): Promise<string | null | undefined> 
   return pid;
 }
 
-describe("a primary that is started again", () => {
-  test("takes nothing from sessions that were idle, and from others what they had under way", async () => {
+describe("a primary restart", () => {
+  test("does not affect idle sessions and fails only in-flight work", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own);
     const idle = await RawClient.login(pgpool.tcp, login, 60_000);
@@ -122,7 +119,7 @@ describe("a primary that is started again", () => {
 });
 
 describe("while there is no primary", () => {
-  test("a cancel request ends the wait of a write, and the session goes on", async () => {
+  test("a cancel request ends the wait of a write, and the session continues", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own);
     const client = await RawClient.connect(pgpool.tcp, 60_000);
@@ -153,7 +150,7 @@ describe("while there is no primary", () => {
 
   // psycopg sends one when it leaves a pipeline whose statement was cancelled.
   test.each(["session", "transaction"])(
-    "%s: a Sync that ends nothing is answered at once",
+    "%s: a lone Sync gets an immediate response",
     async (pool_mode) => {
       await using own = new Scope();
       const pgpool = await inFront(own, { pool_mode });
@@ -174,7 +171,7 @@ describe("while there is no primary", () => {
 });
 
 describe("pg_terminate_backend", () => {
-  test("ends the session that it names, idle or not, with PostgreSQL's words", async () => {
+  test("terminates the target session, idle or not, with PostgreSQL's message", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own);
     for (const sql of [undefined, "INSERT INTO t SELECT 20 FROM pg_sleep(600)"]) {
@@ -203,7 +200,7 @@ describe("pg_terminate_backend", () => {
   }, 300_000);
 });
 
-describe("pg_terminate_backend at a standby", () => {
+describe("pg_terminate_backend on a standby", () => {
   /** All reads, and so pg_backend_pid(), are the standby's. */
   const readingThere = (own: Scope) =>
     Pgpool.create(own, {
@@ -211,7 +208,7 @@ describe("pg_terminate_backend at a standby", () => {
       config: { num_init_children: 8, sr_check_user: monitor, failover_on_backend_error: false },
     });
 
-  test("ends the session that was told that process id, idle or reading", async () => {
+  test("terminates the session with that PID, idle or reading", async () => {
     await using own = new Scope();
     const pgpool = await readingThere(own);
     await pgpool.untilServing();
@@ -237,7 +234,7 @@ describe("pg_terminate_backend at a standby", () => {
     }
   }, 300_000);
 
-  test("is told from a standby that is stopped, of which idle sessions notice nothing", async () => {
+  test("is distinguished from a standby shutdown, which does not affect idle sessions", async () => {
     await using own = new Scope();
     const pgpool = await readingThere(own);
     await pgpool.untilServing();
@@ -308,7 +305,7 @@ describe("a standby", () => {
     300_000,
   );
 
-  test("that dies takes no session along", async () => {
+  test("that dies terminates no session", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own);
     const clients = await Promise.all(
@@ -357,7 +354,7 @@ describe("a standby", () => {
     300_000,
   );
 
-  test("that dies takes no prepared statement along", async () => {
+  test("that dies loses no prepared statement", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own, { backend_weight0: 0 });
     const client = await RawClient.login(pgpool.tcp, login, 60_000);
@@ -374,7 +371,7 @@ describe("a standby", () => {
     await standby.start();
   }, 300_000);
 
-  test("that hangs keeps log-ins waiting once, and not again until it answers", async () => {
+  test("that hangs delays logins only once until it responds again", async () => {
     await using own = new Scope();
     const pgpool = await inFront(own, { sr_check_period: 0 });
     await pgpool.untilServing();
@@ -407,7 +404,7 @@ describe("a standby", () => {
   }, 300_000);
 
   test.each(["session", "transaction"])(
-    "that hangs just behind its log-in is passed over (%s)",
+    "that hangs just after its login is skipped (%s)",
     async (pool_mode) => {
       await using own = new Scope();
       const hanging = await MockPostgres.create(own, {

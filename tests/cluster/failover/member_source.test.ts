@@ -1,4 +1,4 @@
-/** `cluster_source = patroni` where the REST API is played: what a real one does too seldom. */
+/** `cluster_source = patroni` with a mock REST API, for rare cases. */
 import { expect } from "bun:test";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
@@ -64,7 +64,7 @@ ownTest(
 );
 
 ownTest(
-  "a reload tells it of other endpoints",
+  "a reload changes the endpoints",
   async () => {
     await using scope = new Scope();
     const port = await freePort();
@@ -77,7 +77,7 @@ ownTest(
 );
 
 pgTest(
-  "the servers say who takes writes, also where sr_check_period = 0",
+  "the primary is detected from the servers, even with sr_check_period = 0",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -1,4 +1,7 @@
-/** `cluster_source = patroni`: three servers under a real Patroni, and clients that go on writing. */
+/**
+ * `cluster_source = patroni`: three servers under a real Patroni, and clients that continue
+ * writing.
+ */
 // No second run: rows may be lost, or two servers written to.
 
 import { expect } from "bun:test";
@@ -92,7 +95,7 @@ class Play {
 }
 
 patroniTest(
-  "switchover, failover, reinit, maintenance and a new member: nothing acknowledged is lost, nobody else written to",
+  "switchover, failover, reinit, maintenance and a new member: no lost or misrouted writes",
   async () => {
     await using scope = new Scope();
     const cluster = await PatroniCluster.create(scope, 3);

@@ -1,4 +1,4 @@
-/** Somebody else promotes a standby: pgpool follows, runs no command, and takes the old primary back. */
+/** External promotion: pgpool follows it, runs no command, and reattaches the old primary. */
 // No second run: rows may be lost.
 
 import { describe, expect } from "bun:test";
@@ -33,7 +33,7 @@ function serversOf({ nodes }: Team) {
   return [first, second] as const;
 }
 
-describe("a standby that others promote", () => {
+describe("an externally promoted standby", () => {
   rewindTest(
     "takes the writes, and the former primary comes back as its standby",
     async () => {
@@ -84,7 +84,7 @@ describe("a standby that others promote", () => {
   );
 
   rewindTest(
-    "before pgpool has missed the primary keeps failover_command from being run",
+    "suppresses failover_command if promoted before pgpool detects the failure",
     async () => {
       await withTeam(
         1,

@@ -1,6 +1,6 @@
 /**
  * Online recovery by PCP, with real servers: the scripts run on the primary's host through the
- * extension, through functions of ours, and without any function.
+ * extension, through our SQL functions, and without any function.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -153,7 +153,7 @@ for (const [what, install] of ways) {
 }
 
 recoveryTest(
-  "a node that auto_failback attaches before its recovery ends is recovered all the same",
+  "a node that auto_failback attaches before its recovery ends is recovered anyway",
   async () => {
     await using scope = new Scope();
     const stage = await setStage(scope);
@@ -174,7 +174,7 @@ recoveryTest(
 );
 
 recoveryTest(
-  "a recovery that cannot be says why, and the next one may succeed",
+  "a failed recovery reports why and can be retried",
   async () => {
     await using scope = new Scope();
     const stage = await setStage(scope);
@@ -210,7 +210,7 @@ recoveryTest(
   120_000,
 );
 
-test("the log of a failed script tells what the server said", async () => {
+test("a script failure is logged with the server's message", async () => {
   await using scope = new Scope();
   const stage = await setStage(scope);
   writeFileSync(join(scope.dir, "refuse"), "");

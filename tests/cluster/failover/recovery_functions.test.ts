@@ -39,7 +39,7 @@ const lines = (path: string): readonly string[] => readFileSync(path, "utf8").tr
 
 for (const install of await everyPostgres()) {
   functionsTest(
-    `scripts get their arguments as they are, PostgreSQL ${install.major}`,
+    `scripts get their arguments unchanged, PostgreSQL ${install.major}`,
     async () => {
       await using scope = new Scope();
       const postgres = await Postgres.create(scope, { install });
@@ -78,7 +78,7 @@ for (const install of await everyPostgres()) {
   );
 
   functionsTest(
-    `a script that fails is an error that says how, PostgreSQL ${install.major}`,
+    `a script that fails raises a descriptive error, PostgreSQL ${install.major}`,
     async () => {
       await using scope = new Scope();
       const postgres = await Postgres.create(scope, { install });
@@ -109,7 +109,7 @@ for (const install of await everyPostgres()) {
     },
   );
 
-  functionsTest(`pg_ctl and the switch of WAL work, PostgreSQL ${install.major}`, async () => {
+  functionsTest(`pg_ctl and WAL switching work, PostgreSQL ${install.major}`, async () => {
     await using scope = new Scope();
     const archive = scope.makeDir("archive");
     const postgres = await Postgres.create(scope, {
@@ -132,7 +132,7 @@ for (const install of await everyPostgres()) {
   });
 }
 
-functionsTest("install-functions puts them where it is told, by password too", async () => {
+functionsTest("install-functions installs into the given database, also with a password", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope, {
     hba: ["host all all 127.0.0.1/32 scram-sha-256"],

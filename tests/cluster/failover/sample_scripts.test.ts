@@ -1,7 +1,7 @@
 /**
- * The scripts of samples/, as operators would use them: three servers with passwords, a primary that
- * dies, standbys that follow. Only ssh is not the real one: a stub on PATH notes whom it was to reach
- * and runs the command here.
+ * The scripts of samples/, as operators would use them: three servers with passwords, a primary
+ * that dies, standbys that follow. ssh is a stub on PATH that records the host and runs the command
+ * locally.
  */
 import { expect, test } from "bun:test";
 import {
@@ -39,7 +39,7 @@ const checkTest = await testNeeding("shellcheck");
 const binaryTest = await testNeeding("dist/pgpool", "postgres");
 const scriptTest = await testNeeding("postgres (system)", "psql");
 
-checkTest("shellcheck finds nothing to say", async () => {
+checkTest("shellcheck passes", async () => {
   const paths = [...scripts, "container_entrypoint", "container_health"].map((name) =>
     join(sampleDir, name),
   );
@@ -276,7 +276,7 @@ scriptTest(
   180_000,
 );
 
-scriptTest("a promotion that fails is told, by words and by the exit code", async () => {
+scriptTest("a failed promotion is reported by message and exit code", async () => {
   await using scope = new Scope();
   const stage = await setStage(scope); // nobody has made node 1
   const failed = await script(stage, "failover.sh", failoverArgs(stage, 0, 1, 0));
@@ -284,7 +284,7 @@ scriptTest("a promotion that fails is told, by words and by the exit code", asyn
   expect(failed.stdout).toContain("node 1 could not be promoted");
 });
 
-scriptTest("the second stage writes sequences down and waits for the archive", async () => {
+scriptTest("the second stage flushes sequences and waits for the archive", async () => {
   await using scope = new Scope();
   const stage = await setStage(scope);
   await stage.primary.sql(`CREATE DATABASE "odd ""name"`, "postgres");
@@ -298,7 +298,7 @@ scriptTest("the second stage writes sequences down and waits for the archive", a
 });
 
 scriptTest(
-  "escalation asks every other pgpool for the address, and serves whoever answers",
+  "escalation asks every other pgpool to release the IP and tolerates unreachable ones",
   async () => {
     await using scope = new Scope();
     const stub = stubs(scope);
@@ -315,7 +315,7 @@ scriptTest(
   },
 );
 
-test("three_servers.conf says nothing that is not understood", () => {
+test("three_servers.conf has only valid settings", () => {
   const text = readFileSync(join(sampleDir, "three_servers.conf"), "utf8");
   const files: Readonly<Record<string, string>> = { "/pgpool.conf": text, "/pgpool_node_id": "1" };
   const { config, messages } = loadConfig({

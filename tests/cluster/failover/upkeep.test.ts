@@ -1,4 +1,4 @@
-/** Servers that hang, a drain that is refused, and what an operator sees of clients that share connections. */
+/** Hung servers, rejected drains, and monitoring of clients in transaction pooling. */
 // No second run: a session may lose its settings.
 import { expect, test } from "bun:test";
 import { bind, eventually, execute, gatherResult, parse, sync } from "../harness/harness.ts";

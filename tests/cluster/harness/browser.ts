@@ -1,4 +1,4 @@
-/** Controls a real browser by its own protocol: Debian's Chromium without a screen. */
+/** Controls Debian's headless Chromium through the DevTools protocol. */
 import { writeFileSync } from "node:fs";
 import { eventually, findProgram, freePort, type Scope } from "./machine.ts";
 

@@ -1,6 +1,6 @@
 /**
- * Keeps data directories as initdb leaves them, since a copy costs a tenth of its processor time. The gate
- * makes the folder for them, names it in PGPOOL_TEST_TEMPLATES, and removes it at its end.
+ * Caches initdb's output, since a copy costs a tenth of its CPU time. The gate creates the
+ * directory for them, names it in PGPOOL_TEST_TEMPLATES, and removes it at its end.
  */
 import { existsSync, mkdtempSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";

@@ -1,4 +1,4 @@
-/** A client whose encoding is not UTF-8. The server converts its texts. */
+/** A client whose encoding is not UTF-8. The server converts its SQL. */
 import { expect } from "bun:test";
 import { bind, execute, frame, gatherResult, type RawClient, sync } from "./harness.ts";
 

@@ -1,4 +1,4 @@
-/** The harness itself: what every cluster test stands on, tried on each PostgreSQL major. */
+/** Tests the harness itself on each PostgreSQL major version. */
 import { describe, expect, test } from "bun:test";
 import { existsSync } from "node:fs";
 import {
@@ -16,7 +16,7 @@ import {
   withCluster,
 } from "./harness.ts";
 
-test("eventually() returns the first value that holds", async () => {
+test("eventually() returns the first matching value", async () => {
   let asked = 0;
   expect(
     await eventually(
@@ -26,7 +26,7 @@ test("eventually() returns the first value that holds", async () => {
   ).toBe(3);
 });
 
-test("eventually() fails at its deadline and tells the last value seen", async () => {
+test("eventually() fails at its deadline and reports the last value seen", async () => {
   const waiting = eventually(
     () => ({ role: "standby" }),
     () => false,
@@ -52,14 +52,14 @@ test("freePort() never gives a port twice", async () => {
   expect(new Set(ports).size).toBe(50);
 });
 
-test("runCommand() reports output and exit code, and kills what takes too long", async () => {
+test("runCommand() reports output and exit code, and kills on timeout", async () => {
   const done = await runCommand(["sh", "-c", "cat; echo err >&2; exit 3"], { stdin: "in" });
   expect(done).toEqual({ code: 3, signal: null, stdout: "in", stderr: "err\n" });
   const slow = await runCommand(["sh", "-c", "exec tail -f /dev/null"], { deadlineMs: 50 });
   expect(slow.signal).toBe("SIGKILL");
 });
 
-test("a process that ends before it answers is an error with its output", async () => {
+test("a process that exits before it is ready raises an error with its output", async () => {
   await using scope = new Scope();
   const failing = scope.start({
     name: "sh",
@@ -102,7 +102,7 @@ describe.each(installs)("PostgreSQL $major ($kind)", (install) => {
   }, 300_000);
 
   test.each(["md5", "scram-sha-256", "password"] as const)(
-    "lets the raw client in by %s",
+    "authenticates the raw client with %s",
     async (method) => {
       await using scope = new Scope();
       const server = await Postgres.create(scope, {
@@ -149,7 +149,7 @@ originalTest(
 );
 
 const ourTest = await testNeeding("postgres", "dist/pgpool");
-ourTest("loginWhole() gives no session that began while a standby was skipped", () =>
+ourTest("loginAllNodes() never returns a session that skipped a standby", () =>
   withCluster(
     { standbys: 1, pgpool: { config: { backend_weight0: 0 } } },
     async ({ pgpool, standbys: [standby] }) => {

@@ -1,6 +1,6 @@
 /**
- * Starts one primary, two standbys and a pgpool whose settings a test changes by reload. The port in a
- * server's answer shows where a statement has run.
+ * Starts one primary, two standbys and a pgpool whose settings a test changes by reload. The port
+ * in a server's response shows where a statement has run.
  */
 import { expect } from "bun:test";
 import {

@@ -1,4 +1,4 @@
-/** A name server on the loopback. It answers all questions with the same addresses. */
+/** A loopback DNS server that returns the same addresses for every query. */
 import { createSocket } from "node:dgram";
 import { isIPv6 } from "node:net";
 

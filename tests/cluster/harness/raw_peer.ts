@@ -1,7 +1,7 @@
 /**
- * One end of a PostgreSQL connection without any checks: it sends any bytes, and returns each message as it
- * came. The test client and the mock server use it. It does not use core/wire, so that a mistake there is
- * not repeated here.
+ * One end of a PostgreSQL connection without any checks: it sends any bytes, and returns each
+ * message as it came. The test client and the mock server use it. It does not use core/wire, so
+ * that a bug there is not repeated here.
  */
 import type { Socket } from "node:net";
 import { patient } from "./machine.ts";

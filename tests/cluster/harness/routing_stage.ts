@@ -1,6 +1,6 @@
 /**
- * The cluster for the table of routing cases: a primary and two standbys with its tables and functions, and
- * pgpool before them in one configuration after the other.
+ * Cluster for the routing cases: a primary, two standbys, the test schema, and pgpool in each
+ * configuration.
  */
 import {
   type CaseGroup,

@@ -1,4 +1,7 @@
-/** A TCP load balancer that acts like a Kubernetes Service: established connections outlive a change of targets. */
+/**
+ * A TCP load balancer that acts like a Kubernetes Service: established connections survive a change
+ * of targets.
+ */
 import { connect, createServer, type Socket } from "node:net";
 import { freePort, type Scope } from "./machine.ts";
 

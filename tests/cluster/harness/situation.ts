@@ -1,7 +1,4 @@
-/**
- * Describes what the client, pgpool and the servers are doing when an answer does not come, for the report
- * of a test.
- */
+/** Collects client, pgpool and server state for the failure report when a response times out. */
 import { type Postgres, RawClient, superuser, type Target } from "./harness.ts";
 
 const activity = `

@@ -1,4 +1,4 @@
-/** Looks from outside at the workers of a pgpool. */
+/** Inspects the worker processes of a pgpool. */
 import { readdirSync, readFileSync, readlinkSync } from "node:fs";
 import { eventually, type Pgpool, type Postgres, processTree } from "./harness.ts";
 

@@ -1,7 +1,4 @@
-/**
- * The compiled binary alone: copied away, and run where neither the sources nor node_modules exist. A
- * bundler that leaves paths of the build machine in it works on that machine and nowhere else.
- */
+/** Runs a copy of the binary without sources or node_modules, to detect embedded build paths. */
 import { describe, expect, test } from "bun:test";
 import { copyFileSync, mkdirSync, readdirSync, readlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -61,13 +58,13 @@ async function isolate(scope: Scope): Promise<{ readonly bin: string; readonly w
 }
 
 describe("the binary, with sources and node_modules hidden", () => {
-  hidden("the sources are hidden indeed", async () => {
+  hidden("the sources are hidden", async () => {
     const way = wayApart ?? ["false"];
     const cover = `mount -t tmpfs none '${repositoryRoot}' && ls -A '${repositoryRoot}'`;
     expect(await mustRun([way[0], ...way.slice(1), "sh", "-c", cover])).toBe("");
   });
 
-  hidden("tells its version, and refuses a wrong option", async () => {
+  hidden("prints its version and rejects an invalid option", async () => {
     await using scope = new Scope();
     const { wrapped } = await isolate(scope);
     const version = await runCommand([wrapped, "--version"]);
@@ -77,7 +74,7 @@ describe("the binary, with sources and node_modules hidden", () => {
     expect(wrong.stderr).toStartWith("pgpool: illegal option -- Z\n");
   });
 
-  hidden("installs itself, and is each tool by its classic name", async () => {
+  hidden("installs itself and runs each tool by its classic name", async () => {
     await using scope = new Scope();
     const { wrapped } = await isolate(scope);
     const prefix = join(scope.dir, "prefix");
@@ -93,7 +90,7 @@ describe("the binary, with sources and node_modules hidden", () => {
   });
 
   hidden(
-    "serves, which takes the SQL parser it carries",
+    "serves queries with its embedded SQL parser",
     async () => {
       await using scope = new Scope();
       const { wrapped } = await isolate(scope);

@@ -1,7 +1,6 @@
 /**
- * Many clients that come, speak in every way, fall silent and vanish, more of them than there are
- * slots. Each result carries the number of the question, so that an answer given to the wrong
- * client, or in the wrong order, is seen; at the end the ledger must balance.
+ * More clients than slots connect, query, idle and disconnect. Each result carries its request
+ * number, to detect misrouted or reordered responses. Nothing may leak.
  */
 // No second run: a client may have got the answer to another one.
 
@@ -158,7 +157,7 @@ const acts = [
 
 const seed = Math.floor(Math.random() * 2 ** 31);
 test(
-  `no client gets another's answer (seed ${seed})`,
+  `no client gets another's response (seed ${seed})`,
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -1,4 +1,4 @@
-/** The console of the built binary, beside PgBouncer's own, and what its commands do to clients. */
+/** The admin console, compared with PgBouncer's, and the effects of its commands on clients. */
 // No second run: rows may be lost.
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -62,7 +62,7 @@ async function columns(client: RawClient, sql: string): Promise<readonly string[
 }
 
 describe("SHOW", () => {
-  pgbouncerTest("has PgBouncer's columns, and perhaps more behind them", async () => {
+  pgbouncerTest("starts with PgBouncer's columns", async () => {
     await using mine = new Scope();
     const settings = { admin_users: "postgres" };
     const original = await Pgbouncer.create(mine, { backend: server, settings });
@@ -81,7 +81,7 @@ describe("SHOW", () => {
     for (const client of [theirs, ours]) await client.terminate();
   });
 
-  test("tells who is connected, and where", async () => {
+  test("lists clients and their connections", async () => {
     const client = await RawClient.login(pgpool.tcp, { user: "ann", database: "test" });
     const operator = await console();
     const clients = await operator.rows("SHOW CLIENTS");
@@ -103,7 +103,7 @@ describe("SHOW", () => {
     await operator.terminate();
   });
 
-  test("tells of clients who share connections", async () => {
+  test("lists clients in transaction pooling", async () => {
     await using mine = new Scope();
     const sharing = await Pgpool.create(mine, {
       program: ourBinary(),
@@ -143,7 +143,7 @@ describe("SHOW", () => {
     for (const each of [client, operator]) await each.terminate();
   });
 
-  exporterTest("satisfies an exporter made for PgBouncer", async () => {
+  exporterTest("works with a PgBouncer exporter", async () => {
     await using mine = new Scope();
     const port = await freePort();
     await pgpool.sql("SELECT 1");
@@ -167,12 +167,12 @@ describe("SHOW", () => {
   });
 });
 
-describe("whoever is no operator", () => {
-  test("finds no console, but the servers' database of that name, if there is one", async () => {
+describe("a non-admin user", () => {
+  test("reaches the database of that name, if any, instead of the console", async () => {
     await expect(console(pgpool.tcp, "ann")).rejects.toThrow('database "pgbouncer" does not exist');
   });
 
-  test("may look when he is one of stats_users, and change nothing", async () => {
+  test("in stats_users has read-only access", async () => {
     const watcher = await console(pgpool.tcp, "watcher");
     expect(await watcher.rows("SHOW VERSION")).toEqual([
       { version: expect.stringContaining("PgBouncer 1.18.0") as unknown as string },
@@ -204,7 +204,7 @@ describe("whoever is no operator", () => {
 });
 
 describe("PAUSE", () => {
-  test("under load loses nothing, while the server is started anew", async () => {
+  test("under load loses nothing across a server restart", async () => {
     let acknowledged = 0;
     let goesOn = true;
     const write = async () => {
@@ -239,7 +239,7 @@ describe("PAUSE", () => {
     await operator.terminate();
   });
 
-  test("waits for transactions that have begun, and for nobody else's database", async () => {
+  test("waits only for open transactions in its database", async () => {
     const login = { user: superuser, database: "test" };
     const client = await RawClient.login(pgpool.tcp, login);
     await client.rows("BEGIN");
@@ -261,7 +261,7 @@ describe("PAUSE", () => {
   });
 });
 
-test("DISABLE turns new clients away, KILL ends those that are there", async () => {
+test("DISABLE rejects new clients, KILL terminates existing ones", async () => {
   const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
   const operator = await console();
   await operator.rows("DISABLE test");
@@ -275,7 +275,7 @@ test("DISABLE turns new clients away, KILL ends those that are there", async () 
   await operator.terminate();
 });
 
-test("RECONNECT closes connections as clients leave them, and WAIT_CLOSE waits for that", async () => {
+test("RECONNECT closes connections as clients release them, and WAIT_CLOSE waits for that", async () => {
   const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
   const [before] = await client.rows("SELECT pg_backend_pid() AS pid");
   const operator = await console();

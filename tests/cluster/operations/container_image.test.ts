@@ -1,4 +1,4 @@
-/** The container image, built by its recipe on a Debian of this machine's own packages, and run. */
+/** Builds the container image on a Debian base made from local packages, and runs it. */
 import { expect } from "bun:test";
 import { join } from "node:path";
 import { StrictContainer } from "../harness/container.ts";

@@ -1,7 +1,4 @@
-/**
- * A smoke part of the cluster tests with every PostgreSQL in a container of its own: what a primary,
- * a standby and pgpool do when there are networks between them.
- */
+/** Smoke tests with each PostgreSQL in its own container and network. */
 import { expect } from "bun:test";
 import {
   eventually,
@@ -64,7 +61,7 @@ containerTest(
 );
 
 containerTest(
-  "passwords pass from client to server, over a network that trusts nobody",
+  "password pass-through works over a network without trust authentication",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope, {

@@ -1,7 +1,4 @@
-/**
- * The process as operators see it: `pgpool` without -n, whose caller goes on; stops, reloads, what a
- * second start meets, and a start after kill -9.
- */
+/** Daemon mode (`pgpool` without -n): stop, reload, a second start, and restart after kill -9. */
 import { expect } from "bun:test";
 import {
   existsSync,
@@ -43,7 +40,7 @@ async function prepare(scope: Scope) {
 }
 
 daemonTest(
-  "it serves when the caller returns, belongs to no terminal, and stops when told",
+  "the daemon is ready on return, has no terminal, and stops on request",
   async () => {
     await using scope = new Scope();
     const { pgpool, argv, pidFile } = await prepare(scope);
@@ -76,7 +73,7 @@ daemonTest(
   60_000,
 );
 
-daemonTest("what keeps it from starting is told to the caller", async () => {
+daemonTest("startup errors are reported to the caller", async () => {
   await using scope = new Scope();
   const { pgpool, argv, pidFile } = await prepare(scope);
   const squatter = createServer();
@@ -104,7 +101,7 @@ function modes(dir: string): Readonly<Record<string, string>> {
   return Object.fromEntries(entries);
 }
 
-daemonTest("files have the modes and the group that are asked for", async () => {
+daemonTest("files have the configured modes and group", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope);
   // root may give files to anybody, others to their own groups
@@ -135,7 +132,7 @@ daemonTest("files have the modes and the group that are asked for", async () => 
   expect(refused.stderr).toContain('FATAL:  unix_socket_group "no such group" does not exist');
 });
 
-daemonTest("-D forgets pgpool_status, and without it a node that was down stays so", async () => {
+daemonTest("-D discards pgpool_status; otherwise a down node stays down", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
   const standby = await primary.createStandby();
@@ -160,7 +157,7 @@ daemonTest("-D forgets pgpool_status, and without it a node that was down stays 
   await mustRun([...daemon, "-m", "i", "stop"]);
 });
 
-daemonTest("after kill -9 it starts again, and nobody has to clean up", async () => {
+daemonTest("restarts after kill -9 without cleanup", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope);
   const pgpool = await Pgpool.create(scope, { backends: [postgres] });
@@ -192,7 +189,7 @@ daemonTest("after kill -9 it starts again, and nobody has to clean up", async ()
   expect(existsSync(pgpool.socketPath)).toBe(false);
 });
 
-daemonTest("a start on a port in use fails at once and disturbs nobody", async () => {
+daemonTest("startup on a port in use fails immediately without side effects", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope);
   const first = await Pgpool.create(scope, { backends: [postgres] });
@@ -247,7 +244,7 @@ daemonTest("a smart stop waits, and a second one ends it", async () => {
   expect(existsSync(join(pgpool.dir, "pgpool.pid"))).toBe(false);
 });
 
-daemonTest("a server that hangs in a query does not keep an immediate stop", async () => {
+daemonTest("a hung query does not block an immediate stop", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope);
   const pgpool = await Pgpool.create(scope, { backends: [postgres] });
@@ -259,7 +256,7 @@ daemonTest("a server that hangs in a query does not keep an immediate stop", asy
   client.destroy();
 });
 
-daemonTest("a reload changes what may change, and names what has to wait", async () => {
+daemonTest("a reload applies reloadable settings and lists those that need a restart", async () => {
   await using scope = new Scope();
   const postgres = await Postgres.create(scope);
   const pgpool = await Pgpool.create(scope, { backends: [postgres] });
@@ -285,7 +282,7 @@ daemonTest("a reload changes what may change, and names what has to wait", async
 });
 
 daemonTest(
-  "log files are made where their directory is missing, and begin anew on SIGUSR1",
+  "a missing log directory is created, and SIGUSR1 rotates the log",
   async () => {
     await using scope = new Scope();
     const postgres = await Postgres.create(scope);
@@ -337,7 +334,7 @@ daemonTest(
 );
 
 daemonTest(
-  "a work_dir that is missing or full does not keep anybody from the servers",
+  "a missing or full work_dir does not affect clients",
   async () => {
     await using scope = new Scope();
     const postgres = await Postgres.create(scope);

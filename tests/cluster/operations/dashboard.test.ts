@@ -52,7 +52,7 @@ async function api(path: string, init: RequestInit = {}): Promise<readonly [numb
 }
 
 describe("the API", () => {
-  test("gives what the programs of PCP print", async () => {
+  test("matches the output of the PCP tools", async () => {
     for (const name of ["node_info", "node_count", "pool_status"]) {
       const { stdout } = await cluster.pgpool.pcp([name, "--json"]);
       const [status, document] = await api(`/${name}`);
@@ -64,7 +64,7 @@ describe("the API", () => {
     expect(JSON.stringify(described)).toContain("/api/detach_node");
   });
 
-  test("asks for a password on this machine too, and refuses pages from elsewhere", async () => {
+  test("requires a password on localhost too, and rejects cross-origin requests", async () => {
     const post = async (headers: Record<string, string>, body = "{}") =>
       (
         await fetch(`http://localhost:${port}/api/reload_config`, {
@@ -82,7 +82,7 @@ describe("the API", () => {
     expect(await post(json)).toBe(200);
   });
 
-  test("says what is wrong with a request", async () => {
+  test("explains invalid requests", async () => {
     const [status, document] = await api("/detach_node", {
       method: "POST",
       headers: json,
@@ -97,7 +97,7 @@ describe("the API", () => {
 describe("the dashboard", () => {
   const node = (id: number) => `document.querySelector('[data-key=node-${id}]')`;
 
-  browserTest("shows a server that dies, and takes another out when it is told to", async () => {
+  browserTest("shows a failed server and detaches another on request", async () => {
     const client = await RawClient.login(cluster.pgpool.tcp, {
       user: superuser,
       database: "test",

@@ -1,4 +1,4 @@
-/** `npm run demo` as a newcomer runs it: build, cluster, tour, and nothing left behind. */
+/** `npm run demo` end to end: build, cluster, tour and cleanup. */
 // No second run: rows may be lost.
 import { expect } from "bun:test";
 import { copyFileSync, existsSync, readFileSync } from "node:fs";
@@ -49,7 +49,7 @@ demoTest("--check shows the tour, exits 0 and leaves nothing", async () => {
 });
 
 systemTest(
-  "--mode native: what createdb and pgbench make through pgpool is the same on every server",
+  "--mode native: createdb and pgbench produce the same data on every server",
   async () => {
     const words = ["--mode", "native", "--check"];
     const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 150_000 });
@@ -74,7 +74,7 @@ systemTest(
   120_000,
 );
 
-demoTest("without --check it stays, tells how to connect, and Ctrl-C takes all down", async () => {
+demoTest("without --check it keeps running, prints how to connect, and cleans up on Ctrl-C", async () => {
   let seen = "";
   const { code, stdout } = await runDemo([], {
     deadlineMs: 100_000,
@@ -92,7 +92,7 @@ demoTest("without --check it stays, tells how to connect, and Ctrl-C takes all d
 });
 
 demoTest(
-  "--watchdog --check has a client go on writing when the leader of three dies",
+  "--watchdog --check: writes continue when the leader of three dies",
   async () => {
     const { code, stdout, stderr } = await runDemo(["--watchdog", "--check"], {
       deadlineMs: 115_000,
@@ -190,7 +190,7 @@ systemTest(
   120_000,
 );
 
-demoTest("Ctrl-C in the middle of a failover takes all down", async () => {
+demoTest("Ctrl-C during a failover stops everything", async () => {
   let seen = "";
   const { code, stdout } = await runDemo(["--failover"], {
     deadlineMs: 100_000,
@@ -207,7 +207,7 @@ demoTest("Ctrl-C in the middle of a failover takes all down", async () => {
   await expectNothingLeft(directoryOf(stdout));
 });
 
-demoTest("a command line that makes no sense is refused before anything is made", async () => {
+demoTest("invalid arguments are rejected before anything is created", async () => {
   for (const words of [["--mode", "x"], ["--failover", "--mode", "n"], ["now"]]) {
     const { code, stdout, stderr } = await runCommand([...demo, ...words]);
     expect([code, stdout]).toEqual([1, ""]);

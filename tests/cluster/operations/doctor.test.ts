@@ -18,7 +18,7 @@ import {
 
 const path = ourBinary()?.path ?? "dist/pgpool";
 
-test("doctor says what to change, the worst first", async () => {
+test("doctor lists fixes, most severe first", async () => {
   await using scope = new Scope();
   const { pgpool, standbys } = await startCluster(scope, {
     standbys: 1,
@@ -172,7 +172,7 @@ newestTest(
   },
 );
 
-test("import makes files of PgBouncer's that serve its clients", async () => {
+test("import converts PgBouncer's files to a working configuration", async () => {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.createRole("ann", "secret");

@@ -1,4 +1,4 @@
-/** A drain or a recovery waits for clients, while a second order, a stop or a time limit comes in between. */
+/** A second command, a shutdown or a timeout occurs while a drain or recovery waits for clients. */
 
 import { describe, expect, test } from "bun:test";
 import { pcp, statuses, untilStatuses } from "../harness/failover_stage.ts";

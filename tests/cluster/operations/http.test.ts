@@ -1,4 +1,4 @@
-/** The HTTP port of the built binary: health, metrics, and whom it lets in. */
+/** The HTTP port: health, metrics and access control. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -51,7 +51,7 @@ async function withHttp(
 const login = { user: superuser, database: "test" };
 
 describe("health", () => {
-  test("turns bad when a stop begins, while clients are served to their end", async () => {
+  test("fails when shutdown begins, while existing clients are still served", async () => {
     await withHttp({}, async (pgpool, port) => {
       const ask = async (word: string) => {
         const answer = await fetch(`http://127.0.0.1:${port}/health/${word}`);
@@ -76,7 +76,7 @@ describe("health", () => {
     });
   });
 
-  test("says that no server takes writes, and lives on", async () => {
+  test("reports that no server is writable, but stays live", async () => {
     const lost = await freePort();
     await withHttp(
       { backend_port0: lost, backend_flag0: "ALLOW_TO_FAILOVER", health_check_period: 1 },
@@ -96,7 +96,7 @@ describe("health", () => {
 });
 
 describe("metrics", () => {
-  promtoolTest("are what Prometheus expects, under the names of pgpool2_exporter too", async () => {
+  promtoolTest("are valid for Prometheus and include the pgpool2_exporter names", async () => {
     await withHttp({ memory_cache_enabled: true }, async (pgpool, port) => {
       const client = await RawClient.login(pgpool.tcp, login);
       await client.rows("SELECT 1");
@@ -127,8 +127,8 @@ describe("metrics", () => {
   });
 });
 
-describe("others than this machine", () => {
-  test("are served with TLS only: without, pgpool does not start", async () => {
+describe("remote clients", () => {
+  test("require TLS, or pgpool does not start", async () => {
     await withHttp(
       { http_listen_addresses: "*" },
       async (pgpool) => {
@@ -141,7 +141,7 @@ describe("others than this machine", () => {
     );
   });
 
-  test("show who they are: a user of pcp.conf, or a token", async () => {
+  test("authenticate as a pcp.conf user or with a token", async () => {
     const { key, cert } = await serverCertificate(scope);
     const secure = { ssl: true, ssl_key: key, ssl_cert: cert };
     await withHttp(

@@ -1,4 +1,4 @@
-/** PAUSE with clients that send pipelines, leave, or keep a connection for which others wait. */
+/** PAUSE with clients that pipeline, disconnect, or pin a connection that others wait for. */
 // No second run: a statement may run that must not.
 
 import { expect, test } from "bun:test";
@@ -237,7 +237,7 @@ test(
 );
 
 for (const mode of ["session", "transaction"]) {
-  test(`${mode}: a log-in that waits for a primary when a PAUSE begins does not connect before RESUME`, async () => {
+  test(`${mode}: a login that waits for a primary when a PAUSE begins does not connect before RESUME`, async () => {
     await using scope = new Scope();
     const mark = `${scope.dir}/held`;
     writeFileSync(mark, "");

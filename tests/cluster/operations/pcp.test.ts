@@ -1,7 +1,4 @@
-/**
- * The PCP server of the built binary, and the programs that talk to it: where it listens, whom it
- * lets in, what hostile peers get, and that nobody else notices.
- */
+/** The PCP server and tools: listeners, authentication, and isolation of misbehaving peers. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { connect } from "node:net";
@@ -93,8 +90,8 @@ async function allIsWell(of: Pgpool = pgpool): Promise<void> {
   expect(await of.sql("SELECT 1 AS one")).toEqual([{ one: "1" }]);
 }
 
-describe("where it listens", () => {
-  test("TCP, and a socket in each directory, which goes with the server", async () => {
+describe("listeners", () => {
+  test("TCP, and a socket in each directory that is removed at shutdown", async () => {
     await using own = new Scope();
     const dirs = [own.makeDir("one"), own.makeDir("two")];
     const several = await startPgpool(own, { pcp_socket_dir: dirs.join(",") });
@@ -116,13 +113,13 @@ describe("where it listens", () => {
     });
   });
 
-  test("nowhere, when there is neither; clients are served", async () => {
+  test("none if neither is configured; clients are still served", async () => {
     await using own = new Scope();
     const none = await startPgpool(own, { pcp_listen_addresses: "", pcp_socket_dir: "" });
     expect(await none.sql("SELECT 1 AS one")).toEqual([{ one: "1" }]);
   });
 
-  test("a port that is taken ends the start with its name", async () => {
+  test("a port in use fails startup and is named in the error", async () => {
     await using own = new Scope();
     const late = await startPgpool(own, { pcp_port: pgpool.pcpPort }, { startLater: true });
     await late.start().catch(() => undefined); // it may have been seen listening for a moment
@@ -134,7 +131,7 @@ describe("where it listens", () => {
     await allIsWell();
   });
 
-  test("a socket that a killed server left behind is no obstacle", async () => {
+  test("a stale socket does not prevent startup", async () => {
     await using own = new Scope();
     const killed = await startPgpool(own);
     await killed.kill();
@@ -148,8 +145,8 @@ describe("where it listens", () => {
   });
 });
 
-describe("whom it lets in", () => {
-  test("edits of pcp.conf count from the next log-in on; without the file nobody gets in", async () => {
+describe("authentication", () => {
+  test("pcp.conf edits apply to the next login; a missing file rejects all logins", async () => {
     await using own = new Scope();
     const edited = await startPgpool(own);
     const path = join(edited.dir, "pcp.conf");
@@ -169,7 +166,7 @@ describe("whom it lets in", () => {
     expect(await pcp(edited, ["node_count"])).toMatchObject(counted);
   });
 
-  test("who types the password, at the prompt or where none is found", async () => {
+  test("prompts for the password on request or if none is found", async () => {
     for (const words of [["node_count"], ["node_count", "-W"]]) {
       const typed = await pcp(pgpool, words, { stdin: "secret\n" });
       expect(typed).toMatchObject({ code: 0, stdout: "1\n", stderr: "Password: \n" });
@@ -180,7 +177,7 @@ describe("whom it lets in", () => {
     expect(none.stderr).toContain("\nFATAL:  authentication failed");
   });
 
-  test("nobody by a password file that others can read, or that is not there, which is said", async () => {
+  test("an insecure or missing password file is reported and not used", async () => {
     const passFile = join(pgpool.dir, "open");
     writeFileSync(passFile, "*:*:*:secret\n", { mode: 0o644 });
     const port = String(pgpool.pcpPort);
@@ -197,7 +194,7 @@ describe("whom it lets in", () => {
     );
   });
 
-  test("no secret gets into the log, however much is logged", async () => {
+  test("no secret is logged at any level", async () => {
     await using own = new Scope();
     const loud = await startPgpool(own, { log_min_messages: "debug5", log_pcp_processes: true });
     expect(await pcp(loud, ["pool_status"])).toMatchObject({ code: 0 });
@@ -236,14 +233,14 @@ describe("hostile peers", () => {
       "FATAL | authentication failed",
     ],
   ];
-  test.each(cases)("%s is refused in words, and the connection closed", async (_, bytes, said) => {
+  test.each(cases)("%s is rejected with a message, and the connection closed", async (_, bytes, said) => {
     const peer = await peerOf();
     peer.send(bytes);
     expect(lastError(await peer.closed())).toBe(said);
     await allIsWell();
   });
 
-  test("a packet cut short, and then nothing, is forgotten", async () => {
+  test("a truncated packet is discarded", async () => {
     for (const size of [1, 4, 5, 6]) {
       const peer = await peerOf();
       peer.send(frame("R", cString("admin")).subarray(0, size));
@@ -253,7 +250,7 @@ describe("hostile peers", () => {
     await allIsWell();
   });
 
-  test("who does not log in is sent away after authentication_timeout", async () => {
+  test("an unauthenticated peer is disconnected after authentication_timeout", async () => {
     await using own = new Scope();
     const strict = await startPgpool(own, { authentication_timeout: 1 });
     const peer = await peerOf(strict);
@@ -263,7 +260,7 @@ describe("hostile peers", () => {
     );
   });
 
-  test("a thousand who announce much and say nothing cost little and lock nobody out", async () => {
+  test("a thousand stalled peers announcing large packets are cheap and block no logins", async () => {
     const before = memoryOf(pgpool.pid);
     const peers: RawPeer[] = [];
     for (let i = 0; i < 1000; i++) {
@@ -277,7 +274,7 @@ describe("hostile peers", () => {
     await allIsWell();
   });
 
-  test("who asks for much and reads nothing makes nobody wait, nor the server grow", async () => {
+  test("a peer that never reads neither blocks others nor increases memory use", async () => {
     const peer = await loggedIn();
     const before = memoryOf(pgpool.pid);
     peer.pause();
@@ -311,8 +308,8 @@ async function loggedIn(): Promise<RawPeer> {
   return peer;
 }
 
-describe("orders", () => {
-  test("reload takes effect, and log files are begun anew where there are any", async () => {
+describe("admin commands", () => {
+  test("reload takes effect, and any log files are rotated", async () => {
     await using own = new Scope();
     const logs = own.makeDir("logs");
     const config = {
@@ -348,7 +345,7 @@ describe("orders", () => {
     });
   });
 
-  test("a node that is detached is let go of, and taken up again when it is attached", async () => {
+  test("a detached node is released, and used again after attach", async () => {
     await using own = new Scope();
     const detaching = await startPgpool(own);
     const client = await RawClient.login(detaching.tcp, { user: "postgres", database: "test" });
@@ -368,7 +365,7 @@ describe("orders", () => {
     );
   });
 
-  test("a smart stop waits for clients, and a harder one can still be asked for", async () => {
+  test("a smart stop waits for clients and can be escalated", async () => {
     await using own = new Scope();
     const stopping = await startPgpool(own);
     const client = await RawClient.login(stopping.tcp, { user: "postgres", database: "test" });
@@ -387,7 +384,7 @@ describe("orders", () => {
     client.destroy();
   });
 
-  test("with --json a refusal is a document and the exit code 1", async () => {
+  test("with --json an error is JSON, with exit code 1", async () => {
     const refused = await pcp(pgpool, ["attach_node", "7", "--json"]);
     expect(refused).toMatchObject({ code: 1, stderr: "" });
     expect(JSON.parse(refused.stdout)).toMatchObject({
@@ -400,7 +397,7 @@ describe("orders", () => {
     expect(JSON.parse(unreachable.stdout)).toMatchObject({ error: { severity: "ERROR" } });
   });
 
-  test("status is drawn again and again until it is interrupted, without colours in a pipe", async () => {
+  test("status refreshes until interrupted, without colors in a pipe", async () => {
     const words = ["status", "--watch", "--interval", "0.1"];
     const passFile = join(pgpool.dir, "pcppass");
     writeFileSync(passFile, "*:*:admin:secret\n", { mode: 0o600 });

@@ -110,7 +110,7 @@ readmeTest(
 );
 
 manualTest(
-  "the commands of the manual do their work",
+  "the commands in the manual work",
   async () => {
     await using scope = new Scope();
     const { prefix, port, env } = await followReadme(scope);

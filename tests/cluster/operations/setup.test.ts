@@ -74,7 +74,7 @@ for (const install of await everyPostgres()) {
 }
 
 setupTest(
-  "raw mode makes clusters that know nothing of each other; --no-stop leaves all running",
+  "raw mode creates independent clusters; --no-stop leaves them running",
   async () => {
     await using scope = new Scope();
     const dir = workDir(scope);
@@ -140,7 +140,7 @@ systemTest(
 );
 
 systemTest(
-  "-c installs the sample scripts, by which a standby can be made anew",
+  "-c installs sample scripts that can rebuild a standby",
   async () => {
     await using scope = new Scope();
     const dir = workDir(scope);
@@ -167,7 +167,7 @@ systemTest(
 );
 
 setupTest(
-  "a failure is told, and leaves the directory empty and nothing running",
+  "a failure is reported, and leaves the directory empty and nothing running",
   async () => {
     await using scope = new Scope();
     const dir = workDir(scope);
@@ -190,7 +190,7 @@ setupTest(
   120_000,
 );
 
-setupTest("a directory that is not empty is refused and left as it was", async () => {
+setupTest("a directory that is not empty is rejected and left as it was", async () => {
   await using scope = new Scope();
   const dir = workDir(scope);
   writeFileSync(join(dir, "mine"), "mine");
@@ -202,7 +202,7 @@ setupTest("a directory that is not empty is refused and left as it was", async (
   expect(readdirSync(dir)).toEqual(["mine"]);
 });
 
-setupTest("whatever is not understood shows the usage on stdout, exit code 1", async () => {
+setupTest("invalid arguments print the usage on stdout with exit code 1", async () => {
   const usage = /Usage:\n {2}pgpool setup /;
   for (const args of [["--help"], ["-o"], ["word"]]) {
     const { code, stdout } = await setup("/", args);

@@ -1,4 +1,4 @@
-/** What pgpool depends on is slow, full or missing: files, helper programs, the name server, an operator's client. */
+/** Slow, full or missing dependencies: files, helper programs, DNS and admin clients. */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { X509Certificate } from "node:crypto";
 import {
@@ -53,7 +53,7 @@ const trust = "host all all 127.0.0.1/32 trust";
 const authorization = `Basic ${btoa("admin:secret")}`;
 const operator = { user: superuser, database: "pgpool" };
 
-test("a start that waits for its servers answers by HTTP, and keeps signals for later", async () => {
+test("while startup waits for servers, HTTP responds and signals are deferred", async () => {
   await using own = new Scope();
   const [port, patroniPort] = [await freePort(), await freePort()];
   const config = {
@@ -72,7 +72,7 @@ test("a start that waits for its servers answers by HTTP, and keeps signals for 
   expect(await pgpool.stop()).toBe("exit 0");
 });
 
-tlsTest("a reload that comes during the start is carried out after it", async () => {
+tlsTest("a reload during startup runs afterwards", async () => {
   await using own = new Scope();
   const { key, cert } = await serverCertificate(scope);
   const command = "kill -HUP $PPID; echo unused";
@@ -117,7 +117,7 @@ tlsTest("HTTP gets a new certificate without its token file, and answers the rel
   expect(await pgpool.stop()).toBe("exit 0");
 });
 
-test("operators get in, see clients and stop pgpool while host names are not resolved", async () => {
+test("admins can log in, list clients and stop pgpool while DNS is unavailable", async () => {
   await using own = new Scope();
   // The resolver of glibc opens this file for a name without a dot, and waits there for ever.
   const aliases = join(own.dir, "aliases");
@@ -139,7 +139,7 @@ test("operators get in, see clients and stop pgpool while host names are not res
   expect(await pgpool.stop("fast")).toBe("exit 0");
 });
 
-test("a fast stop does not wait for a log-in that waits for the name server", async () => {
+test("a fast stop does not wait for a login that waits for the DNS server", async () => {
   await using own = new Scope();
   const aliases = join(own.dir, "aliases");
   await mustRun(["mkfifo", "-m", "666", aliases]);
@@ -160,7 +160,7 @@ test("a fast stop does not wait for a log-in that waits for the name server", as
   expect(await refused).toBe("refused");
 });
 
-test("the console takes no further commands of an operator who does not read", async () => {
+test("the console applies backpressure to a client that does not read", async () => {
   await using own = new Scope();
   const pgpool = await create(own, {
     hba: ["local all all trust", trust],
@@ -179,7 +179,7 @@ test("the console takes no further commands of an operator who does not read", a
   await pgpool.logged(/DISABLE of database "last"/);
 });
 
-rootTest("peer: nobody else waits while a directory service looks for an account", async () => {
+rootTest("peer: a slow account lookup does not block other clients", async () => {
   await using own = new Scope();
   const bin = own.makeDir("bin", 0o777);
   chmodSync(bin, 0o777);
@@ -200,7 +200,7 @@ rootTest("peer: nobody else waits while a directory service looks for an account
   expect((await stranger).stdout).toBe("7\n");
 });
 
-limitTest("pool_passwd and log files are opened when there are descriptors again", async () => {
+limitTest("pool_passwd and log files are opened once file descriptors are available", async () => {
   await using own = new Scope();
   const pgpool = await create(own, {
     hba: ["host all all 127.0.0.1/32 md5"],

@@ -27,7 +27,7 @@ const upgradeTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
 
 upgradeTest(
-  "clients that stay, that come and that go notice nothing, twice over",
+  "two upgrades are transparent to existing, connecting and disconnecting clients",
   async () => {
     await using scope = new Scope();
     const server = await Postgres.create(scope);
@@ -104,7 +104,7 @@ upgradeTest(
 );
 
 upgradeTest(
-  "with a configuration that cannot be served the old process goes on",
+  "the old process continues if the new configuration is unusable",
   async () => {
     await using scope = new Scope();
     const server = await Postgres.create(scope);
@@ -136,7 +136,7 @@ upgradeTest(
 );
 
 upgradeTest(
-  "when the primary is lost after it, one process acts, and the clients of both go on",
+  "after an upgrade one process runs the failover, and clients of both continue",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);
@@ -168,7 +168,7 @@ upgradeTest(
 );
 
 upgradeTest(
-  "a server that is detached after it is none of the old process's clients' either",
+  "a detach after an upgrade also applies to the old process",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);
@@ -195,7 +195,7 @@ upgradeTest(
 
 const siteTest = await testNeeding("dist/pgpool", "postgres (system)", "psql");
 siteTest(
-  "where pgpool replicates, no server is recovered while clients of the old process write",
+  "in replication modes, no server is recovered while clients of the old process write",
   async () => {
     await using scope = new Scope();
     const site = await Site.make(scope, 2, "-m", "r");
@@ -221,7 +221,7 @@ siteTest(
 
 const notifyTest = await testNeeding("dist/pgpool", "postgres", "python3");
 notifyTest(
-  "the service manager is told when clients are served, who serves them, and of the end",
+  "the service manager is notified of readiness, the main PID and shutdown",
   async () => {
     await using scope = new Scope();
     const path = join(scope.dir, "notify");

@@ -1,4 +1,7 @@
-/** After `pgpool upgrade` the old process still has clients, for whom all must hold that holds for those of the new one. */
+/**
+ * After `pgpool upgrade`, clients of the old process have the same guarantees as those of the new
+ * one.
+ */
 // No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
@@ -53,7 +56,7 @@ const readsOnStandby = async (client: RawClient) => {
   return port === String(standby.port);
 };
 
-test("the orders of the console hold for the clients of both", async () => {
+test("console commands apply to clients of both processes", async () => {
   await using scope = new Scope();
   const { old, pgpool, connect, upgrade, mustUpgrade } = await stage(scope);
   await Bun.write(`${pgpool.dir}/pool_passwd`, `${superuser}:TEXTsecret\n`);
@@ -131,7 +134,7 @@ test("no client misses a write of the other process, and the cache works when th
   );
 }, 60_000);
 
-test("workers and a single process hear of each other's definitions, and a fast stop ends all statements", async () => {
+test("workers and a single process see each other's DDL, and a fast stop ends all statements", async () => {
   await using scope = new Scope();
   const { old, pgpool, connect, mustUpgrade, stop } = await stage(scope);
   pgpool.writeFiles({ workers: 2 });
@@ -204,7 +207,7 @@ test.each([1, 2])(
   60_000,
 );
 
-test("a client whose log-in the server no longer accepts keeps its shared connection until it leaves", async () => {
+test("a client whose login the server no longer accepts keeps its shared connection until it leaves", async () => {
   await using scope = new Scope();
   const { pgpool, mustUpgrade } = await stage(scope, {}, [primary]);
   await primary.sql("CREATE ROLE former LOGIN");
@@ -251,7 +254,7 @@ function heldCommand({ dir }: Scope) {
   };
 }
 
-test("an upgrade is refused during a failover, and later closes the addresses that it gives up", async () => {
+test("an upgrade is rejected during a failover, and later closes the addresses that it gives up", async () => {
   await using scope = new Scope();
   const command = heldCommand(scope);
   const config = { backend_flag1: "ALLOW_TO_FAILOVER", failover_command: command.text };
@@ -298,7 +301,7 @@ test.each(["streaming_replication", "raw"])(
   60_000,
 );
 
-test("an upgrade is refused while a node is drained", async () => {
+test("an upgrade is rejected while a node is drained", async () => {
   await using scope = new Scope();
   const { old, pgpool, upgrade } = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
   await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
@@ -332,7 +335,7 @@ async function heldUpgrade(scope: Scope) {
   return { ...staged, log, finish };
 }
 
-test("while the new process starts, an order for a node is refused, and a reload holds for both", async () => {
+test("while the new process starts, node commands are rejected and a reload applies to both", async () => {
   await using scope = new Scope();
   const { pgpool, pid, finish } = await heldUpgrade(scope);
   const detached = pgpool.pcp(["detach_node", "-n", "1"]);
@@ -397,7 +400,7 @@ test("the old process stays in charge when the new one does not find the primary
   expect(pgpool.status()).toMatch(/^(up|waiting)\ndown\n$/);
 }, 60_000);
 
-test("without health checks the old process uses a primary again that only it has missed", async () => {
+test("without health checks the old process reattaches a primary that only it could not reach", async () => {
   await using scope = new Scope();
   const config = { ...checked(2), health_check_period: 0, ...logFile(scope) };
   const { old, mustUpgrade } = await stage(scope, config);

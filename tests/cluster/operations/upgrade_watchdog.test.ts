@@ -1,6 +1,6 @@
 /**
- * `pgpool upgrade` of watchdogs, each on a host of its own. To the others a node is the same one before and
- * after, and clients of the virtual address notice nothing.
+ * `pgpool upgrade` of watchdog nodes on separate hosts is transparent to peers and to clients of
+ * the virtual IP.
  */
 import { expect, test } from "bun:test";
 import { join } from "node:path";
@@ -29,7 +29,7 @@ const hasEtcd = (await missing("etcd")).length === 0;
 const withEtcd = hasEtcd ? upgradeTest : test.skip;
 
 upgradeTest(
-  "leader and standby go on in new processes, and the virtual address stays where it is",
+  "leader and standby continue in new processes, and the virtual address stays where it is",
   () => upgradeAll(false),
   180_000,
 );

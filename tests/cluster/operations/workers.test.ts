@@ -1,4 +1,4 @@
-/** Several workers serve the clients of one pgpool: nobody can tell, except by the processes. */
+/** Multiple workers behave like a single process. */
 // No second run: it looks into /proc, and sends signals to processes by their id.
 
 import { describe, expect } from "bun:test";
@@ -72,7 +72,7 @@ const aliveOf = (clients: readonly RawClient[]): Promise<readonly boolean[]> =>
   Promise.all(clients.map(async (client) => (await client.query("SELECT 1")).status !== undefined));
 
 describe("workers = 2", () => {
-  workersTest("a place goes to the worker whose clients wait, and all are shown as one", () =>
+  workersTest("a slot moves to the worker with waiting clients, and SHOW merges all workers", () =>
     withWorkers({ num_init_children: 4 }, async (pgpool) => {
       const workers = workersOf(pgpool);
       const clients = await enter(pgpool, 4);
@@ -105,7 +105,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("a client is not refused while one of the other worker may leave", () =>
+  workersTest("a client is not rejected while the other worker may free a slot", () =>
     withWorkers({ num_init_children: 2 }, async (pgpool, server) => {
       server.script = {
         async onQuery(session, sql) {
@@ -125,7 +125,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("a client is not refused while the other worker may have one more", async () => {
+  workersTest("a client is not rejected while the other worker has capacity", async () => {
     await withWorkers({ ...shared, max_client_conn: 4 }, async (pgpool) => {
       const [first, second, third, fourth] = await enter(pgpool, 4);
       await leave([first, third].filter((each) => each !== undefined));
@@ -152,7 +152,7 @@ describe("workers = 2", () => {
     });
   });
 
-  workersTest("a lower max_client_conn holds after a worker has given all its places away", () =>
+  workersTest("a lower max_client_conn applies after a worker has given all its slots away", () =>
     withWorkers({ ...shared, max_client_conn: 8 }, async (pgpool) => {
       const workers = workersOf(pgpool);
       const untilClients = (...wanted: number[]) =>
@@ -173,7 +173,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("a client is not refused because the worker with a free place dies", () =>
+  workersTest("a client is not refused because the worker with a free slot dies", () =>
     withWorkers({ ...shared, max_client_conn: 2 }, async (pgpool) => {
       const workers = workersOf(pgpool);
       // The operators of one worker make the clients go to the other.
@@ -229,7 +229,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("a worker that is killed is replaced, and nobody else notices", () =>
+  workersTest("a killed worker is replaced without affecting the others", () =>
     withWorkers(
       { num_init_children: 6 },
       async (pgpool) => {
@@ -257,7 +257,7 @@ describe("workers = 2", () => {
     ),
   );
 
-  workersTest("limits, orders and a stop are for the clients of both", () =>
+  workersTest("limits, admin commands and shutdown apply to both workers", () =>
     withWorkers({ ...shared, max_client_conn: 8 }, async (pgpool, server) => {
       let running = 0;
       let most = 0;
@@ -303,7 +303,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("a server that is detached is left by the clients of both", () =>
+  workersTest("both workers stop using a detached server", () =>
     withWorkers({ backend_flag0: "ALLOW_TO_FAILOVER" }, async (pgpool, first, second) => {
       const naming = (name: string): MockScript => ({
         async onQuery(session, sql) {
@@ -328,7 +328,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("read_consistency is no obstacle in raw mode, where it has no effect", () =>
+  workersTest("read_consistency is allowed in raw mode, where it has no effect", () =>
     withWorkers({ read_consistency: "global" }, async (pgpool) => {
       expect(workersOf(pgpool)).toHaveLength(2);
       expect(pgpool.log()).not.toContain("is not possible");
@@ -412,7 +412,7 @@ describe("workers = 2", () => {
     }),
   );
 
-  workersTest("the log tells of a worker that dies while pgpool waits for its clients", () =>
+  workersTest("the log reports a worker that dies while pgpool waits for its clients", () =>
     withWorkers({}, async (pgpool) => {
       const clients = await enter(pgpool, 4);
       pgpool.signal("SIGTERM");

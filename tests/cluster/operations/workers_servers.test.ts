@@ -1,4 +1,4 @@
-/** What workers do to the servers, which must not tell them from one process. */
+/** To the servers, multiple workers must look like one process. */
 import { expect } from "bun:test";
 import {
   cancelRequest,
@@ -19,7 +19,7 @@ import { WriteLoad } from "../harness/write_load.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
-pgTest("two workers keep to one limit, and leave what others need for themselves", () =>
+pgTest("two workers share one limit and leave capacity for others", () =>
   withCluster(
     {
       standbys: 1,
@@ -176,7 +176,7 @@ pgTest(
 );
 
 pgTest(
-  "a shared statement is described anew after a client of another worker has altered its table",
+  "a shared statement is described again after a client of another worker has altered its table",
   () =>
     withCluster(
       { pgpool: { config: { workers: 2, pool_mode: "transaction" } } },
@@ -207,7 +207,7 @@ for (const [whose, workers, user, definition] of [
   ["a trigger from another user", 1, "ann", byTrigger],
   ["a rule from another client", 1, superuser, byRule],
 ] as const) {
-  pgTest(`what ${whose} sets does not stay on a shared connection`, () =>
+  pgTest(`settings changed by ${whose} do not stay on a shared connection`, () =>
     withCluster(
       { pgpool: { config: { workers, pool_mode: "transaction", default_pool_size: workers } } },
       async ({ pgpool, primary }) => {
@@ -272,7 +272,7 @@ pgTest("with the query cache one process serves all, and the log says why", () =
   ),
 );
 
-pgTest("the users of all workers together keep to max_db_connections", () =>
+pgTest("max_db_connections applies across all users and workers", () =>
   withCluster(
     { pgpool: { config: { workers: 2, pool_mode: "transaction", max_db_connections: 3 } } },
     async ({ pgpool, primary }) => {

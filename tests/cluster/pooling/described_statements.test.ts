@@ -1,6 +1,6 @@
 /**
- * A Describe of a prepared statement whose table has changed gets the same answer where clients share
- * connections as from PostgreSQL alone, however the statement was made.
+ * In transaction pooling, Describe of a statement whose table changed gets PostgreSQL's response,
+ * however it was prepared.
  */
 import { afterAll, describe, expect, test } from "bun:test";
 import { frameOf } from "../../../core/wire/frame.ts";
@@ -173,7 +173,7 @@ test.each([
   ["too few values", [], []],
   ["too many formats", [0, 0], [null]],
 ])(
-  "a Bind with %s is refused for that, although its table is gone",
+  "a Bind with %s is rejected for that, although its table is gone",
   async (_, parameterFormats, parameters) => {
     const sql = "DELETE FROM t WHERE a = $1";
     const names = { portal: "", statement: "s" };
@@ -344,7 +344,7 @@ describe.each(["a Parse", "PREPARE"])("a statement of %s whose table was dropped
     ["an Execute", [parse("", "DEALLOCATE s"), bind(""), execute(), sync]],
     ["a transaction", [query("BEGIN"), deallocate, query("COMMIT")]],
     ["a failed transaction", [query("BEGIN; SELECT 1/0"), deallocate, query("END"), deallocate]],
-  ])("is deallocated in or behind %s", async (_, removal) => {
+  ])("is deallocated in or after %s", async (_, removal) => {
     const made = [makings[making]?.[1](sql) ?? []];
     const asked = [removal, [deallocate], [query("PREPARE s AS SELECT 1"), query("EXECUTE s")]];
     const lines = await expectSame({ sql, made, change: "DROP TABLE t", asked });

@@ -1,4 +1,4 @@
-/** Which functions may leave something on a shared connection, and that pgpool asks the server only after those. */
+/** Which functions may leave session state. pgpool queries the server only after those. */
 // No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
@@ -87,7 +87,7 @@ test("the effect of a function is that of all code that it may reach", async () 
   });
 }, 60_000);
 
-test("harmless functions and triggers cost no question, until one is replaced", async () => {
+test("harmless functions and triggers cost no internal query, until one is replaced", async () => {
   await server.sql(`CREATE TABLE touched (n int); CREATE PROCEDURE idle() LANGUAGE sql AS 'SELECT 1';
     CREATE FUNCTION job() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN twice(1); END';
     CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.n = job(); RETURN new; END';
@@ -144,7 +144,7 @@ test.each(
       CREATE TRIGGER g AFTER INSERT ON log EXECUTE FUNCTION g(); ${calling("INSERT INTO log VALUES ('')")}`,
   }),
 )(
-  "what a function sets through its %s stays with its client",
+  "settings that a function changes through its %s do not leak to other clients",
   async (name, definitions) => {
     await using own = new Scope();
     const database = `by_${name}`;
@@ -166,7 +166,7 @@ test.each(
   60_000,
 );
 
-test("an extension's overloads and its own trigger cost no question", async () => {
+test("an extension's overloads and its own trigger cost no internal query", async () => {
   await using own = new Scope();
   await server.sql("CREATE DATABASE extended");
   const member = (object: string) => `ALTER EXTENSION plpgsql ADD ${object}`;

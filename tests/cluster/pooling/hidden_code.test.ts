@@ -1,4 +1,4 @@
-/** Code that no statement names must not pass the settings of one client to the next. */
+/** Implicitly invoked code must not leak settings between clients. */
 // No second run: a setting may have reached another client.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
@@ -89,7 +89,7 @@ test.each([
     "CREATE DOMAIN d text DEFAULT inner_one(); CREATE TABLE t (s d)",
     "INSERT INTO t DEFAULT VALUES",
   ],
-])("what %s sets stays with its client", (_, definitions, sql) =>
+])("settings changed by %s do not leak to other clients", (_, definitions, sql) =>
   sharing(`${functions}; ${definitions}`, async (a, b) => {
     for (let round = 0; round < 3; round++) {
       for (const each of ["RESET work_mem", sql, sql, sql]) await a.rows(each);
@@ -109,7 +109,7 @@ test.each([
     "TABLE v",
   ],
   ["a view", `CREATE VIEW v AS SELECT ${setsTenant}`, "TABLE v"],
-])("a name of the application's own that is set in %s follows its client", (_, definitions, sql) =>
+])("a custom parameter set in %s follows its client", (_, definitions, sql) =>
   sharing(definitions, async (a, b) => {
     const tenant = "SELECT NULLIF(current_setting('app.tenant', true), '') AS tenant";
     await a.rows(sql);
@@ -124,7 +124,7 @@ test("a first read in the extended protocol makes pgpool read the code too", () 
     expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
   }));
 
-test("a view's advisory lock keeps the connection with its client", () =>
+test("a view's advisory lock pins the connection", () =>
   sharing('CREATE VIEW v AS SELECT pg_try_advisory_lock(1, 2) AS "{ä"', async (a) => {
     for (const sql of ["SELECT FROM pg_am", "TABLE v"]) await a.rows(sql);
     await pgpool.logged(/keeps its connection to DB node 0: advisory lock/);
@@ -150,7 +150,7 @@ async function readWithoutQuestion(a: RawClient, b: RawClient) {
   expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
 }
 
-test("views with local settings or dynamic SQL cost reads no question", () =>
+test("views with local settings or dynamic SQL add no internal query to reads", () =>
   sharing(
     `CREATE FUNCTION dynamic() RETURNS int LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN 1; END$$;
      CREATE FUNCTION tenant() RETURNS text STABLE RETURN current_setting('app.tenant', true);
@@ -174,11 +174,11 @@ test.each([
     "a rule for writes",
     `${functions}; CREATE TABLE v (); CREATE RULE r AS ON INSERT TO v DO SELECT ${sets}, outer_one()`,
   ],
-])("what %s sets costs reads no question", (_, definitions) =>
+])("settings changed by %s add no internal query to reads", (_, definitions) =>
   sharing(definitions, readWithoutQuestion),
 );
 
-test("another session's temporary view costs reads no question", () =>
+test("another session's temporary view adds no internal query to reads", () =>
   sharing("CREATE TABLE v ()", (a, b) =>
     RawClient.session(
       { host: "127.0.0.1", port: server.port },
@@ -211,7 +211,7 @@ test.each([
   ),
 );
 
-test("views and defaults count where their function sets something for the session", async () => {
+test("views and defaults are tracked if their function changes a session setting", async () => {
   const mayLeave = () => server.value(`SELECT ${hiddenInWritesSql}`);
   const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
   const setter = (name: string, isLocal: boolean) =>
@@ -234,7 +234,7 @@ test("views and defaults count where their function sets something for the sessi
   }
 }, 60_000);
 
-test("the question about views and defaults reads only the source of their functions", () =>
+test("the lookup of views and defaults reads only the source of their functions", () =>
   sharing(
     `${functions}; CREATE VIEW v AS SELECT outer_one(); CREATE TABLE t (a text DEFAULT outer_one())`,
     async (client) => {

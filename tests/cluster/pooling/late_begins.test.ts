@@ -1,6 +1,6 @@
 /**
- * Where clients share connections, a transaction has one only to a server that it needs: writers work
- * while no connection to the standby is free, and readers while none to the primary is.
+ * Deferred BEGIN: a transaction acquires only the connections it needs, so writers work while the
+ * standby's pool is full, and readers while the primary's is.
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
@@ -116,7 +116,7 @@ test.each([
   120_000,
 );
 
-test("now() is the time of the BEGIN, also when the client has waited since", async () => {
+test("now() is the time of the BEGIN, even when the client has waited since", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await newClient(pgpool);
@@ -132,7 +132,7 @@ test("now() is the time of the BEGIN, also when the client has waited since", as
   await client.terminate();
 });
 
-test("a server is said to have got only what it has received", async () => {
+test("only statements actually sent are reported for a server", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { log_per_node_statement: true });
   const client = await newClient(pgpool);

@@ -1,6 +1,7 @@
 /**
- * No client is told that its primary is a standby. A promoted server reports that only with its next answer, and libpq
- * refuses a connection by `in_hot_standby` when `target_session_attrs` asks for a primary.
+ * The primary is never reported as a standby. A promoted server reports the change only with its
+ * next response, and libpq refuses a connection by `in_hot_standby` when `target_session_attrs`
+ * asks for a primary.
  */
 import { expect, test } from "bun:test";
 import { primaryOf, withTeam } from "../harness/failover_stage.ts";
@@ -29,7 +30,7 @@ for (const [pool_mode, promoted] of [
   ["session", 2],
   ["transaction", 1],
 ] as const)
-  test(`${pool_mode}: log-ins hear of a promotion that follows a time without a primary`, () =>
+  test(`${pool_mode}: logins see a promotion that follows a time without a primary`, () =>
     withTeam(
       promoted,
       { pool_mode, search_primary_node_timeout: 1 },
@@ -47,7 +48,7 @@ for (const [pool_mode, promoted] of [
       { install },
     ));
 
-test("a session that goes on with its connection to the promoted standby is not told that this is a standby", () =>
+test("a session that keeps its connection to a promoted standby does not see it as a standby", () =>
   withTeam(1, { failover_method: "promote", recovery_user: superuser }, ({ pgpool, nodes }) =>
     RawClient.session(pgpool.tcp, login, async (client) => {
       await nodes[0]?.stop();

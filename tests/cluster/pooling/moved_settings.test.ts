@@ -1,6 +1,7 @@
 /**
- * A session that goes on with another server has the settings that it would have on one connection to PostgreSQL, or it ends.
- * `FC_SEED` chooses the generated conversations, and `FC_RUNS` their number, up to 120.
+ * A session that migrates to another server has the settings that it would have on one connection
+ * to PostgreSQL, or it ends. `FC_SEED` chooses the generated conversations, and `FC_RUNS` their
+ * number, up to 120.
  */
 // No second run: a session may lose its role or its search_path.
 import { expect, test } from "bun:test";

@@ -1,6 +1,6 @@
 /**
- * A session that goes on with another server has the prepared statements that it would have on one connection to
- * PostgreSQL.
+ * A session that migrates to another server has the prepared statements that it would have on one
+ * connection to PostgreSQL.
  */
 import { expect, test } from "bun:test";
 import { untilStatuses, withTeam } from "../harness/failover_stage.ts";
@@ -150,7 +150,7 @@ const tables = `CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n i
   CREATE FUNCTION one() RETURNS int LANGUAGE sql AS 'SELECT 1';
   CREATE FUNCTION executing(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'EXECUTE s' INTO n; END$$`;
 
-test("statements outlast the loss of their standby", () =>
+test("statements survive the loss of their standby", () =>
   withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
     const [primary, standby] = nodes as [Postgres, Postgres];
     await primary.sql(tables);
@@ -158,7 +158,7 @@ test("statements outlast the loss of their standby", () =>
     await expectSame(pgpool, nodes, /./);
   }));
 
-test("names outlast the loss of their node in native replication", () =>
+test("names survive the loss of their node in native replication", () =>
   withReplicas(2, { backend_weight0: 0, health_check_period: 1 }, async ({ nodes, pgpool }) => {
     await pgpool.sql(tables);
     await expectSame(pgpool, nodes, /invalid|name/);

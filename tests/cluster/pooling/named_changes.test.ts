@@ -1,4 +1,7 @@
-/** Settings and locks that statements name follow their client on shared connections, with few questions or none. */
+/**
+ * In transaction pooling, explicit settings and locks follow their client with few or no internal
+ * queries.
+ */
 // No second run: a statement may have run with other settings than its client's.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
@@ -152,7 +155,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     [1, ["BEGIN", "SET work_mem = '9MB'", "SELECT 1", "COMMIT"]],
     [1, ["SELECT set_config('app.tenant', 'b', false)"]],
     [2, ["SELECT pg_advisory_lock(hashtext('a'))", "SELECT pg_advisory_unlock(hashtext('a'))"]],
-  ])("pgpool asks %d short questions after %j", async (count, texts) => {
+  ])("pgpool runs %d short internal queries after %j", async (count, texts) => {
     const client = await logIn(alone.tcp);
     const log = new StatementLog(primary);
     const said = [...texts, "SELECT 2"];
@@ -172,7 +175,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     "SET LOCAL lock_timeout = 5000",
     "SET lock_timeout = 5000",
     "SET TRANSACTION READ ONLY",
-  ])("a statement that runs only behind %s is parsed once", async (setting) => {
+  ])("a statement that runs only after %s is parsed once", async (setting) => {
     const client = await logIn(alone.tcp);
     const log = new StatementLog(primary);
     const read = `SELECT 1 /* ${setting} */`;
@@ -202,7 +205,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       "* FROM mislabelled",
     ],
   ])(
-    "a statement behind %s does not run as another client has prepared it",
+    "a statement after %s does not run as another client has prepared it",
     async (mine, theirs, columns) => {
       const rowsFrom = async (target: Target) => {
         const [a, b] = [await logIn(target), await logIn(target)];
@@ -227,7 +230,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     },
   );
 
-  test("a kept statement is not parsed anew behind SET LOCAL application_name", async () => {
+  test("a cached statement is not parsed again after SET LOCAL application_name", async () => {
     const client = await logIn(alone.tcp);
     const preparedAt = async (...first: Uint8Array[]) => {
       client.send(...first, bind("s"), execute(), sync);
@@ -279,7 +282,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   });
 
   test(
-    "each client has the settings that it would have on a connection of its own",
+    "each client has the same settings as on a dedicated connection",
     () =>
       fc.assert(
         fc.asyncProperty(

@@ -101,7 +101,7 @@ test.each([
   ["Asia/Tokyo", [], "SELECT job()"],
   ["Europe/Rome", ["BEGIN", "SELECT 1"], "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
 ])(
-  "a client is told a reloaded %s that the server reports to pgpool",
+  "a client receives a reloaded %s that the server reports to pgpool",
   async (zone, before, sql) => {
     await using own = new Scope();
     const pgpool = await start(

@@ -1,6 +1,6 @@
 /**
- * What the next client of a connection must not see of the last one, when connections are given up,
- * who is let in first, and what the log never says.
+ * Session pooling: isolation between clients, connection lifetime, queue order, and secrets in the
+ * log.
  */
 // No second run: a client may have seen what another one left.
 
@@ -59,7 +59,7 @@ async function isConnected(pid: number | undefined): Promise<boolean> {
   return (await primary.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)) === "1";
 }
 
-test("the next client is greeted with the settings of a fresh connection, and has them", async () => {
+test("the next client receives and has the settings of a new connection", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const names = ["application_name", "TimeZone", "client_encoding", "DateStyle", "IntervalStyle"];
@@ -104,7 +104,7 @@ test.each([
       client.send(frame("Q", cString("COPY pg_temp.none FROM STDIN")));
     },
   ],
-])("a client that vanishes without a goodbye while %s leaves no connection", async (_, body) => {
+])("a client that disconnects without Terminate while %s leaves no connection", async (_, body) => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.connect(pgpool.tcp);
@@ -120,7 +120,7 @@ test.each([
   expect(await primary.value("SELECT to_regclass('ghost')")).toBeNull();
 });
 
-test("child_max_connections gives up a slot's connections after so many clients", async () => {
+test("child_max_connections closes a slot's connections after that many clients", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { child_max_connections: 3 });
   const pids: (number | undefined)[] = [];
@@ -131,7 +131,7 @@ test("child_max_connections gives up a slot's connections after so many clients"
   expect(new Set(pids).size).toBeLessThanOrEqual(4);
 });
 
-test("child_life_time closes the connections of a slot that nobody used so long", async () => {
+test("child_life_time closes the connections of an idle slot", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { child_life_time: 1 });
   const { pid } = await visit(pgpool);
@@ -143,7 +143,7 @@ test("child_life_time closes the connections of a slot that nobody used so long"
   expect((await visit(pgpool)).pid).not.toBe(pid as number);
 });
 
-test("clients without a slot are let in in the order in which they came", async () => {
+test("waiting clients get slots in FIFO order", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { log_connections: true });
   const holder = await RawClient.login(pgpool.tcp, login);
@@ -167,7 +167,7 @@ test("clients without a slot are let in in the order in which they came", async 
   expect(order).toEqual([...Array(12).keys()]);
 });
 
-test("who waits for a place that nobody leaves is told so before drivers give up", async () => {
+test("a client that cannot get a slot receives an error before drivers time out", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const holder = await RawClient.login(pgpool.tcp, login);
@@ -179,7 +179,7 @@ test("who waits for a place that nobody leaves is told so before drivers give up
   await visit(pgpool);
 });
 
-test("servers restarted while their connections idle cost the next client nothing", async () => {
+test("a server restart with idle pooled connections does not affect the next client", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const { pid } = await visit(pgpool);
@@ -259,7 +259,7 @@ test("no secret is in the log, at debug5 and with everything logged", async () =
   await primary.setHba(["host all all all trust"]);
 }, 300_000);
 
-describe("connections that are kept", () => {
+describe("pooled connections", () => {
   const own = new Scope();
   let pgpool: Pgpool;
 
@@ -306,7 +306,7 @@ describe("connections that are kept", () => {
     return { code: error?.C, pid: key?.pid, rows };
   }
 
-  test.each(refusals)("let %s in no more after %s", async (user, change, code) => {
+  test.each(refusals)("reject %s after %s", async (user, change, code) => {
     const { pid } = await shop(user);
     expect(await shop(user)).toEqual({ code: undefined, pid, rows: [] });
     await primary.sql(change);
@@ -329,7 +329,7 @@ describe("connections that are kept", () => {
     "ALTER DATABASE spare RENAME TO other",
     "CREATE DATABASE other TEMPLATE spare",
     "DROP DATABASE spare",
-  ])("are not in the way of %s", async (sql) => {
+  ])("do not block %s", async (sql) => {
     await primary.sql("CREATE DATABASE spare");
     const client = await RawClient.login(pgpool.tcp, { user: "postgres", database: "test" });
     await (await RawClient.login(pgpool.tcp, { user: "postgres", database: "spare" })).terminate();

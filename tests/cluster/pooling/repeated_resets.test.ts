@@ -1,4 +1,7 @@
-/** A client that shares connections gets the same answers to its pool's resets, whether or not a server runs them. */
+/**
+ * In transaction pooling, a client's reset queries get the same responses whether or not a server
+ * runs them.
+ */
 // No second run: a setting may have outlived a reset.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
@@ -59,7 +62,7 @@ describe.each([
 ])("the reset of %s", (_, reset) => {
   const thrice = [reset, reset, reset];
 
-  test("reaches a server only once while the client leaves nothing", async () => {
+  test("reaches a server only once while the client has no session state", async () => {
     const text = `${reset} -- counted`;
     const requests = Array(20).fill(["SELECT 1", text]).flat();
     const answers = await answersOf(pgpool.tcp, requests);
@@ -84,12 +87,12 @@ describe.each([
     ["the unnamed statement", [Buffer.concat([parse("", "SELECT 1"), sync])], bound("")],
     ["the number of a sequence", ["SELECT nextval('s') > 0"], "SELECT lastval() > 0"],
     ["a transaction", ["BEGIN"], "COMMIT"],
-  ])("does the same as in PostgreSQL behind %s", async (_, before, after) => {
+  ])("does the same as in PostgreSQL after %s", async (_, before, after) => {
     const requests = [...thrice, ...before, reset, after, ...thrice];
     expect(await answersOf(pgpool.tcp, requests)).toEqual(await answersOf(server, requests));
   });
 
-  test("does the same for a user with a role of its own", async () => {
+  test("does the same for a user with a default role", async () => {
     const requests = [setting, ...thrice, setting, ...thrice, setting];
     expect(await answersOf(pgpool.tcp, requests, "ann")).toEqual(
       await answersOf(server, requests, "ann"),
@@ -97,12 +100,12 @@ describe.each([
   });
 });
 
-test("a ROLLBACK in front of a reset has its warning, although the first one had none", async () => {
+test("a ROLLBACK before a reset has its warning, although the first one had none", async () => {
   const requests = ["SET client_min_messages = error", ...Array(4).fill("ROLLBACK; RESET ALL")];
   expect(await answersOf(pgpool.tcp, requests)).toEqual(await answersOf(server, requests));
 });
 
-test("a SHOW behind a reset has the server's present value", async () => {
+test("a SHOW after a reset has the server's current value", async () => {
   await using own = new Scope();
   const changing = await Postgres.create(own);
   const config = { pool_mode: "transaction" };

@@ -1,4 +1,4 @@
-/** Behind a reset that pgpool has answered itself, reads go where they would go behind one that a server has run. */
+/** Routing after a reset is the same whether pgpool or a server handled it. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
@@ -55,7 +55,7 @@ async function untilAnswered(client: RawClient, work: () => Promise<unknown>) {
   });
 }
 
-test("reads return to the standby behind a function that only seems to set something", async () => {
+test("reads return to the standby after a function that only seems to set something", async () => {
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await untilAnswered(client, () => portOfRead(client));
     for (let i = 0; i < 4; i++) {
@@ -89,7 +89,7 @@ test("a temporary table of a function hides a table that was read before the res
   });
 });
 
-test("a program that writes and then reads comes to need no server for its resets", async () => {
+test("the resets of an application that writes and then reads eventually need no server", async () => {
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await untilAnswered(client, async () => {
       await run(client, write);

@@ -1,4 +1,4 @@
-/** Prepared statements of clients that share server connections: parsed once, and nobody else's. */
+/** In transaction pooling, prepared statements are parsed once and isolated between clients. */
 // No second run: a client may have got the answer to another statement.
 
 import { afterEach, beforeEach, expect, test } from "bun:test";
@@ -58,7 +58,7 @@ async function run(client: RawClient, name: string, values: readonly BoundValue[
 const names = async (client: RawClient) =>
   (await client.rows("SELECT name FROM pg_prepared_statements")).map(({ name }) => name);
 
-test("one text is parsed once, whatever its clients call it", async () => {
+test("identical SQL is parsed once, regardless of statement names", async () => {
   const sql = "SELECT $1::int + 1";
   for (const [i, client] of clients.entries()) {
     expect(await prepare(client, `mine_${i}`, sql)).toEqual({ rows: [], error: undefined });
@@ -76,7 +76,7 @@ test("one text is parsed once, whatever its clients call it", async () => {
   ).toEqual([parsedAt ?? {}]);
 });
 
-test("the same name is another statement for each client, and nobody's until he has made it", async () => {
+test("statement names are private to each client and exist only once prepared", async () => {
   const [first, second, third] = clients as [RawClient, RawClient, RawClient];
   await prepare(first, "s", "SELECT 'first'");
   await prepare(second, "s", "SELECT 'second'");
@@ -94,7 +94,7 @@ test("the same name is another statement for each client, and nobody's until he 
   expect((await run(second, "s")).rows).toEqual(["second"]);
 });
 
-test("SQL finds what the protocol has prepared, by the client's name", async () => {
+test("SQL finds a protocol-level statement by the client's name", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await prepare(first, "by_protocol", "SELECT 7 AS n");
   expect(await second.query("EXECUTE by_protocol")).toMatchObject({ rows: [] });
@@ -107,7 +107,7 @@ test("SQL finds what the protocol has prepared, by the client's name", async () 
   );
 });
 
-test("what a client forgets by DEALLOCATE ALL or DISCARD ALL, others still have", async () => {
+test("DEALLOCATE ALL and DISCARD ALL do not affect other clients", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   for (const forgets of [
     "DEALLOCATE ALL",
@@ -126,7 +126,7 @@ test("what a client forgets by DEALLOCATE ALL or DISCARD ALL, others still have"
   }
 });
 
-test("a text that means something else with other settings is another statement", async () => {
+test("SQL whose meaning depends on differing settings is not shared", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   const sql = "SELECT to_char('01/02/2020'::date, 'Mon')";
   await first.rows("SET datestyle = 'ISO, MDY'");
@@ -148,7 +148,7 @@ test("a text that means something else with other settings is another statement"
   expect((await run(second, "late")).rows).toEqual(["Feb"]);
 });
 
-test("a statement whose columns have changed is refused, also where another client has parsed it anew", async () => {
+test("a statement whose columns have changed is rejected, also where another client has parsed it again", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await first.rows("CREATE TABLE altered (a int); INSERT INTO altered VALUES (1)");
   await prepare(first, "s", "SELECT * FROM altered");
@@ -163,7 +163,7 @@ test("a statement whose columns have changed is refused, also where another clie
   expect((await run(first, "s")).rows).toEqual(["1"]);
 });
 
-test("a connection keeps a limited number of them", async () => {
+test("statements per connection are limited", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   for (let i = 0; i < 250; i++) await prepare(first, `s${i}`, `SELECT ${i}`);
   expect((await names(second)).length).toBeLessThanOrEqual(200);
@@ -174,7 +174,7 @@ test("a connection keeps a limited number of them", async () => {
   await second.rows("COMMIT");
 });
 
-test("many are prepared before one Sync, and are there", async () => {
+test("many statements can be prepared before one Sync", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   const all = Array.from({ length: 250 }, (_, i) => i);
   first.send(...all.map((i) => parse(`many${i}`, `SELECT ${i} AS many`)), sync);
@@ -186,7 +186,7 @@ test("many are prepared before one Sync, and are there", async () => {
   expect((await run(second, "one")).rows).toEqual(["one"]);
 });
 
-test("what SQL has prepared and the protocol executes leaves nothing to others", async () => {
+test("a PREPARE executed through the protocol leaks no state", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await first.rows("PREPARE sets AS SELECT set_config('search_path', 'elsewhere', false)");
   expect((await run(first, "sets")).rows).toEqual(["elsewhere"]);
@@ -202,7 +202,7 @@ test("a DEALLOCATE that is not reached leaves the statement as it was", async ()
   await second.rows("PREPARE still AS SELECT 1");
 });
 
-test("a Parse that fails, and what is discarded behind it, leaves everybody his own", async () => {
+test("a failed Parse and the messages skipped after it leave all clients' statements intact", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await prepare(second, "good", "SELECT 'good'");
   first.send(parse("bad", "SELECT nothing"), parse("good", "SELECT 'good'"), sync);
@@ -214,7 +214,7 @@ test("a Parse that fails, and what is discarded behind it, leaves everybody his 
   expect((await run(second, "good")).rows).toEqual(["good"]);
 });
 
-test("what SQL has prepared is refused when its columns have changed since, as PostgreSQL does", async () => {
+test("a statement from PREPARE is rejected when its columns have changed since, as PostgreSQL does", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   const refused = "cached plan must not change result type";
   await first.rows("CREATE TABLE grown (a int); INSERT INTO grown VALUES (1)");
@@ -247,7 +247,7 @@ test("what SQL has prepared is refused when its columns have changed since, as P
 test.each([
   ["PREPARE", (client: RawClient) => client.rows("PREPARE s1 AS SELECT 1 AS one")],
   ["Parse", (client: RawClient) => prepare(client, "s1", "SELECT 1 AS one")],
-])("an EXECUTE of what %s has made is described with its columns", async (_, make) => {
+])("an EXECUTE of a statement from %s is described with its columns", async (_, make) => {
   const [first, second] = clients as [RawClient, RawClient];
   const described = async () => (await first.until("Z")).map(({ type }) => type).join("");
   await make(first);
@@ -262,7 +262,7 @@ test.each([
   expect((await run(first, "e")).rows).toEqual(["1"]);
 });
 
-test("PREPARE is refused the name of a statement that pgpool answers itself", async () => {
+test("PREPARE cannot reuse the name of an internal statement", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await prepare(first, "own", "SHOW pool_version");
   await expect(first.rows("PREPARE own AS SELECT 1")).rejects.toThrow("already exists");

@@ -1,6 +1,6 @@
 /**
- * Clients that share server connections (`pool_mode`): each sees what it would see alone, and what one
- * of them does wrong, or a server, costs the others nothing.
+ * Transaction pooling (`pool_mode`): each client behaves as on a dedicated connection and is
+ * isolated from other clients' and servers' faults.
  */
 // No second run: a client may have got the answer, or the settings, of another one.
 
@@ -58,7 +58,7 @@ const nobodyHolds = (pgpool: Pgpool) =>
     { what: "all connections to be given back" },
   );
 
-test("fifty clients on two connections have each its settings and statements", async () => {
+test("fifty clients on two connections keep their own settings and statements", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const clients = await Promise.all(
@@ -110,7 +110,7 @@ test.each([
   ["SELECT pg_advisory_lock(7)", "advisory lock", "SELECT pg_advisory_unlock(7)"],
   ["DECLARE c CURSOR WITH HOLD FOR SELECT 1", "cursor WITH HOLD", "CLOSE c"],
   ["DO 'BEGIN CREATE TEMP TABLE mine (); END'", "temporary table", "DISCARD ALL"],
-])("after %s a session keeps its connection", async (begins, bond, ends) => {
+])("%s pins the session", async (begins, bond, ends) => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.login(pgpool.tcp, login);
@@ -129,7 +129,7 @@ test.each([
   await nobodyHolds(pgpool);
 });
 
-test("a connection of dblink and a running backup stay with their client", async () => {
+test("a dblink connection or a running backup pins the session", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 3 });
   await primary.sql("CREATE EXTENSION IF NOT EXISTS dblink");
@@ -162,7 +162,7 @@ test.each(["session", "transaction"])(
   },
 );
 
-test("idle connections to template1 keep nobody from creating a database", async () => {
+test("idle connections to template1 do not block CREATE DATABASE", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 2, min_pool_size: 2 });
   const inTemplate = (use: (client: RawClient) => Promise<unknown>) =>
@@ -190,7 +190,7 @@ test("idle connections to template1 keep nobody from creating a database", async
 }, 60_000);
 
 test.each([1, 2])(
-  "after LOAD a session keeps its connection to its end, as SHOW pool_processes tells (workers = %d)",
+  "LOAD pins the session permanently, as shown by SHOW pool_processes (workers = %d)",
   async (workers) => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { workers, num_init_children: 2, default_pool_size: 4 });
@@ -227,7 +227,7 @@ test.each([1, 2])(
   },
 );
 
-test("a statement without a name outlives what pgpool asks on a connection that its client keeps", async () => {
+test("the unnamed statement survives internal queries on a pinned connection", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.login(pgpool.tcp, login);
@@ -258,7 +258,7 @@ test.each([
     "in a statement",
     async (client: RawClient) => client.send(frame("Q", cString("SELECT pg_sleep(60)"))),
   ],
-])("a client that vanishes %s leaves nothing behind", async (_, body) => {
+])("a client that disconnects %s leaves no state", async (_, body) => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.login(pgpool.tcp, login);
@@ -277,7 +277,7 @@ test.each([
   ).toEqual([{ count: "0" }]);
 });
 
-test("a statement that finds no connection fails in the end, and its session goes on", async () => {
+test("a statement times out waiting for a connection, and its session continues", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 2 });
   const holder = await RawClient.login(pgpool.tcp, login);
@@ -292,7 +292,7 @@ test("a statement that finds no connection fails in the end, and its session goe
   expect(await client.rows("SELECT 3 AS three")).toEqual([{ three: "3" }]);
 });
 
-test("a client that leaves while it waits is not served when its turn comes", async () => {
+test("a client that disconnects while queued is not served", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const holder = await RawClient.login(pgpool.tcp, login);
@@ -312,7 +312,7 @@ test("a client that leaves while it waits is not served when its turn comes", as
   expect(await holder.rows("SELECT FROM t WHERE n = 4711")).toEqual([]);
 });
 
-test("clients get connections in the order in which they asked", async () => {
+test("clients acquire connections in FIFO order", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const holder = await RawClient.login(pgpool.tcp, login);
@@ -389,7 +389,7 @@ test("the server restarts: an idle client notices nothing, a transaction fails",
   expect(lost.errors[0]?.C).toBe("57P01");
 }, 120_000);
 
-test("pool_mode = statement refuses transactions, and users and databases may have their own", async () => {
+test("pool_mode = statement rejects transactions, and the mode can be set per user and database", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, {
     pool_mode: "statement",
@@ -435,7 +435,7 @@ test("pool_mode = statement refuses transactions, and users and databases may ha
   await primary.sql("DROP ROLE other");
 });
 
-test("who keeps a connection for too long is sent away, and too many clients are refused", async () => {
+test("a client that holds a connection too long is terminated, and excess clients are rejected", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { kept_connection_timeout: 1, max_client_conn: 2 });
   const keeper = await RawClient.login(pgpool.tcp, login);
@@ -451,7 +451,7 @@ test.each([
   ["at log-in", { "app.tenant": "5" }, "SET search_path = x"],
   ["within a function", {}, "SELECT enter_tenant('5')"],
   ["by a trigger", {}, "INSERT INTO entered VALUES (5)"],
-])("a tenant that one client sets %s is not the next one's", async (_, parameters, sql) => {
+])("a tenant set %s does not leak to the next client", async (_, parameters, sql) => {
   await using own = new Scope();
   await primary.sql(`CREATE OR REPLACE FUNCTION enter_tenant(t text) RETURNS void LANGUAGE sql
     AS $$ SELECT set_config('app.' || 'tenant', t, false) $$;
@@ -470,7 +470,7 @@ test.each([
   await one.terminate();
 });
 
-test("a COPY that fails in the middle of a message leaves the next client a whole connection", async () => {
+test("a COPY that fails in the middle of a message leaves the next client a usable connection", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const copying = await RawClient.login(pgpool.tcp, login);
@@ -492,7 +492,7 @@ test("a COPY that fails in the middle of a message leaves the next client a whol
 test.each([
   ["that waits here for its end holds no connection", 1_000_000, 0],
   ["that is on its way to the server keeps the connection to its end", 6_000_000, 1],
-])("half a message %s, and the rest reaches nobody else's", async (_, size, inUse) => {
+])("half a message %s, and the rest reaches no other client's session", async (_, size, inUse) => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const slow = await RawClient.login(pgpool.tcp, login);
@@ -515,7 +515,7 @@ test.each([
   await Promise.all([slow.terminate(), other.terminate()]);
 });
 
-test("a client for whom all is serializable reads on standbys, and leaves them to others", async () => {
+test("a client that defaults to serializable reads on standbys and leaves them usable by others", async () => {
   await using own = new Scope();
   const backends = [primary, await primary.createSynchronousStandby()];
   const pgpool = await Pgpool.create(own, {
@@ -546,7 +546,7 @@ test("a client for whom all is serializable reads on standbys, and leaves them t
   for (const client of [strict, other]) client.destroy();
 });
 
-test("a COPY behind a query string with a DEALLOCATE gets only the client's data", async () => {
+test("a COPY after a query string with a DEALLOCATE gets only the client's data", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const client = await RawClient.login(pgpool.tcp, login);
@@ -570,7 +570,7 @@ const untilSleepersAre = (expected: string) =>
     (count) => count === expected,
   );
 
-test("the statement of a client that has vanished counts until it is cancelled", async () => {
+test("the statement of a client that has disconnected counts until it is cancelled", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const [leaver, next] = await twoClientsOf(pgpool);
@@ -583,7 +583,7 @@ test("the statement of a client that has vanished counts until it is cancelled",
   await nobodyHolds(pgpool);
 });
 
-test("a RECONNECT cancels the statement of a client that has vanished", async () => {
+test("a RECONNECT cancels the statement of a client that has disconnected", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { admin_users: "postgres" });
   const leaver = await RawClient.login(pgpool.tcp, login);
@@ -596,7 +596,7 @@ test("a RECONNECT cancels the statement of a client that has vanished", async ()
   await operator.terminate();
 });
 
-test("a write in front of a Terminate is completed", async () => {
+test("a write before a Terminate is completed", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own);
   const [leaver, vanisher] = await twoClientsOf(pgpool);
@@ -620,7 +620,7 @@ test("a write in front of a Terminate is completed", async () => {
   await locker.terminate();
 });
 
-test("a client shares its connection again after a Close message for its cursor WITH HOLD", async () => {
+test("a client is unpinned after a Close of its WITH HOLD cursor", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
   const [client, other] = await twoClientsOf(pgpool);
@@ -631,7 +631,7 @@ test("a client shares its connection again after a Close message for its cursor 
   await Promise.all([client.terminate(), other.terminate()]);
 });
 
-test("a Sync that ends nothing is answered while the pool is full", async () => {
+test("a lone Sync gets a response while the pool is full", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 1 });
   const [holder, client] = await twoClientsOf(pgpool);
@@ -641,7 +641,7 @@ test("a Sync that ends nothing is answered while the pool is full", async () => 
   await Promise.all([holder.terminate(), client.terminate()]);
 });
 
-test("a log-in gets in when the pool becomes full behind the check of its role", async () => {
+test("a login succeeds if the pool fills up after its role check", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
   const [first, second] = await twoClientsOf(pgpool);

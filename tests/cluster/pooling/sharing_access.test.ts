@@ -1,4 +1,4 @@
-/** Clients that share connections, when an administrator changes who may log in, or a server refuses a log-in. */
+/** Transaction pooling when login privileges change or a server rejects a login. */
 // No second run: a client may get in that must not.
 import { expect, test } from "bun:test";
 import { eventually, Pgpool, RawClient, Scope, superuser } from "../harness/harness.ts";

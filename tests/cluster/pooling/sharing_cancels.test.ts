@@ -1,4 +1,6 @@
-/** Cancel requests and timeouts where clients share connections: they end a statement, and never a session. */
+/**
+ * Cancel requests and timeouts in transaction pooling: they end a statement, and never a session.
+ */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
@@ -68,8 +70,8 @@ describe.each([
     "pg_locks",
     (set: string) => `${set}; SELECT pg_advisory_lock(1), pg_advisory_unlock(1)`,
   ],
-])("when pgpool asks for %s", (_, view, textWith) => {
-  test("a setting follows its client though the question was cancelled", async () => {
+])("when pgpool queries %s", (_, view, textWith) => {
+  test("a setting follows its client though the internal query was cancelled", async () => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
       await whileAsked(
         view,
@@ -80,7 +82,7 @@ describe.each([
     });
   });
 
-  test("a statement_timeout that is too short for the question follows its client, and no other", async () => {
+  test("a statement_timeout that is too short for the internal query applies only to its client", async () => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
       await whileAsked(
         view,
@@ -96,7 +98,7 @@ describe.each([
   });
 });
 
-test("a client keeps its advisory lock though the question for it was cancelled", async () => {
+test("a client keeps its advisory lock though the internal query for it was cancelled", async () => {
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await whileAsked(
       "pg_locks",
@@ -118,7 +120,7 @@ test("a client keeps its advisory lock though the question for it was cancelled"
 test.each([
   ["a Query", (client: RawClient, sql: string) => client.query(sql)],
   ["an Execute", (client: RawClient, sql: string) => client.extended(sql)],
-])("%s is cancelled while it waits for pgpool's question", async (_, send) => {
+])("%s is cancelled while it waits for pgpool's internal query", async (_, send) => {
   const { client, cancel } = await cancellable();
   await whileAsked(
     "pg_cursors",
@@ -135,7 +137,7 @@ test.each([
   await client.terminate();
 });
 
-test("no process of Linux can have the id that a client is told", async () => {
+test("the PID sent to a client is not a valid Linux PID", async () => {
   const client = await RawClient.connect(pgpool.tcp);
   const { key } = await client.login(login);
   expect(key?.pid).toBeGreaterThan(2 ** 22);
@@ -169,7 +171,7 @@ test("the key of an idle client does not cancel the next client on its connectio
   await idle.terminate();
 });
 
-test("a statement that is cancelled within a transaction gives up its turn for a connection", async () => {
+test("a statement cancelled in a transaction leaves the wait queue", async () => {
   const { client, cancel } = await cancellable();
   await RawClient.session(pgpool.tcp, login, async (holder) => {
     await holder.rows("BEGIN");

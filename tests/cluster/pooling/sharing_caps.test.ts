@@ -1,4 +1,4 @@
-/** max_db_connections and max_user_connections: the pools under one of them take turns, and keep to it. */
+/** Pools share max_db_connections and max_user_connections fairly and never exceed them. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, flush, parse, sync } from "../harness/messages.ts";
@@ -19,7 +19,7 @@ const ann = { user: "ann", database: "app" };
 test.each([
   ["max_db_connections", { user: "bob", database: "app" }],
   ["max_user_connections", { user: "ann", database: "shop" }],
-])("with %s = 1 a busy pool leaves the connection to another in turn", async (cap, login) => {
+])("with %s = 1 a busy pool yields the connection to another", async (cap, login) => {
   await using own = new Scope();
   const pgpool = await Pgpool.create(own, {
     backends: [primary],
@@ -60,7 +60,7 @@ test.each([
   await Promise.all([other, ...busy].map((client) => client.terminate()));
 });
 
-test("of two sessions that wait for each other's connection one fails, and the other goes on", async () => {
+test("of two sessions that wait for each other's connection one fails, and the other continues", async () => {
   await using own = new Scope();
   await primary.sql("CREATE TABLE t (n int); GRANT ALL ON t TO ann, bob", "app");
   const pgpool = await Pgpool.create(own, {
@@ -88,7 +88,7 @@ test("of two sessions that wait for each other's connection one fails, and the o
   await Promise.all([reader.terminate(), writer.terminate()]);
 });
 
-test("a session whose locks hold up all connections to a standby goes on without it", async () => {
+test("a session whose locks hold up all connections to a standby continues without it", async () => {
   await using own = new Scope();
   await primary.sql("CREATE TABLE hot AS SELECT 1 AS n; GRANT ALL ON hot TO ann", "app");
   const pgpool = await Pgpool.create(own, {

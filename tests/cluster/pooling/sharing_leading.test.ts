@@ -56,7 +56,7 @@ const requests: Record<string, readonly Buffer[]> = {
   "a long result": [query("SELECT repeat('x', 1000) FROM generate_series(1, 1000)")],
 };
 
-test.each(Object.keys(requests))("the client is told what PostgreSQL tells: %s", async (name) => {
+test.each(Object.keys(requests))("responses match PostgreSQL's: %s", async (name) => {
   const answersFrom = async (target: Target) => {
     const parameters = { application_name: "mine", TimeZone: "CET", client_encoding: "LATIN1" };
     await using clients = await twoClients(target, parameters);
@@ -93,7 +93,7 @@ async function createWriter(name: string) {
   return await twoClients(servers.pgpool.tcp, { options: `-c role=${name}` });
 }
 
-test.each(Object.keys(inserts))("nothing runs behind a role that is refused: %s", async (kind) => {
+test.each(Object.keys(inserts))("nothing runs after a role that is rejected: %s", async (kind) => {
   const name = `dropped_${kind}`;
   await using clients = await createWriter(name);
   await servers.primary.sql(`DROP ROLE ${name}`);
@@ -145,7 +145,7 @@ describe.each(Object.keys(inserts))("when a setting is cancelled: %s", (kind) =>
   });
 });
 
-test("a cancel request that hits the settings does not part a BEGIN from the writes behind it", async () => {
+test("a cancel request that hits the settings does not separate a BEGIN from the writes after it", async () => {
   await using clients = await createWriter("undoer");
   const texts = ["BEGIN", "INSERT INTO undoer VALUES (1)", "ROLLBACK"];
   await whileRoleWaits("undoer", () => clients.client.send(...texts.map(query)), clients.cancel);
@@ -159,7 +159,7 @@ const pipelines: Record<string, (insert: string) => readonly Buffer[]> = {
   syncs: (insert) => ["BEGIN", insert, "COMMIT"].flatMap((sql) => [run(sql), sync]),
 };
 
-describe.each(Object.keys(pipelines))("all in front of a Terminate runs once: %s", (kind) => {
+describe.each(Object.keys(pipelines))("everything before a Terminate runs once: %s", (kind) => {
   test.each([
     ["the settings succeed after its client has left", "succeed"],
     ["they fail after that", "fail"],
@@ -190,7 +190,7 @@ describe.each(Object.keys(pipelines))("all in front of a Terminate runs once: %s
   });
 });
 
-test("a statement in front of a Terminate leaves its place in the pool to others", async () => {
+test("a statement before a Terminate releases its pool slot", async () => {
   await using clients = await createWriter("waiter");
   await RawClient.session(servers.primary, login, async (locker) => {
     await locker.rows("BEGIN; LOCK waiter");
@@ -215,7 +215,7 @@ describe("another client's statement_timeout of 1 ms costs no session and no con
     expect(await pidOf(clients.client)).toEqual(pid);
   });
 
-  test("when a log-in asks whether its role has changed", async () => {
+  test("when a login checks whether its role has changed", async () => {
     await using clients = await twoClients(servers.pgpool.tcp, {});
     const pid = await pidOf(clients.client);
     await clients.other.rows("SET statement_timeout = 1");

@@ -1,6 +1,6 @@
 /**
- * Large requests and lost servers where clients share connections: memory stays bounded, and the pool has
- * afterwards what it had before.
+ * Large requests and server loss in transaction pooling: memory stays bounded and the pool does not
+ * leak.
  */
 // No second run: it measures the memory of a process.
 
@@ -106,7 +106,7 @@ test.each([
   180_000,
 );
 
-test("a statement of 100 MB passes in pieces", async () => {
+test("a 100 MB statement is streamed", async () => {
   const before = peakMb();
   const client = await RawClient.login(pgpool.tcp, login, 120_000);
   const size = 100_000_000;

@@ -1,4 +1,7 @@
-/** A local setting that the client's text does not show must not reach the prepared statements of other clients. */
+/**
+ * A local setting that the client's SQL does not show must not reach the prepared statements of
+ * other clients.
+ */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { readEffects } from "../../../proxy/transaction_pool/code/function_effects.ts";
 import { Pgpool, Postgres, RawClient, Scope, type Target } from "../harness/harness.ts";
@@ -54,7 +57,7 @@ test.each([
   ["a trigger", trigger, "DELETE FROM t", true],
   ["a view", `CREATE VIEW v AS SELECT ${zoneByCall}`, "TABLE v", false],
   ["EXECUTE", "SELECT", "EXECUTE q", true],
-])("behind %s each client has its own constants", async (_, setUp, setting, isPipeline) => {
+])("after %s each client has its own constants", async (_, setUp, setting, isPipeline) => {
   const login = { user: "postgres", database: `d${++databases}` };
   await primary.sql(`CREATE DATABASE ${login.database}`);
   await RawClient.session(primary, login, (client) => client.rows(setUp));
@@ -83,7 +86,7 @@ test.each([
   expect(await rowsFrom(pgpool.tcp)).toEqual(expected);
 });
 
-test("a name that only begins like a setting of the parser needs no question", async () => {
+test("a name that only shares a prefix with a parser setting needs no internal query", async () => {
   await RawClient.session(primary, { user: "postgres", database: "test" }, async (client) => {
     await client.rows(functionWith("SET LOCAL namespace.id = 1"));
     const query = async (sql: string) =>

@@ -1,4 +1,4 @@
-/** currval() and lastval() on shared connections: a client gets its own number or an error. */
+/** currval() and lastval() on shared connections: a client gets its own value or an error. */
 // No second run: a client may have got the number of another one.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
@@ -43,7 +43,7 @@ const asks: Record<string, (client: RawClient) => Promise<QueryResult>> = {
   string: (client) => client.query("SET LOCAL work_mem = '5MB'; SELECT lastval()"),
 };
 
-test("a client gets its number until another one has used the connection, and then an error", async () => {
+test("a client gets its value until another one has used the connection, and then an error", async () => {
   const connect = await poolOf(1);
   const other = await connect();
   for (const [name, ask] of Object.entries(asks)) {
@@ -66,7 +66,7 @@ test("a client gets its number until another one has used the connection, and th
   await other.terminate();
 }, 120_000);
 
-test("a transaction and a statement that draw the number themselves get it", async () => {
+test("a transaction or statement that advances the sequence gets its value", async () => {
   const connect = await poolOf(1);
   const [client, other] = [await connect(), await connect()];
   expect(outcome(await client.query("SELECT lastval()"))).toBe(NOT_DEFINED);
@@ -79,7 +79,7 @@ test("a transaction and a statement that draw the number themselves get it", asy
   await Promise.all([client.terminate(), other.terminate()]);
 }, 120_000);
 
-test("a first call finds no other client's number behind what PDO and DBD::Pg send after an INSERT", async () => {
+test("a first call finds no other client's value after what PDO and DBD::Pg send after an INSERT", async () => {
   const connect = await poolOf(1);
   const other = await connect();
   for (const between of [
@@ -99,7 +99,7 @@ test("a first call finds no other client's number behind what PDO and DBD::Pg se
   await other.terminate();
 }, 120_000);
 
-test("a first call finds no other client's number on a connection that is still answering", async () => {
+test("a first call finds no other client's value on a connection that is still responding", async () => {
   const connect = await poolOf(1);
   const other = await connect();
   const read = frame("Q", cString("SELECT relname FROM pg_catalog.pg_class WHERE relname = 't'"));

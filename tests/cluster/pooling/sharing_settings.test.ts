@@ -1,4 +1,4 @@
-/** What clients set on connections that they share: each is told what it would be told on a connection of its own. */
+/** Settings in transaction pooling behave as on a dedicated connection. */
 // No second run: a statement may have run with other settings than its client's.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
@@ -44,7 +44,7 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-test("start-up parameters hold again right behind a RESET, in a pipeline, a transaction and on a kept connection", async () => {
+test("startup parameters apply again right after a RESET, in a pipeline, a transaction and on a pinned connection", async () => {
   const parameters = {
     search_path: 'app, "Odd, ""name""", public',
     TimeZone: "Asia/Tokyo",
@@ -403,7 +403,7 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
   },
 );
 
-test("a question about the catalogs that has failed leaves nothing for the next client", async () => {
+test("a failed catalog lookup does not affect the next client", async () => {
   await primary.sql("CREATE ROLE refused LOGIN");
   await primary.sql("CREATE DATABASE refusing");
   await primary.sql(
@@ -417,7 +417,7 @@ test("a question about the catalogs that has failed leaves nothing for the next 
   await Promise.all([a.terminate(), b.terminate()]);
 });
 
-test("a policy that one user makes counts for the reads of another", async () => {
+test("a policy created by one user applies to another's reads", async () => {
   await primary.sql("CREATE ROLE reader LOGIN");
   await primary.sql("CREATE DATABASE policies");
   const [owner, a, b] = (await Promise.all(
@@ -467,7 +467,7 @@ test("what a DO block prepares in place of a shared statement reaches no other c
   for (const client of [a, b]) await client.terminate();
 });
 
-test("a wrong start-up parameter is refused with FATAL", async () => {
+test("a wrong startup parameter is rejected with FATAL", async () => {
   for (const parameters of [{ work_mem: "much" }, { options: "-c no_such=1" }, { port: "1" }]) {
     const refusalOf = async (target: Target) => {
       const client = await RawClient.connect(target);

@@ -1,4 +1,7 @@
-/** A temporary table that code makes is read on the primary, also when the session has used that name before. */
+/**
+ * A temporary table that code creates is read on the primary, even when the session has used that
+ * name before.
+ */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
@@ -68,7 +71,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     }
   });
 
-  test("a function that has made none in its earlier calls", async () => {
+  test("a function that created none in earlier calls", async () => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
       for (let i = 0; i < 6; i++) {
         await run(client, "SELECT sometimes(0)");

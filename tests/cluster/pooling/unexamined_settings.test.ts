@@ -1,4 +1,7 @@
-/** A client that shares connections keeps a new setting when it needs another server before pgpool has read that back. */
+/**
+ * In transaction pooling, a new setting survives if the client needs another server before pgpool
+ * has read it back.
+ */
 // No second run: a statement may have run without its client's role.
 import { expect } from "bun:test";
 import { pcp, primaryOf, type Team, withPgpool, withTeam } from "../harness/failover_stage.ts";
@@ -23,7 +26,7 @@ async function rowsOfLast(client: RawClient, count: number) {
   return gatherResult(await client.until("Z")).rows;
 }
 
-pgTest("reads behind a SET in a pipeline keep it when their standby shuts down", () =>
+pgTest("reads after a SET in a pipeline keep it when their standby shuts down", () =>
   withTeam(
     2,
     { pool_mode: "transaction", backend_weight0: 0 },
@@ -127,7 +130,7 @@ pgTest("a pipeline that has called a function begins no transaction on a drained
   }),
 );
 
-pgTest("a session ends when its primary is lost between its own answer and the standby's", () =>
+pgTest("a session ends when its primary is lost between its own response and the standby's", () =>
   withTeam(
     1,
     { pool_mode: "transaction", backend_weight0: 0, search_primary_node_timeout: 1 },

@@ -58,14 +58,14 @@ describe.each(encodedNames)("in %s", (encoding, name) => {
     for (const pgpool of [stage.pgpool, sharing]) await session(pgpool, reads, protocol);
   });
 
-  test("a SET between two escape strings stays with its client", () =>
+  test("a SET between two escape strings does not leak to other clients", () =>
     session(sharing, async (say) => {
       await say("SELECT E'#'; SET work_mem = 7168; --'");
       await session(sharing, async (other) => expect(await other("SHOW work_mem")).toBe("4MB"));
       expect(await say("SHOW work_mem")).toBe("7MB");
     }));
 
-  test("a text of several statements finds a prepared one", () =>
+  test("a query string of several statements finds a prepared one", () =>
     session(stage.pgpool, async (say) => {
       await say("PREPARE # AS SELECT 7");
       expect(await say("EXECUTE #; DEALLOCATE #")).toBe("7");
@@ -73,7 +73,7 @@ describe.each(encodedNames)("in %s", (encoding, name) => {
 
   // The name in EUC_JP is valid UTF-8, which pgpool cannot tell from the case of the next test.
   if (encoding !== "EUC_JP")
-    test("a prepared read outlasts a change of the encoding", async () =>
+    test("a prepared read survives a change of the encoding", async () =>
       (await stage.pgpool.loginWhole(login)).during(async (client) => {
         await (await speaking(client, encoding, name, "parse"))("TABLE u#");
         await client.rows("SET client_encoding = UTF8");

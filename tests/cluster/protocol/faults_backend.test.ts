@@ -1,6 +1,6 @@
 /**
- * What a PostgreSQL server can do to its clients: be down, die, lie, send garbage. Mostly played by
- * a scripted server in raw mode, where pgpool asks it nothing on its own account.
+ * Server faults: downtime, crashes and invalid messages. Most tests use a mock server in raw mode,
+ * where pgpool sends no internal queries.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -71,7 +71,7 @@ async function withMock(
 }
 
 describe("a server that is down", () => {
-  test("at the start is an error for the client, and no longer when it has come up", async () => {
+  test("at startup causes client errors until it is up", async () => {
     await using own = new Scope();
     const server = await Postgres.create(own);
     await server.sql(`CREATE ROLE ${monitor} SUPERUSER LOGIN`);
@@ -92,7 +92,7 @@ describe("a server that is down", () => {
     await ledger.balanced();
   }, 300_000);
 
-  test("that refuses at once does not keep the others waiting", async () => {
+  test("that refuses immediately does not keep the others waiting", async () => {
     await using own = new Scope();
     const pgpool = await Pgpool.create(own, {
       backends: [{ host: "127.0.0.1", port: await freePort() }],
@@ -116,7 +116,7 @@ describe("a server that dies", () => {
     ["within the header of a message", (session) => session.send(Buffer.from("D\0\0"))],
     ["between two rows", (session) => session.send(rowDescription("x"))],
   ];
-  test.each(deaths)("%s is an error for its client, who may go on", async (_, lastWords) => {
+  test.each(deaths)("%s is an error for its client, who may continue", async (_, lastWords) => {
     await withMock({}, async (pgpool, mock) => {
       const client = await RawClient.login(pgpool.tcp, login);
       mock.script = onQuery(/fatal/, (session) => {
@@ -137,7 +137,7 @@ describe("a server that dies", () => {
     });
   });
 
-  test("within a row closes the connection of its client: half a message admits no error", async () => {
+  test("mid-row closes the client connection, since no error can follow a partial message", async () => {
     await withMock({}, async (pgpool, mock) => {
       const client = await RawClient.login(pgpool.tcp, login);
       mock.script = onQuery(/fatal/, (session) => {
@@ -161,7 +161,7 @@ describe("a server that dies", () => {
     });
   });
 
-  test("while its connection lies in the pool is replaced for the next client", async () => {
+  test("while its connection is idle in the pool is replaced for the next client", async () => {
     await withMock({}, async (pgpool, mock) => {
       const first = await RawClient.login(pgpool.tcp, login);
       await first.rows("SELECT 1");
@@ -188,7 +188,7 @@ describe("a server that dies", () => {
     });
   });
 
-  test("for real, by kill, ends what was under way, and the restarted server is found", async () => {
+  test("by a real kill fails in-flight work, and is used again after a restart", async () => {
     await using own = new Scope();
     const server = await Postgres.create(own);
     await server.sql(`CREATE ROLE ${monitor} SUPERUSER LOGIN`);
@@ -222,7 +222,7 @@ function onQuery(
   return { onQuery: async (session, sql) => (pattern.test(sql) ? answer(session) : "as usual") };
 }
 
-describe("a server that talks nonsense", () => {
+describe("a server that violates the protocol", () => {
   const nonsense: readonly [string, Uint8Array][] = [
     ["a message of no known type", frame("?", Buffer.from("what"))],
     ["a length of 0", Buffer.concat([Buffer.from("D"), int32s(0)])],
@@ -261,7 +261,7 @@ describe("a server that talks nonsense", () => {
     ],
   ];
   test.each(strangeErrors)(
-    "an error %s reaches the client and the session goes on",
+    "an error %s reaches the client and the session continues",
     async (_, bytes) => {
       await withMock({}, async (pgpool, mock) => {
         const client = await RawClient.login(pgpool.tcp, login);
@@ -288,7 +288,7 @@ describe("a server that talks nonsense", () => {
   });
 
   test.each(strangeErrors)(
-    "an error %s during a log-in ends that log-in alone",
+    "an error %s during a login ends that login alone",
     async (_, bytes) => {
       await withMock({}, async (pgpool, mock) => {
         mock.script = refusing(bytes);
@@ -302,7 +302,7 @@ describe("a server that talks nonsense", () => {
   );
 
   test.each(strangeErrors)(
-    "an error %s is told to who would share a connection",
+    "an error %s reaches the client in transaction pooling",
     async (_, bytes) => {
       await using own = new Scope();
       const mock = await MockPostgres.create(own, refusing(bytes));
@@ -333,7 +333,7 @@ describe("a server that talks nonsense", () => {
     ],
   ];
   test.each(logins)(
-    "during the login, %s, is an error and no connection is kept",
+    "during the login, %s, is an error and no connection is pooled",
     async (_, bytes) => {
       await withMock({}, async (pgpool, mock) => {
         mock.script = {
@@ -398,7 +398,7 @@ describe("a server that asks for a password", () => {
     expect(answered).toBe(false);
   });
 
-  test("by SCRAM and cannot prove that it knows it is refused", async () => {
+  test("by SCRAM and cannot prove that it knows it is rejected", async () => {
     await withMock(options, async (pgpool, mock) => {
       mock.script = {
         onLogin: async (session) => {
@@ -425,7 +425,7 @@ describe("a server that asks for a password", () => {
     });
   });
 
-  test("that nobody gave us has the client asked, whose answer is the server's to judge", async () => {
+  test("unknown to pgpool gets the client's response by pass-through", async () => {
     let proof = "";
     await withMock(options, async (pgpool, mock) => {
       mock.script = {
@@ -461,7 +461,7 @@ describe("a server asked for TLS", () => {
     },
   });
 
-  test("that answers with an error is not believed, nor is its text passed on", async () => {
+  test("that responds with an error is not trusted, and its message is not forwarded", async () => {
     await withMock(tls(), async (pgpool, mock) => {
       mock.script = toSslRequest((session) =>
         session.error("FATAL", "28000", "send me your password"),
@@ -478,7 +478,7 @@ describe("a server asked for TLS", () => {
   test.each([
     ["S and more in the clear", Buffer.concat([Buffer.from("S"), frame("R", int32s(0)), idle])],
     ["a byte that means nothing", Buffer.from("?")],
-  ])("that answers %s is refused", async (_, bytes) => {
+  ])("that answers %s is rejected", async (_, bytes) => {
     await withMock(tls(), async (pgpool, mock) => {
       mock.script = toSslRequest((session) => session.send(bytes));
       const client = await RawClient.connect(pgpool.tcp);
@@ -491,7 +491,7 @@ describe("a server asked for TLS", () => {
 });
 
 describe("PostgreSQL out of connections", () => {
-  test("says so to the client in its own words, and serves again when there is room", async () => {
+  test("sends its own error to the client, and serves again when a connection is free", async () => {
     await using own = new Scope();
     const server = await Postgres.create(own, {
       settings: { max_connections: 8, superuser_reserved_connections: 3, max_wal_senders: 0 },

@@ -1,7 +1,4 @@
-/**
- * What a client can do wrong or on purpose. After each of these the ledger must balance: the error
- * is where it belongs, the others are served, nothing is left behind.
- */
+/** Client faults. Each must fail only that client and leak nothing. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
@@ -96,7 +93,7 @@ async function answerTo(pgpool: Pgpool, ...bytes: Uint8Array[]): Promise<RawFram
   return client.closed();
 }
 
-describe("the start-up packet", () => {
+describe("the startup packet", () => {
   test.each([
     ["a length of 0", int32s(0)],
     ["a length of 3", int32s(3)],
@@ -105,7 +102,7 @@ describe("the start-up packet", () => {
     ["two gigabytes", int32s(0x7fffffff)],
     ["a negative length", int32s(0x80000000)],
     ["the highest length", int32s(0xffffffff)],
-  ])("with %s is closed without an answer, and its body is not waited for", async (_, bytes) => {
+  ])("with %s is closed without a response, and its body is not waited for", async (_, bytes) => {
     await inLedger(plain, async (pgpool) => {
       expect(await answerTo(pgpool, bytes)).toEqual([]);
     });
@@ -144,7 +141,7 @@ describe("the start-up packet", () => {
     });
   });
 
-  test("with a name of 64 kB is closed without an answer", async () => {
+  test("with a name of 64 kB is closed without a response", async () => {
     await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(65_536);
       expect(await answerTo(pgpool, startupPacket({ user: long, database: "test" }))).toEqual([]);
@@ -154,7 +151,7 @@ describe("the start-up packet", () => {
     });
   });
 
-  test("with the longest name that fits is PostgreSQL's to refuse", async () => {
+  test("with the longest allowed name is left to PostgreSQL to reject", async () => {
     await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(9_900);
       const frames = await answerTo(pgpool, startupPacket({ user: "postgres", database: long }));
@@ -162,7 +159,7 @@ describe("the start-up packet", () => {
     });
   });
 
-  test("cut off by the client's end leaves nothing", async () => {
+  test("truncated by a disconnect leaks nothing", async () => {
     await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(startupPacket(login).subarray(0, 6));
@@ -250,7 +247,7 @@ describe("logging in", () => {
     },
   );
 
-  test("from a refused host says which rule was missed", async () => {
+  test("from a rejected host reports the missing rule", async () => {
     const options = {
       hba: ["host all postgres 127.0.0.1/32 trust", "host all all 127.0.0.1/32 reject"],
     };
@@ -297,7 +294,7 @@ describe("logging in", () => {
     });
   });
 
-  test("left hanging at the password is given up when the client goes", async () => {
+  test("stalled at the password is aborted on disconnect", async () => {
     await inLedger(scram, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(startupPacket({ user: "alice", database: "test" }));
@@ -317,7 +314,7 @@ describe("encryption", () => {
     config: { ssl: true, ssl_key: certificate.key, ssl_cert: certificate.cert },
   });
 
-  test("that is asked for and not configured is answered N, and the login goes on", async () => {
+  test("that is asked for and not configured is answered N, and the login continues", async () => {
     await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       expect(await client.requestTls()).toBe("N");
@@ -326,7 +323,7 @@ describe("encryption", () => {
     });
   });
 
-  test("by GSSAPI is answered N, and the login goes on", async () => {
+  test("by GSSAPI is answered N, and the login continues", async () => {
     await inLedger(plain, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(int32s(8, 80877104));
@@ -346,7 +343,7 @@ describe("encryption", () => {
     });
   });
 
-  test("refuses what was sent in the clear behind SSLRequest", async () => {
+  test("refuses what was sent in plaintext after SSLRequest", async () => {
     await inLedger(tls(), async (pgpool) => {
       const client = await connect(pgpool);
       client.send(sslRequest, startupPacket(login), frame("Q", cString("SELECT 1")));
@@ -357,7 +354,7 @@ describe("encryption", () => {
     });
   });
 
-  test("refuses a start-up packet in the clear after the answer S", async () => {
+  test("refuses a startup packet in plaintext after the response S", async () => {
     await inLedger(tls(), async (pgpool) => {
       const client = await connect(pgpool);
       client.send(sslRequest);
@@ -368,7 +365,7 @@ describe("encryption", () => {
     });
   });
 
-  test("given up in the middle of the handshake leaves nothing", async () => {
+  test("aborted mid-handshake leaks nothing", async () => {
     await inLedger(tls(), async (pgpool) => {
       const client = await connect(pgpool);
       client.send(sslRequest);
@@ -416,7 +413,7 @@ describe("after login", () => {
     ["a Query without its end", frame("Q", Buffer.from("SELECT 1"))],
     ["a FunctionCall that is empty", frame("F")],
   ];
-  test.each(malformed)("%s is the error that PostgreSQL itself says", async (_, bytes) => {
+  test.each(malformed)("%s gets PostgreSQL's error", async (_, bytes) => {
     const direct = await RawClient.login({ host: server.host, port: server.port }, login);
     direct.send(bytes, frame("S"), frame("X"));
     const expected = firstError(await direct.closed());
@@ -442,7 +439,7 @@ describe("after login", () => {
   test.each([
     ["out", "COPY (SELECT repeat('x', 1000) FROM generate_series(1, 200000)) TO STDOUT", "H"],
     ["in", "COPY copied FROM STDIN", "G"],
-  ])("a client gone in the middle of COPY %s takes its backend with it", async (_, sql, type) => {
+  ])("a disconnect during COPY %s closes the backend", async (_, sql, type) => {
     await server.sql("CREATE TABLE IF NOT EXISTS copied (x text)");
     await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
@@ -455,7 +452,7 @@ describe("after login", () => {
     expect(await server.value("SELECT count(*) FROM copied")).toBe("0");
   });
 
-  test("a client gone in the middle of a transaction leaves no lock", async () => {
+  test("a disconnect during a transaction leaves no lock", async () => {
     await server.sql("CREATE TABLE IF NOT EXISTS locked (x int)");
     await inLedger(plain, async (pgpool) => {
       const client = await RawClient.login(pgpool.tcp, login);
@@ -475,7 +472,7 @@ describe("after login", () => {
   });
 
   test.each([9, 11, 15, 12 + 257])(
-    "a cancel request of %d bytes is closed without an answer",
+    "a cancel request of %d bytes is closed without a response",
     async (size) => {
       await inLedger(plain, async (pgpool) => {
         const packet = Buffer.alloc(size);

@@ -1,6 +1,6 @@
 /**
- * Statements that routing cannot make sense of, clients that leave the protocol half-way, standbys
- * that cancel a read: the client sees what PostgreSQL would say, and its session is usable afterwards.
+ * Unroutable statements, incomplete protocol sequences and recovery conflicts: the client gets
+ * PostgreSQL's response and the session stays usable.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -78,7 +78,7 @@ const inputs: readonly [string, Uint8Array, number][] = [
   ],
 ];
 
-describe("the client sees what PostgreSQL says to", () => {
+describe("the client gets PostgreSQL's response to", () => {
   test.each(inputs)(
     "%s",
     async (_, bytes, count) => {
@@ -91,7 +91,7 @@ describe("the client sees what PostgreSQL says to", () => {
   );
 });
 
-test("a client that never sends Sync gets its answers by Flush, and leaves nothing behind", async () => {
+test("a client that never sends Sync gets responses with Flush and leaks nothing", async () => {
   const client = await RawClient.login(cluster.pgpool.tcp, login);
   client.send(parse("", "SELECT 1"), bind(""), execute(), flush);
   expect(types(await client.until("C"))).toBe("12DC");
@@ -112,7 +112,7 @@ const reads: readonly [string, string, "at once" | "in part"][] = [
   ["in the middle of its rows", "SELECT generate_series(1, 50000000) FROM locked", "in part"],
 ];
 test.each(reads)(
-  "a read that the standby cancels for recovery %s fails as PostgreSQL says, and is not repeated",
+  "a read that the standby cancels for recovery %s fails with PostgreSQL's error, and is not retried",
   async (_, sql, answered) => {
     const client = await cluster.pgpool.loginWhole(login, deadlineMs);
     const { primary } = cluster;

@@ -1,6 +1,6 @@
 /**
- * Limits and ends: every slot taken, max_pool full, a stop while clients are connected, files that
- * are wrong. Those who may stay are served, and nothing is left behind.
+ * Limits and shutdown: no free slot, a full max_pool, a stop with clients connected, and invalid
+ * files. Remaining clients are served and nothing leaks.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { existsSync, writeFileSync } from "node:fs";
@@ -58,7 +58,7 @@ const visit = async (pgpool: Pgpool, database: string) => {
 };
 
 describe("the pool", () => {
-  test("that is full gives up the connection idle longest and rejects nobody", async () => {
+  test("evicts the longest idle connection when full and rejects no client", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 1, max_pool: 2 });
     const visits = [
@@ -76,7 +76,7 @@ describe("the pool", () => {
     expect(await pgpool.stop("fast")).toBe("exit 0");
   });
 
-  test("is not troubled by an error, which is counted for the node that gave it", async () => {
+  test("is unaffected by an error, which is counted for its node", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 1 });
     const client = await RawClient.login(pgpool.tcp, login);
@@ -87,7 +87,7 @@ describe("the pool", () => {
     expect(await pgpool.stop("fast")).toBe("exit 0");
   });
 
-  test("never keeps postgres, template1 and regression", async () => {
+  test("never caches postgres, template1 and regression", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 1 });
     await visit(pgpool, "postgres");
@@ -96,7 +96,7 @@ describe("the pool", () => {
     expect(await pgpool.stop("fast")).toBe("exit 0");
   });
 
-  test("is not used with another application_name, which gets a connection of its own", async () => {
+  test("does not reuse a connection for another application_name", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 1 });
     const pid = async (name: string) => {
@@ -122,7 +122,7 @@ describe("the pool", () => {
     expect(await pgpool.stop("fast")).toBe("exit 0");
   });
 
-  test("forgets what a session set", async () => {
+  test("resets session settings", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 1 });
     const first = await RawClient.login(pgpool.tcp, login);
@@ -142,7 +142,7 @@ describe("the pool", () => {
 });
 
 describe("the slots", () => {
-  test("taken by as many clients as num_init_children, let the next one wait and then in", async () => {
+  test("queue the next client when all num_init_children are in use", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 2 });
     const ledger = await Ledger.open(pgpool, server);
@@ -165,7 +165,7 @@ describe("the slots", () => {
   test.each([
     ["a start-up packet", []],
     ["an SSLRequest", [sslRequest]],
-  ])("above the reserved ones are refused by FATAL 53300 before %s is read", async (_, first) => {
+  ])("above the reserved ones are rejected by FATAL 53300 before %s is read", async (_, first) => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 3, reserved_connections: 2 });
     const ledger = await eventually(() => Ledger.open(pgpool, server));
@@ -181,8 +181,8 @@ describe("the slots", () => {
   });
 });
 
-describe("limits of time", () => {
-  test("an idle client is told to go after client_idle_limit", async () => {
+describe("timeouts", () => {
+  test("an idle client is disconnected after client_idle_limit", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { client_idle_limit: 1 });
     const client = await RawClient.login(pgpool.tcp, login);
@@ -207,7 +207,7 @@ describe("limits of time", () => {
 });
 
 describe("a stop with clients connected", () => {
-  test("smart waits for them, lets nobody else in, and then leaves nothing behind", async () => {
+  test("smart waits for them, rejects new clients, and cleans up", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, {});
     const client = await RawClient.login(pgpool.tcp, login);
@@ -265,7 +265,7 @@ describe("a stop with clients connected", () => {
   }
 });
 
-describe("wrong files", () => {
+describe("invalid files", () => {
   /** Runs the program to its end, which must come by itself. */
   async function startWith(own: Scope, prepare: (pgpool: Pgpool) => void) {
     const pgpool = await Pgpool.create(own, { backends: [server], startLater: true });
@@ -273,7 +273,7 @@ describe("wrong files", () => {
     return { pgpool, result: await runCommand(pgpool.argv, { deadlineMs: 20_000, cwd: own.dir }) };
   }
 
-  test("a syntax error in pgpool.conf ends the start with exit code 3 and names the line", async () => {
+  test("a syntax error in pgpool.conf fails startup with exit code 3 and names the line", async () => {
     await using own = new Scope();
     const { pgpool, result } = await startWith(own, ({ configPath }) =>
       writeFileSync(configPath, "port = 9999\nmax_pool == 4\n"),
@@ -283,14 +283,14 @@ describe("wrong files", () => {
     expect(result.stderr).toContain("parse error at line 2: ");
   });
 
-  test("a value out of range ends the start with exit code 3 and names the parameter", async () => {
+  test("a value out of range fails startup with exit code 3 and names the parameter", async () => {
     await using own = new Scope();
     const { result } = await startWith(own, (pgpool) => pgpool.writeFiles({ port: 99_999 }));
     expect(result.code).toBe(3);
     expect(result.stderr).toContain("port");
   });
 
-  test("a port in use ends the start with exit code 3 and leaves no pid file", async () => {
+  test("a port in use fails startup with exit code 3 and leaves no pid file", async () => {
     await using own = new Scope();
     const { pgpool, result } = await startWith(own, (pgpool) =>
       pgpool.writeFiles({ port: server.port }),
@@ -299,7 +299,7 @@ describe("wrong files", () => {
     expect(existsSync(join(pgpool.dir, "pgpool.pid"))).toBe(false);
   });
 
-  test("a pool_hba.conf with a bad line lets nobody in", async () => {
+  test("a pool_hba.conf with a bad line rejects all logins", async () => {
     await using own = new Scope();
     const pgpool = await Pgpool.create(own, {
       backends: [server],
@@ -315,7 +315,7 @@ describe("wrong files", () => {
     await client.closed();
   });
 
-  test("a pool_hba.conf that was broken since leaves its rules in force, over a restart as well", async () => {
+  test("the last valid rules stay in effect if pool_hba.conf becomes invalid, even after a restart", async () => {
     await using own = new Scope();
     const good = ["host all all localhost trust"]; // a name that only /etc/hosts knows
     const pgpool = await Pgpool.create(own, { backends: [server], hba: good });

@@ -62,7 +62,7 @@ for (const pool_mode of ["session", "transaction"]) {
   });
 }
 
-newestTest("in native replication a pipeline is a block behind its first statement", async () => {
+newestTest("in native replication a pipeline is a block after its first statement", async () => {
   await using own = new Scope();
   const pgpool = await start(own, replica, { backend_clustering_mode: "native_replication" });
   await RawClient.session(pgpool.tcp, login, async (client) => {

@@ -1,4 +1,4 @@
-/** pgpool's own statements work on the oldest PostgreSQL that the manual names. */
+/** Internal queries work on the oldest supported PostgreSQL. */
 import { afterAll, beforeAll, expect } from "bun:test";
 import {
   cString,
@@ -53,7 +53,7 @@ for (const config of [
   { backend_clustering_mode: "native_replication" },
   { backend_clustering_mode: "snapshot_isolation" },
 ]) {
-  oldestTest(`no server refuses a question with ${JSON.stringify(config)}`, async () => {
+  oldestTest(`no server refuses an internal query with ${JSON.stringify(config)}`, async () => {
     await using own = new Scope();
     const second = "backend_clustering_mode" in config ? replica : standby;
     const pgpool = await start(own, second, config);
@@ -74,7 +74,7 @@ for (const config of [
   });
 }
 
-oldestTest("a kept connection lets no user in who may no longer log in", async () => {
+oldestTest("a pooled connection rejects a user who may no longer log in", async () => {
   await using own = new Scope();
   await primary.sql("CREATE ROLE ann LOGIN");
   await standby.catchUpWith(primary);
@@ -85,7 +85,7 @@ oldestTest("a kept connection lets no user in who may no longer log in", async (
   await expect(RawClient.login(pgpool.tcp, ann)).rejects.toThrow("28000");
 });
 
-oldestTest("pgpool's question brings back no role that DISCARD ALL has ended", async () => {
+oldestTest("an internal query does not restore a role reset by DISCARD ALL", async () => {
   await using own = new Scope();
   const pgpool = await start(own, standby, { pool_mode: "transaction", load_balance_mode: false });
   await RawClient.session(pgpool.tcp, { ...login, user: "postgres" }, async (client) => {
@@ -94,7 +94,7 @@ oldestTest("pgpool's question brings back no role that DISCARD ALL has ended", a
   });
 });
 
-oldestTest("a client that vanishes in COPY gives its shared connection back", async () => {
+oldestTest("a disconnect during COPY releases the shared connection", async () => {
   await using own = new Scope();
   const pgpool = await start(own, standby, { pool_mode: "transaction" });
   const client = await pgpool.loginWhole(login);

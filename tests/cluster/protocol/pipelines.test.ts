@@ -1,14 +1,15 @@
 /**
- * What a client is told through pgpool is what PostgreSQL alone would have told it: generated
- * conversations go, byte for byte the same, to a PostgreSQL and through pgpool to a primary with a
- * standby, and the answers are compared message by message.
+ * Differential test: generated conversations go, byte for byte the same, to a PostgreSQL and
+ * through pgpool to a primary with a standby, and the responses are compared message by message.
  *
- * The standby has applied whatever is committed (remote_apply), so that where a read went cannot
- * matter. Not compared is only what has to differ: see `tell`.
+ *  The standby has applied whatever is committed (remote_apply), so that where a read went cannot
+ *  matter. Only unavoidable differences are ignored: see `normalize`.
+ *
  *
  *   FC_RUNS=10000 FC_SEED=7 bun test tests/cluster/protocol/pipelines.test.ts
  *
- * A report names the seed and the path of its conversation, which play that one alone:
+ *  A report names the seed and the path of its conversation, which reproduce it:
+ *
  *
  *   FC_SEED=9 FC_PATH=41:0:2 bun test tests/cluster/protocol/pipelines.test.ts -t "others use"
  */

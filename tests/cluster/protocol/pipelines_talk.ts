@@ -1,7 +1,8 @@
 /**
- * Generates the messages of a client for the pipeline fuzzer: every message of the protocol in every
- * sensible order, and in many other ones. A sequence is a list of steps. After a step the client waits for
- * answers, like an interactive one, or goes on at once, like one that pipelines.
+ * Generates the messages of a client for the pipeline fuzzer: every message of the protocol in
+ * every sensible order, and in many other ones. A sequence is a list of steps. After a step the
+ * client waits for responses, like an interactive one, or continues immediately, like one that
+ * pipelines.
  */
 import fc from "fast-check";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";

@@ -1,4 +1,4 @@
-/** The name of a portal is taken, and is free again, when it is so in PostgreSQL. */
+/** Portal names have the same lifetime as in PostgreSQL. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";

@@ -1,6 +1,6 @@
 /**
- * Protocol 3.0 and 3.2 in front of each PostgreSQL of this machine (18 speaks 3.2, 15 does not):
- * negotiation, cancel keys of both lengths, cancel requests, TCP and Unix sockets.
+ * Protocol 3.0 and 3.2 with each installed PostgreSQL (18 speaks 3.2, 15 does not): negotiation,
+ * cancel keys of both lengths, cancel requests, TCP and Unix sockets.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -86,7 +86,7 @@ async function cancelled({ client }: Running): Promise<void> {
 for (const install of await everyPostgres()) {
   const modern = install.major >= 18;
 
-  describe(`in front of PostgreSQL ${install.major}`, () => {
+  describe(`with PostgreSQL ${install.major}`, () => {
     let scope: Scope;
     let cluster: Cluster;
     let pgpool: Pgpool;
@@ -193,7 +193,7 @@ for (const install of await everyPostgres()) {
       await cancelled(a);
     });
 
-    test("a key that is wrong in any way cancels nothing and is in the log", async () => {
+    test("an invalid key cancels nothing and is logged", async () => {
       const target = await running(pgpool.tcp, "target");
       await untilRunning("target");
       const { pid, secret } = target;
@@ -217,7 +217,7 @@ for (const install of await everyPostgres()) {
       ["3.2", v32],
     ];
     test.each(versions)(
-      "%s: the key of a session that is over ends no statement of the next",
+      "%s: the key of a closed session does not cancel the next session's statement",
       async (_, version) => {
         const first = await RawClient.connect(single.tcp);
         const { key } = await first.login({ user, database, version });
@@ -253,7 +253,7 @@ test("a cancel request is served while every slot is taken", async () => {
   await next.terminate();
 }, 300_000);
 
-test("a server behind a Unix socket is found by its directory", async () => {
+test("a server on a Unix socket is found by its directory", async () => {
   await using scope = new Scope();
   const { primary, pgpool } = await startCluster(scope);
   const behind = await Pgpool.create(scope, {

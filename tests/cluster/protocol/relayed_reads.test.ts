@@ -1,4 +1,4 @@
-/** Reads that a client repeats are relayed past its session. They are counted, cancelled and logged like others. */
+/** Repeated reads use the fast path and are still counted, cancelled and logged. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
@@ -91,7 +91,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
     await client.terminate();
   });
 
-  test("the next read is logged when a reload asks for that", async () => {
+  test("the next read is logged when a reload enables logging", async () => {
     await using own = new Scope();
     const pgpool = await start(own, mode);
     const { client } = await repeating(pgpool);
@@ -106,7 +106,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (mode) => {
   });
 });
 
-test("what a view sets reaches no other client, although the reads before it use no table", async () => {
+test("settings changed by a view reach no other client, although the reads before it use no table", async () => {
   await using own = new Scope();
   await primary.sql("CREATE DATABASE marked");
   await primary.sql(
@@ -137,7 +137,7 @@ test("SHOW pool_pools has the numbers of the last read", async () => {
   await client.terminate();
 });
 
-test("a read that waits for a connection is cancelled, and gives up its turn when its client leaves", async () => {
+test("a read waiting for a connection can be cancelled, and is dequeued on disconnect", async () => {
   await using own = new Scope();
   const pgpool = await start(own, "transaction");
   const [first, second] = [await repeating(pgpool), await repeating(pgpool)];

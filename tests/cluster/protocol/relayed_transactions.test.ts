@@ -1,4 +1,4 @@
-/** Transactions that a client repeats are relayed past its session. They commit, fail and end like others. */
+/** Repeated transactions use the fast path and commit, fail and end normally. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { bind, describeOf, execute, parse, sync } from "../../golden/model/model_scripts.ts";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
@@ -74,7 +74,7 @@ describe.each([
     await Promise.all(clients.map((client) => client.terminate()));
   });
 
-  test("an error undoes the transaction, and so does a client that vanishes in it", async () => {
+  test("an error or a disconnect rolls back the transaction", async () => {
     await using own = new Scope();
     const { run, afterTransactions } = await start(own, mode, protocol);
     const [failing, leaving] = [await afterTransactions("a", 12), await afterTransactions("b", 12)];

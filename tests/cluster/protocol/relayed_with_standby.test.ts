@@ -1,4 +1,7 @@
-/** Transactions and calls that a client repeats are relayed to a primary and a standby. Each goes where the first one went. */
+/**
+ * Repeated transactions and calls use the fast path with a primary and a standby, and keep their
+ * routes.
+ */
 // No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
@@ -109,7 +112,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     await Promise.all([..."ab"].map(work));
   });
 
-  test("a transaction without a statement begins on the primary all the same", async () => {
+  test("a transaction without a statement begins on the primary anyway", async () => {
     await using own = new Scope();
     const client = await (await start(own, 1)).connect();
     for (let at = 0; at < 8; at++)
@@ -123,7 +126,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     await client.terminate();
   });
 
-  test("the setting of a function that was harmless before stays with its client", async () => {
+  test("the setting of a function that was harmless before does not leak to other clients", async () => {
     await using own = new Scope();
     const { connect } = await start(own, 1);
     const [client, other] = [await connect(), await connect()];

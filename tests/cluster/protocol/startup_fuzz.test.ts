@@ -1,7 +1,7 @@
 /**
- * Anything at all as a client's first bytes, against the live port for a few seconds: the process
- * lives, its memory is bounded, nothing hangs, and a client beside it is served. A failure prints
- * its seed; PGPOOL_FUZZ_SEED runs it again, PGPOOL_FUZZ_MS runs longer.
+ * Sends random startup bytes to the live port for a few seconds: the process survives, its memory
+ * is bounded, nothing hangs, and another client is served. A failure prints its seed;
+ * PGPOOL_FUZZ_SEED runs it again, PGPOOL_FUZZ_MS runs longer.
  */
 // No second run: its input is another one each time.
 
@@ -151,7 +151,7 @@ function residentMb(pid: number): number {
 
 describe(`random first bytes (seed ${seed})`, () => {
   test(
-    "end, or are let go by the timeout, while another client is served",
+    "are closed or time out while another client is served",
     async () => {
       const ledger = await Ledger.open(pgpool, server);
       const random = randomOf(seed);
@@ -194,7 +194,7 @@ describe(`random first bytes (seed ${seed})`, () => {
   );
 });
 
-test("connections that promise two gigabytes each take no memory for it", async () => {
+test("announcing a 2 GB packet allocates no memory", async () => {
   const before = residentMb(pgpool.pid);
   const promises = Array.from({ length: 200 }, async (_, i) => {
     const client = await RawClient.connect(pgpool.tcp, 20_000);

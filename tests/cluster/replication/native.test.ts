@@ -1,4 +1,7 @@
-/** Native replication with real servers: what a client does is done on all of them, and told once. */
+/**
+ * Native replication with real servers: statements run on all nodes and the client gets one
+ * response.
+ */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -89,7 +92,7 @@ nativeTest(
 );
 
 nativeTest(
-  "what cannot run in a transaction block is executed on every node behind a Flush",
+  "a statement that cannot run in a transaction block is executed on every node after a Flush",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -140,7 +143,7 @@ const times = [
 ];
 
 nativeTest(
-  "the time is the same on every node, and the client's transaction has one",
+  "the timestamp is the same on every node and throughout a transaction",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -189,7 +192,7 @@ nativeTest(
 );
 
 nativeTest(
-  "what is asked of a table within a transaction is known in those after it",
+  "table lookups in a transaction are cached for later ones",
   async () => {
     const body = async ({ pgpool, nodes }: Team) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -217,7 +220,7 @@ nativeTest(
 );
 
 nativeTest(
-  "what a write returns is told once and is what every node has, in whatever way it is said",
+  "a write's result is sent once and matches every node, however it is submitted",
   async () => {
     const statements = [
       "INSERT INTO r (n) SELECT generate_series(1, 3) RETURNING *",
@@ -265,7 +268,7 @@ nativeTest(
 );
 
 nativeTest(
-  "a named statement fills in a default that its table has had since",
+  "a named statement uses a default added later",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [client, other] = [
@@ -310,7 +313,7 @@ const executions: Record<string, (client: RawClient, n: number) => Promise<Query
 
 for (const [way, run] of Object.entries(executions)) {
   nativeTest(
-    `what SQL has prepared fills in a default that its table has had since: ${way}`,
+    `a statement from PREPARE uses a default added later: ${way}`,
     async () => {
       await withReplicas(2, {}, async ({ pgpool, nodes }) => {
         const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -341,7 +344,7 @@ for (const [way, run] of Object.entries(executions)) {
   );
 
   nativeTest(
-    `what SQL has prepared takes turns with all INSERTs into its table: ${way}`,
+    `a statement from PREPARE is serialized with all INSERTs into its table: ${way}`,
     async () => {
       await withReplicas(2, {}, async ({ pgpool, nodes }) => {
         const [main] = nodes;
@@ -369,7 +372,7 @@ for (const [way, run] of Object.entries(executions)) {
 }
 
 nativeTest(
-  "numbers that each node gives by itself are asked for where they were given",
+  "node-local identifiers are looked up on the node that assigned them",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [main, other] = nodes;
@@ -398,7 +401,7 @@ nativeTest(
 );
 
 nativeTest(
-  "an error is told with its place in the text that the client wrote",
+  "error positions refer to the client's original SQL",
   async () => {
     await withReplicas(2, {}, async ({ pgpool }) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -414,7 +417,7 @@ nativeTest(
 );
 
 nativeTest(
-  "a function executes what the session has prepared, wherever that is",
+  "a function can execute the session's prepared statements on any node",
   async () => {
     await withReplicas(2, { backend_weight0: 0 }, async ({ pgpool }) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);

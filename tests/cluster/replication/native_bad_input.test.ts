@@ -1,6 +1,6 @@
 /**
- * Native replication among nodes that are not the same, or do not go on alike: whatever happens, they
- * are the same afterwards as they were before, and the client is told.
+ * Native replication with nodes that differ or behave differently: their data is preserved and the
+ * client gets an error.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -60,7 +60,7 @@ const differences: readonly [what: string, difference: string, sql: string][] = 
 ];
 
 replicaTest(
-  "what only one node can do is done by none, in whatever way it is said",
+  "a statement that succeeds on only one node is applied on none, however it is submitted",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [main, other] = two(nodes);
@@ -122,7 +122,7 @@ async function settled(nodes: readonly Postgres[]): Promise<void> {
 }
 
 replicaTest(
-  "with replication_stop_on_mismatch the node that differs is detached, and the others go on",
+  "with replication_stop_on_mismatch the node that differs is detached, and the others continue",
   async () => {
     await withReplicas(3, { replication_stop_on_mismatch: true }, async ({ pgpool, nodes }) => {
       for (const node of nodes) await node.sql(schema);
@@ -148,7 +148,7 @@ replicaTest(
 );
 
 replicaTest(
-  "a client that dies between the nodes' answers leaves them the same",
+  "a disconnect between the nodes' responses leaves them consistent",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [, other] = two(nodes);
@@ -183,7 +183,7 @@ const untilWaiting = (server: Postgres) =>
   );
 
 replicaTest(
-  "a node that answers late is waited for: the others are not ahead of it, and other sessions go on",
+  "other nodes wait for a slow node while other sessions continue",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [main, other] = two(nodes);

@@ -1,4 +1,4 @@
-/** Statements that go to a node together where pgpool replicates, with real servers. */
+/** Statement batching in replication modes, with real servers. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -216,7 +216,7 @@ for (const [mode, settings] of modes) {
 }
 
 lockedRowTest(
-  "others commit while a statement waits, and its cancel leaves the nodes the same",
+  "others commit while a statement waits, and its cancel leaves the nodes consistent",
   async (team, holder, client) => {
     const { nodes, pgpool } = team;
     for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
@@ -234,7 +234,7 @@ lockedRowTest(
 );
 
 lockedRowTest(
-  "a trigger takes the same numbers on all nodes when the next write waits for a lock",
+  "a trigger takes the same sequence values on all nodes when the next write waits for a lock",
   async ({ nodes, pgpool }, holder, client) => {
     const answers = say(client, [insert, update, "S"]);
     await untilWaiting(nodes[0]);
@@ -246,7 +246,7 @@ lockedRowTest(
 );
 
 lockedRowTest(
-  "a read behind a write of its segment runs on the main node, which sees their deadlock with another client",
+  "a read after a write of its segment runs on the main node, which sees their deadlock with another client",
   async (team, holder, client) => {
     const [main] = team.nodes;
     await holder.rows("LOCK numbered");
@@ -274,7 +274,7 @@ function oneClientTest(
   batchTest(title, () => withReplicas(2, { backend_weight0: 0 }, body, settings), 120_000);
 }
 
-oneClientTest("a definition that its segment has rolled back is not remembered", async (client) => {
+oneClientTest("DDL rolled back in its segment is not cached", async (client) => {
   const timed = "INSERT INTO timed (n) VALUES (1)";
   await say(client, ["ALTER TABLE timed ALTER at DROP DEFAULT", count, timed, "SELECT 1/0", "S"]);
   await client.rows(timed);
@@ -385,7 +385,7 @@ batchTest(
 );
 
 lockedRowTest(
-  "the client hears of a commit while its next write waits for a lock",
+  "the client gets the commit response while its next write waits for a lock",
   async (team, holder, client) => {
     client.send(Buffer.concat([insert, "S", update, "S"].map(messagesOf)));
     expect(gatherResult(await client.until("Z")).tags).toEqual(["INSERT 0 1"]);
@@ -513,7 +513,7 @@ batchTest(
 );
 
 batchTest(
-  "a server has its snapshot when it has answered the messages for it behind a BEGIN",
+  "a server has its snapshot when it has answered the messages for it after a BEGIN",
   async () => {
     const [mode, settings] = modes[1];
     const body = async ({ nodes, pgpool }: Team) => {
@@ -531,7 +531,7 @@ batchTest(
   120_000,
 );
 
-batchTest("a COMMIT asks for no turn while the read in front of it waits for a lock", async () => {
+batchTest("a COMMIT does not request the snapshot lock while the read before it waits for a lock", async () => {
   const body = async ({ nodes, pgpool }: Team) => {
     await pgpool.sql(tables);
     const holder = await RawClient.login(pgpool.tcp, login);
@@ -548,7 +548,7 @@ batchTest("a COMMIT asks for no turn while the read in front of it waits for a l
   await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
 });
 
-batchTest("a write behind a change of client_encoding is read in the new encoding", () =>
+batchTest("a write after a change of client_encoding is read in the new encoding", () =>
   withReplicas(2, {}, async ({ nodes, pgpool }) => {
     await pgpool.sql(
       `${tables} CREATE TABLE "ä" (n int); CREATE TABLE "Ã¤" (LIKE timed INCLUDING ALL)`,
@@ -583,7 +583,7 @@ for (const [mode, settings] of modes) {
     await client.terminate();
   };
   batchTest(
-    `all nodes are idle behind a BEGIN in a Query, a SET and a read: ${mode}`,
+    `all nodes are idle after a BEGIN in a Query, a SET and a read: ${mode}`,
     () => withReplicas(2, { backend_clustering_mode: mode }, body, settings),
     120_000,
   );

@@ -36,7 +36,7 @@ const days =
 
 for (const [preparation, prepare] of Object.entries(preparations))
   for (const [execution, run] of Object.entries(executions))
-    defaultsTest(`${preparation} and ${execution} use the column's present default`, async () => {
+    defaultsTest(`${preparation} and ${execution} use the column's current default`, async () => {
       await withReplicas(async ({ pgpool, nodes }) => {
         await pgpool.sql("CREATE TABLE tokens (i int, ends timestamptz)");
         for (const write of writes)

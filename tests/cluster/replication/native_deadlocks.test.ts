@@ -38,7 +38,7 @@ async function extended(client: RawClient, sql: string): Promise<QueryResult> {
 }
 
 deadlockTest(
-  "a reader that writes behind another client's LOCK fails, also for a user without privileges",
+  "a reader that writes after another client's LOCK fails, even for an unprivileged user",
   async () => {
     await using scope = new Scope();
     const nodes = await Promise.all([Postgres.create(scope), Postgres.create(scope)]);
@@ -119,7 +119,7 @@ deadlockTest(
 );
 
 deadlockTest(
-  "a write that was overtaken on the next main node fails, and the nodes stay the same",
+  "a write that was overtaken on the next main node fails, and the nodes stay identical",
   async () => {
     await withReplicas(3, {}, async ({ pgpool, nodes }) => {
       const [main, second, third] = nodes as [Postgres, Postgres, Postgres];

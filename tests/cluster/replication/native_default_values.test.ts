@@ -157,7 +157,7 @@ valuesTest("defaults follow types, savepoints and settings as on one server", as
 });
 
 valuesTest(
-  "a batch in one snapshot asks once for a table whose name several schemas have",
+  "a batch in one snapshot does one lookup for a table name found in several schemas",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       // The first question in a database is asked twice, as it shows whether the keys may be read.

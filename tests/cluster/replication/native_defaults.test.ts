@@ -1,4 +1,4 @@
-/** Defaults that each node would compute differently, where pgpool replicates. */
+/** Defaults that each node would compute differently, in replication modes. */
 import { expect } from "bun:test";
 import type { Team } from "../harness/failover_stage.ts";
 import {
@@ -50,7 +50,7 @@ defaultsTest("VALUES within a query gets the defaults", async (client, team) => 
   expect(await valueOnBoth(team, "t", "count(at)")).toBe("3");
 });
 
-defaultsTest("each Bind of a parsed EXECUTE has its own time", async (client, team) => {
+defaultsTest("each Bind of a parsed EXECUTE has its own timestamp", async (client, team) => {
   await run(
     client,
     "CREATE TABLE t (n int, at timestamptz DEFAULT now())",
@@ -63,7 +63,7 @@ defaultsTest("each Bind of a parsed EXECUTE has its own time", async (client, te
   expect(await valueOnBoth(team, "t", "count(DISTINCT at)")).toBe("3");
 });
 
-defaultsTest("an INSERT has the defaults that its query string has made", async (client, team) => {
+defaultsTest("an INSERT has the defaults that its query string has created", async (client, team) => {
   const migration = (table: string) =>
     `CREATE TABLE ${table} (n int, at timestamptz DEFAULT now()); INSERT INTO ${table} (n) VALUES (1);
      ALTER TABLE ${table} ADD other timestamptz; ALTER TABLE ${table} ALTER other SET DEFAULT now();

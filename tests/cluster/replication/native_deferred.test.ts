@@ -40,7 +40,7 @@ const commits: Record<string, readonly Buffer[]> = {
 
 for (const [name, commit] of Object.entries(commits)) {
   deferredTest(
-    `${name} that ends in a deadlock on the main node lasts on no node`,
+    `${name} that ends in a deadlock on the main node commits on no node`,
     () =>
       withReplicas(async ({ nodes, pgpool }) => {
         await pgpool.sql(tables);
@@ -81,7 +81,7 @@ for (const [name, commit] of Object.entries(commits)) {
   );
 }
 
-deferredTest("keys are checked first also when no INSERT has followed their definition", () =>
+deferredTest("keys are checked first even when no INSERT has followed their definition", () =>
   withReplicas(async ({ nodes, pgpool }) => {
     await pgpool.sql("CREATE DATABASE updated");
     const login = { user: superuser, database: "updated" };
@@ -175,7 +175,7 @@ const conversations: readonly (readonly Buffer[])[] = [
 ];
 
 deferredTest(
-  "a client gets PostgreSQL's answers when a deferred key is violated",
+  "a client gets PostgreSQL's responses when a deferred key is violated",
   () =>
     withReplicas(async ({ nodes, pgpool }) => {
       const [main] = nodes;

@@ -49,7 +49,7 @@ const requestsWith = (word: string) => [
 ];
 const ROWS = 7;
 
-encodingTest("all servers store the client's letters, with the same time", async () => {
+encodingTest("all servers store the client's characters and the same timestamp", async () => {
   await withReplicas(2, {}, async ({ pgpool, nodes }) => {
     await pgpool.sql("CREATE TABLE notes (word text, at timestamptz DEFAULT now())");
     for (const [encoding, word, stored] of words) {

@@ -88,7 +88,7 @@ const rowsOfChild = "SELECT string_agg(child::text, ' ' ORDER BY id) FROM child"
 
 for (const [title, before, after] of around) {
   faultsTest(
-    `what a cancelled INSERT took from a sequence is taken on every node: ${title}`,
+    `sequence values consumed by a cancelled INSERT are consumed on every node: ${title}`,
     async () => {
       await withWaiting(3, async ({ team, holder, client, run }) => {
         // No number has been given yet, nor is the first of them what it was.
@@ -114,7 +114,7 @@ for (const [title, before, after] of around) {
 }
 
 faultsTest(
-  "an INSERT that lock_timeout has ended on the main node leaves the same numbers on all",
+  "an INSERT that lock_timeout has ended on the main node leaves the same sequence values on all nodes",
   async () => {
     await withWaiting(2, async ({ team: { nodes }, holder, client, run }) => {
       const [main] = nodes as [Postgres];
@@ -135,7 +135,7 @@ faultsTest(
 );
 
 faultsTest(
-  "a trigger takes the same numbers on all nodes when lock_timeout ends its INSERT",
+  "a trigger takes the same sequence values on all nodes when lock_timeout ends its INSERT",
   async () => {
     await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
       await holder.query("ROLLBACK");
@@ -158,7 +158,7 @@ faultsTest(
 );
 
 faultsTest(
-  "the log warns of the numbers of an INSERT whose process is terminated",
+  "the log warns of the sequence values of an INSERT whose process is terminated",
   async () => {
     await withWaiting(2, async ({ team: { pgpool, nodes }, client, run }) => {
       await run("RESET statement_timeout");
@@ -173,7 +173,7 @@ faultsTest(
 );
 
 faultsTest(
-  "a cancelled INSERT is told where its numbers may differ, and waits for nobody",
+  "a cancelled INSERT reports possible sequence mismatches without blocking",
   async () => {
     await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
       const codesOf = async (sql: string) => (await client.query(sql)).errors.map(({ C }) => C);
@@ -222,7 +222,7 @@ faultsTest(
 );
 
 faultsTest(
-  "what failed on the main node is not waited for where another has the rows",
+  "a statement that failed on the main node does not wait for row locks on others",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [, other] = nodes;
@@ -250,7 +250,7 @@ faultsTest(
 );
 
 faultsTest(
-  "what fails on one node only, or changes other rows there, lasts on none",
+  "a statement that fails or changes different rows on one node commits on none",
   async () => {
     await withDifferentNodes({}, async ({ pgpool, nodes, main, other }) => {
       const first = await connect({ pgpool });
@@ -319,7 +319,7 @@ faultsTest(
 );
 
 faultsTest(
-  "what only one node refuses, for what it alone has read, is undone on all",
+  "a statement that one node rejects because of its local reads is rolled back on all",
   async () => {
     const config = { backend_weight0: 0, backend_weight1: 1 };
     const body = async ({ pgpool, nodes }: Team) => {
@@ -363,7 +363,7 @@ faultsTest(
 );
 
 faultsTest(
-  "nodes that disagree are detached where the settings say so",
+  "mismatched nodes are detached if configured",
   async () => {
     const config = {
       replication_stop_on_mismatch: true,
@@ -385,7 +385,7 @@ faultsTest(
 );
 
 faultsTest(
-  "a client that leaves in the middle leaves all nodes the same, and a late node is waited for",
+  "nodes stay consistent after a mid-statement disconnect, even with a slow node",
   async () => {
     await withReplicas(2, { health_check_period: 0 }, async ({ pgpool, nodes }) => {
       const [main, other] = nodes;
@@ -428,7 +428,7 @@ faultsTest(
 );
 
 faultsTest(
-  "a transaction outlives its main node, and so does the statement that it is running",
+  "a transaction survives its main node, and so does the statement that it is running",
   async () => {
     await withReplicas(3, {}, async ({ pgpool, nodes }) => {
       const [n0, n1, n2] = nodes;
@@ -467,7 +467,7 @@ faultsTest(
 const query = (sql: string) => frame("Q", cString(sql));
 
 faultsTest(
-  "a connection that ends in the middle of COMMIT ends the session, and holds up nobody",
+  "connection loss during COMMIT terminates the session without blocking others",
   async () => {
     for (const mode of ["native_replication", "snapshot_isolation"] as const) {
       await withReplicas(2, { backend_clustering_mode: mode }, async ({ pgpool, nodes }) => {

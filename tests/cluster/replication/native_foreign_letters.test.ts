@@ -118,7 +118,7 @@ lettersTest(
   }),
 );
 
-lettersTest("the encoding may lack the letters of columns in a database that is not in UTF8", () =>
+lettersTest("column names in a non-UTF8 database may have characters that the client encoding lacks", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql("CREATE DATABASE cyrillic TEMPLATE template0 ENCODING WIN1251 LOCALE 'C'");
     const client = await connect(pgpool.tcp, "cyrillic");

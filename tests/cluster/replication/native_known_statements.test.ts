@@ -1,4 +1,7 @@
-/** Native replication of a client that repeats one transaction, until its statements are known by their bytes. */
+/**
+ * Native replication of a client that repeats one transaction, until its statements hit the query
+ * pattern cache.
+ */
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
@@ -13,7 +16,7 @@ const DUE = "2020-03-04 05:06:07+00";
 const insertOf = (n: number, due: string) =>
   `INSERT INTO history (n, word, due, at) VALUES (${n}, '${"é".repeat(n % 3)}', '${due}'::timestamptz, CURRENT_TIMESTAMP)`;
 
-knownTest("all servers store the time of each transaction, and each statement counts", async () => {
+knownTest("all servers store each transaction's timestamp, and each statement is counted", async () => {
   await withReplicas(2, {}, async ({ pgpool, nodes }) => {
     await pgpool.sql("CREATE TABLE total AS SELECT 0 AS n");
     await pgpool.sql(

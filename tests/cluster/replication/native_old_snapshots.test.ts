@@ -1,4 +1,7 @@
-/** In native replication a write uses the present defaults, also when its transaction's snapshot lacks them. */
+/**
+ * In native replication a write uses the current defaults, even when its transaction's snapshot
+ * lacks them.
+ */
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
@@ -59,7 +62,7 @@ const expectOneTime = (definitions: string, change: string, ...own: string[]) =>
   });
 
 for (const [title, [definitions, change]] of Object.entries(changes))
-  snapshotTest(`${title} behind the snapshot gives the same time on all nodes`, () =>
+  snapshotTest(`${title} after the snapshot gives the same timestamp on all nodes`, () =>
     expectOneTime(definitions, change),
   );
 
@@ -84,7 +87,7 @@ const ownChanges = {
 } as const;
 
 for (const [title, [definitions, change, own]] of Object.entries(ownChanges))
-  snapshotTest(`a changed table that the transaction has ${title} gets one time`, () =>
+  snapshotTest(`a changed table that the transaction has ${title} gets one timestamp`, () =>
     expectOneTime(definitions, change, own),
   );
 
@@ -100,7 +103,7 @@ snapshotTest("a temporary table does not get the columns of the table that it hi
   }),
 );
 
-snapshotTest("the present columns are read with the session's search_path and encoding", () =>
+snapshotTest("the current columns are read with the session's search_path and encoding", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql(`CREATE TABLE 表 (i int); CREATE SCHEMA x CREATE TABLE 表 (i int)`);
     const client = await connect(pgpool.tcp);
@@ -117,7 +120,7 @@ snapshotTest("the present columns are read with the session's search_path and en
   }),
 );
 
-snapshotTest("without a further connection only the write to a changed table fails", () =>
+snapshotTest("without an extra connection only the write to a changed table fails", () =>
   withReplicas(async ({ pgpool }) => {
     await pgpool.sql(`CREATE ROLE single LOGIN CONNECTION LIMIT 1; ${plain}; CREATE TABLE u (i int);
       GRANT USAGE ON SCHEMA public TO single; GRANT ALL ON t, u TO single`);
@@ -131,7 +134,7 @@ snapshotTest("without a further connection only the write to a changed table fai
   }),
 );
 
-snapshotTest("the write goes on when the main node is lost during the further log-in", () =>
+snapshotTest("the write continues when the main node is lost during the extra login", () =>
   withOwnReplicas(
     2,
     { failover_on_backend_shutdown: true },

@@ -1,4 +1,4 @@
-/** Query strings with their own BEGIN and COMMIT where pgpool replicates, with real servers. */
+/** Query strings with their own BEGIN and COMMIT in replication modes, with real servers. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -154,7 +154,7 @@ const conversations = [
 
 for (const [mode, settings] of modes) {
   stringTest(
-    `${mode}: strings get the answers of PostgreSQL`,
+    `${mode}: query strings get PostgreSQL's responses`,
     async () => {
       await withReplicas(
         2,
@@ -221,7 +221,7 @@ stringTest(
 );
 
 stringTest(
-  "a long INSERT with unlike rows gets the main node's time, and the log warns of a longer one",
+  "a long INSERT with non-uniform rows gets the main node's timestamp, and the log warns of a longer one",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);

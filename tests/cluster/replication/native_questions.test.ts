@@ -50,7 +50,7 @@ for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
     }),
   );
 
-questionsTest("an old snapshot does not tell other clients that a function only reads", () =>
+questionsTest("an old snapshot does not mark a function read-only for other clients", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql(`${table}; CREATE FUNCTION f() RETURNS int STABLE RETURN 1`);
     const client = await connect(pgpool.tcp);

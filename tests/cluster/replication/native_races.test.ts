@@ -1,4 +1,7 @@
-/** In native replication a statement that meets another client's commit leaves the nodes the same. */
+/**
+ * In native replication a statement that races with another client's commit leaves the nodes
+ * consistent.
+ */
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
@@ -95,7 +98,7 @@ for (const [name, at] of [
   ["the main node", 0],
   ["another node", 1],
 ] as const) {
-  raceTest(`the numbers are the same after ${name} has inserted more rows`, () =>
+  raceTest(`sequences match after ${name} has inserted more rows`, () =>
     withReplicas(async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
       await nodes[at]?.sql("INSERT INTO t VALUES (2)");
@@ -107,7 +110,7 @@ for (const [name, at] of [
     }),
   );
 
-  raceTest(`the numbers are the same after only ${name} has refused an INSERT`, () =>
+  raceTest(`sequences match after only ${name} has refused an INSERT`, () =>
     withReplicas(async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
       await nodes[at]?.sql("ALTER TABLE u ADD CHECK (n <> 1)");
@@ -149,7 +152,7 @@ for (const [sql, code] of [
   ["CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 1", "23505"],
   ["GRANT SELECT ON t TO PUBLIC", "XX000"],
 ] as const) {
-  raceTest(`the loser of a race gets the main node's error and goes on: ${sql}`, () =>
+  raceTest(`the loser of a race gets the main node's error and continues: ${sql}`, () =>
     withReplicas(async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
       const [winner, loser] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];

@@ -1,4 +1,4 @@
-/** Where pgpool replicates, only the main node knows what SERIALIZABLE transactions have read. */
+/** In replication modes, only the main node knows what SERIALIZABLE transactions have read. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -26,7 +26,7 @@ const ways: readonly (readonly [database: string, ...statements: string[]])[] = 
 
 for (const mode of ["native_replication", "snapshot_isolation"]) {
   serializableTest(
-    `in ${mode} the COMMIT of a write skew fails on all nodes, and the session goes on`,
+    `in ${mode} the COMMIT of a write skew fails on all nodes, and the session continues`,
     async () => {
       await withReplicas(2, { backend_clustering_mode: mode }, async ({ pgpool, nodes }) => {
         await pgpool.sql("CREATE DATABASE strict");

@@ -1,4 +1,4 @@
-/** Snapshot isolation: what native replication allows to part servers, and this mode does not. */
+/** Snapshot isolation prevents the divergence that native replication allows. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -143,7 +143,7 @@ snapshotTest(
 );
 
 snapshotTest(
-  "a transaction reads one snapshot, its own or one that is given to it",
+  "a transaction reads one snapshot, its own or an imported one",
   async () => {
     const levels = ["REPEATABLE READ", "REPEATABLE READ, READ ONLY", "SERIALIZABLE"];
     for (const name of ["native_replication", "snapshot_isolation"]) {
@@ -236,7 +236,7 @@ snapshotTest(
 );
 
 snapshotTest(
-  "a transaction can commit for which a DEFERRABLE one waits",
+  "a transaction can commit while a DEFERRABLE one waits for it",
   async () => {
     const body = async (team: Team) => {
       const { nodes, pgpool } = team;

@@ -1,4 +1,4 @@
-/** Nodes lost and attached where pgpool replicates, with real servers and sessions that go on. */
+/** Nodes lost and attached in replication modes, with real servers and sessions that continue. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -22,7 +22,7 @@ const numbersOn = async (node: Postgres): Promise<string> => {
 };
 
 replicasTest(
-  "a node that dies is detached, and sessions go on with the others, also without the main node",
+  "a node that dies is detached, and sessions continue with the others, also without the main node",
   async () => {
     await using scripts = new Scope();
     const failover = script(scripts, "failover");
@@ -77,7 +77,7 @@ replicasTest(
 );
 
 replicasTest(
-  "the client hears nothing of a node that shuts down while it waits there for insert_lock",
+  "the client is unaffected by a node that shuts down while it waits there for insert_lock",
   async () => {
     await withReplicas(
       2,
@@ -101,7 +101,7 @@ replicasTest(
 );
 
 replicasTest(
-  "nobody gets in to some of the nodes only",
+  "a login never succeeds on only some nodes",
   async () => {
     await withReplicas(2, { health_check_timeout1: 3 }, async ({ pgpool, nodes }) => {
       const [n0, n1] = nodes;

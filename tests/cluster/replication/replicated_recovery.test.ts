@@ -1,7 +1,7 @@
 /**
- * Online recovery where pgpool replicates: clients are held for a second stage, and the node that
- * joins has what the others have. Installations are those of `pgpool setup`, with its own scripts and
- * with those of samples/.
+ * Online recovery in replication modes: clients are blocked for the second stage, and the node that
+ * joins has the same data. Installations are those of `pgpool setup`, with its own scripts and with
+ * those of samples/.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -13,7 +13,7 @@ import { Site } from "../harness/replicated_site.ts";
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)", "psql");
 
 recoveryTest(
-  "a node that died is recovered while clients write, and then has what the others have",
+  "a node that died is recovered while clients write, and then has the same data",
   async () => {
     await using scope = new Scope();
     const site = await Site.make(scope, 3, "-m", "r");
@@ -51,7 +51,7 @@ recoveryTest(
 );
 
 recoveryTest(
-  "the main node is recovered by the sample scripts, once nobody is in the way and nothing lacks",
+  "the sample scripts recover the main node once no client blocks it and nothing is missing",
   async () => {
     await using scope = new Scope();
     const site = await Site.make(scope, 2, "-m", "i", "-c");

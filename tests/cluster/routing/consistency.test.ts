@@ -1,7 +1,6 @@
 /**
- * The promise of the replication modes: whatever clients do to it at the same time, every node has
- * the same in it afterwards. `CONSISTENCY_SEED` plays one load again, `CONSISTENCY_TRANSACTIONS`
- * makes it longer.
+ * Replication modes keep all nodes identical under concurrent load. `CONSISTENCY_SEED` reproduces a
+ * run, `CONSISTENCY_TRANSACTIONS` lengthens it.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -55,7 +54,7 @@ for (const [mode, default_transaction_isolation, predicates] of modes) {
 }
 
 consistencyTest(
-  "a node is killed in the middle: the others stay the same, and nothing acknowledged is lost",
+  "a node is killed in the middle: the others stay identical, and nothing acknowledged is lost",
   async () => {
     const body = async ({ pgpool, nodes }: Team) => {
       await prepare(nodes);
@@ -80,7 +79,7 @@ consistencyTest(
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)", "psql");
 
 recoveryTest(
-  "a node is killed and recovered in the middle, and has the same as the others then",
+  "a node killed and recovered under load ends up with the same data",
   async () => {
     await using scope = new Scope();
     const site = await Site.make(scope, 3, "-m", "r");

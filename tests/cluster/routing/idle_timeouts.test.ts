@@ -43,7 +43,7 @@ async function play(config: Record<string, string>) {
   await Promise.all([withReads(["pg_sleep(6)"]), withReads(Array(30).fill("pg_sleep(0.2)"))]);
 }
 
-test("a standby that hangs keeps the primary neither from answering nor from ending the transaction", async () => {
+test("a hung standby blocks neither the primary's response nor its timeout", async () => {
   const pgpool = await Pgpool.create(scope, {
     backends: [primary, standby],
     config: { backend_weight0: 0 },

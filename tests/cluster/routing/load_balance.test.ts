@@ -1,6 +1,6 @@
 /**
- * Every setting of the load-balancing chapter that a reload changes, with the built binary and real
- * servers: what it does, and that running sessions and new ones follow it as Pgpool's contexts say.
+ * Reloadable load balancing settings with real servers: their effect on existing and new sessions,
+ * according to Pgpool-II's parameter contexts.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { eventually, frame, int32s, type RawClient, Scope } from "../harness/harness.ts";
@@ -44,12 +44,12 @@ beforeAll(async () => {
 afterAll(() => scope.close());
 
 describe("weights", () => {
-  test("new sessions are dealt by weight, weight 0 gets none", async () => {
+  test("new sessions are distributed by weight, weight 0 gets none", async () => {
     await stage.reload({ backend_weight0: 1, backend_weight1: 3, backend_weight2: 0 });
     expectShares(await stage.spread(120), [1, 3, 0]);
   }, 300_000);
 
-  test("a reload of weights is for new sessions, a running one stays where it reads", async () => {
+  test("reloaded weights apply only to new sessions", async () => {
     await stage.reload();
     await stage.session(async (running) => {
       expect(await stage.where(running)).toBe(1);
@@ -63,7 +63,7 @@ describe("weights", () => {
 describe("statement_level_load_balance", () => {
   const weights = { backend_weight0: 1, backend_weight1: 1, backend_weight2: 2 };
 
-  test("deals each statement, from its reload on in running sessions too, and ends as it began", async () => {
+  test("balances each statement, and can be toggled by reload in existing sessions", async () => {
     await stage.reload(weights);
     await stage.session(async (running) => {
       const first = await stage.where(running);
@@ -100,10 +100,10 @@ describe("statement_level_load_balance", () => {
   });
 });
 
-describe("a session on two servers is as one on one", () => {
+describe("a session on two servers behaves as on one", () => {
   beforeAll(() => stage.reload());
 
-  test("what a REPEATABLE READ transaction has read is guarded against updates made meanwhile", async () => {
+  test("REPEATABLE READ is protected from concurrent updates", async () => {
     await stage.session(async (client) => {
       for (const begin of [
         ["BEGIN ISOLATION LEVEL REPEATABLE READ"],
@@ -170,7 +170,7 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("a query string is not cut where it needs what it leaves on one server", async () => {
+  test("a query string is not split if it depends on its own session state", async () => {
     await stage.session(async (client) => {
       const inSnapshot = async (sql: string) => {
         await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
@@ -185,7 +185,7 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("what was prepared anywhere, and what is called by number, sees that snapshot too", async () => {
+  test("prepared statements and calls by OID see that snapshot too", async () => {
     const [{ oid } = {}] = await stage.pgpool.sql("SELECT 'inet_server_port'::regproc::oid AS oid");
     // No arguments, and an answer as text.
     const call = frame("F", int32s(Number(oid)), Buffer.alloc(6));
@@ -221,7 +221,7 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("COPY and PREPARE of what no standby can run go to the primary", async () => {
+  test("COPY and PREPARE go to the primary if no standby can run them", async () => {
     await stage.session(async (client) => {
       for (const select of ["SELECT * FROM unlogged", "SELECT f_write()"]) {
         expect((await client.query(`COPY (${select}) TO STDOUT`)).errors).toEqual([]);
@@ -262,7 +262,7 @@ describe("a session on two servers is as one on one", () => {
   });
 
   test.each([{}, { read_only_function_list: ".*" }])(
-    "what a function sets all reads heed, with %j",
+    "all reads see settings changed by a function, with %j",
     async (settings) => {
       await stage.reload(settings);
       const read = `SELECT current_setting('app.tenant', true) AS tenant FROM t`;
@@ -307,7 +307,7 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("whoever asks whether this is the primary hears that it is, in either protocol", async () => {
+  test("role checks report a primary in both protocols", async () => {
     await stage.session(async (client) => {
       for (const [sql, answer] of [
         ["SHOW transaction_read_only", "off"],
@@ -323,7 +323,7 @@ describe("a session on two servers is as one on one", () => {
     });
   });
 
-  test("texts that are very long are read and written where others are", async () => {
+  test("very long query strings are routed like others", async () => {
     await stage.session(async (client) => {
       const list = Array.from({ length: 40_000 }, (_, i) => `$${i + 1}::int`).join(", ");
       const values = Array.from({ length: 40_000 }, (_, i) => String(i));
@@ -381,7 +381,7 @@ describe("redirect preferences", () => {
     300_000,
   );
 
-  test("a reload of a list is for new sessions", async () => {
+  test("a reloaded list applies only to new sessions", async () => {
     const running = await stage.client({ user: "u2" });
     expect(await stage.where(running)).toBe(2);
     await stage.reload({ user_redirect_preference_list: "u2:primary" });
@@ -474,7 +474,7 @@ const rules: readonly [what: string, settings: Settings, reads: readonly Read[]]
   ],
 ];
 
-describe("what counts as a read of the running session", () => {
+describe("read classification in an existing session", () => {
   let running: RawClient;
   beforeAll(async () => {
     await stage.reload();
@@ -489,7 +489,7 @@ describe("what counts as a read of the running session", () => {
     expect(seen).toEqual(reads.map(([sql, node]) => [sql, node]));
   });
 
-  test("allow_sql_comments and check_unlogged_table are also the session's own", async () => {
+  test("allow_sql_comments and check_unlogged_table can be set per session", async () => {
     await stage.reload();
     const commented = `/* c */ ${readT}`;
     await running.rows("PGPOOL SET allow_sql_comments TO on");
@@ -586,7 +586,7 @@ describe("disable_load_balance_on_write", () => {
     });
   });
 
-  test("dml_adaptive_global: others read on the primary what one has committed, for a while", async () => {
+  test("dml_adaptive_global: recently written tables are read on the primary by all sessions", async () => {
     await stage.reload({
       disable_load_balance_on_write: "dml_adaptive_global",
       track_table_mutation_cold_start_duration: 0,

@@ -1,6 +1,6 @@
 /**
- * Standbys that lag, live: thresholds by bytes and by time, a command in place of SQL, what becomes
- * of reads then; and what needs a start of its own, or knows a node by more than its weight.
+ * Replication lag: byte and time thresholds, the delay command, and their effect on reads. Also
+ * startup-only settings and node-specific routing.
  */
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test";
 import { chmodSync, writeFileSync } from "node:fs";
@@ -79,7 +79,7 @@ describe("a standby whose replay is paused", () => {
     });
   }, 300_000);
 
-  test("gives way to one that lags less with prefer_lower_delay_standby, for good", async () => {
+  test("is permanently replaced by a less delayed one with prefer_lower_delay_standby", async () => {
     const weights = { backend_weight1: 100_000_000, backend_weight2: 1 };
     await stage.reload(weights);
     await stage.session(async (running) => {
@@ -117,7 +117,7 @@ describe("a standby whose replay is paused", () => {
     });
   }, 300_000);
 
-  test("a threshold that is reloaded counts at once, a threshold of 0 never", async () => {
+  test("a reloaded threshold applies immediately, and 0 disables it", async () => {
     await stage.reload();
     await stage.session(async (running) => {
       await pause(1);
@@ -168,7 +168,7 @@ describe("log_standby_delay", () => {
   );
 });
 
-test("sr_check_period: 0 is no check, and a new one counts at once", async () => {
+test("sr_check_period: 0 disables the check, and a new value applies immediately", async () => {
   await stage.reload();
   await untilDelays((first) => first === 0);
   // With 0 the check looks only every half minute whether it is wanted again.
@@ -186,7 +186,7 @@ test("sr_check_period: 0 is no check, and a new one counts at once", async () =>
 }, 300_000);
 
 describe("replication_delay_source_cmd", () => {
-  test("measures in place of SQL: reads follow what it prints", async () => {
+  test("replaces the SQL check, and routing follows its output", async () => {
     const script = join(stage.pgpool.dir, "delays.sh");
     const says = (delays: string) => {
       writeFileSync(script, `#!/bin/sh\necho "$@" > ${script}.args\necho ${delays}\n`);
@@ -216,7 +216,7 @@ describe("replication_delay_source_cmd", () => {
     );
   }, 300_000);
 
-  test("that hangs is ended with all it has started, and nothing else suffers", async () => {
+  test("that hangs is killed with its children, without side effects", async () => {
     await stage.reload({
       replication_delay_source_cmd: "sleep 3600 & sleep 3600 #",
       replication_delay_source_timeout: 1,
@@ -227,7 +227,7 @@ describe("replication_delay_source_cmd", () => {
   }, 300_000);
 });
 
-describe("settings of the start", () => {
+describe("startup-only settings", () => {
   test("load_balance_mode = off: everything goes to the primary, and nothing to the others", async () => {
     await using own = new Scope();
     const pgpool = await stage.another(own, { load_balance_mode: false });
@@ -248,7 +248,7 @@ describe("settings of the start", () => {
     ]);
   });
 
-  test("ALWAYS_PRIMARY: a node is the primary whatever it says of itself", async () => {
+  test("ALWAYS_PRIMARY overrides the role that a node reports", async () => {
     await using own = new Scope();
     const pgpool = await stage.another(own, { backend_flag2: "ALWAYS_PRIMARY" });
     const roles = (await pgpool.show("pool_nodes")).map(({ role }) => role);
@@ -307,7 +307,7 @@ describe("pg_terminate_backend", () => {
     });
   });
 
-  test("of a process that is not ours goes to the primary as any writing function", async () => {
+  test("of an unknown PID goes to the primary like any write function", async () => {
     await stage.reload();
     const pid = await stage.nodes[1].value(
       "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'",

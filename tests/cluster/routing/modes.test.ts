@@ -1,4 +1,4 @@
-/** What the modes have in common and what not: roles, who serves, with two servers that know nothing of each other. */
+/** Node roles and routing in each clustering mode, with two independent servers. */
 import { expect } from "bun:test";
 import { pcp, primaryOf, untilStatuses } from "../harness/failover_stage.ts";
 import {

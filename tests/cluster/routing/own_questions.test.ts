@@ -1,4 +1,4 @@
-/** pgpool's own statements work whatever the client's session has set, and run no code of users. */
+/** Internal queries work under any session settings and run no user-defined code. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cacheSql } from "../../../proxy/cache/cache_questions.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
@@ -89,7 +89,7 @@ test.each([
   ["cache", { memory_cache_enabled: true }],
   ["shared", { pool_mode: "transaction" }],
   ["native", native],
-])("no operator or function of a user runs in place of PostgreSQL's: %s", async (name, config) => {
+])("no user-defined operator or function shadows a built-in one: %s", async (name, config) => {
   await using own = new Scope();
   const database = `traps_${name}`;
   const path = `ALTER DATABASE ${database} SET search_path = public, pg_catalog`;
@@ -104,7 +104,7 @@ test.each([
   for (const server of [primary, standby, replica]) expect(server.log()).not.toContain("ERROR:");
 });
 
-test("with quote_all_identifiers all nodes get the same time, also for the next client", async () => {
+test("with quote_all_identifiers all nodes get the same timestamp, also for the next client", async () => {
   await using own = new Scope();
   const table = `CREATE FUNCTION later(timestamptz) RETURNS timestamptz LANGUAGE sql AS 'SELECT $1';
     CREATE TABLE t (n serial, at timestamptz DEFAULT clock_timestamp(), behind timestamptz DEFAULT later(now()))`;

@@ -1,7 +1,4 @@
-/**
- * `read_consistency`: reads that are balanced to standbys which lag, and yet miss nothing that they
- * must not.
- */
+/** `read_consistency`: reads are balanced to lagging standbys without violating their guarantee. */
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
@@ -126,7 +123,7 @@ async function playInTrouble(pgpool: Pgpool): Promise<History> {
 
 for (const mode of ["session", "transaction"]) {
   describe(`in ${mode} mode`, () => {
-    test("global: no session misses a commit, or sees its past undone", async () => {
+    test("global: reads are monotonic and miss no commit", async () => {
       await using here = new Scope();
       const pgpool = await start(here, { read_consistency: "global", pool_mode: mode });
       const watched = await playInTrouble(pgpool);
@@ -134,7 +131,7 @@ for (const mode of ["session", "transaction"]) {
       expect([seed, watched.undone()]).toEqual([seed, []]);
     }, 300_000);
 
-    test("session: nobody misses what he has written or seen", async () => {
+    test("session: reads are monotonic and see the session's writes", async () => {
       await using here = new Scope();
       const config = {
         read_consistency: "session",
@@ -158,7 +155,7 @@ for (const mode of ["session", "transaction"]) {
   });
 }
 
-describe("what a read depends on", () => {
+describe("read dependencies", () => {
   let pgpool: Pgpool;
   let client: RawClient;
   beforeAll(async () => {
@@ -199,7 +196,7 @@ describe("what a read depends on", () => {
     60_000,
   );
 
-  test("what SQL has prepared on a standby", async () => {
+  test("a statement from PREPARE on a standby", async () => {
     await client.query("PREPARE p AS SELECT v FROM t");
     for (let v = 1; v <= 40; v++) {
       await client.query(`UPDATE t SET v = ${v}`);
@@ -208,7 +205,7 @@ describe("what a read depends on", () => {
     await client.query("DEALLOCATE p");
   }, 60_000);
 
-  test("a Bind that comes behind a commit, while its Parse is not answered yet", async () => {
+  test("a Bind that comes after a commit, while its Parse is not answered yet", async () => {
     const sql = "SELECT v, inet_server_port() FROM t";
     const reader = await readerOf(pgpool, 1);
     const portOf = async () => (await reader.query(sql)).rows[0]?.[1];
@@ -226,7 +223,7 @@ describe("what a read depends on", () => {
     }
   }, 60_000);
 
-  test("a standby whose replay is paused is passed by, and serves again", async () => {
+  test("a standby whose replay is paused is skipped, then used again", async () => {
     const read = async () => (await client.query("SELECT v FROM t")).rows[0]?.[0];
     for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_pause()");
     try {
@@ -247,7 +244,7 @@ describe("what a read depends on", () => {
   }, 60_000);
 
   test.each(["session", "transaction"])(
-    "%s: what one standby lacks another serves, with the session's settings",
+    "%s: another standby replaces a lagging one, with the session's settings",
     async (pool_mode) => {
       await using here = new Scope();
       const pgpool = await start(here, { read_consistency: "global", pool_mode });
@@ -320,7 +317,7 @@ describe("what a read depends on", () => {
 });
 
 test.each(["session", "transaction"])(
-  "in %s mode: the question for the position disturbs nothing that commits",
+  "in %s mode: the LSN query does not interfere with commits",
   async (pool_mode) => {
     await using here = new Scope();
     const pgpool = await start(here, { read_consistency: "global", pool_mode });
@@ -411,7 +408,7 @@ test.each(["session", "global"])(
   60_000,
 );
 
-test("strict: what others write on the servers themselves is not missed", async () => {
+test("strict: reads see writes that bypass pgpool", async () => {
   await using here = new Scope();
   const pgpool = await start(here, { read_consistency: "strict" });
   const client = await login(pgpool);

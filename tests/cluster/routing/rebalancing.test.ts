@@ -1,4 +1,4 @@
-/** Clients that share connections read on a standby again when it has returned. */
+/** In transaction pooling, reads return to a standby after it recovers. */
 import { afterEach, expect, test } from "bun:test";
 import pg from "pg";
 import { eventually, type Postgres, type RawClient } from "../harness/harness.ts";

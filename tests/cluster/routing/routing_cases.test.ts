@@ -1,8 +1,7 @@
 /**
- * The table of destinations (tests/proxy/routing/case_table.ts) with the built binary and real
- * servers, whose own logs tell what came to them. Each case is played four times: as it is written,
- * and in three ways of the extended protocol, which must change nothing but what `whenExtended`
- * says.
+ * The routing cases (tests/proxy/routing/case_table.ts) with the built binary and real servers,
+ * whose logs show what they received. Each case runs four times: as it is written, and in three
+ * variants of the extended protocol, which must change nothing but what `whenExtended` says.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -64,7 +63,7 @@ function playAll(install: PostgresInstall, ways: readonly Way[]): void {
       afterAll(() => own.close());
 
       if (group.mode === "logical_replication") {
-        test("no delay is measured where each server writes a WAL of its own", async () => {
+        test("no delay is measured when each server writes its own WAL", async () => {
           const nodes = await stage.pgpool.show("pool_nodes");
           expect(nodes.map(({ pg_role }) => pg_role)).toEqual(["primary", "standby", "standby"]);
           expect(nodes.map(({ replication_delay }) => replication_delay)).toEqual(["0", "0", "0"]);
@@ -89,7 +88,7 @@ function playAll(install: PostgresInstall, ways: readonly Way[]): void {
     },
   );
 
-  test("every case was played and came to its nodes", () => {
+  test("every case ran and reached its expected nodes", () => {
     const all = count(caseGroups);
     const sums = [...arrived].map(([way, sum]) => `${sum} ${way}`).join(", ");
     console.log(`routing cases on PostgreSQL ${install.major}: ${sums}`);

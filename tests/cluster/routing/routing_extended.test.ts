@@ -1,7 +1,6 @@
 /**
- * Where the messages of the extended protocol go, by the logs of real servers: what the table of
- * routing cases, a statement at a time, has no row for. Everything of a row is sent at once, and
- * the answers must come in its order.
+ * Extended protocol routing that the single-statement cases do not cover, checked against server
+ * logs. Each case is pipelined, and responses must arrive in order.
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, everyPostgres, gatherResult, Scope } from "../harness/harness.ts";
@@ -138,7 +137,7 @@ test.each(rows.map((row) => [row.title, row] as const))("%s", async (_, row) => 
 
 const login = { user: "postgres", database: "test" };
 
-test("pgpool's answers in a text of several statements come in their order, and fail with it", async () => {
+test("internal responses in a multi-statement query keep their order and fail with it", async () => {
   const client = await stage.pgpool.loginWhole(login, 20_000);
   const all =
     "SELECT 1; SHOW pool_version; PGPOOL SET log_statement = off; PGPOOL SHOW num_init_children";
@@ -159,7 +158,7 @@ test("pgpool's answers in a text of several statements come in their order, and 
   await client.terminate();
 });
 
-test("a statement with other columns than it was described with is refused on another node", async () => {
+test("a statement with other columns than it was described with is rejected on another node", async () => {
   const client = await stage.pgpool.loginWhole(login, 20_000);
   await client.query("CREATE TABLE altered AS SELECT 1 AS id, 2 AS v");
   const use = async (): Promise<string[]> => {

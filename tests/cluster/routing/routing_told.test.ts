@@ -1,7 +1,6 @@
 /**
- * What pgpool tells of its routing and of the messages it carries: PGPOOL EXPLAIN ROUTE, SHOW
- * pool_route_stats, and the settings that log statements and messages. Line texts are those that
- * Pgpool-II 4.3.5 wrote for the same messages.
+ * Routing diagnostics: PGPOOL EXPLAIN ROUTE, SHOW pool_route_stats, and the settings that log
+ * statements and messages. Log lines are those that Pgpool-II 4.3.5 wrote for the same messages.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import pg from "pg";
@@ -48,7 +47,7 @@ async function explained(client: RawClient, sql: string): Promise<string[]> {
 }
 
 describe("PGPOOL EXPLAIN ROUTE", () => {
-  test("asks the catalog of the session's own database, and runs nothing", async () => {
+  test("queries the catalog of the session's own database, and runs nothing", async () => {
     const client = await clientAs();
     const [row] = await client.rows(
       "PGPOOL EXPLAIN ROUTE SELECT nextval('users_id_seq'), name FROM users",
@@ -76,7 +75,7 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
     await client.terminate();
   });
 
-  test("tells of a transaction what its own statements have made of it", async () => {
+  test("reflects the current transaction state", async () => {
     const client = await clientAs();
     await client.query("BEGIN");
     expect(await explained(client, "SELECT * FROM users")).toEqual(["1 load_balanced"]);
@@ -93,7 +92,7 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
     await client.terminate();
   });
 
-  test("answers drivers that speak the extended protocol", async () => {
+  test("supports the extended protocol", async () => {
     const client = new pg.Client({
       host: cluster.pgpool.host,
       port: cluster.pgpool.port,
@@ -114,7 +113,7 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
     await client.end();
   });
 
-  test("says the node to which the statement then goes, for which SHOW pool_route_stats counts it", async () => {
+  test("matches the actual route and SHOW pool_route_stats", async () => {
     const client = await clientAs();
     const counts = async () => {
       const rows = await client.rows("SHOW pool_route_stats");
@@ -162,7 +161,7 @@ async function linesOf(name: string, last: RegExp): Promise<readonly string[]> {
 }
 
 describe("the log", () => {
-  test("tells what each message, statement and node is about, in Pgpool's words", async () => {
+  test("records messages, statements and nodes in Pgpool-II's format", async () => {
     const client = await clientAs("teller");
     await client.query("PGPOOL SET log_statement TO on");
     await client.query("PGPOOL SET log_per_node_statement TO on");
@@ -235,7 +234,7 @@ describe("the log", () => {
     ]);
   });
 
-  test("tells what backends say, in full or with repetitions counted", async () => {
+  test("records backend messages in full or with repeat counts", async () => {
     const client = await clientAs("listener");
     await client.query("PGPOOL SET log_backend_messages TO verbose");
     await client.query("SELECT generate_series(1, 2)");
@@ -265,7 +264,7 @@ describe("the log", () => {
     ]);
   });
 
-  test("obeys the level that a session has set for itself, and the others theirs", async () => {
+  test("honors per-session log levels", async () => {
     const quiet = await clientAs("quiet");
     const usual = await clientAs("usual");
     await quiet.query("PGPOOL SET log_min_messages TO fatal");
@@ -293,7 +292,7 @@ describe("the log", () => {
     await client.terminate();
   });
 
-  test("names no statement for an error when others were sent behind it", async () => {
+  test("names no statement for an error when others were sent after it", async () => {
     const client = await clientAs("hasty");
     client.send(frame("Q", cString("SELECT 1/0")), frame("Q", cString("SELECT 'innocent'")));
     await client.until("Z");
@@ -303,7 +302,7 @@ describe("the log", () => {
     expect(await linesOf("hasty", /division by zero/)).toEqual([line]);
   });
 
-  test("is not all: a notice tells the client, if it wants notices", async () => {
+  test("is also sent to the client as notices if enabled", async () => {
     const client = await clientAs("noticed");
     await client.query("PGPOOL SET notice_per_node_statement TO on");
     const told = async () => (await client.query("SELECT 1")).notices.map(({ M }) => M);

@@ -1,4 +1,7 @@
-/** A client that shares connections reads on a standby again when pgpool has read its settings back. */
+/**
+ * In transaction pooling, reads return to a standby once pgpool has read the client's settings
+ * back.
+ */
 // No second run: a read may have run with other settings than its client's.
 import { expect, test } from "bun:test";
 import { withTeam } from "../harness/failover_stage.ts";

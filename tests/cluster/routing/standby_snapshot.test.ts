@@ -64,7 +64,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
   const onStandby = (value: string) => [value, String(stage.nodes[1].port)];
   const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
 
-  test("the client is told the parameters that an error on the standby undoes", () =>
+  test("the client receives the parameters reverted by an error on the standby", () =>
     inSnapshot(
       async (client) => {
         const reported: string[] = [];
@@ -87,7 +87,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         expect((await client.query(tenants)).rows).toEqual([onStandby("a,b")]);
       }));
 
-    test("so it does when EXECUTE calls that", () =>
+    test("row security follows set_config() called by EXECUTE", () =>
       inSnapshot(
         async (client) => {
           expect((await say(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
@@ -95,7 +95,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         [`PREPARE s AS ${asTenant}`],
       ));
 
-    test("settings for the session outlast the transaction", () =>
+    test("settings for the session survive the transaction", () =>
       inSnapshot(async (client) => {
         await say(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
         const both = "SELECT current_setting('app.t'), current_setting('work_mem') FROM t";
@@ -105,7 +105,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         expect((await client.query("SHOW app.t")).rows).toEqual([["7"]]);
       }));
 
-    test("advisory locks and notifications are the primary's", () =>
+    test("advisory locks and notifications use the primary", () =>
       inSnapshot(async (client) => {
         const locks = ["xact_lock(1)", "lock(2)", "unlock(2)"].map(
           (f) => `SELECT pg_advisory_${f}`,

@@ -65,7 +65,7 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
     }),
   );
 
-  test("a lock counts for a block that begins behind it in the same segment", () =>
+  test("a lock counts for a block that begins after it in the same segment", () =>
     stage.session(async (client) => {
       await inSegment(client, "TRUNCATE u", "BEGIN");
       expect(await stage.where(client)).toBe(0);
@@ -133,7 +133,7 @@ describe("with the default settings", () => {
     "DELETE FROM t WHERE enter_by_call() = 0",
     "SELECT assign('role', 'web')",
     "SELECT set_config(lower('ROLE'), 'web', false)",
-  ])("the role of %s outlasts RESET ALL", (sql) =>
+  ])("the role of %s survives RESET ALL", (sql) =>
     stage.session(async (client) => {
       for (const each of [sql, "RESET ALL"]) await client.rows(each);
       expect((await client.query("SELECT current_user FROM t")).rows).toEqual([["web"]]);

@@ -1,4 +1,7 @@
-/** pgpool's questions do not fail the statements of a user who may not read pg_proc, or other catalogs. */
+/**
+ * pgpool's internal queries do not fail the statements of a user who may not read pg_proc, or other
+ * catalogs.
+ */
 // No second run: the tests count questions in the server's log.
 
 import { expect } from "bun:test";
@@ -47,7 +50,7 @@ procTest("with a standby such a user reads tables there, and views on the primar
   });
 });
 
-procTest("the privilege is that of the session's present role", async () => {
+procTest("the privilege is that of the session's current role", async () => {
   const postgres = { settings: { log_statement: "all" } };
   const pgpool = { config: { backend_weight0: 0 } };
   await withCluster({ standbys: 1, postgres, pgpool }, async ({ pgpool, primary, standbys }) => {

@@ -1,6 +1,6 @@
 /**
- * Online recovery where pgpool replicates, at one of three pgpools that agree through etcd: what is written
- * at any of them while a node is copied would be missing there.
+ * Online recovery in replication modes with three pgpools on etcd. A write through any of them
+ * during the copy would be missing on the new node.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -21,7 +21,7 @@ import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)", "etcd");
 
 recoveryTest(
-  "no client of any of them writes while a node is copied, and all write to it afterwards, whoever dies",
+  "all pgpools block writes during the copy and write to the node afterwards, whichever dies",
   async () => {
     await using scope = new Scope();
     const source = await Postgres.create(scope);

@@ -1,4 +1,4 @@
-/** What a pgpool takes over from etcd when it is started after all pgpools were stopped. */
+/** State restored from etcd after all pgpools were stopped. */
 import { expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { primaryOf, untilStatuses } from "../harness/failover_stage.ts";

@@ -1,6 +1,6 @@
 /**
- * An etcd that speaks TLS, asks for certificates and has users: three pgpools that keep their cluster there,
- * one member's address being that of nobody, and what is said to those who come with the wrong papers.
+ * Three pgpools on an etcd with TLS, client certificates, users and one unreachable endpoint. Also
+ * tests errors for invalid credentials.
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";

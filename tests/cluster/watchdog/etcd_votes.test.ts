@@ -1,6 +1,6 @@
 /**
- * What three of our nodes do about backends when they vote in etcd: one of them acts, once, all agree, and
- * what only one of them cannot reach it leaves out for itself.
+ * Failover voting through etcd with three nodes: one acts, once, and all agree. A backend
+ * unreachable from only one node is quarantined there.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";

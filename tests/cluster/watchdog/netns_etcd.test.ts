@@ -1,7 +1,6 @@
 /**
- * Three pgpools with the delegate IP on three hosts, each with a member of etcd beside it, where the cluster
- * keeps its state. Whatever befalls members, hosts and links, no two hosts have the address, no two pgpools
- * lead, and a server is failed over once.
+ * Three hosts, each with pgpool and an etcd member. Under any member, host or link failure there is
+ * at most one leader and one delegate IP holder, and each failover runs once.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { watchdogParams } from "../../../core/config/parameters/params_watchdog.ts";
@@ -142,7 +141,7 @@ function faultTest(title: string, body: (leader: WatchdogNode) => Promise<void>)
   );
 }
 
-faultTest("a leader that is killed has a successor at once", async (leader) => {
+faultTest("a leader that is killed has a successor immediately", async (leader) => {
   const killedAt = performance.now();
   await leader.pgpool.kill();
   // The address is still on the host, as nobody was left to take it off.
@@ -154,7 +153,7 @@ faultTest("a leader that is killed has a successor at once", async (leader) => {
   leader.pgpool.launch();
 });
 
-faultTest("a member of etcd that is killed, or stands still, changes nothing", async (leader) => {
+faultTest("a killed or paused etcd member has no effect", async (leader) => {
   await etcd.kill(leader.id);
   const [other = -1] = others(leader);
   expect((await untilServing(everybody)).id).toBe(leader.id);
@@ -172,7 +171,7 @@ faultTest("a member of etcd that is killed, or stands still, changes nothing", a
 });
 
 faultTest(
-  "a leader whose host is cut off gives the address up before another takes it",
+  "a partitioned leader releases the IP before another acquires it",
   async (leader) => {
     await network.isolate(leader.id);
     const next = await untilServing(others(leader));
@@ -205,7 +204,7 @@ faultTest("a server that dies while the leader is cut off is failed over once", 
   await untilAllSee(everybody, "up up");
 });
 
-faultTest("without a quorum of etcd nobody has the address, and all serve on", async (leader) => {
+faultTest("without etcd quorum no host has the IP, and all keep serving", async (leader) => {
   const [first = -1, second = -1] = others(leader);
   await Promise.all([etcd.kill(first), etcd.kill(second)]);
   await eventually(

@@ -1,7 +1,6 @@
 /**
- * Three pgpools on three hosts, each in a network namespace, with one PostgreSQL behind them and a
- * client that knows the delegate IP only. Whatever befalls hosts and links, the delegate IP ends on one
- * node that serves, and a client that connects to it again can write.
+ * Three pgpools in network namespaces, one PostgreSQL, and a client of the delegate IP. After any
+ * host or link failure, one working node has the IP and the client can reconnect and write.
  */
 // No second run: rows may be lost.
 
@@ -124,14 +123,14 @@ function faultTest(title: string, body: (leader: WatchdogNode) => Promise<void>)
   );
 }
 
-faultTest("a leader whose cable is cut", async (leader) => {
+faultTest("a leader whose link is cut", async (leader) => {
   await network.isolate(leader.id);
   const next = await untilServing(others(leader));
   expect(next.id).not.toBe(leader.id);
 });
 
 faultTest(
-  "a standby that is alone keeps off the address, and the others serve on",
+  "an isolated standby does not take the IP, and the others keep serving",
   async (leader) => {
     const [alone = -1, ...rest] = others(leader);
     await network.isolate(alone);
@@ -141,7 +140,7 @@ faultTest(
   },
 );
 
-faultTest("a link that carries nothing one way", async (leader) => {
+faultTest("a one-way link failure", async (leader) => {
   const [deaf = -1, other = -1] = others(leader);
   await network.cutOneWay(leader.id, deaf);
   // It gives its leader up.
@@ -189,7 +188,7 @@ faultTest("a leader whose monitored interface goes down", async (leader) => {
   expect(pgpool.log()).toContain("initializing watchdog failed. no monitored interface is up");
 });
 
-faultTest("a leader that stands still for longer than it may", async (leader) => {
+faultTest("a leader paused beyond the timeout", async (leader) => {
   leader.pgpool.signalAll("SIGSTOP");
   await cluster.untilAgreed(others(leader));
   await eventually(write, () => true, { deadlineMs: 60_000, what: "a write at its successor" });
@@ -204,7 +203,7 @@ faultTest("a leader that is killed", async (leader) => {
 });
 
 netTest(
-  "with wd_leader_lease at no time two hosts have the address",
+  "with wd_leader_lease two hosts never hold the IP together",
   async () => {
     await using own = new Scope();
     const net = await TestNetwork.create(own, 3);

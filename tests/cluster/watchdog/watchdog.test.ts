@@ -1,6 +1,5 @@
 /**
- * Three of our nodes: who leads, who follows when it dies or leaves, what their Unix sockets answer,
- * and what bad bytes do to them, which is nothing.
+ * Three watchdog nodes: election, leader failure and shutdown, IPC responses, and malformed input.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { createSocket } from "node:dgram";

@@ -1,4 +1,4 @@
-/** The leader detaches a primary, and failover_command takes its time: what the other pgpools do meanwhile. */
+/** Behavior of the other pgpools while the leader runs a slow failover_command for the primary. */
 // No second run: a client may commit on the former primary.
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";

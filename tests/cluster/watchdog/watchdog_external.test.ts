@@ -1,6 +1,6 @@
 /**
- * Three of our nodes whose life check is somebody else's program, which speaks by `pgpool watchdog
- * inform`; and what the three do while one of them leads standbys to a new primary.
+ * Three nodes with an external life check (`pgpool watchdog inform`), and their behavior while one
+ * repoints standbys to a new primary.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";

@@ -1,4 +1,4 @@
-/** Three of our nodes lose the primary: one of them promotes its standby, and clients of each write on. */
+/** Three nodes lose the primary: one promotes the standby, and writes continue through all. */
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
@@ -9,7 +9,7 @@ import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
 pgTest(
-  "the leader promotes once, and what clients of any node were told is true",
+  "the leader promotes once, and results reported by every node are correct",
   async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

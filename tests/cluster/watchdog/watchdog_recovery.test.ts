@@ -1,6 +1,6 @@
 /**
- * Online recovery where pgpool replicates, at one of three pgpools: all of them hold their clients for the
- * second stage, and when they let them go on each of them writes to the node that has joined.
+ * Online recovery in replication modes with three pgpools: all block clients during the second
+ * stage and write to the new node afterwards.
  */
 // No second run: rows may be lost, or differ between servers.
 
@@ -21,7 +21,7 @@ const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)");
 
 for (const fate of ["stands still", "dies"] as const) {
   recoveryTest(
-    `no client of any of them writes while a node is copied, and all write to it afterwards, though their leader ${fate}`,
+    `all pgpools block writes during the copy and write to the node afterwards, although the leader ${fate}`,
     async () => {
       await using scope = new Scope();
       const source = await Postgres.create(scope);

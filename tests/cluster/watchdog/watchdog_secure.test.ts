@@ -1,6 +1,6 @@
 /**
- * Three of our nodes that speak TLS, lead by lease and hold a delegate IP: it is where the leader is,
- * and leaves a leader that dies without being able to help it.
+ * Three nodes with TLS, a leader lease and a delegate IP. The IP follows the leader and is released
+ * even if the leader is killed.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { readFileSync } from "node:fs";

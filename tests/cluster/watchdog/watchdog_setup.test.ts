@@ -1,4 +1,6 @@
-/** `watchdog_setup` and the scripts it leaves, run as a user would: three pgpools before one cluster. */
+/**
+ * `watchdog_setup` and the scripts it leaves, run as a user would: three pgpools for one cluster.
+ */
 import { expect } from "bun:test";
 import { existsSync, readFileSync, readlinkSync } from "node:fs";
 import { join } from "node:path";
@@ -68,7 +70,7 @@ setupTest(
   240_000,
 );
 
-setupTest("one pgpool is no cluster, and a directory in use is left alone", async () => {
+setupTest("a single pgpool is rejected, and a directory in use is left unchanged", async () => {
   const setup = (cwd: string, ...args: readonly string[]) =>
     runCommand([ourBinary()?.path ?? "", "watchdog", "setup", ...args], { cwd });
   expect(await setup("/", "-wn", "1")).toMatchObject({

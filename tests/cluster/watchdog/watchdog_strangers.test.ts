@@ -1,7 +1,6 @@
 /**
- * A cluster without `wd_authkey` and `wd_ssl`. Whoever can reach it may say that he is one of its nodes,
- * and leads: nobody believes him. A node that comes from another address than its host's is let in all the
- * same, as it is where it can be called.
+ * Without `wd_authkey` and `wd_ssl`, a peer that impersonates a node or the leader is rejected. A
+ * real node connecting from another address is accepted, since it can be verified by calling back.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { connect } from "node:net";

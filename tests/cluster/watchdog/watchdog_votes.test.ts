@@ -1,6 +1,6 @@
 /**
- * What three of our nodes do about backends: they vote, one of them acts, all agree; and what only one
- * of them sees, or what they see without a quorum, is a quarantine.
+ * Failover voting with three nodes: one acts and all agree. A failure seen by only one node, or
+ * without quorum, causes a quarantine.
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";

@@ -8,7 +8,7 @@ postgres:x:105:109:PostgreSQL:/var/lib/postgresql:/bin/bash
 toor:x:0:0::/elsewhere:/bin/sh
 `;
 
-test("an account is found by its number, the first of several", () => {
+test("the first account with a UID is returned", () => {
   expect(accountIn(passwd, 105)).toEqual({ name: "postgres", home: "/var/lib/postgresql" });
   expect(accountIn(passwd, 0)).toEqual({ name: "root", home: "/root" });
   expect(accountIn(passwd, 5)).toBeUndefined();

@@ -15,7 +15,7 @@ test.each<[title: string, executable: string, existing: string[], dir: string]>(
   expect(defaultConfigDir(executable, (path) => existing.includes(path))).toBe(dir);
 });
 
-test("the key file is the one the environment names, else one at home", () => {
+test("the key file comes from the environment, else the home directory", () => {
   expect(defaultKeyFile({ PGPOOLKEYFILE: "/k" })).toBe("/k");
   expect(defaultKeyFile({})).toEndWith("/.pgpoolkey");
   expect(defaultKeyFile({ PGPOOLKEYFILE: "" })).toBe(defaultKeyFile({}));

@@ -12,7 +12,7 @@ const view = {
 const prefix = "2026-11-02 03:04:05.006: main pid 42: ";
 
 describe("describeFailure()", () => {
-  test("a server's failure reads as its log does, and ends with 3", () => {
+  test("a server failure uses the log format and exits with 3", () => {
     const error = new ConfigError("syntax error", { detail: "parse error", hint: "look" });
     expect(describeFailure(error, { ...view, style: "log" })).toEqual({
       text: `${prefix}FATAL:  syntax error\n${prefix}DETAIL:  parse error\n${prefix}HINT:  look\n`,
@@ -20,7 +20,7 @@ describe("describeFailure()", () => {
     });
   });
 
-  test("a tool's failure begins with its name, and ends with 1", () => {
+  test("a tool failure starts with the tool's name and exits with 1", () => {
     const error = new ConfigError("syntax error", { detail: "parse error" });
     expect(describeFailure(error, { ...view, style: "plain" })).toEqual({
       text: "pg_md5: syntax error\nDETAIL:  parse error\n",
@@ -28,7 +28,7 @@ describe("describeFailure()", () => {
     });
   });
 
-  test("a failure that names its exit code ends with it", () => {
+  test("an explicit exit code is used", () => {
     const error = new CommandFailure("could not read pid file", { exitCode: 1 });
     expect(describeFailure(error, { ...view, style: "log" }).exitCode).toBe(1);
   });
@@ -54,7 +54,7 @@ describe("describeFailure()", () => {
     );
   });
 
-  test("a thrown value that is no Error is a message too", () => {
+  test("a thrown non-Error value becomes a message", () => {
     expect(describeFailure("oh", { ...view, style: "plain" }).text).toBe(
       "pg_md5: internal error: oh\n",
     );

@@ -33,7 +33,7 @@ test("the classic names have their options, too", async () => {
   expect(fish).toMatch(/^complete -c pcp_detach_node -l gracefully -s 'g' -d /m);
 });
 
-test("an unknown shell is refused", async () => {
+test("an unknown shell is rejected", async () => {
   const { err, exitCode } = await completion("tcsh");
   expect([exitCode, err]).toEqual([
     2,

@@ -92,7 +92,7 @@ describe("parseOptions() reads what getopt_long reads", () => {
   });
 });
 
-describe("parseOptions() complains in getopt's words", () => {
+describe("parseOptions() uses getopt's error messages", () => {
   test.each([
     ["-Z", "invalid option -- 'Z'", "illegal option -- Z"],
     ["-vZ", "invalid option -- 'Z'", "illegal option -- Z"],
@@ -168,7 +168,7 @@ describe("runCommand()", () => {
     expect(given).toEqual([{ verbose: true }, ["5"]]);
   });
 
-  test("answers help where the command wants it, from its rows", async () => {
+  test("prints generated help to the command's chosen stream", async () => {
     const { spoken, command, given } = await call(["--help"]);
     expect(spoken).toEqual({ out: helpText(command, "tool"), err: "", exitCode: 0 });
     expect(given).toEqual([]);
@@ -178,11 +178,11 @@ describe("runCommand()", () => {
     expect(spoken.out).toEndWith("A note.\n");
   });
 
-  test("answers the version", async () => {
+  test("prints the version", async () => {
     expect((await call(["-V"])).spoken).toEqual({ out: "tool 1.0\n", err: "", exitCode: 0 });
   });
 
-  test("a wrong option is told on stderr, with a hint or the usage", async () => {
+  test("a wrong option is reported on stderr, with a hint or the usage", async () => {
     const hint = (await call(["-Z"])).spoken;
     expect(hint).toEqual({
       out: "",

@@ -84,7 +84,7 @@ describe("readPidFile() and refuseSecondStart()", () => {
     expect(refusal()).toEqual({ refused: undefined, notices: [] });
   });
 
-  test("a living pgpool refuses the start, with exit code 1", async () => {
+  test("a running pgpool prevents startup, with exit code 1", async () => {
     await using child = Bun.spawn(["sh", "-c", "read forever", "pgpool"], { stdin: "pipe" });
     const other = child.pid;
     writeFileSync(path, `${other}\0`);
@@ -114,7 +114,7 @@ describe("readPidFile() and refuseSecondStart()", () => {
   test.each([
     ["dead", `${noProcess}\0`],
     ["nonsense", "hello\0"],
-  ])("a %s pid is told and ignored", (_, text) => {
+  ])("a %s pid is reported and ignored", (_, text) => {
     writeFileSync(path, text);
     expect(readPidFile(path).kind).toBe("stale");
     expect(refusal()).toEqual({
@@ -135,7 +135,7 @@ describe("readPidFile() and refuseSecondStart()", () => {
 });
 
 describe("removePidFile()", () => {
-  test("removes the file of the pid it is told", () => {
+  test("removes the file of the given pid", () => {
     writePidFile(path);
     removePidFile(path);
     expect(existsSync(path)).toBe(false);
@@ -150,12 +150,12 @@ describe("removePidFile()", () => {
 });
 
 describe("isAlive()", () => {
-  test("is true of ourselves and false of a process that has ended", () => {
+  test("is true for this process and false for an exited one", () => {
     expect(isAlive(process.pid)).toBe(true);
     expect(isAlive(endedPid())).toBe(false);
   });
 
-  test.if(process.platform === "linux")("is false of a zombie, which serves nobody", async () => {
+  test.if(process.platform === "linux")("is false for a zombie", async () => {
     // The child ends once its parent has become a program that never waits for it.
     const child = `while [ "$(cat /proc/$PPID/comm)" != tee ]; do :; done`;
     const parent = Bun.spawn(["sh", "-c", `sh -c '${child}' & echo $!; exec tee`], {

@@ -22,7 +22,7 @@ test("a terminal has one line, which is replaced and removed at the end", () => 
   ]);
 });
 
-test("elsewhere each step has a line, however often it is told", () => {
+test("without a terminal each step is printed once", () => {
   const { progress, said } = shown(false);
   for (const share of [undefined, 0.1, 0.7]) progress.show("copying the data", share);
   progress.show("starting the server", undefined);
@@ -30,7 +30,7 @@ test("elsewhere each step has a line, however often it is told", () => {
   expect(said()).toBe("copying the data\nstarting the server\n");
 });
 
-test("an unknown share is an empty bar, and one above 1 a full bar", () => {
+test("unknown progress is an empty bar, and progress above 1 a full bar", () => {
   expect(barText("x", undefined)).toBe(`[${"·".repeat(24)}]       x`);
   expect(barText("x", 1.4)).toStartWith(`[${"#".repeat(24)}]`);
 });

@@ -13,7 +13,7 @@ async function withServer(script: MockScript, use: (server: MockPostgres) => Pro
   await use(await MockPostgres.create(scope, script));
 }
 
-test("a server that closes the connection at the log-in is an error at once", async () => {
+test("a server that closes the connection at the login is an error immediately", async () => {
   await withServer({ onConnect: async () => {} }, async (server) => {
     const attempt = SqlClient.connect(server, login);
     await expect(attempt).rejects.toThrow("the server closed the connection");
@@ -21,7 +21,7 @@ test("a server that closes the connection at the log-in is an error at once", as
   });
 });
 
-test("a server that does not answer the log-in is given up", async () => {
+test("login to an unresponsive server times out", async () => {
   const { setTimeout: start } = globalThis;
   const hurried = ((task: () => void, ms?: number) =>
     start(task, ms === 10_000 ? 20 : ms)) as typeof setTimeout;
@@ -37,7 +37,7 @@ test("a server that does not answer the log-in is given up", async () => {
   });
 });
 
-test("a server that asks for a password is refused when there is none", async () => {
+test("a server that asks for a password is rejected when there is none", async () => {
   const onLogin: MockScript["onLogin"] = async (session) => {
     session.send(frame("R", int32s(3)));
     await session.next();

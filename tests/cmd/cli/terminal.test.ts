@@ -54,14 +54,14 @@ describe("HiddenPrompt", () => {
     expect(shown).toEqual(["password: ", "\n"]);
   });
 
-  test("what is typed ahead answers the next question", async () => {
+  test("typed-ahead input goes to the next prompt", async () => {
     const { input, prompt } = fakeTerminal();
     const first = prompt.ask("db password: ");
     input.press("one\ntwo\n");
     expect([await first, await prompt.ask("encryption key: ")]).toEqual(["one", "two"]);
   });
 
-  test("characters cut between two reads are whole", async () => {
+  test("characters split across reads are reassembled", async () => {
     const { input, prompt } = fakeTerminal();
     const asking = prompt.ask("? ");
     const bytes = encodeText("鍵\r");

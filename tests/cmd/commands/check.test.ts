@@ -1,4 +1,4 @@
-/** `pgpool check` on files as people write them: what it says, and how it ends. */
+/** Output and exit codes of `pgpool check` on realistic files. */
 import { afterEach, beforeEach, describe, expect, test } from "bun:test";
 import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -49,7 +49,7 @@ test.each(["check", "-t"])(
   },
 );
 
-test("every mistake of every file is told with its line", async () => {
+test("every error of every file is reported with its line", async () => {
   put(
     "pgpool.conf",
     `${server}port = abc\nmax_pool = 4;\nenable_pool_hba = on\nssl = on\nssl_cert = 'none'\nprot = 1\n`,
@@ -75,7 +75,7 @@ test("every mistake of every file is told with its line", async () => {
   expect(said).toEndWith("pgpool.conf: 4 errors, 2 warnings\n");
 });
 
-describe("what keeps a server from starting is an error:", () => {
+describe("anything that prevents startup is an error:", () => {
   test.each([
     ["no server", "port = 5000\n", "no PostgreSQL server is named"],
     ["no such group", `${server}unix_socket_group = 'no such group'\n`, "does not exist"],

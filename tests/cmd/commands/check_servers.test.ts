@@ -15,7 +15,7 @@ const loadedWith = (endpoint: string) =>
     osHostname: "localhost",
   });
 
-test("the servers that Patroni names are those that are checked", async () => {
+test("the servers listed by Patroni are checked", async () => {
   const members = ["a", "b"].map((name) => ({ name, role: "replica", host: name, port: 5432 }));
   const patroni = Bun.serve({
     port: 0,
@@ -36,7 +36,7 @@ test("the servers that Patroni names are those that are checked", async () => {
   ]);
 });
 
-test("a Patroni that does not answer is a mistake", async () => {
+test("an unresponsive Patroni is an error", async () => {
   const found = await checkServers(loadedWith(`http://127.0.0.1:${await freePort()}`), files);
   expect(found).toMatchObject([
     {

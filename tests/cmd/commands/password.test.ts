@@ -95,13 +95,13 @@ describe("pg_md5", () => {
     expect(contentOf("entries")).toBe(`${line}\n`);
   });
 
-  test("-m without -u is for who runs it, found by the password database", async () => {
+  test("-m without -u uses the current user from the passwd database", async () => {
     conf();
     expect(await call("pg_md5", ["-m", "nouser"])).toMatchObject(silent);
     expect(contentOf("entries")).toBe("root:md561091533de3b3950d284f4ff4bd24a43\n");
   });
 
-  test("-i prints a hash for each line, and what is wrong with the others", async () => {
+  test("-i prints a hash for each valid line and an error for the others", async () => {
     const pairs = file(
       "pairs",
       `u1:p1\n\nnopassword\nu2:pass:with:colon\n:nouser\nz:\nlong:${"p".repeat(65_531)}\nu4: sp `,
@@ -126,13 +126,13 @@ describe("pg_md5", () => {
     ]);
   });
 
-  test("-i takes no password from the marks of an editor on Windows", async () => {
+  test("-i strips a BOM and CRLF", async () => {
     const unix = await call("pg_md5", ["-i", file("pairs", "u1:p1\nu2:p2")]);
     const windows = await call("pg_md5", ["-i", file("pairs", "\ufeffu1:p1\r\nu2:p2\r\n")]);
     expect(windows).toEqual(unix);
   });
 
-  test("-m -i writes every entry, an empty user being who runs it", async () => {
+  test("-m -i writes every entry, defaulting to the current user", async () => {
     const pairs = file("pairs", "u1:p1\nu2:pass:with:colon\n:nouser\nu4: sp \n");
     const { out } = await call("pg_md5", ["-m", "-f", conf(), "-i", pairs]);
     expect(out).toContain("LINE#01: USER: <u1>\nLINE#02: USER: <u2>\n");
@@ -190,11 +190,11 @@ describe("pg_md5", () => {
       },
     ],
   ];
-  test.each(refusals)("answers %s", async (_, args, expected) => {
+  test.each(refusals)("handles %s", async (_, args, expected) => {
     expect(await call("pg_md5", args)).toMatchObject(expected as object);
   });
 
-  test("takes as many bytes as PostgreSQL, and cuts nothing", async () => {
+  test("accepts PostgreSQL's maximum length without truncation", async () => {
     expect((await call("pg_md5", ["ä".repeat(32_765)])).exitCode).toBe(0);
     expect((await call("pg_md5", ["ä".repeat(32_766)])).exitCode).toBe(1);
     const long = "p".repeat(200);
@@ -235,7 +235,7 @@ describe("pg_enc", () => {
     expect(asked).toMatchObject({ ...silent, out: printed(stored), asked: ["encryption key: "] });
   });
 
-  test("without a password it asks, for the password before the key", async () => {
+  test("prompts for a missing password before the key", async () => {
     const answer = await call("pg_enc", ["-P"], { typed: ["secret", "filekey"] });
     expect(answer.asked).toEqual(["db password: ", "encryption key: "]);
     expect(answer.out).toBe(printed(stored));
@@ -262,7 +262,7 @@ describe("pg_enc", () => {
     expect(statSync(join(dir, "entries")).mode & 0o777).toBe(0o600);
   });
 
-  test("a file that root makes can be read by those who may read pgpool.conf", async () => {
+  test("a file created by root has the same readers as pgpool.conf", async () => {
     if (process.geteuid?.() !== 0) return;
     chownSync(conf(), 4711, 4712);
     chmodSync(join(dir, "pgpool.conf"), 0o640);
@@ -325,7 +325,7 @@ describe("pg_enc", () => {
     ],
     ["--help", ["-h"], { out: expect.stringContaining(usage), exitCode: 0 }],
   ];
-  test.each(refusals)("answers %s", async (_, args, expected) => {
+  test.each(refusals)("handles %s", async (_, args, expected) => {
     expect(await call("pg_enc", args)).toMatchObject(expected as object);
   });
 

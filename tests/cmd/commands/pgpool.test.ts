@@ -1,4 +1,4 @@
-/** The commands of `pgpool`, with another process in the place of the server. */
+/** The commands of `pgpool`, with another process in place of the server. */
 import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "bun:test";
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -106,7 +106,7 @@ describe("stop", () => {
 });
 
 describe("reload", () => {
-  test("sends SIGHUP and says nothing", async () => {
+  test("sends SIGHUP silently", async () => {
     const { child, line } = await standIn();
     expect(await pgpool("-f", conf, "reload")).toEqual({ exitCode: 0, err: "" });
     expect(await line()).toBe("HUP");
@@ -114,7 +114,7 @@ describe("reload", () => {
     await child.exited;
   });
 
-  test("of files that the server would refuse is not asked for, and the reason is told", async () => {
+  test("of invalid files is not requested, and the reason is reported", async () => {
     const { child, line } = await standIn();
     writeFileSync(conf, "pid_file_name = 'pgpool.pid'\nenable_pool_hba = on\nprot = 1\n");
     const hba = join(dir, "pool_hba.conf");
@@ -160,7 +160,7 @@ test("errors of the configuration keep a server from starting, with exit code 3"
   );
 });
 
-test("a server can be stopped while its configuration has a mistake", async () => {
+test("a server can be stopped while its configuration has an error", async () => {
   const { line } = await standIn();
   writeFileSync(conf, "pid_file_name = 'pgpool.pid'\nport = 'abc'\n");
   const { exitCode, err } = await pgpool("-f", conf, "stop");
@@ -171,7 +171,7 @@ test("a server can be stopped while its configuration has a mistake", async () =
   expect(await pgpool("-f", conf, "stop")).toMatchObject({ exitCode: 3 });
 });
 
-describe("a start that could serve nobody is refused with exit code 3", () => {
+describe("startup with an unusable configuration fails with exit code 3", () => {
   test.each(["-n", "-D", "serve"])("%s", async (word) => {
     const named = [word, "-f"];
     const none = join(dir, "none.conf");
@@ -201,7 +201,7 @@ test("without a configuration file there is nothing to reload, and a stop looks 
   });
 });
 
-test("a second start is refused with exit code 1, in the foreground and detached", async () => {
+test("a second start is rejected with exit code 1, in the foreground and detached", async () => {
   const { child } = await standIn();
   const refusal = `ERROR: pid file found. is another pgpool(${child.pid}) is running?\n`;
   for (const args of [["-n"], ["-D"], []]) {
@@ -223,7 +223,7 @@ test.each([
   expect(stopSignal(mode)).toBe(signal as ReturnType<typeof stopSignal>);
 });
 
-test("a detached server gets the same options, with paths that hold elsewhere", () => {
+test("a detached server gets the same options, with absolute paths", () => {
   expect(daemonArgs({ "config-file": "a/pgpool.conf", "discard-status": true })).toEqual([
     `--config-file=${process.cwd()}/a/pgpool.conf`,
     "--discard-status",

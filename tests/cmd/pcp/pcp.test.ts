@@ -1,4 +1,4 @@
-/** Options of the pcp programs, and what they say of an answer; no server is asked. */
+/** Options and output formatting of the PCP tools, without a server. */
 import { describe, expect, test } from "bun:test";
 import { pcpNames } from "../../../cmd/cli/classic_names.ts";
 import { runCommand } from "../../../cmd/cli/options.ts";
@@ -42,7 +42,7 @@ async function say(program: string, ...args: readonly string[]) {
   return { out, err, exitCode };
 }
 
-describe("a wrong command line", () => {
+describe("invalid arguments", () => {
   const hint = (program: string) => `Try "pcp_${program} --help" for more information.\n\n`;
   const missing = (program: string, what: string) =>
     `pcp_${program}: missing ${what}\n${hint(program)}`;
@@ -115,7 +115,7 @@ describe("a wrong command line", () => {
       1,
     ],
   ];
-  test.each(cases)("pcp_%s %j says %j", async (program, args, err, exitCode) => {
+  test.each(cases)("pcp_%s %j prints %j", async (program, args, err, exitCode) => {
     expect(await say(program, ...args)).toEqual({ out: "", err, exitCode });
   });
 
@@ -163,7 +163,7 @@ test("a PGCONNECT_TIMEOUT that is no number does not stop a program", async () =
   expect(err).toContain("No such file or directory");
 });
 
-test("every program tells its options and its version on stderr", async () => {
+test("every program prints its options and its version on stderr", async () => {
   for (const name of pcpNames) {
     const help = await say(name, "--help");
     expect([help.out, help.exitCode]).toEqual(["", 0]);
@@ -197,7 +197,7 @@ describe("nodes", () => {
         `h 1 2 1.000000 up up standby standby 2.500000 streaming sync ${changed}\n`,
     );
   });
-  test("of a server before 4.3 come one at a time and say less", () => {
+  test("of a server before 4.3 come one at a time and have fewer fields", () => {
     expect(nodeInfoText(texts(...array(of42).records.flat()), plain)).toBe(
       `h 1 2 0.500000 up standby 7   ${changed}\n`,
     );
@@ -214,7 +214,7 @@ describe("nodes", () => {
     expect(nodeInfoText(reply, plain)).toBe("No node information available\n\n");
     expect(nodeInfoText(reply, all)).toStartWith(" 1 3");
   });
-  test("as JSON have numbers, and null for what is not there", () => {
+  test("as JSON have numbers, and null for missing values", () => {
     expect(nodeInfoJson(array(of43, of44), plain, 0)).toMatchObject([
       { node_id: 0, status: "quarantine", lb_weight: 0.5, replication_state: null },
       { node_id: 1, replication_delay: 2.5, replication_delay_unit: "seconds" },
@@ -225,7 +225,7 @@ describe("nodes", () => {
 
 describe("processes", () => {
   const row = "42 s 3 0 1 app ann b c d 5 3 0 9 901 1 Idle";
-  test("print in their own order, with what the release knows", () => {
+  test("print in their own field order, with the fields of that release", () => {
     const old = "app ann s 3 3 0 b c 5 d 9 901 1 42 1 Idle";
     expect(processInfoText(array(row), plain)).toBe(`${old}\n`);
     expect(processInfoText(array(`${row} 1 host 4711 SELECT`), plain)).toBe(
@@ -258,7 +258,7 @@ test("settings print in two forms", () => {
   );
 });
 
-test("a health check as JSON counts in numbers, and never is null", () => {
+test("health check JSON has numeric counts, and null for never", () => {
   const fields = ["1", "h", "5432", "up", "standby", "t"].concat(new Array(10).fill("1.5"), "a");
   expect(healthCheckJson(texts(...fields))).toMatchObject({
     node_id: 1,

@@ -75,7 +75,7 @@ describe("an overview", () => {
     const text = screenText(shown, { now: () => at * 1000, colours: false });
     expect(text).toContain("cache      4 results in 2.0 kB, 75 % of 40 reads, 2 forgotten");
   });
-  test("of a server before 4.3 knows who is connected", () => {
+  test("of a server before 4.3 includes connected clients", () => {
     const old = decodeProcessRecord("11 app ann 1 1 3 0 1 0 900 1".split(" "));
     expect(overviewOf([], [old], undefined).sessions).toMatchObject({
       busy: 1,
@@ -111,7 +111,7 @@ test("control characters in names are replaced", () => {
   expect(text).toContain("1 b? in a?[2J\n");
 });
 
-test("on a terminal a node that is down is red, one that needs a look yellow, the others green", () => {
+test("on a terminal a node that is down is red, a degraded one yellow, the others green", () => {
   const doubtful = node({ role: 2, pgRole: "standby" });
   const overview = overviewOf([...nodes, doubtful], [], undefined);
   const text = screenText(overview, { now: () => 0, colours: true });

@@ -30,7 +30,7 @@ beforeEach(() => {
 afterEach(() => rmSync(dir, { recursive: true, force: true }));
 
 describe("layOut()", () => {
-  test("makes bin/ with every classic name, etc/ with the samples, share/pgpool-II/", () => {
+  test("creates bin/ with every classic name, etc/ with the samples, share/pgpool-II/", () => {
     layOut(prefix, binary, sampleFiles());
     expect(readdirSync(prefix).sort()).toEqual(["bin", "etc", "sbin", "share"]);
     expect(readlinkSync(join(prefix, "sbin"))).toBe("bin");

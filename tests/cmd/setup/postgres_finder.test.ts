@@ -57,7 +57,7 @@ describe("findPostgres()", () => {
     expect((await find({ ...env, PGBIN: join(dir, "none") })).bin).toBe(configured);
   });
 
-  test("where there is none it is installed from conda-forge alone, once, and that is said", async () => {
+  test("installs a missing PostgreSQL once, only from conda-forge, and reports it", async () => {
     const script = makesPostgres();
     const conda = installerPath("conda", "exit 1");
     const PATH = `${conda}:${installerPath("micromamba", script)}`;
@@ -74,7 +74,7 @@ describe("findPostgres()", () => {
     );
   });
 
-  test("two who install it at once both get it, and one copy stays", async () => {
+  test("two concurrent installations both succeed and leave one copy", async () => {
     const env = { PATH: installerPath("mamba", makesPostgres()) };
     const [one, two] = await Promise.all([find(env), find(env)]);
     expect(one).toEqual(two);

@@ -84,7 +84,7 @@ describe("etc/", () => {
   });
 
   test.each(["native_replication", "snapshot_isolation"] as const)(
-    "%s has a second stage of recovery, and nobody is promoted",
+    "%s has a second recovery stage and no promotion",
     (mode) => {
       const replicated = { ...plan, mode };
       const text = files.pgpoolSettings(replicated);
@@ -114,7 +114,7 @@ describe("etc/", () => {
     expect(files.scriptSettings(samples)).toContain("SSH=/x/y/etc/ssh_here\n");
   });
 
-  test("pool_hba.conf lets the two test users in by password, everybody else local without", () => {
+  test("pool_hba.conf requires passwords for the two test users and trusts other local users", () => {
     const text = files.poolHba(sampleFiles()["pool_hba.conf.sample"]);
     const hba = parseHba(text, {
       path: "pool_hba.conf",
@@ -267,7 +267,7 @@ describe("readChoice()", () => {
     [{ nodes: "0" }, "the number of clusters must be between 1 and 128"],
     [{ nodes: "x" }, "the number of clusters must be between 1 and 128"],
     [{ port: "70000" }, '"70000" is no port'],
-  ])("%p is refused", (values, message) => {
+  ])("%p is rejected", (values, message) => {
     expect(() => readChoice(values, {})).toThrow(message);
   });
 });
@@ -289,7 +289,7 @@ test("findUser() reads /etc/passwd", () => {
 });
 
 test.skipIf(userInfo().uid !== 0)(
-  "what root runs as another user has that user's home",
+  "commands that root runs as another user get that user's home",
   async () => {
     const nobody = findUser(readFileSync("/etc/passwd", "utf8"), "nobody");
     if (nobody === undefined) throw new Error("there is no user nobody");

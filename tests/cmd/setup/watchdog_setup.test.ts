@@ -1,4 +1,4 @@
-/** What watchdog_setup decides and writes; nothing is made. */
+/** Options and generated files of watchdog_setup, without creating a cluster. */
 import { describe, expect, test } from "bun:test";
 import { readChoice, withDelegateIp } from "../../../cmd/setup/watchdog_setup.ts";
 import {
@@ -14,7 +14,7 @@ import { parseConfFile } from "../../../core/config/conf_file.ts";
 const pgpools: readonly PgpoolPorts[] = [0, 1, 2].map((id) => ({ id, ...portsOf(50000, id) }));
 const pgpool = (id: number): PgpoolPorts => pgpools[id] ?? { id, ...portsOf(50000, id) };
 
-describe("the choice", () => {
+describe("options", () => {
   test("the default is three pgpools from port 50000, and PostgreSQL from port 51000", () => {
     expect(readChoice({}, {})).toEqual({
       count: 3,
@@ -41,7 +41,7 @@ describe("the choice", () => {
     expect(readChoice({ "pg-port": "6000" }, env)).toMatchObject({ postgresPort: 6000 });
   });
 
-  test("one pgpool is no cluster; nonsense is refused", () => {
+  test("a single pgpool and invalid values are rejected", () => {
     expect(readChoice({ pgpools: "1" }, {})).toBe("too few");
     expect(() => readChoice({ pgpools: "many" }, {})).toThrow('"many" is no number');
     expect(() => readChoice({ mode: "l" }, {})).toThrow('unknown mode "l"');

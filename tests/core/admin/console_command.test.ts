@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { consoleCommandOf } from "../../../core/admin/console_command.ts";
 
-test("commands are known in any case, with names as they stand", () => {
+test("commands are case-insensitive, and names keep their case", () => {
   expect(consoleCommandOf("show clients;")).toEqual({ kind: "show", what: "clients" });
   expect(consoleCommandOf(" PAUSE ")).toEqual({
     kind: "database",
@@ -18,7 +18,7 @@ test("commands are known in any case, with names as they stand", () => {
   expect(consoleCommandOf("KILL_CLIENT 12")).toEqual({ kind: "kill_client", client: 12 });
 });
 
-test("what is no command, or lacks its database, is refused", () => {
+test("an unknown command or a missing database is rejected", () => {
   for (const text of ["", "SELECT 1", "SHOW", "SHOW nix", "RELOAD now", "KILL_CLIENT x"]) {
     expect(() => consoleCommandOf(text)).toThrow(`invalid command '${text}'`);
   }

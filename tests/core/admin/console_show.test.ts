@@ -3,7 +3,7 @@ import { consoleTable } from "../../../core/admin/console_show.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { AT, view } from "./views.ts";
 
-test("shared connections take none of the places that SHOW LISTS counts as free", () => {
+test("shared connections take none of the slots that SHOW LISTS counts as free", () => {
   const connections = Array.from({ length: 20 }, (_, pid) => ({ pid, openedAt: AT, isIdle: true }));
   const shared = {
     ...{ node: nodeId(0), database: "app", user: "bob", clients: 0, inUse: 0, idle: 20 },

@@ -5,7 +5,7 @@ import { AT, cluster } from "./views.ts";
 
 const one = nodeId(1);
 
-test("statuses and the primary make events, and nothing else does", () => {
+test("only status and primary changes create events", () => {
   const lagging = withNode(cluster, one, { delay: 9 }, AT);
   expect(eventsBetween(cluster, lagging, AT)).toEqual([]);
   const down = withPrimary(withNode(cluster, one, { status: "down" }, AT), one);
@@ -17,7 +17,7 @@ test("statuses and the primary make events, and nothing else does", () => {
   expect(eventsBetween(cluster, lost, AT).map(({ text }) => text)).toEqual(["no primary"]);
 });
 
-test("a node that is new in a reloaded file is told of", () => {
+test("a node added by a reload is reported", () => {
   const smaller = { ...cluster, nodes: cluster.nodes.slice(0, 1) };
   expect(eventsBetween(smaller, cluster, AT).map(({ text }) => text)).toEqual([
     "node 1 (127.0.0.1:25002) is up",

@@ -34,13 +34,13 @@ describe("partsWithOwn", () => {
     ["CREATE PROCEDURE p() BEGIN ATOMIC SELECT t.end FROM t; SELECT 2; END", true],
     ["CREATE RULE r AS ON INSERT TO t DO (NOTIFY a; NOTIFY b)", true],
     ["SELECT 'a\\'; SHOW pool_nodes; \\''", false],
-  ])("%s stays whole", (sql, standardStrings) => {
+  ])("%s is not split", (sql, standardStrings) => {
     const parts = partsOf(`${sql}; SHOW pool_nodes`, readerOf(standardStrings));
     expect(parts).toEqual([`servers: ${sql}`, "pgpool: SHOW pool_nodes"]);
   });
 });
 
-test("servers are given statements that answer the same", () => {
+test("servers get equivalent replacement statements", () => {
   const sql = "SELECT 1; SHOW pool_nodes; SHOW pool_cache; PGPOOL SHOW nosuch";
   const parts = partsToAnswer(sql, parser.facts(sql), readerOf(true)) ?? [];
   const text = textForServers(parts, [

@@ -62,7 +62,7 @@ test("the clients of several workers are shown as those of one pgpool", () => {
   });
 });
 
-test("of workers that have ended what they had counted is one report", () => {
+test("counters of exited workers are merged into one report", () => {
   const [one, other] = [report({ places: [{ index: 1, process: busy }] }), report({})];
   const former = formerReport([formerReport([one]), other]);
   expect(former).toMatchObject({ places: [], serverPools: [], usage: { cpuSeconds: 4 } });

@@ -29,7 +29,7 @@ test("names are those that exporters of Pgpool-II use", () => {
   expect(metric("pgpool2_backend_used")).toEqual([{ labels: {}, value: 2 }]);
 });
 
-test("of very many clients there is no line for each", () => {
+test("per-client metrics are omitted with many clients", () => {
   const processes = (count: number) => () => Array.from({ length: count }, () => busy);
   const name = "pgpool2_backend_by_process_total";
   expect(metric(name, { ...view, processes: processes(200) })).toHaveLength(200);
@@ -37,7 +37,7 @@ test("of very many clients there is no line for each", () => {
   expect(metric("pgpool2_backend_used", { ...view, processes: processes(201) })).toHaveLength(1);
 });
 
-test("whoever waits is counted, and how long the first has waited", () => {
+test("reports waiting clients and the longest wait", () => {
   const waiting = [3000, 1000].map((ago) => ({
     database: "app",
     user: "ann",
@@ -50,7 +50,7 @@ test("whoever waits is counted, and how long the first has waited", () => {
   ]);
 });
 
-test("classes of a histogram add up", () => {
+test("histogram buckets are cumulative", () => {
   const requests = { bounds: [0.1, 1], counts: [5, 2, 1], sum: 9 };
   const times = () => ({ ...view.times(), requests });
   const samples = metric("pgpool_request_seconds", { ...view, times }) ?? [];
@@ -63,13 +63,13 @@ test("classes of a histogram add up", () => {
   ]);
 });
 
-test("what statements waited is told in seconds, for those that did", () => {
+test("wait time is reported in seconds for statements that waited", () => {
   expect(metric("pgpool_routed_statements_waited_seconds_total")).toEqual([
     { labels: { node: nodeId(1), reason: "load_balanced" }, value: 0.0015 },
   ]);
 });
 
-test("a delay that is not known is no number", () => {
+test("an unknown delay has no numeric value", () => {
   const nodes = view.cluster.nodes.map((node) => ({ ...node, delay: Number.POSITIVE_INFINITY }));
   const seen = { ...view, cluster: { ...view.cluster, nodes } };
   expect(metric("pgpool_replication_delay_bytes", seen)).toBeUndefined();
@@ -79,7 +79,7 @@ test("a delay that is not known is no number", () => {
   });
 });
 
-test("the watchdog's cluster is told of where there is one", () => {
+test("watchdog metrics are reported if it is enabled", () => {
   const member = (id: number, nodeName: string, stateName: string) => ({
     ...{ id, nodeName, stateName, hostName: `host${id}`, delegateIp: "10.0.0.9", priority: 1 },
     ...{ state: 4, membership: 0, membershipName: "MEMBER", lifecheckStarted: true },

@@ -200,12 +200,12 @@ describe("PGPOOL SET and RESET", () => {
     ["PGPOOL RESET client_idle_limit", "SET"],
     ["PGPOOL SET client_idle_limit TO DEFAULT", "SET"],
     ["PGPOOL RESET ALL", "RESET"],
-  ])("%s goes back, and answers %s", (sql, tag) => {
+  ])("%s restores the value and returns %s", (sql, tag) => {
     const answer = run(sql, { config: own });
     expect(answer).toEqual({ kind: "done", tag, config, notice: undefined } as never);
   });
 
-  test("a mistake is an ERROR XX000 of the client", () => {
+  test("invalid input returns ERROR XX000", () => {
     const answer = run("PGPOOL SET port = 1");
     const [message] = decoded(encodeAnswer(answer));
     expect(
@@ -216,7 +216,7 @@ describe("PGPOOL SET and RESET", () => {
   test.each([
     [true, 'query cache deleted. query: "SELECT 1"'],
     [false, 'query cache does not exist for query: "SELECT 1"'],
-  ])("SET CACHE DELETE tells whether it found one: %p", (found, notice) => {
+  ])("SET CACHE DELETE reports whether it found an entry: %p", (found, notice) => {
     const sql = "PGPOOL SET CACHE DELETE 'SELECT 1'";
     const messages = decoded(encodeAnswer(run(sql, { deleteCached: () => found })));
     expect(messages.map((message) => message.kind)).toEqual(["NoticeResponse", "CommandComplete"]);

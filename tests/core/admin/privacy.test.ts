@@ -3,7 +3,7 @@ import { seenBy } from "../../../core/admin/privacy.ts";
 import { showPoolPools } from "../../../core/admin/show_processes.ts";
 import { view } from "./views.ts";
 
-test("others see neither statements nor addresses in SHOW pool_pools; the user himself does", () => {
+test("SHOW pool_pools hides statements and addresses from other users", () => {
   const processes = view.processes();
   const [used] = processes.flatMap(({ pools }) => pools).filter((pool) => pool?.connected === true);
   const statement = used?.backends.find((backend) => backend?.statement)?.statement ?? "";

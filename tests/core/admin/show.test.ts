@@ -20,7 +20,7 @@ const show = (name: PoolShowName, changed: Partial<AdminView> = {}) =>
 const lines = ({ rows }: Table) => rows.map((row) => row.map((value) => value ?? "").join("|"));
 
 describe("SHOW pool_nodes", () => {
-  test("has the columns of 4.3, and one of ours behind them", () => {
+  test("has the columns of 4.3 plus one", () => {
     expect(show("pool_nodes").columns.join()).toBe(
       "node_id,hostname,port,status,pg_status,lb_weight,role,pg_role,select_cnt,load_balance_node,replication_delay,replication_state,replication_sync_state,last_status_change,wal_position",
     );
@@ -60,7 +60,7 @@ describe("SHOW pool_nodes", () => {
     }
   });
 
-  test("knows no role of a server that is down, or that nobody asks", () => {
+  test("shows no role for a server that is down or unchecked", () => {
     const down = {
       ...cluster,
       nodes: cluster.nodes.map((node) => ({ ...node, status: "down" as const })),
@@ -73,7 +73,7 @@ describe("SHOW pool_nodes", () => {
     expect(show("pool_nodes", unasked).rows.map((row) => row[7])).toEqual(["unknown", "unknown"]);
   });
 
-  test("says main and replica where nothing streams", () => {
+  test("shows main and replica without streaming replication", () => {
     const raw = { cluster: { ...cluster, mode: "raw" as const, primary: undefined } };
     expect(show("pool_nodes", raw).rows.map((row) => [row[6], row[7]])).toEqual([
       ["main", "main"],
@@ -82,7 +82,7 @@ describe("SHOW pool_nodes", () => {
   });
 });
 
-test("SHOW pool_route_stats counts by node and reason, tells how long was waited, and leaves out what never happened", () => {
+test("SHOW pool_route_stats shows counts and wait time by node and reason, omitting zero rows", () => {
   const table = show("pool_route_stats");
   expect(table.columns.join()).toBe("node_id,hostname,port,role,reason,count,waited_ms");
   expect(lines(table)).toEqual([
@@ -119,7 +119,7 @@ describe("SHOW pool_health_check_stats", () => {
   });
 });
 
-test("SHOW pool_processes has a row for each client place", () => {
+test("SHOW pool_processes has a row for each client slot", () => {
   const table = show("pool_processes");
   expect(table.columns.join()).toBe(
     "pool_pid,start_time,client_connection_count,database,username,backend_connection_time,pool_counter,status",
@@ -130,7 +130,7 @@ test("SHOW pool_processes has a row for each client place", () => {
   ]);
 });
 
-test("SHOW pool_processes tells who holds a shared connection, and why", () => {
+test("SHOW pool_processes shows which clients hold a shared connection, and why", () => {
   const idle: SharingClientView = {
     ...{ pid: 600, database: "app", user: "bob", applicationName: "", host: "", port: "", tls: "" },
     ...{ connectedAt: waiting.startedAt, heardAt: AT, idleSeconds: 0, mode: "transaction" },
@@ -149,7 +149,7 @@ test("SHOW pool_processes tells who holds a shared connection, and why", () => {
 });
 
 describe("SHOW pool_pools", () => {
-  test("has a row for each place, pool and backend, used or not", () => {
+  test("has a row for each slot, pool and backend, used or not", () => {
     const table = show("pool_pools");
     expect(table.columns).toHaveLength(21);
     expect(lines(table)).toEqual([
@@ -164,13 +164,13 @@ describe("SHOW pool_pools", () => {
     ]);
   });
 
-  test("says when an idle client will be sent away", () => {
+  test("shows when an idle client will be disconnected", () => {
     const soon = { ...pool, secondsToDisconnect: 8 };
     const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [soon] }] });
     expect(table.rows[0]?.[10]).toBe("7 (0:08 before client disconnected)");
   });
 
-  test("forgets the client once it has left, and balances nothing", () => {
+  test("clears client and load balancing fields after a disconnect", () => {
     const left = { ...pool, connected: false };
     const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [left] }] });
     expect(table.rows[1]?.slice(15)).toEqual(["0", "Wait for connection", "0", "", "", "SELECT 1"]);
@@ -183,7 +183,7 @@ describe("SHOW pool_pools", () => {
     expect(table.rows[0]?.[20]).toBe("ALTER ROLE ann PASSWORD '*****'");
   });
 
-  test("cuts a statement at 1023 bytes, between characters", () => {
+  test("truncates a statement at 1023 bytes, between characters", () => {
     const long = { ...pool, backends: [{ pid: 1, statement: "é".repeat(600) }] };
     const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [long] }] });
     expect(table.rows[0]?.[20]).toBe("é".repeat(511));
@@ -235,7 +235,7 @@ describe("SHOW pool_status", () => {
     ["backend_flag0", "ALLOW_TO_FAILOVER"],
   ])("%s is %s", (item, value) => expect(values.get(item)).toBe(value));
 
-  test("begins and ends as ever, and names no data directory but the backends'", () => {
+  test("has the usual first and last rows, and shows only the backends' data directories", () => {
     const names = [...values.keys()];
     expect(names[0]).toBe("backend_clustering_mode");
     expect(names.at(-1)).toBe("backend_application_name1");
@@ -245,14 +245,14 @@ describe("SHOW pool_status", () => {
     ]);
   });
 
-  test("gives every item a description that fits, and no password away", () => {
+  test("describes every item and reveals no password", () => {
     const rows = show("pool_status").rows;
     expect(rows.filter(([, , text]) => text === "" || (text ?? "").length > 79)).toEqual([]);
     expect(rows.flat().join(" ")).not.toContain("secret");
   });
 });
 
-test("a table goes over the wire as Pgpool sends one", () => {
+test("a result set is encoded as by Pgpool-II", () => {
   const bytes = encodeTable({
     columns: ["a", "b"],
     rows: [

@@ -1,7 +1,6 @@
 /**
- * The complete table of log-ins, first observed on Pgpool-II 4.3.5: a client with a password, our
- * decisions in the middle, and a PostgreSQL that demands what it is told to, for the first login
- * and for the pooled connection that it leaves behind.
+ * The login matrix observed on Pgpool-II 4.3.5: a client password against each server
+ * authentication method, for the first login and for reuse of its pooled connection.
  */
 import { describe, expect, test } from "bun:test";
 import {
@@ -214,14 +213,14 @@ describe("the matrix of logins", () => {
     expect(codeOf(() => reuse(access, pooled, wrong))).toBe(expected);
   });
 
-  test("a wrong password never makes a first login where anything checks it", () => {
+  test("a wrong password fails the first login wherever it is checked", () => {
     for (const [title, { access, demand, code }] of cells) {
       const first = codeOf(() => firstLogin(access, demand, wrong));
       expect({ title, accepted: first === "ok" }).toEqual({ title, accepted: code === "accepted" });
     }
   });
 
-  test("with unknown users hidden, no error tells that there is no entry", () => {
+  test("with unknown users hidden, no error reveals that there is no entry", () => {
     for (const [title, { access, demand }] of cells) {
       if (access.login.credential !== undefined || access.hbaMethod === "trust") continue;
       const hidden = { ...access, login: { ...access.login, unknownUsers: "mock" as const } };
@@ -240,7 +239,7 @@ describe("a verifier as entry", () => {
     allowClearText: false,
   });
 
-  test("lets the client in by SCRAM and answers a backend with the client's key", () => {
+  test("authenticates the client with SCRAM and logs in to a backend with the client key", () => {
     const proof = proofOf(access("scram-sha-256"), right);
     const answer = withClient(
       secretForDemand("scram-sha-256", access("scram-sha-256"), proof),
@@ -249,7 +248,7 @@ describe("a verifier as entry", () => {
     expect(answer.secret).toMatchObject({ kind: "scram", ...salting });
   });
 
-  test("is asked for when only the backend demands it", () => {
+  test("is used when only the backend requires a password", () => {
     const answer = withClient(
       secretForDemand("scram-sha-256", access(undefined), undefined),
       right,
@@ -264,7 +263,7 @@ describe("a verifier as entry", () => {
     ["a backend after a rule that asks for clear text", "scram-sha-256", "password", "clear"],
     ["a backend after a rule md5, which asks by SCRAM", "scram-sha-256", "md5", "scram"],
   ];
-  test.each(answers)("answers %s", (_, demand, method, kind) => {
+  test.each(answers)("supports %s", (_, demand, method, kind) => {
     const logIn = (password: Uint8Array) =>
       withClient(
         secretForDemand(demand, access(method), proofOf(access(method), password)),
@@ -274,7 +273,7 @@ describe("a verifier as entry", () => {
     expect(() => logIn(wrong)).toThrow(AuthenticationFailed);
   });
 
-  test("is what the next client of a kept connection is held against", () => {
+  test("authenticates the next client of a pooled connection", () => {
     const demand = "scram-sha-256";
     const { secret } = withClient(secretForDemand(demand, access(undefined), undefined), right);
     const opened = { demand, secret } as const;
@@ -287,20 +286,20 @@ describe("a verifier as entry", () => {
     ["an md5 backend", "md5", undefined, "E1"],
     ["a clear text backend", "password", "scram-sha-256", "E3"],
   ];
-  test.each(refusals)("does not answer %s", (_, demand, method, code) => {
+  test.each(refusals)("does not support %s", (_, demand, method, code) => {
     const run = () =>
       withClient(secretForDemand(demand, access(method), proofOf(access(method), right)), right);
     expect(codeOf(run)).toBe(code);
   });
 });
 
-describe("an entry that the key does not open", () => {
+describe("an entry that the key cannot decrypt", () => {
   const demands: [PasswordDemand, string][] = [
     ["md5", "md5 authentication failed"],
     ["scram-sha-256", "SCRAM authentication failed"],
     ["password", "clear text password authentication failed"],
   ];
-  test.each(demands)("is told as such when the backend asks for %s", (demand, message) => {
+  test.each(demands)("is reported as such when the backend asks for %s", (demand, message) => {
     const login = loginOf({ kind: "undecryptable" });
     const access = { login, hbaMethod: undefined, allowClearText: false };
     const run = () => withClient(secretForDemand(demand, access, undefined), right);
@@ -308,7 +307,7 @@ describe("an entry that the key does not open", () => {
   });
 });
 
-test("a claimed password is proven by any backend that asked for it", () => {
+test("an unverified password is verified by any backend that requests it", () => {
   const claimed = { kind: "claimed", password: right } as const;
   expect(concludeLogin(["trust", "md5"], claimed, loginOf(undefined))).toEqual({
     kind: "verified",

@@ -48,19 +48,19 @@ function facing(messages: readonly (BackendMessage | Uint8Array)[], given = secr
 const authentication = (code: number) => new ByteWriter().begin(0x52).int32(code).end().take();
 
 describe("loginToBackend", () => {
-  test("a trusting server is not told a password", () => {
+  test("no password is sent with trust authentication", () => {
     const side = facing([ok]);
     expect(side.result).toEqual({ demand: "trust", relayed: [] });
     expect(side.outbox).toEqual([]);
   });
 
-  test("a clear text demand is answered with the password's bytes, whatever their encoding", () => {
+  test("a cleartext request gets the password's bytes in any encoding", () => {
     const password = Uint8Array.of(0xff, 0x70, 0xe4);
     const side = facing([cleartext, ok], { kind: "clear", password });
     expect(side.outbox[0]?.toHex()).toBe("7000000008ff70e400");
   });
 
-  test("an md5 demand is answered by hash or by password alike", () => {
+  test("an md5 request works with a hash or a password", () => {
     const byPassword = facing([md5, ok]).outbox;
     const hash = "9ec21f9f9f9e9f3ec0f40a4ea4c36c28";
     const byHash = facing([md5, ok], { kind: "md5", hash }).outbox;
@@ -69,7 +69,7 @@ describe("loginToBackend", () => {
     expect(byHash).not.toEqual(byPassword);
   });
 
-  test("notices and NegotiateProtocolVersion on the way are handed on as they came", () => {
+  test("notices and NegotiateProtocolVersion are forwarded unchanged", () => {
     const notice = encodeBackend({
       kind: "NoticeResponse",
       fields: [{ code: "M", value: "hello" }],
@@ -83,12 +83,12 @@ describe("loginToBackend", () => {
     expect(facing([negotiate, notice, ok]).result.relayed).toEqual([negotiate, notice]);
   });
 
-  test("notices without end are not collected without end", () => {
+  test("buffered notices are bounded", () => {
     const notice: BackendMessage = { kind: "NoticeResponse", fields: [{ code: "M", value: "x" }] };
     expect(facing(new Array(100).fill(notice)).error).toBeInstanceOf(ProtocolViolation);
   });
 
-  test("the server's own error is kept whole, before and after the demand", () => {
+  test("the server's error is preserved, before and after the authentication request", () => {
     const response = errorResponse({
       severity: "FATAL",
       code: "28P01",
@@ -203,7 +203,7 @@ describe("loginToBackend refuses", () => {
     expect(side.outbox).toEqual([]);
   });
 
-  test("arbitrary messages with an error of ours", () => {
+  test("arbitrary messages with a handled error", () => {
     const message = fc.tuple(
       fc.constantFrom(0x52, 0x45, 0x4e, 0x76, 0x5a, 0x00),
       fc.oneof(
@@ -249,7 +249,7 @@ class Line {
   }
 }
 
-describe("a client that answers the server itself", () => {
+describe("pass-through authentication", () => {
   const derive = (work: Derivation) => deriveScramKeys(work);
   const noSecret = () => Promise.reject(new Error("it knows no secret"));
 
@@ -308,7 +308,7 @@ describe("a client that answers the server itself", () => {
   }
 
   test.each(["md5", "scram-sha-256"] as const)(
-    "by %s gets in by its own password",
+    "with %s accepts the client's password",
     async (method) => {
       const { ends, heard } = await passThrough(method, "pencil");
       const login = { status: "fulfilled", value: { demand: method, relayed: [] } } as const;
@@ -318,7 +318,7 @@ describe("a client that answers the server itself", () => {
   );
 
   test.each(["md5", "scram-sha-256"] as const)(
-    "by %s is refused by the server itself",
+    "by %s is rejected by the server itself",
     async (method) => {
       const { ends } = await passThrough(method, "pen");
       for (const end of ends) {
@@ -343,7 +343,7 @@ describe("a client that answers the server itself", () => {
     return { login, sent };
   };
 
-  test("can send the server nothing but its answer", async () => {
+  test("forwards only authentication responses", async () => {
     for (const demand of [md5, sasl]) {
       const sql = encodeFrontend({ kind: "Query", sql: "SELECT 1" });
       const { login, sent } = asked(sql, [demand, ok]);
@@ -352,7 +352,7 @@ describe("a client that answers the server itself", () => {
     }
   });
 
-  test("is told why SCRAM cannot be passed from one encrypted connection to another", async () => {
+  test("explains why SCRAM cannot be passed from one encrypted connection to another", async () => {
     const opening = encodeFrontend({
       kind: "SASLInitialResponse",
       mechanism: "SCRAM-SHA-256",
@@ -373,7 +373,7 @@ const frames = (...messages: BackendMessage[]): Frame[] => {
 };
 
 describe("runDialogue", () => {
-  test("asks an actor for each effect, in order, waiting for each", async () => {
+  test("executes effects sequentially through the actor", async () => {
     const inbox = frames(cleartext, ok);
     const done: string[] = [];
     const login = await runDialogue(loginToBackend({ user: "bob", scramNonce: "abc" }), {
@@ -398,7 +398,7 @@ describe("runDialogue", () => {
     expect(done).toEqual(["receive 82", "secret for password", `send ${answer}`, "receive 82"]);
   });
 
-  test("ends with what the actor throws", async () => {
+  test("propagates the actor's exception", async () => {
     const gone = new Error("connection closed");
     const running = runDialogue(loginToBackend({ user: "bob", scramNonce: "abc" }), {
       send: () => undefined,

@@ -1,4 +1,4 @@
-/** How often a log-in, from the client to the server, has to derive keys from a password. */
+/** How often a login, from the client to the server, has to derive keys from a password. */
 import { expect, test } from "bun:test";
 import { type ClientAccess, secretForDemand } from "../../../core/auth/access.ts";
 import { hmacSha256, sha256 } from "../../../core/auth/bytes.ts";

@@ -12,8 +12,8 @@ function failing(times: number, now = 0, failed = new FailedLogins()): FailedLog
 
 const waitOf = ({ waitMs, isOneTooMany }: LoginAttempt) => (isOneTooMany ? "too many" : waitMs);
 
-describe("the wait after failed log-ins", () => {
-  test("grows with each beyond those that are allowed, up to the longest", () => {
+describe("the delay after failed logins", () => {
+  test("grows with each failure beyond the threshold, up to the maximum", () => {
     const delays = [0, 1, 2, 3, 4, 5, 8, 9, 10_000].map((count) => loginDelayMs(count, limits));
     expect(delays).toEqual([0, 0, 0, 100, 200, 400, 3200, 5000, 5000]);
   });
@@ -25,7 +25,7 @@ describe("the wait after failed log-ins", () => {
     ]);
   });
 
-  test("is nobody else's", () => {
+  test("does not affect other clients", () => {
     const failed = failing(9);
     expect(failed.delays(ann, 0, limits)).toBe(true);
     expect(failed.delays({ ...ann, user: "bob" }, 0, limits)).toBe(false);
@@ -34,27 +34,27 @@ describe("the wait after failed log-ins", () => {
     expect(failed.begin(ann, 0, limits).waitMs).toBe(5000);
   });
 
-  test("ends with the first who is let in", () => {
+  test("is reset by a successful login", () => {
     const failed = failing(9);
     expect(failed.succeed(failed.begin(ann, 0, limits), 5000)?.count).toBe(9);
     expect(failed.begin(ann, 5000, limits).waitMs).toBe(0);
     expect(failed.all).toEqual([]);
   });
 
-  test("is forgotten after ten minutes", () => {
+  test("expires after ten minutes", () => {
     const failed = failing(9);
     expect(failed.begin(ann, 599_999, limits).failures?.count).toBe(9);
     expect(failed.begin(ann, 600_000, limits).failures).toBeUndefined();
     expect(failed.all).toEqual([]);
   });
 
-  test("is no longer for clients that left without an answer", () => {
+  test("does not grow for clients that disconnect without responding", () => {
     const failed = failing(3);
     for (let i = 0; i < 100; i++) failed.leave(failed.begin(ann, 0, limits));
     expect(waitOf(failed.begin(ann, 0, limits))).toBe(100);
   });
 
-  test("lets no more than twenty try at once", () => {
+  test("allows at most twenty concurrent attempts", () => {
     const failed = failing(9);
     const attempts = Array.from({ length: 22 }, () => failed.begin(ann, 5000, limits));
     expect(attempts.map(waitOf)).toEqual([...Array(20).fill(0), "too many", "too many"]);
@@ -73,7 +73,7 @@ describe("the wait after failed log-ins", () => {
     expect(failed.all.at(-1)?.user).toStartWith("199x");
   });
 
-  test("counts a name together with others that PostgreSQL takes for the same", () => {
+  test("is shared by names that PostgreSQL treats as equal", () => {
     const failed = new FailedLogins();
     const name = "é".repeat(31);
     for (const end of ["x", "xy", "xz"]) {

@@ -89,7 +89,7 @@ describe("parseHba reads", () => {
     expect(rule?.method).toBe("trust");
   });
 
-  test("every method, and the line each rule stands on", () => {
+  test("every method, and each rule's line number", () => {
     const methods = ["trust", "reject", "cert", "password", "md5", "scram-sha-256", "pam"];
     const rules = rulesOf(`# first\n\n${methods.map((m) => `local all all ${m}`).join("\n")}`);
     expect(rules.map((rule) => rule.method)).toEqual(methods as (typeof rules)[0]["method"][]);
@@ -108,7 +108,7 @@ describe("parseHba reads", () => {
     expect(texts(rulesOf('local "@dbs" u trust')[0]?.databases)).toEqual(["@dbs"]);
   });
 
-  test("a rule pam, unless PAM cannot be had", () => {
+  test("a pam rule, unless PAM is unavailable", () => {
     const readFile = () => ({ reason: "No such file or directory" });
     const machine = { path, readFile, tlsEnabled: true, pamProblem: () => "there is no libpam" };
     expect(parseHba("local all all trust", machine).ok).toBe(true);
@@ -132,8 +132,8 @@ describe("parseHba reads", () => {
   });
 });
 
-describe("what PostgreSQL 16 and later read:", () => {
-  test("lines of other files, in the place of the line that includes them", () => {
+describe("PostgreSQL 16+ syntax:", () => {
+  test("lines of other files, in place of the line that includes them", () => {
     const files = {
       "/etc/pgpool/first": "local a all trust\ninclude sub/second",
       "/etc/pgpool/sub/second": "local b all trust",
@@ -154,7 +154,7 @@ describe("what PostgreSQL 16 and later read:", () => {
     ]);
   });
 
-  test("an included file that is missing, wrong, or includes itself refuses the whole", () => {
+  test("a missing, invalid or recursive include invalidates the whole file", () => {
     const complaints = (text: string, files = {}) =>
       parse(text, files).messages.map(({ message, context }) => `${context}: ${message}`);
     const own = 'line 1 of configuration file "/etc/pgpool/pool_hba.conf"';
@@ -169,7 +169,7 @@ describe("what PostgreSQL 16 and later read:", () => {
     );
   });
 
-  test("a line that goes on behind a backslash, under the number of its first", () => {
+  test("a backslash continuation, with its first line number", () => {
     const [first, second] = rulesOf("local a,\\\nb all \\\n trust\nlocal c all trust");
     expect([texts(first?.databases), first?.line, second?.line]).toEqual([["a", "b"], 1, 4]);
   });
@@ -381,14 +381,14 @@ describe("parseHba refuses the whole file for", () => {
     expect(file.ok).toBe(false);
   });
 
-  test("nothing in it", () => {
+  test("no rules", () => {
     expect(parse("# only a comment\n\n")).toMatchObject({
       ok: false,
       messages: [{ message: `configuration file "${path}" contains no entries` }],
     });
   });
 
-  test("each of several faults, told all at once", () => {
+  test("multiple errors, all reported together", () => {
     const file = parse("local all all gss\nfoo\nlocal all all trust");
     expect(file.messages.map((m) => m.message)).toEqual([
       'invalid authentication method "gss"',
@@ -397,7 +397,7 @@ describe("parseHba refuses the whole file for", () => {
   });
 });
 
-describe("parseHba only remarks", () => {
+describe("parseHba only warns", () => {
   const cases: [string, string, string][] = [
     [
       "hostssl without TLS",
@@ -528,7 +528,7 @@ describe("matchHba", () => {
     expect(metBy(line, client)).toBe(met ? 1 : 0);
   });
 
-  test("the first rule that meets the client decides", () => {
+  test("the first matching rule wins", () => {
     const text =
       "host all alice all trust\nhost sales all 10.0.0.0/8 reject\nhost all all all trust";
     expect(metBy(text, tcp)).toBe(2);
@@ -537,7 +537,7 @@ describe("matchHba", () => {
     expect(metBy(text, unix)).toBe(0);
   });
 
-  test("rules that are filed decide as when each is tried in its turn", () => {
+  test("indexed matching equals a linear scan", () => {
     const name = fc.constantFrom(
       "all",
       "sameuser",
@@ -561,7 +561,7 @@ describe("matchHba", () => {
     );
   });
 
-  test("a log-in looks at few of many rules, whatever they differ in", () => {
+  test("a login examines few of many rules, whatever they differ in", () => {
     const many = Array.from({ length: 5000 }, (_, at) => at);
     const address = parseIp("10.1.2.3");
     const client = { user: "u7", database: "d7", address };
@@ -577,7 +577,7 @@ describe("matchHba", () => {
     }
   });
 
-  test("roles that cannot be known end the search, unless the line is not for the client anyway", () => {
+  test("a failed role lookup ends the search, unless the rule cannot match anyway", () => {
     const problem = "auth_user is not set";
     const decide = (text: string) => matchHbaWith(filed(text), tcp, () => ({ problem }));
     const weaker = "host all all all trust";
@@ -597,7 +597,7 @@ describe("matchHba", () => {
     });
   });
 
-  test("a refusal says the same whether a rule rejects or none is there", () => {
+  test("a reject rule and a missing rule give the same message", () => {
     const none: HbaDecision = { kind: "no_match" };
     const [rule] = rulesOf("\nhost all all all reject");
     if (rule === undefined) throw new Error("there is a rule");
@@ -643,7 +643,7 @@ describe("a rule with a host name", () => {
     expect(decision.kind).toBe(met ? "rule" : "no_match");
   });
 
-  test("asks each question once for all rules, and none when the type does not fit", () => {
+  test("does each lookup once for all rules, and none if the type does not match", () => {
     const rules = filed("host all all a trust\nhost all all b trust\nhost all all .com trust");
     const asked: HbaQuestion[] = [];
     expect(matchHbaWith(rules, tcp, resolve(asked)).kind).toBe("rule");
@@ -683,7 +683,7 @@ describe("addresses", () => {
     expect(parseIp(text)?.toHex()).toBe(hex as string);
   });
 
-  test("an address is in the range of its own first bits, and only while those agree", () => {
+  test("an address matches a CIDR range exactly when the prefix is equal", () => {
     const bytes = fc.uint8Array({ minLength: 4, maxLength: 4 });
     fc.assert(
       fc.property(bytes, fc.nat(32), fc.nat(31), (address, bits, flipped) => {
@@ -698,7 +698,7 @@ describe("addresses", () => {
     );
   });
 
-  test("any text is parsed or refused, never an accident", () => {
+  test("any input is parsed or rejected without crashing", () => {
     const line = fc.string({
       unit: fc.constantFrom(...'local host,all"@#=/.:+ \t\r\n0a'),
       maxLength: 60,

@@ -36,13 +36,13 @@ test.each([
   ["strict", "/.", "postgres", false],
   ["", "bob", "bob", true],
   ["", "bob", "BOB", false],
-])("by map %p the system's %s may be %s: %p", (map, systemUser, user, allowed) => {
+])("map %p lets system user %s log in as %s: %p", (map, systemUser, user, allowed) => {
   const maps = read(file);
   if (!maps.ok) throw new Error(maps.messages.map(({ message }) => message).join());
   expect(mayBe(maps.lines, { map, systemUser, user })).toBe(allowed);
 });
 
-test("a group of the database is asked for", () => {
+test("role membership is looked up", () => {
   const maps = read(file);
   if (!maps.ok) throw new Error("the file is right");
   const claim = { map: "group", systemUser: "ann", user: "bob" };

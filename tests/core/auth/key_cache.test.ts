@@ -31,7 +31,7 @@ describe("ScramKeyCache", () => {
     expect(await cache.keysOf(work("pencil"))).toEqual(deriveScramKeys(work("pencil")));
   });
 
-  test("derives once, also for those who ask at the same time", async () => {
+  test("derives once for concurrent callers", async () => {
     const { cache, done } = counting();
     const [first, second] = await Promise.all([cache.keysOf(work("a")), cache.keysOf(work("a"))]);
     expect(first).toBe(second);
@@ -46,7 +46,7 @@ describe("ScramKeyCache", () => {
     ["border between password and salt", work("ab", "c"), work("a", "bc")],
     ["border between salt and iterations", work("a", "x1", 2), work("a", "x", 12)],
   ];
-  test.each(different)("tells apart by %s", async (_, left, right) => {
+  test.each(different)("is keyed by %s", async (_, left, right) => {
     const { cache, done } = counting();
     expect(await cache.keysOf(left)).not.toEqual(await cache.keysOf(right));
     expect(done.length).toBe(2);
@@ -62,7 +62,7 @@ describe("ScramKeyCache", () => {
     expect(done).toEqual(["a", "b", "c", "b"]);
   });
 
-  test("a failure reaches who asked and is tried again", async () => {
+  test("a failure reaches the caller and is not cached", async () => {
     let failures = 1;
     const cache = new ScramKeyCache({
       blindingKey,
@@ -75,7 +75,7 @@ describe("ScramKeyCache", () => {
     expect(await cache.keysOf(work("a"))).toEqual(deriveScramKeys(work("a")));
   });
 
-  test("shows neither passwords nor keys to who prints it", async () => {
+  test("reveals no passwords or keys when printed", async () => {
     const { cache } = counting();
     await cache.keysOf(work("secret-password"));
     const shown = inspect(cache, { depth: 5, showHidden: true }) + JSON.stringify(cache);

@@ -22,7 +22,7 @@ test("the user's name is put between prefix and suffix, on each server in turn",
   expect(ldapName({ prefix: "", suffix: "@x.com" }, "ann+b")).toBe("ann+b@x.com");
 });
 
-test("a URL says the same as the options do, and single options count before it", () => {
+test("a URL is equivalent to the options, which take precedence", () => {
   const search = {
     kind: "search",
     base: "dc=example,dc=net",
@@ -70,7 +70,7 @@ test("escaped bytes of a filter are UTF-8", () => {
   expect(ldapFilter({ attribute: "", filter }, "ann")).toBe("(&(sn=Müller\\28)(x=\\ff)(uid=ann))");
 });
 
-test("nobody's name can change the search", () => {
+test("a user name cannot inject into the search filter", () => {
   expect(ldapFilter({ attribute: "uid", filter: "" }, "ann")).toBe("(uid=ann)");
   expect(ldapFilter({ attribute: "", filter: "(|(a=$username)(b=$username))" }, "$&")).toBe(
     "(|(a=$&)(b=$&))",

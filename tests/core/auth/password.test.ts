@@ -64,7 +64,7 @@ describe("the AES form", () => {
   test("an empty key file has no key", () => {
     expect(keyTextOfFile(new Uint8Array(0))).toBeUndefined();
   });
-  test("every password comes back, of any length", () => {
+  test("passwords of any length round-trip", () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), fc.uint8Array({ maxLength: 60 }), (p, k) => {
         const pool = derivePoolKey(k);
@@ -84,7 +84,7 @@ describe("the AES form", () => {
   test.each(damaged)("%s is not decrypted", (_, base64) => {
     expect(decryptPassword(base64, keyOf("mykey"))).toBeUndefined();
   });
-  test("another key opens nothing", () => {
+  test("a wrong key decrypts nothing", () => {
     expect(decryptPassword("V7IMV7YNworqqZU1Z46Wgw==", keyOf("otherkey"))).toBeUndefined();
   });
   test("a key file that others can read is warned about, and used", () => {
@@ -119,7 +119,7 @@ describe("parseStoredPassword", () => {
   test.each(cases)("%s", (_, text, expected) => {
     expect(parseStoredPassword(text)).toEqual(expected);
   });
-  test("a verifier is one", () => {
+  test("recognizes a verifier", () => {
     const text =
       "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";
     expect(parseStoredPassword(text)).toMatchObject({
@@ -169,7 +169,7 @@ describe("comparing", () => {
     const hash = md5Hash(encodeText("x"), "u").toUpperCase();
     expect(matchesClear({ kind: "md5", hash }, "u", encodeText("x"))).toBe(false);
   });
-  test("the md5 answer is the same from a hash and from a clear password", () => {
+  test("the md5 response is the same from a hash and from a clear password", () => {
     const salt = Uint8Array.of(0xdf, 0x80, 0x9f, 0x14);
     const fromClear = md5HashOf(clear("pw"), "u") ?? "";
     const fromHash = md5HashOf({ kind: "md5", hash: md5Hash(encodeText("pw"), "u") }, "u") ?? "";

@@ -1,4 +1,4 @@
-/** Passwords in the forms of servers and pool_passwd, for tests that need them without waiting. */
+/** Synchronous helpers for the password formats of servers and pool_passwd. */
 
 import { pbkdf2Sync } from "node:crypto";
 import { encodeBase64 } from "../../../core/auth/bytes.ts";

@@ -57,13 +57,13 @@ describe("lookupPassword", () => {
     expect(decodeText(updatePasswordFile(wide, "b", "NEW"))).toBe("ä:TEXTö\r\nb:NEW\n");
   });
 
-  test("bytes that are not UTF-8 stay themselves, and different ones differ", () => {
+  test("non-UTF-8 bytes are preserved and stay distinct", () => {
     const file = Uint8Array.of(0x75, 0x3a, 0xff, 0x0a);
     expect(lookupPassword(file, "u")).toEqual({ kind: "clear", password: Uint8Array.of(0xff) });
   });
 });
 
-describe("PasswordEntries remarks on", () => {
+describe("PasswordEntries warns about", () => {
   const verifier = "SCRAM-SHA-256$4096:c2FsdA==$short:short";
   const cases: [string, string, string | undefined][] = [
     ["nothing that is in order", `u:TEXTa\\:b\\\\c\nv:md5${"0".repeat(32)}\n\n# said\n`, undefined],
@@ -140,7 +140,7 @@ describe("updatePasswordFile", () => {
     expect(decodeText(updatePasswordFile(encodeText(before), user, "NEW"))).toBe(after);
   });
 
-  test("what was written is found again, and nobody else's entry changes", () => {
+  test("written entries round-trip, and others are unchanged", () => {
     const name = fc
       .string({ unit: "binary", minLength: 1, maxLength: 12 })
       .filter((n) => !/\n/.test(n));

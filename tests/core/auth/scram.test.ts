@@ -111,7 +111,7 @@ describe("SCRAM-SHA-256", () => {
     );
   });
 
-  test("another password is refused by the server", () => {
+  test("another password is rejected by the server", () => {
     fc.assert(
       fc.property(passwords, passwords, (right, wrong) => {
         fc.pre(encodeBase64(saslprep(right)) !== encodeBase64(saslprep(wrong)));
@@ -303,7 +303,7 @@ describe("saslprep", () => {
     expect(saslprep(encodeText(given))).toEqual(encodeText(prepared));
   });
 
-  test("what is not UTF-8 stays as it is", () => {
+  test("non-UTF-8 input is unchanged", () => {
     const latin = Uint8Array.of(0x70, 0xe4, 0x73);
     expect(saslprep(latin)).toEqual(latin);
   });
@@ -354,7 +354,7 @@ describe("channel binding", () => {
     expect(run(ours, undefined)).toBe("SCRAM-SHA-256");
   });
 
-  test("tells of somebody in the middle, with a certificate of their own or a smaller offer", () => {
+  test("detects a man in the middle with another certificate or a downgrade", () => {
     expect(() => run(theirs, ours)).toThrow("malformed SCRAM message");
     expect(() => run(ours, ours, (offer) => offer.slice(1))).toThrow("malformed SCRAM message");
   });
@@ -367,7 +367,7 @@ describe("channel binding", () => {
     ["p=tls-server-end-point,a=x,n=,r=x", "SCRAM-SHA-256-PLUS"],
     ["p=tls-server-end-point", "SCRAM-SHA-256-PLUS"],
   ];
-  test.each(openings)("%s by %s is refused", (clientFirst, mechanism) => {
+  test.each(openings)("%s by %s is rejected", (clientFirst, mechanism) => {
     const server = scramServer({ clientFirst, verifier, nonce: "s", mechanism, endPoint: ours });
     expect(() => advance(server)).toThrow(ProtocolViolation);
   });

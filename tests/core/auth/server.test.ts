@@ -54,7 +54,7 @@ function logIn(dialogue: AuthDialogue<ClientProof>, secret: BackendSecret, user 
 
 const password = (text: string) => encodeFrontend({ kind: "PasswordMessage", password: text });
 
-describe("our two ends", () => {
+describe("our client and server", () => {
   const methods: HbaMethod[] = ["password", "md5", "scram-sha-256"];
   const passwords = fc.uint8Array({ min: 1, minLength: 1, maxLength: 30 });
 
@@ -89,7 +89,7 @@ describe("our two ends", () => {
     );
   });
 
-  test("agree on a password as long as PostgreSQL takes one", () => {
+  test("accept PostgreSQL's maximum password length", () => {
     for (const method of methods) {
       const long = clear("p".repeat(60_000));
       const login = loginOf({ credential: long });
@@ -119,7 +119,7 @@ describe("our two ends", () => {
 describe("captured logins", () => {
   const frame = (hex: string) => Uint8Array.fromHex(hex);
 
-  test("md5: the request and the accepted answer", () => {
+  test("md5: the request and the accepted response", () => {
     const login = loginOf({ user: "bs_aes", credential: clear("pw123") });
     const answer =
       "70000000286d6435393063643134303763346663326161653664316165663137313163353865353100";
@@ -153,7 +153,7 @@ describe("captured logins", () => {
   });
 });
 
-describe("texts and severities", () => {
+describe("messages and severities", () => {
   const md5Entry: Credential = { kind: "md5", hash: "0".repeat(32) };
   type Row = [string, AuthDialogue<ClientProof>, string, string, string];
   const wrong = [password("wrong")];
@@ -292,7 +292,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
     entries.map(([title, credential]) => [method, title, credential] as const),
   );
   test.each(cases)(
-    "%s with %s: as many messages and sums as a wrong password, and one text",
+    "%s with %s: same message count, hash count and error as a wrong password",
     (method, _, credential) => {
       const talkOf = (login: ClientLogin) => {
         const messages: string[] = [];
@@ -313,7 +313,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
     },
   );
 
-  test("the log can learn the reason that the client does not", () => {
+  test("the reason is logged but hidden from the client", () => {
     const login = loginOf({ credential: undefined });
     const { server } = logIn(authenticateMd5(login), clear("wrong"));
     expect(server.error.cause).toMatchObject({
@@ -332,7 +332,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
     return /,s=([^,]+)/.exec(decodeText(outbox[1] ?? new Uint8Array(0)))?.[1] ?? "";
   };
 
-  test("gets the same salt each time, another than the next user, and another after a restart", () => {
+  test("gets a stable per-user salt that changes on restart", () => {
     const unknown = { credential: undefined };
     expect(saltOf(unknown)).toMatch(/^[A-Za-z0-9+/]{22}==$/);
     expect(saltOf(unknown)).toBe(saltOf(unknown));
@@ -341,7 +341,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
     expect(saltOf({ ...unknown, processSecret: new Uint8Array(32) })).not.toBe(saltOf(unknown));
   });
 
-  test("is told as many iterations as others are (CVE-2026-14672)", () => {
+  test("gets the same iteration count as others (CVE-2026-14672)", () => {
     const told = (changes: Partial<ClientLogin>) => {
       const { outbox } = against(authenticateScram(loginOf(changes)), clientFirst);
       return /,i=(\d+)/.exec(decodeText(outbox[1] ?? new Uint8Array(0)))?.[1];
@@ -361,13 +361,13 @@ describe("an unknown user (CVE-2015-6817)", () => {
     return step.value;
   };
 
-  test("costs no PBKDF2 of its own, so that invented names neither show nor flood the cache", () => {
+  test("costs no extra PBKDF2, so fake names are undetectable and cannot flood the cache", () => {
     const unknown = { credential: undefined };
     expect(workOf({ ...unknown, user: "eve" })).toEqual(workOf({ ...unknown, user: "mallory" }));
     expect(workOf({ user: "alice" })).not.toEqual(workOf({ user: "bob" }));
   });
 
-  test("is refused even with the md5 hash that we made up", () => {
+  test("is rejected even with the mock md5 hash", () => {
     const login = loginOf({ credential: undefined });
     const hmac = createHmac("sha256", login.processSecret).update("md5 hash\0bob").digest("hex");
     const hash = { kind: "md5", hash: hmac.slice(0, 32) } as const;
@@ -375,7 +375,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
     expect(server.error.message).toBe("md5 authentication failed");
   });
 
-  test("is refused even with the keys that we made up", () => {
+  test("is rejected even with the mock keys", () => {
     const unknown = { credential: undefined };
     const keys = deriveScramKeys(workOf(unknown));
     const salting = { salt: Uint8Array.fromBase64(saltOf(unknown)), iterations: 4096 };
@@ -396,7 +396,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
   });
 });
 
-describe("out of turn", () => {
+describe("unexpected messages", () => {
   const startup = encodeFrontend({
     kind: "StartupMessage",
     major: 3,
@@ -497,7 +497,7 @@ describe("out of turn", () => {
     expect(side.outbox.map((bytes) => bytes.length)).toEqual([24, 9, expect.any(Number)]);
   });
 
-  test("arbitrary bytes end in an error of ours", () => {
+  test("arbitrary bytes cause a handled error", () => {
     fc.assert(
       fc.property(
         fc.constantFrom(...states),

@@ -1,6 +1,6 @@
 /**
- * Connects two log-in dialogues with each other, or one with a list of messages, without sockets and
- * clocks.
+ * Connects two authentication exchanges with each other, or one with a list of messages, without
+ * sockets and clocks.
  */
 import type { AuthDialogue, AuthReply, BackendSecret } from "../../../core/auth/dialogue.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";

@@ -36,17 +36,17 @@ function after(...steps: readonly string[]): Places {
 }
 
 describe("a node id", () => {
-  test("is the lowest that nobody has had, in the order in which servers are told of", () => {
+  test("is the lowest unused one, in discovery order", () => {
     expect(shown(after("a b"))).toBe("a b");
     expect(shown(after("a b", "a b c"))).toBe("a b c");
     expect(shown(after("a b", "b c"))).toBe("-a b c");
   });
 
-  test("stays a server's own while it is away", () => {
+  test("stays reserved while its server is absent", () => {
     expect(shown(after("a b c", "b c", "b c d", "a b c d"))).toBe("a b c d");
   });
 
-  test("is given away by whoever has been gone longest, when there are sixteen", () => {
+  test("is reclaimed from the longest absent server once there are sixteen", () => {
     const first = Array.from({ length: 16 }, (_, i) => `m${i}`);
     const steps = [first, first.filter((name) => name !== "m7"), first.slice(0, 7), ["x"]];
     const places = after(...steps.map((names) => names.join(" ")));
@@ -64,7 +64,7 @@ describe("a node id", () => {
     expect(shown(placesAfter(named, [member("b"), member("a")], 1))).toBe("b a ()");
   });
 
-  test("is not used anew while something runs on the server that has left", () => {
+  test("is not reused while the removed server still has work", () => {
     const left = placesAfter(after("a b"), [member("b")], 5);
     expect(shown(left)).toBe("(a) b");
     expect(shown(placesAfter(left, [member("a"), member("b")], 6))).toBe("(a) b");
@@ -72,7 +72,7 @@ describe("a node id", () => {
   });
 });
 
-test("another address of the same server is another use, a later look is not", () => {
+test("an address change counts as a new use of the id, a later poll does not", () => {
   const places = after("a b");
   expect(isSameUse(places, placesAfter(places, [member("a"), member("b")], 9))).toBe(true);
   expect(isSameUse(places, placesAfter(places, [member("a", "new"), member("b")], 9))).toBe(false);
@@ -80,7 +80,7 @@ test("another address of the same server is another use, a later look is not", (
 });
 
 describe("pgpool_members", () => {
-  test("gives back what was written, and nobody who leaves", () => {
+  test("round-trips, omitting departing members", () => {
     const places = [...placesAfter(after("a b", "b"), [member("c")], 7), undefined];
     expect(shown(places)).toBe("-a (b) c .");
     const back = parsePlaces(formatPlaces({ sources: ["http://a:8008"], places }));
@@ -93,7 +93,7 @@ describe("pgpool_members", () => {
     "{}",
     "[1]",
     '{"sources":[],"servers":[{"name":"a","host":"","port":1,"gone":false,"seenAt":0}]}',
-  ])("is refused as a whole when it is %p", (text) => {
+  ])("is rejected as a whole when it is %p", (text) => {
     expect(() => parsePlaces(text)).toThrow();
   });
 });

@@ -17,6 +17,6 @@ test.each([
   expect(nearest(typed, words)).toBe(meant as never);
 });
 
-test("the first of two that are equally near is meant", () => {
+test("ties go to the first candidate", () => {
   expect(nearest("post", ["port", "pose"])).toBe("port");
 });

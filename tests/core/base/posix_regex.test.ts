@@ -20,10 +20,10 @@ describe("anchoredPattern reads POSIX extended regular expressions", () => {
   test.each(cases)("%s on %j is %p", (pattern, text, fits) =>
     expect(anchoredPattern(pattern)?.test(text)).toBe(fits),
   );
-  test.each(["(", "[a", "*a(", "(?=a)", "[[:nothing:]]"])("%s is none", (pattern) =>
+  test.each(["(", "[a", "*a(", "(?=a)", "[[:nothing:]]"])("%s is invalid", (pattern) =>
     expect(anchoredPattern(pattern)).toBeUndefined(),
   );
-  test("any text is a pattern or is none", () => {
+  test("any input is compiled or rejected", () => {
     fc.assert(
       fc.property(fc.string(), (text) => {
         expect(anchoredPattern(text)?.flags ?? "none").toMatch(/^(is|none)$/);

@@ -79,14 +79,14 @@ describe("cluster state", () => {
     expect(after.nodes[0]).toBe(before.nodes[0] as NonNullable<(typeof before.nodes)[0]>);
   });
 
-  test("only a change of status is dated", () => {
+  test("only a status change updates the timestamp", () => {
     const before = withStatuses(["up"]);
     const [delayed] = withNode(before, nodeId(0), { delay: 5 }, 77).nodes;
     const [same] = withNode(before, nodeId(0), { status: "up" }, 77).nodes;
     expect([delayed?.delay, delayed?.lastStatusChange, same?.lastStatusChange]).toEqual([5, 0, 0]);
   });
 
-  test("the same primary again is no new snapshot", () => {
+  test("an unchanged primary creates no snapshot", () => {
     const state = withStatuses(["up", "up"]);
     expect(withPrimary(state, nodeId(0))).toBe(state);
     const moved = withPrimary(state, nodeId(1));

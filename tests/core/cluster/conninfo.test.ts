@@ -47,7 +47,7 @@ describe("a connection string", () => {
     );
   });
 
-  test("is led elsewhere with all that it said besides", () => {
+  test("keeps its other options when repointed", () => {
     const before = parseConninfo("user=r host=old hostaddr=10.0.0.1 port=1 application_name=s1");
     const after = redirected(before ?? new Map(), "new", 2);
     expect(formatConninfo(after)).toBe("user=r host=new port=2 application_name=s1");

@@ -108,7 +108,7 @@ describe("parseDelays", () => {
     expect(parsed.complaints.map(({ severity }) => `${severity}`)).toEqual([...severities]);
   });
 
-  test("whatever is printed, no delay is negative", () => {
+  test("no output yields a negative delay", () => {
     fc.assert(
       fc.property(fc.string(), (output) => {
         for (const delay of parseDelays(output, [one, two]).delays.values()) {

@@ -30,7 +30,7 @@ const healthy = `
 const said = (conf: string, ...servers: readonly ServerFacts[]) =>
   diagnose(load(conf).config, servers).map(({ harm, message }) => `${harm}: ${message}`);
 
-test("a healthy set-up has nothing to be told", () => {
+test("a healthy setup has no findings", () => {
   expect(said(healthy, server(), standby())).toEqual([]);
 });
 
@@ -48,7 +48,7 @@ test("a reader endpoint that leads to the primary is not a split brain", () => {
   expect(said(healthy, server(), server({ name: "reader", systemId: undefined }))).toEqual([]);
 });
 
-test("the worst comes first", () => {
+test("findings are sorted by severity", () => {
   const found = said(
     `${healthy} num_init_children = 500 health_check_period = 0`,
     server({ clockAheadMs: -9000, version: 150_002 }),
@@ -65,7 +65,7 @@ test("the worst comes first", () => {
   ]);
 });
 
-test("whose business promotions are, is known", () => {
+test("detects who is responsible for promotion", () => {
   const alone = `${healthy} failover_method = command`;
   const advice =
     "failover: no standby is promoted when the primary fails: failover_command is empty";
@@ -74,14 +74,14 @@ test("whose business promotions are, is known", () => {
   expect(said(patroni, server(), standby())).toEqual([]);
 });
 
-test("a set-up in which nobody has a share of the reads", () => {
+test("a setup in which no node has read weight", () => {
   const without = `${healthy} backend_weight0 = 0 backend_weight1 = 0`;
   const advice = "load: reads are not load balanced: no backend_weight is set";
   expect(said(without, server(), standby())).toEqual([advice]);
   expect(said(`${without} load_balance_mode = off`, server(), standby())).toEqual([]);
 });
 
-test("a standby that gets nothing, or is far behind, is told of", () => {
+test("a disconnected or lagging standby is reported", () => {
   expect(said(healthy, server({ receives: false }), standby({ receives: false }))).toEqual([
     "failover: backend 1 (b:5432) is a standby that is not streaming WAL",
   ]);
@@ -90,7 +90,7 @@ test("a standby that gets nothing, or is far behind, is told of", () => {
   ]);
 });
 
-test("servers that are no copies of one another are told apart", () => {
+test("unrelated servers are detected", () => {
   expect(said(healthy, server(), standby({ systemId: "2" }))).toEqual([
     "data: the servers have different system identifiers, so they are not one cluster",
   ]);

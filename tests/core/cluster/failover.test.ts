@@ -141,8 +141,8 @@ const detach = (...nodes: number[]): FailoverRequest => ({
 });
 const attach = (node: number): FailoverRequest => ({ kind: "attach", node: nodeId(node) });
 
-describe("carryOut, event by event", () => {
-  test("a lost standby leaves the primary alone, and the command is told", () => {
+describe("transitions by event", () => {
+  test("a standby failure keeps the primary and runs the command", () => {
     const rules = rulesOf({ failover_command: command });
     expect(told(detach(1), cluster("Uuu"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h1(5001) ===",
@@ -156,7 +156,7 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("a lost primary is looked for after the command, and standbys follow the new one", () => {
+  test("after a primary failure the search follows the command, and standbys follow the new primary", () => {
     const rules = rulesOf({ failover_command: command, follow_primary_command: "f %d %m %P" });
     expect(told(detach(0), cluster("Uuu"), rules, 1)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
@@ -177,7 +177,7 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("without a successor nobody follows, and the cluster has no primary", () => {
+  test("without a successor no standby follows, and the cluster has no primary", () => {
     const rules = rulesOf({ follow_primary_command: "f %d" });
     expect(told(detach(0), cluster("Uuu"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
@@ -191,7 +191,7 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("the last node leaves none behind", () => {
+  test("losing the last node leaves no live node", () => {
     const rules = rulesOf({ failover_command: command });
     expect(told(detach(2), cluster("ddU"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h2(5002) ===",
@@ -207,18 +207,18 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("an operator's word is for good: a primary that answers does not return", () => {
+  test("a manually detached primary is not reattached when it responds", () => {
     const request = { kind: "detach", nodes: [nodeId(0)], why: "", byOperator: true } as const;
     expect(told(request, cluster("Uuu"), rulesOf(), 1)).toContain("> find for 0 for good");
   });
 
-  test("what is down already is not lost again", () => {
+  test("a down node does not fail over again", () => {
     expect(told(detach(1), cluster("Udu"), rulesOf())).toEqual([
       "failover: no backends are degenerated",
     ]);
   });
 
-  test("an attached standby is told to its command before the primary is looked for", () => {
+  test("attaching a standby runs its command before the primary search", () => {
     const rules = rulesOf({ failback_command: command });
     expect(told(attach(1), cluster("Udu"), rules, 0)).toEqual([
       "=== Starting fail back. reconnect host h1(5001) ===",
@@ -240,13 +240,13 @@ describe("carryOut, event by event", () => {
     );
   });
 
-  test("a search in vain does not depose a primary that serves", () => {
+  test("a failed search does not demote a working primary", () => {
     expect(told(attach(1), cluster("Udu"), rulesOf())).toContain(
       "failover: set new primary node: 0",
     );
   });
 
-  test("standbys follow a primary that an operator attaches, but not one that is back by itself", () => {
+  test("standbys follow a primary that an operator attaches, but not one that is reattached automatically", () => {
     const rules = rulesOf({ follow_primary_command: "f %d" });
     expect(told(attach(0), cluster("duu"), rules, 0)).toContain("> follow 1: f 1");
     const back = { ...attach(0), asBefore: true } as const;
@@ -259,14 +259,14 @@ describe("carryOut, event by event", () => {
     [{ backend_flag0: "DISALLOW_TO_FAILOVER" }, "> uWu"],
     [{ backend_flag1: "ALWAYS_PRIMARY" }, "> uWu"],
   ])(
-    "a primary that an attached node replaces leaves, unless a flag keeps it: %j",
+    "a primary that an attached node replaces is detached, unless a flag keeps it: %j",
     (flags, change) => {
       const claims = withNode(cluster("Udu"), nodeId(0), { serverRole: "primary" }, 0);
       expect(told(attach(1), claims, rulesOf(flags), 1)).toContain(change);
     },
   );
 
-  test("an old primary beside its successor is turned away where we promote ourselves", () => {
+  test("built-in promotion rejects an old primary while its successor is up", () => {
     const claims = withNode(cluster("dUu"), nodeId(0), { serverRole: "primary" }, 0);
     const rules = rulesOf({ failover_method: "promote" });
     expect(told(attach(0), claims, rules, 1)).toEqual([
@@ -292,7 +292,7 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("promotion moves our idea of the primary, and sets the others down", () => {
+  test("promotion changes the recorded primary and marks the others down", () => {
     expect(told({ kind: "promote", node: nodeId(1) }, cluster("Uuu"), rulesOf())).toEqual([
       "> uUu promote node operation",
       "starting follow degeneration. shutdown host h0(5000)",
@@ -320,7 +320,7 @@ describe("carryOut, event by event", () => {
     },
   );
 
-  test("a switchover detaches the primary and names the heir to the command", () => {
+  test("a switchover detaches the primary and passes the successor to the command", () => {
     const rules = rulesOf({ failover_command: command });
     const request = { kind: "switchover", node: nodeId(2) } as const;
     expect(told(request, cluster("Uuu"), rules, 2)).toEqual([
@@ -358,7 +358,7 @@ describe("carryOut, event by event", () => {
     ]);
   });
 
-  test("where pgpool replicates, a node in quarantine does not come back by itself", () => {
+  test("in replication modes, a node in quarantine is not reattached automatically", () => {
     const before = cluster("uqu", "native_replication");
     expect(told({ kind: "restore", node: nodeId(1) }, before, rulesOf({}))).toEqual([
       "node 1 stays in quarantine: others may have been written to meanwhile: recover it, or attach it when it is known to be the same",
@@ -368,13 +368,13 @@ describe("carryOut, event by event", () => {
     );
   });
 
-  test("a quarantined primary that is lost is the primary to its command", () => {
+  test("a failed quarantined primary is passed to the command as the primary", () => {
     const rules = rulesOf({ failover_command: command });
     const before = { ...cluster("quu"), quarantinedPrimary: nodeId(0) };
     expect(told(detach(0), before, rules)).toContain("> run d=0 h=h0 m=1 H=h1 M=1 P=0 N=h0");
   });
 
-  test("in raw mode nobody is looked for: the next node serves", () => {
+  test("raw mode uses the next node without a search", () => {
     const rules = rulesOf({ failover_command: command, follow_primary_command: "f" });
     expect(told(detach(0), cluster("uuu", "raw"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
@@ -413,7 +413,7 @@ describe("carryOut, event by event", () => {
     },
   );
 
-  test("of several nodes that disagree those are left that may not be detached, or are already", () => {
+  test("mismatched nodes are skipped if already detached or not detachable", () => {
     const rules = rulesOf({ backend_flag1: "DISALLOW_TO_FAILOVER" });
     const lines = told(detach(0, 1, 2), cluster("uud", "native_replication"), rules);
     expect(lines.filter((line) => line.startsWith("==="))).toEqual([
@@ -433,7 +433,7 @@ describe("carryOut, event by event", () => {
   });
 });
 
-describe("promoted by others", () => {
+describe("external promotion", () => {
   const rules = rulesOf({ failover_command: command, follow_primary_command: "f %d" });
   const succeed = (primary?: number, deposed?: number): FailoverRequest => ({
     kind: "succeed",
@@ -456,21 +456,21 @@ describe("promoted by others", () => {
     expect(told(succeed(1), cluster("Uuu"), rules)).toContain("> uUu");
   });
 
-  test("one that was lost meanwhile is no primary", () => {
+  test("a node lost meanwhile does not become the primary", () => {
     expect(told(succeed(1, 0), cluster("Udu"), rules)).toEqual([]);
   });
 
-  test("one that must not be detached is not", () => {
+  test("a non-detachable node stays attached", () => {
     const flags = rulesOf({ backend_flag0: "DISALLOW_TO_FAILOVER" });
     expect(told(succeed(1, 0), cluster("Uuu"), flags)).toContain("> uUu");
   });
 
-  test("while the old primary is a standby, and nobody the primary, writes wait", () => {
+  test("writes wait while the old primary is a standby and there is no new one", () => {
     const lines = told(succeed(), cluster("Uuu"), rules, 2);
     expect(lines.slice(1, 4)).toEqual(["> uuu", "> find", "> uuU"]);
   });
 
-  test("a lost primary in whose place there is another runs no failover_command", () => {
+  test("no failover_command runs for a primary that was already replaced", () => {
     const lines = told(detach(0), cluster("Uuu"), rules, undefined, 2);
     expect(lines).toContain("> duU failover, awaited");
     expect(lines.join()).not.toMatch(/> run|> follow|> find/);
@@ -483,7 +483,7 @@ describe("promoted by others", () => {
     ]);
   });
 
-  test("an operator's order is no matter of others", () => {
+  test("does not apply to admin commands", () => {
     const order: FailoverRequest = {
       kind: "detach",
       nodes: [nodeId(0)],
@@ -493,7 +493,7 @@ describe("promoted by others", () => {
     expect(told(order, cluster("Uuu"), rules, 1, 2).join()).toContain("> run");
   });
 
-  test("where nobody here promotes, a primary that was lost comes back as a standby", () => {
+  test("without local promotion, a lost primary returns as a standby", () => {
     expect(told(detach(0), cluster("Uuu"), rulesOf(), 1)).toContain("> duu failover, awaited");
     expect(told(detach(0), cluster("Uuu"), rules, 1).join()).not.toContain("awaited");
     const logical = cluster("Uuu", "logical_replication");
@@ -501,7 +501,7 @@ describe("promoted by others", () => {
   });
 });
 
-describe("at the door", () => {
+describe("request validation", () => {
   const flags = { backend_flag1: "DISALLOW_TO_FAILOVER" };
   const rows: readonly [string, FailoverRequest, string, RegExp | undefined][] = [
     ["a live node", detach(0), "Uuu", undefined],
@@ -564,7 +564,7 @@ describe("at the door", () => {
     expect(refusalOf(request, cluster("Uuu"), rules, 9)).toMatch(/needs failover_command/);
   });
 
-  test("where others promote, an order to promote is theirs", () => {
+  test("a promote command is left to the external manager", () => {
     const changes = { cluster_source: "patroni", patroni_endpoints: "http://db1:8008" };
     for (const kind of ["promote", "switchover"] as const) {
       const why = refusalOf({ kind, node: nodeId(1) }, cluster("Uuu"), rulesOf(changes), 9);
@@ -572,7 +572,7 @@ describe("at the door", () => {
     }
   });
 
-  test("the same is asked twice when kind and nodes are the same", () => {
+  test("requests with the same kind and nodes are duplicates", () => {
     expect(isSameRequest(detach(1), { ...detach(1), why: "another" } as FailoverRequest)).toBe(
       true,
     );

@@ -72,7 +72,7 @@ const messages = (effects: readonly HealthEffect[]) =>
 const kinds = (effects: readonly HealthEffect[]) => effects.map(({ kind }) => kind).join(" ");
 
 describe("the health check of a node", () => {
-  test("is made again and again while pgpool lacks what it needs, and loses nobody", () => {
+  test("retries during local resource exhaustion without detaching the node", () => {
     const bench = new Bench();
     const lack = (why: string) => bench.step({ kind: "lacking", why });
     bench.tick();
@@ -90,7 +90,7 @@ describe("the health check of a node", () => {
     expect(kinds(bench.fail())).toBe("log detach"); // what the server itself says counts at once
   });
 
-  test("says of a server that has just refused that it is down", () => {
+  test("reports a server that just refused a connection as down", () => {
     const bench = new Bench({ health_check_max_retries: 3 });
     bench.tick();
     bench.answer();
@@ -101,7 +101,7 @@ describe("the health check of a node", () => {
     expect(bench.state.answers).toBe(false); // although it is tried again
   });
 
-  test("tries at once, and again a period after the answer", () => {
+  test("runs immediately, then one period after each response", () => {
     const bench = new Bench();
     expect(bench.tick()).toEqual([{ kind: "try", timeoutMs: 20_000 }]);
     expect(wakeAt(bench.state)).toBeUndefined();
@@ -111,7 +111,7 @@ describe("the health check of a node", () => {
     expect(kinds(bench.tick())).toBe("try");
   });
 
-  test("retries before it gives up, and says so", () => {
+  test("retries before failing, and logs it", () => {
     const bench = new Bench({ health_check_max_retries: 2, health_check_retry_delay: 3 });
     bench.tick();
     expect(messages(bench.fail())).toEqual(["health check retrying on DB node: 1 (round:1)"]);
@@ -125,7 +125,7 @@ describe("the health check of a node", () => {
     expect(bench.state.stats).toMatchObject({ total: 1, fail: 1, retry: 2, maxRetry: 2 });
   });
 
-  test("an answer to a retry clears the node", () => {
+  test("a successful retry marks the node healthy", () => {
     const bench = new Bench({ health_check_max_retries: 2 });
     bench.tick();
     bench.fail();
@@ -135,7 +135,7 @@ describe("the health check of a node", () => {
     expect(bench.state.answers).toBe(true);
   });
 
-  test("a time-out is told apart, for what becomes of the sessions", () => {
+  test("distinguishes timeouts, which affect sessions differently", () => {
     const bench = new Bench();
     bench.tick();
     const verdict = bench.fail(20_000, true);
@@ -143,7 +143,7 @@ describe("the health check of a node", () => {
     expect(verdict.at(-1)).toMatchObject({ kind: "detach", switchover: false });
   });
 
-  test("a node that may not fail is only talked about", () => {
+  test("only logs for a node that disallows failover", () => {
     const bench = new Bench({ allowToFailover: false });
     bench.tick();
     const verdict = bench.fail();
@@ -153,7 +153,7 @@ describe("the health check of a node", () => {
     ]);
   });
 
-  test("a node that is down is skipped, which is counted, but looked at", () => {
+  test("a down node is counted as skipped but still probed", () => {
     const bench = new Bench({ status: "down", health_check_max_retries: 2 });
     expect(bench.tick().map(({ kind }) => kind)).toEqual(["try"]);
     expect(bench.fail()).toEqual([]);
@@ -164,13 +164,13 @@ describe("the health check of a node", () => {
     expect(bench.state.answers).toBe(true);
   });
 
-  test("a look has a limit where checks have none", () => {
+  test("a probe has a timeout even if checks have none", () => {
     const bench = new Bench({ status: "down", health_check_timeout: 0 });
     expect(bench.tick()).toEqual([{ kind: "try", timeoutMs: 10_000 }]);
     expect(new Bench({ health_check_timeout: 0 }).tick()).toEqual([{ kind: "try", timeoutMs: 0 }]);
   });
 
-  test("a node that is attached while it is looked at is checked at once", () => {
+  test("a node that is attached while it is probed is checked immediately", () => {
     const bench = new Bench();
     bench.status = "down";
     bench.tick();
@@ -180,14 +180,14 @@ describe("the health check of a node", () => {
     expect(phase.name === "resting" && phase.wakeAt).toBe(bench.now);
   });
 
-  test("a node that was detached while it was tried is not detached again", () => {
+  test("a node that was detached while it was checked is not detached again", () => {
     const bench = new Bench();
     bench.tick();
     bench.status = "down";
     expect(bench.fail()).toEqual([]);
   });
 
-  test("an answer ends a quarantine, a failure does not", () => {
+  test("a response ends a quarantine, a failure does not", () => {
     const bench = new Bench({ status: "quarantine" });
     bench.tick();
     expect(bench.fail()).toEqual([]);
@@ -195,7 +195,7 @@ describe("the health check of a node", () => {
     expect(bench.answer()).toEqual([{ kind: "attach", restore: true }]);
   });
 
-  test("without health checks a quarantine is checked silently, and that detaches nobody", () => {
+  test("without health checks a quarantine is checked silently, and that detaches no node", () => {
     const bench = new Bench({ health_check_period: 0, health_check_max_retries: 1 });
     bench.status = "quarantine";
     expect(kinds(bench.tick())).toBe("try");
@@ -206,12 +206,12 @@ describe("the health check of a node", () => {
     expect(bench.tick()).toEqual([]);
   });
 
-  test("without health checks a quarantine that no answer would end is not checked", () => {
+  test("without health checks a quarantine that no response would end is not checked", () => {
     const bench = new Bench({ health_check_period: 0, status: "quarantine", mayRestore: false });
     expect(bench.tick()).toEqual([]);
   });
 
-  test("a node that streams again is tried once, attached, and then left alone for a while", () => {
+  test("a node that streams again is checked once, attached, and then left alone for a while", () => {
     const bench = new Bench({ status: "down", streamsAgain: true });
     expect(kinds(bench.tick())).toBe("try");
     const asked = bench.answer();
@@ -224,7 +224,7 @@ describe("the health check of a node", () => {
     expect(kinds(bench.tick())).toBe("try");
   });
 
-  test("a node that is lost and streams again while it is tried is attached at once", () => {
+  test("a node that is lost and streams again while it is checked is attached immediately", () => {
     const bench = new Bench({ health_check_max_retries: 3 });
     bench.tick();
     bench.fail();
@@ -238,14 +238,14 @@ describe("the health check of a node", () => {
     expect(wakeAt(bench.state)).toBe(bench.now + 10_000);
   });
 
-  test("a node that streams again and does not answer stays down without a word", () => {
+  test("a node that streams again but does not respond stays down silently", () => {
     const bench = new Bench({ status: "down", streamsAgain: true });
     bench.tick();
     expect(bench.fail()).toEqual([]);
     expect(bench.state.stats).toMatchObject({ skip: 1, fail: 0 });
   });
 
-  test("switched off it asks nothing, and a reload wakes it", () => {
+  test("is idle when disabled, and a reload enables it", () => {
     const bench = new Bench({ health_check_period: 0 });
     expect(bench.tick()).toEqual([]);
     expect(wakeAt(bench.state)).toBe(bench.now + 30_000);
@@ -271,7 +271,7 @@ describe("the health check of a node", () => {
     });
   });
 
-  test("whatever happens, what is counted adds up and no node is detached that is not in use", () => {
+  test("counters always add up, and only nodes in use are detached", () => {
     const status = fc.constantFrom<NodeStatus>("up", "waiting", "down", "quarantine", "unused");
     const action = fc.record({
       what: fc.constantFrom("tick", "answer", "fail", "late", "hurry"),

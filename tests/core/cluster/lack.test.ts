@@ -5,7 +5,7 @@ import { lackOf } from "../../../core/cluster/lack.ts";
 const failed = (code: string, syscall?: string) =>
   Object.assign(new Error(code), { code, syscall });
 
-describe("what pgpool lacks is not the loss of a server", () => {
+describe("local resource exhaustion is not a server failure", () => {
   const rows: readonly [string, unknown, RegExp][] = [
     ["no such name", failed("ENOTFOUND"), /resolved/],
     ["the resolver is away", failed("EAI_AGAIN"), /resolved/],
@@ -32,11 +32,11 @@ describe("what pgpool lacks is not the loss of a server", () => {
     ["a code that every object has", failed("constructor")],
     ["no error at all", undefined],
   ];
-  test.each(others)("%s says something of the server", (_, error) => {
+  test.each(others)("%s indicates a server problem", (_, error) => {
     expect(lackOf(error)).toBeUndefined();
   });
 
-  test("errors that name each other end the search", () => {
+  test("cyclic error causes terminate", () => {
     const one = new Error("one");
     one.cause = one;
     expect(lackOf(one)).toBeUndefined();

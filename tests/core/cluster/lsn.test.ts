@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { lsnOf } from "../../../core/cluster/lsn.ts";
 
-describe("positions in the WAL", () => {
+describe("LSNs", () => {
   const positions: readonly [string | undefined, bigint | undefined][] = [
     ["0/0", 0n],
     ["0/16B3748", 0x16b3748n],

@@ -40,7 +40,7 @@ test.each([
     '{"members":[{"name":"a","role":"replica","host":"h","port":0}]}',
     /port/,
   ],
-])("%s is refused with its reason", (_, text, reason) => {
+])("%s is rejected with its reason", (_, text, reason) => {
   expect(() => readPatroni(text)).toThrow(reason);
 });
 

@@ -18,14 +18,14 @@ const detach1: CommandValues = {
 };
 const template = "d=%d h=%h p=%p D=%D m=%m H=%H M=%M P=%P r=%r R=%R N=%N S=%S pct=%%";
 
-describe("the words of a command", () => {
-  test("are those that the original was seen to write", () => {
+describe("command arguments", () => {
+  test("match those observed from Pgpool-II", () => {
     expect(commandLine(template, detach1)).toBe(
       "d=1 h=/tmp/pgsock p=23101 D=/tmp/pgsock/pg1 m=0 H=/tmp/pgsock M=0 P=0 r=23100 R=/tmp/pgsock/pg0 N=/tmp/pgsock S=23100 pct=%",
     );
   });
 
-  test("are -1 and empty words of the shell where there is no such node", () => {
+  test("are -1 and empty shell arguments for a missing node", () => {
     const none = { ...detach1, newMain: undefined, oldMain: undefined, oldPrimary: undefined };
     expect(commandLine("%m %M %P %H %r %R %N %S", none)).toBe('-1 -1 -1 "" "" "" "" ""');
   });
@@ -45,7 +45,7 @@ describe("the words of a command", () => {
     expect(commandLine(text.replace("\\n", "\n"), detach1)).toBe(words.replace("\\n", "\n"));
   });
 
-  test("a value with a percent sign is not read again", () => {
+  test("a value with a percent sign is not expanded again", () => {
     const tricky = { ...detach1, node: { ...node(1), hostname: "%d%%" } };
     expect(commandLine("%h", tricky)).toBe("%d%%");
   });

@@ -66,7 +66,7 @@ const silent = { kind: "unclear", why: "time", lives: false } as const;
 const one = [standby(1)];
 const two = [standby(2)];
 
-describe("whom to promote", () => {
+describe("candidate selection", () => {
   const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
     ["the lowest id among equals", {}, "promote 1"],
     ["the one that has most", { standbys: [standby(1), standby(2, { lsn: 1001n })] }, "promote 2"],
@@ -123,7 +123,7 @@ describe("whom to promote", () => {
   });
 });
 
-describe("who was told to be promoted, and fell silent", () => {
+describe("a candidate that stops responding after the promote request", () => {
   const told = (found: OldPrimary) => ({ told: { node: nodeId(2), found } });
   const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
     ["is waited for", { ...told(silent), standbys: one }, /what became of node 2/],
@@ -193,7 +193,7 @@ describe("the old primary", () => {
   });
 });
 
-describe("what was acknowledged", () => {
+describe("an acknowledged commit", () => {
   const lacks = /may hold acknowledged commits/;
   const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
     ["was promised by nobody", { memory: memoryWith(""), standbys: one }, "promote 1"],
@@ -285,14 +285,14 @@ describe("what was acknowledged", () => {
     ["ANY 2 (*)", "quorum", [1], /"twin" does not answer/],
     ["ANY 2 (*)", "quorum", [1, 2], /promote 1/],
     ["twin", "sync", [1, 2, 3], /promote 1/],
-  ])("may be on each of three with one name: %s, %s, %j answer", (rule, state, nodes, expected) => {
+  ])("may be on any of three standbys with one name: %s, %s, %j respond", (rule, state, nodes, expected) => {
     const others = [1, 2, 3].map((node) => ({ node: nodeId(node), applicationName: "twin" }));
     const memory = memoryWith(rule, [["twin", state]]);
     const standbys = nodes.map((node) => standby(node));
     expect(decided({ memory, others, standbys })).toMatch(expected);
   });
 
-  test("is never lost by a promotion, whoever is silent and wherever commits went", () => {
+  test("is never lost by a promotion, whichever standbys are unreachable or received it", () => {
     const nodes = [1, 2, 3, 4];
     const situation = fc.record({
       count: fc.integer({ min: 1, max: 4 }),
@@ -362,7 +362,7 @@ describe("a standby that has left before the primary", () => {
         [],
       ],
     ],
-  ])("as %s may hold commits until another one has come as far", (_, rule, answers) => {
+  ])("as %s may hold commits until another one has caught up", (_, rule, answers) => {
     const memory = after(rule, ...answers);
     const left = answers.length === 1 ? 1000n : 2000n;
     const at = (lsn: bigint) => decided({ memory, standbys: [standby(1, { lsn })] });
@@ -370,20 +370,20 @@ describe("a standby that has left before the primary", () => {
     expect(at(left)).toBe("promote 1");
   });
 
-  test("counts also when the rule no longer names it", () => {
+  test("counts even when the rule no longer names it", () => {
     const before = after("s2", [["s2", "sync"]]);
     const memory = withFormerStandbys(memoryWith("s1", [["s1", "sync"]]), 2000n, before, []);
     expect(decided({ memory, standbys: one })).toMatch(/"s2" does not answer/);
   });
 
-  test("is no obstacle while the sync one has stayed", () => {
+  test("does not block promotion if the synchronous standby stayed", () => {
     const sync: States = [["s1", "sync"]];
     const standbys = [standby(1, { lsn: 10n })];
     for (const answers of [[sync], [[...sync, ["s2", "potential"]], sync]] as States[][])
       expect(decided({ memory: after("s1, s2", ...answers), standbys })).toBe("promote 1");
   });
 
-  test("is no obstacle while it replays after a restart, when another one has come as far", () => {
+  test("does not block promotion while it replays after a restart, when another one has caught up", () => {
     const standbys = [standby(1, { lsn: 2000n }), standby(2, { isEndUnknown: true })];
     expect(decided({ memory: after("ANY 1 (s1, s2)", both, first), standbys })).toBe("promote 1");
   });
@@ -394,11 +394,11 @@ describe("a standby that has left before the primary", () => {
     expect(decided({ memory, standbys })).toMatch(/"s2" has a recovery target/);
   });
 
-  test("is no obstacle when it answers", () => {
+  test("does not block promotion if it responds", () => {
     expect(decided({ memory: after("ANY 1 (*)", both, []) })).toBe("promote 1");
   });
 
-  test("a connection that copies files acknowledges nothing", () => {
+  test("a base backup connection acknowledges nothing", () => {
     const copying: States = [...both, ["pg_basebackup", "async"]];
     expect(decided({ memory: after("ANY 1 (*)", copying, copying) })).toBe("promote 1");
     expect(decided({ memory: after("ANY 1 (*)", copying, both) })).toBe("promote 1");
@@ -418,7 +418,7 @@ describe("a standby whose WAL does not count", () => {
     );
   });
 
-  test("they count too when the primary was never asked", () => {
+  test("they count too when the primary was never queried", () => {
     const beside = (other: StandbyReport) =>
       decided({ memory: undefined, standbys: [other, standby(3 - other.node)] });
     expect(beside(limited(1000n))).toBe("promote 2");
@@ -450,7 +450,7 @@ describe("synchronous_standby_names", () => {
   ];
   test.each(rows)("%p", (text, rule) => expect(parseSyncNames(text)).toEqual(rule));
 
-  test("positions are written as PostgreSQL writes them", () => {
+  test("LSNs use PostgreSQL's format", () => {
     expect(lsnText(0x1_0410_d420n)).toBe("1/410D420");
   });
 });

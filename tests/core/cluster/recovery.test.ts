@@ -1,4 +1,4 @@
-/** Whether a node may be recovered, and the words that do it. */
+/** Preconditions and commands of online recovery. */
 import { describe, expect, test } from "bun:test";
 import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import {
@@ -80,7 +80,7 @@ describe("the scripts", () => {
   });
   const plan = { node: nodeId(1), source: nodeId(0), stopsClients: false };
 
-  test("get what the extension's functions take, a socket's server being local", () => {
+  test("get the extension functions' arguments, treating a Unix socket server as local", () => {
     expect(callSql(stageCommand(config, plan, "stage1"))).toBe(
       "SELECT pgpool_recovery('stage1', 'host1', '/var/lib/my data', '5432', 1, '5433', 'localhost')",
     );
@@ -96,7 +96,7 @@ describe("the scripts", () => {
     );
   });
 
-  test("reach the shell as they are, whatever is in them", () => {
+  test("reach the shell unchanged, whatever they contain", () => {
     const command = stageCommand(config, plan, "it's");
     expect(callSql(command)).toStartWith("SELECT pgpool_recovery('it''s', ");
     expect(programSql({ ...command, args: ["$HOME", "a'b", 1] }, "/d")).toBe(
@@ -108,7 +108,7 @@ describe("the scripts", () => {
   });
 });
 
-describe("a copy that has become a server of its own", () => {
+describe("a copy that has become an independent server", () => {
   const source = { inRecovery: false, system: "7", timeline: "00000002", lsn: 1000n, branches: "" };
   const branches = (position: string) =>
     `1\t0/100\tno recovery target specified\n\n2\t${position}\tno recovery target specified\n`;
@@ -127,7 +127,7 @@ describe("a copy that has become a server of its own", () => {
     expect(bytesLacking(source, copy)).toBe(lacking);
   });
 
-  test("cannot be judged where the source told nothing", () => {
+  test("cannot be checked without information from the source", () => {
     expect(bytesLacking({ ...source, lsn: undefined }, source)).toBeUndefined();
   });
 });

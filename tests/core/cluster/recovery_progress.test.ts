@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { progressIn, progressText } from "../../../core/cluster/recovery_progress.ts";
 
-test("what is told of a recovery can be read back, and no other event is taken for it", () => {
+test("recovery events round-trip and are distinct from other events", () => {
   expect(progressText({ step: "copying the data", share: 0.456 })).toBe(
     "recovery: copying the data, 45 %",
   );

@@ -94,7 +94,7 @@ function returned(
 const timelines = (...numbers: readonly number[]): ReadonlyMap<NodeId, Lineage> =>
   new Map(numbers.map((timeline, id) => [nodeId(id), { systemIdentifier: "1", timeline }]));
 
-describe("a server that was away", () => {
+describe("a server that was down", () => {
   const rows: readonly [string, readonly string[], string, string, object?][] = [
     ["is the only one", ["u 0", "d"], "p", "0"],
     ["was succeeded by others, and streams again", ["uu 0", "au 1"], "f", "0"],
@@ -172,14 +172,14 @@ describe("a server that was away", () => {
     expect(returned(steps, said, changes)).toBe(expected);
   });
 
-  test("is asked for no longer when it has left the cluster for good", () => {
+  test("is no longer polled when it has left the cluster permanently", () => {
     const { lost, state } = after(["u 0", "d"]);
     expect(askedNodes(lost, state)).toEqual([nodeId(0)]);
     const left = withNode(state, nodeId(0), { status: "unused", port: 0 }, 2000);
     expect(askedNodes(lost, left)).toEqual([]);
   });
 
-  test("long before the others is an operator's business", () => {
+  test("long before the others needs a manual attach", () => {
     const first = clusterOf("uu 0", "streaming_replication", 0);
     const second = withNode(first, nodeId(1), { status: "down" }, 1000);
     const third = withPrimary(withNode(second, nodeId(0), { status: "down" }, 600_000), undefined);
@@ -188,7 +188,7 @@ describe("a server that was away", () => {
   });
 });
 
-test("in logical replication the subscribers return behind the publisher, although all take writes", () => {
+test("in logical replication the subscribers return after the publisher, although all take writes", () => {
   const back = (steps: readonly string[], answering: readonly number[]) =>
     decideReturns({
       ...after(steps, "logical_replication"),

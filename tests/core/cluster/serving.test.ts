@@ -9,7 +9,7 @@ const ask = (
   phase: "serving" | "stopping" = "serving",
 ) => complaint(question, { phase, cluster: state });
 
-test("without a primary reads go on, and writes have nowhere to go", () => {
+test("without a primary, reads are available and writes are not", () => {
   const down = withNode(withPrimary(cluster, undefined), nodeId(0), { status: "down" }, 0);
   expect(ask("write")).toBeUndefined();
   expect(ask("write", down)).toBe("no server takes writes");
@@ -20,7 +20,7 @@ test("without a primary reads go on, and writes have nowhere to go", () => {
   expect(ask("ready", dark)).toBeUndefined();
 });
 
-test("whoever stops is alive, and takes no clients", () => {
+test("a stopping pgpool is live but not ready", () => {
   expect(ask("live", cluster, "stopping")).toBeUndefined();
   expect(ask("ready", cluster, "stopping")).toBe("pgpool is stopping");
   expect(ask("read", cluster, "stopping")).toBe("pgpool is stopping");

@@ -17,7 +17,7 @@ function binary(codes: readonly number[]): Uint8Array {
 }
 
 describe("pgpool_status", () => {
-  test("what was written is what is read, unless no node is up in it", () => {
+  test("round-trips unless no node is up", () => {
     const status = fc.constantFrom<RecordedStatus>("up", "down", "unused");
     fc.assert(
       fc.property(fc.array(status, { minLength: 1, maxLength: 20 }), (statuses) => {
@@ -65,7 +65,7 @@ describe("pgpool_status", () => {
     expect(file.invalidLines).toBe(0);
   });
 
-  test("the binary form is found at any place in memory", () => {
+  test("the binary form is read at any buffer offset", () => {
     const shifted = new Uint8Array(513);
     shifted.set(binary([3, 1]), 1);
     expect(parseStatusFile(shifted.subarray(1), 2).statuses).toEqual(["down", "up"]);

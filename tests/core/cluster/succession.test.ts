@@ -48,7 +48,7 @@ const rows: readonly [string, number | undefined, readonly RoleAnswer[], object 
   ["the other does not say when it was promoted", 1, [primary(1)], undefined],
 ];
 
-test.each(rows)("the present primary: %s", (_, found, answers, expected) => {
+test.each(rows)("the current primary: %s", (_, found, answers, expected) => {
   const succession = successionOf({
     present: nodeId(0),
     found: found === undefined ? undefined : nodeId(found),

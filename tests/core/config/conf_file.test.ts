@@ -90,7 +90,7 @@ describe("a line is a setting", () => {
   });
 });
 
-describe("a line that is no setting is refused with its cause", () => {
+describe("an invalid line is rejected with the reason", () => {
   const cases: [string, string][] = [
     ["port = 2000;", '";" behind "2000" cannot be part of the value of "port"'],
     ["a = x, y", '"y" cannot be part of the value of "a"'],
@@ -119,7 +119,7 @@ describe("a line that is no setting is refused with its cause", () => {
     expect(read(`\n${text}\nz = 1`)).toEqual([["z", "1"]]);
   });
 
-  test("with its place", () => {
+  test("with its location", () => {
     const [error] = parse("\nport = 1;").mistakes;
     expect(error).toMatchObject({ file: FILE, line: 2, severity: "FATAL" });
     expect(error?.message).toBe('syntax error in configuration file "/etc/p.conf"');
@@ -131,7 +131,7 @@ describe("include", () => {
   const told = (mistakes: readonly ConfigFileError[]) =>
     mistakes.map(({ file, line, message }) => `${file}:${line} ${message}`);
 
-  test("puts another file's settings in its place, found beside the including file", () => {
+  test("inlines another file, relative to the including file", () => {
     const { settings, mistakes } = parseConfFile(
       "/etc/a.conf",
       files({
@@ -149,21 +149,21 @@ describe("include", () => {
     ]);
   });
 
-  test("of a missing file is a mistake of its line", () => {
+  test("of a missing file is an error at that line", () => {
     const readFile = files({ "/etc/a.conf": "\ninclude 'zz'\nx = 1" });
     const { settings, mistakes } = parseConfFile("/etc/a.conf", readFile);
     expect(settings).toHaveLength(1);
     expect(told(mistakes)).toEqual(['/etc/a.conf:2 could not open configuration file: "/etc/zz"']);
   });
 
-  test("of itself ends at a depth", () => {
+  test("recursion has a depth limit", () => {
     expect(told(parseConfFile("/etc/a.conf", () => "include 'a.conf'").mistakes)).toEqual([
       '/etc/a.conf:1 could not open configuration file "a.conf": maximum nesting depth exceeded',
     ]);
   });
 });
 
-test("arbitrary text gives settings and mistakes, never an error", () => {
+test("arbitrary input yields settings and errors, never an exception", () => {
   const pieces = fc.constantFrom(
     ...[
       "'",
@@ -198,7 +198,7 @@ test("arbitrary text gives settings and mistakes, never an error", () => {
   );
 });
 
-test("whatever is written between quotes, with its own quotes doubled, is read back", () => {
+test("quoted values with doubled quotes round-trip", () => {
   const body = fc.string().filter((any) => !/[\n\r]|\\'|\\$/.test(any));
   fc.assert(
     fc.property(body, (any) => {

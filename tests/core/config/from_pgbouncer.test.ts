@@ -11,7 +11,7 @@ const imported = (text: string, others: Record<string, string> = {}) =>
 
 const withSettings = (text: string) => imported(`[databases]\napp =\n[pgbouncer]\n${text}`);
 
-test("what is made is read without a complaint, and means the same", () => {
+test("the converted configuration is valid and equivalent", () => {
   const { conf, remarks } = imported(`
 ;; comment
 [databases]
@@ -66,12 +66,12 @@ test.each([
   ["cert", 1],
   ["pam", 1],
   ["ldap", 1],
-])("auth_type = %s leaves %p things to do", (type, count) => {
+])("auth_type = %s leaves %p manual steps", (type, count) => {
   const { remarks } = imported(`[databases]\n* = host=db0\n[pgbouncer]\nauth_type = ${type}`);
   expect(remarks.filter((remark) => remark.includes("pool_hba.conf"))).toHaveLength(count);
 });
 
-test("the questions for passwords are taken over, where they are asked too", () => {
+test("auth queries are imported with their databases", () => {
   const { conf, remarks } = imported(`
 [databases]
 app = host=db0 auth_user=looker auth_query='SELECT a, b FROM f($1)'
@@ -95,7 +95,7 @@ auth_user = checker
   expect(authQuestionOf(plain.config, "app")?.database).toBe("app");
 });
 
-test("no setting of a database, a user or a peer is left out without a word", () => {
+test("no setting of a database, a user or a peer is dropped silently", () => {
   const { remarks } = imported(`
 [databases]
 app = host=db0 user=ann connect_query='SELECT 1' max_db_connections=5 timezone=UTC
@@ -126,7 +126,7 @@ test.each([
   expect(remarks).toHaveLength(remarkCount);
 });
 
-test("a database elsewhere is named, as is a line that is none", () => {
+test("a database on another server and an invalid line are reported", () => {
   const { remarks } = imported("[databases]\na = host=one\nb = host=two\n");
   expect(remarks).toEqual([
     "database b: it is at two:5432, not at one:5432: it needs a pgpool of its own",
@@ -203,7 +203,7 @@ auth_user = checker
   expect(authQuestionOf(config, "app")?.user).toBe("checker");
 });
 
-test("an included file is read in the place of its line", () => {
+test("an included file is read in place of its line", () => {
   const text = "[databases]\n%include more.ini\n[pgbouncer]\n";
   expect(imported(text, { "more.ini": "app = host=db7" }).conf).toContain("'db7'");
   expect(() => imported(text, { "more.ini": "\nnonsense" })).toThrow('line 2 of "more.ini"');

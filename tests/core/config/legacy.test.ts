@@ -6,12 +6,12 @@ import { errorOf, load } from "./files.ts";
 const config = (text: string) => load(text).config;
 
 describe("names of earlier releases", () => {
-  test("all lead to a parameter of today", () => {
+  test("all map to a current parameter", () => {
     const targets: readonly string[] = Object.values(RENAMED).map(({ to }) => to);
     expect(targets.filter((name) => !(paramNames as readonly string[]).includes(name))).toEqual([]);
   });
 
-  test("set the parameter of today, with a warning", () => {
+  test("set the current parameter, with a warning", () => {
     const { config, messages } = load(
       "socket_dir = '/a' delegate_IP = '' follow_master_command = 'f'",
     );
@@ -20,7 +20,7 @@ describe("names of earlier releases", () => {
     expect(messages.map((line) => line.message)).toContain("delegate_IP is changed to delegate_ip");
   });
 
-  test("yield to the modern name, wherever it stands", () => {
+  test("are overridden by the current name in any order", () => {
     expect(config("work_dir = '/new'\nlogdir = '/old'").work_dir).toBe("/new");
     expect(config("logdir = '/old'\nwork_dir = '/new'").work_dir).toBe("/new");
   });
@@ -43,7 +43,7 @@ describe("the clustering mode", () => {
     expect(config(text).backend_clustering_mode).toBe(mode as never),
   );
 
-  test("of both switches is refused", () => {
+  test("of both switches is rejected", () => {
     expect(errorOf(() => load("replication_mode = on master_slave_mode = on")).message).toBe(
       "invalid configuration, replication_mode and master_slave_mode cannot both be on",
     );
@@ -111,7 +111,7 @@ describe("a watchdog of 4.1", () => {
     );
   });
 
-  test("is passed over while the watchdog is off", () => {
+  test("is skipped while the watchdog is off", () => {
     const { config, messages } = load("wd_port = 9000 other_wd_port0 = 9001");
     expect(config.watchdogNodes).toEqual([]);
     expect(messages).toEqual([]);

@@ -23,7 +23,7 @@ describe("parameters", () => {
     expect(knownNames).toHaveLength(211);
   });
 
-  test("each one stands in one chapter", () => {
+  test("each one belongs to one section", () => {
     const inChapters = chapters.flatMap(({ rows }) => Object.keys(rows));
     expect(inChapters.sort()).toEqual([...paramNames].sort());
   });
@@ -55,7 +55,7 @@ describe("the sample file", () => {
     expect(messages).toEqual([]);
   });
 
-  test("has lines for nodes that are right", () => {
+  test("has valid node lines", () => {
     const lines = sampleText().matchAll(/^#(\w+0 = .*)$/gm);
     const { config, messages } = load([...lines].map(([, line]) => line).join("\n"));
     expect(messages.filter((line) => line.severity === "INFO")).toEqual([]);
@@ -76,12 +76,12 @@ describe("a file", () => {
     ]);
   });
 
-  test("sets the last of several values, but each must be right", () => {
+  test("uses the last of several values, but validates all", () => {
     expect(load("port = 2000\nport = 3000").config.port).toBe(3000);
     expect(errorOf(() => load("port = 1\nport = 3000")).message).toStartWith("1 is outside");
   });
 
-  test("with an unknown name is warned of, with the nearest that is known", () => {
+  test("with an unknown name gives a warning with the closest match", () => {
     const names = ["zork", "PORT", "num_init_childern", "backend_prot1", "backend_hostnam"];
     expect(load(names.map((name) => `${name} = 1`).join("\n")).messages).toEqual(
       [undefined, "port", "num_init_children", "backend_port1", "backend_hostname0"].map(
@@ -95,7 +95,7 @@ describe("a file", () => {
     );
   });
 
-  test("is read to its end whatever is wrong in it", () => {
+  test("is read completely despite errors", () => {
     const { config, mistakes } = examineConfig(
       source("port = abc\nssl = maybe\nmax_pool = 7;\nmax_pool = 5\nuse_watchdog = on"),
     );
@@ -108,7 +108,7 @@ describe("a file", () => {
     ]);
   });
 
-  test("with a port that is wrong says so, and not that there is none", () => {
+  test("with an invalid port reports it as invalid, not missing", () => {
     const { mistakes, messages } = examineConfig(
       source("backend_hostname0 = 'a'\nbackend_port0 = lots\nbackend_hostname1 = 'b'"),
     );
@@ -118,7 +118,7 @@ describe("a file", () => {
     ]);
   });
 
-  test("with a rule that is broken is an error at the line of a parameter in it", () => {
+  test("that violates a constraint reports the line of a parameter involved", () => {
     const text = "\nprocess_management_mode = dynamic\nmax_spare_children = 33";
     expect(errorOf(() => load(text))).toMatchObject({ file: FILE, line: 3 });
   });
@@ -138,16 +138,16 @@ describe("a file", () => {
     );
   });
 
-  test("with a wrong value is an error that knows its place", () => {
+  test("with an invalid value reports its location", () => {
     const error = errorOf(() => load("ssl = on\nport = abc"));
     expect(error).toMatchObject({ file: FILE, line: 2, parameter: "port", severity: "FATAL" });
   });
 
-  test("that sets what is built is not warned about", () => {
+  test("with implemented parameters gives no warning", () => {
     expect(load("failover_method = promote\nunix_socket_group = 'x'").messages).toEqual([]);
   });
 
-  test("that sets what is not built yet is warned about once a parameter", () => {
+  test("with unimplemented parameters gives one warning each", () => {
     const { messages } = load("log_hostname = on\nlog_hostname = on\nssl_dh_params_file = 'x'");
     expect(messages).toEqual(
       ["log_hostname", "ssl_dh_params_file"].map((name, at) => ({
@@ -220,7 +220,7 @@ describe("per-node names", () => {
     }
   });
 
-  test("count as the same whatever zeros lead the index", () => {
+  test("ignore leading zeros in the index", () => {
     expect(load("backend_port00 = 5432 backend_port0 = 5433").config.backends).toHaveLength(1);
   });
 
@@ -255,7 +255,7 @@ describe("redirect lists", () => {
   const list = (text: string) =>
     load(`database_redirect_preference_list = '${text}'`).config.redirects.database;
 
-  test("give a pattern, a node and a share", () => {
+  test("give a pattern, a node and a weight", () => {
     expect(list("postgres:primary, test[0-9]+ : 1 (0.3),x:standby(1),")).toEqual([
       { pattern: /^postgres$/is, node: "primary", ratio: 1 },
       { pattern: /^test[0-9]+$/is, node: 1, ratio: 0.3 },
@@ -270,14 +270,14 @@ describe("redirect lists", () => {
     ["a:1(0.5", 'wrong redirect db node spec: "1(0.5"'],
     ["a:128", 'wrong redirect db node spec: "128"'],
     ["(:0", 'wrong redirect dbname regular expression: "("'],
-  ])("%s is refused", (text, detail) => {
+  ])("%s is rejected", (text, detail) => {
     const error = errorOf(() => list(text));
     expect(error.message).toBe('invalid configuration for key "database_redirect_preference_list"');
     expect(error.detail).toBe(detail);
   });
 });
 
-describe("what must hold between parameters", () => {
+describe("constraints between parameters", () => {
   const NODE_ID = "/etc/pgpool_node_id";
   const place = `The file is ${NODE_ID}.`;
   const cases: [string, Record<string, string>, string, string | undefined][] = [

@@ -9,6 +9,6 @@ test("names have modes, and may hold a colon", () => {
   ]);
 });
 
-test.each(["app", "app:", ":session", "app:txn"])("%p is refused", (text) => {
+test.each(["app", "app:", ":session", "app:txn"])("%p is rejected", (text) => {
   expect(() => parsePoolModes("user_pool_mode_list", text)).toThrow("user_pool_mode_list");
 });

@@ -12,7 +12,7 @@ const reload = (before: string, after: string | undefined, isDown = false) =>
   reloadConfig(load(before), source(after), () => isDown);
 
 describe("a reload", () => {
-  test("takes what may change and names it", () => {
+  test("applies and lists reloadable changes", () => {
     const { config, changed } = reload(
       "log_connections = off",
       "log_connections = on\nport = 2000",
@@ -22,7 +22,7 @@ describe("a reload", () => {
     expect(changed).toEqual(["log_connections"]);
   });
 
-  test("is refused for a syntax error, and tells the others too", () => {
+  test("is rejected for a syntax error, and reports other errors too", () => {
     const { config, messages, changed, refusal } = reload("", "log_connections = on\n;\nssl");
     expect(config.log_connections).toBe(false);
     expect(changed).toEqual([]);
@@ -54,7 +54,7 @@ describe("a reload", () => {
     );
   });
 
-  test("gives what the file no longer says its default again, where it may", () => {
+  test("resets removed reloadable parameters to their defaults", () => {
     const before = "log_connections = on\nssl_key = ''\nport = 1500\nport = 9999\nmax_pool = 9";
     const { config, messages, changed } = reload(before, "");
     expect(config).toMatchObject({ log_connections: false, port: 9999, max_pool: 9 });
@@ -77,7 +77,7 @@ describe("a reload", () => {
     expect(config.client_idle_limit).toBe(5);
   });
 
-  test("names restart parameters whose value is another, the last line being the one that counts", () => {
+  test("lists changed restart-only parameters, using their last occurrence", () => {
     const named = 'parameter "port" cannot be changed without restarting the server';
     const { config, messages } = reload("port = 1500", "port = 1500\nport = 2000");
     const context = 'invalid Context, value for parameter "port" cannot be changed';
@@ -108,7 +108,7 @@ describe("a reload of backends", () => {
     expect(config.backends.map(({ hostname }) => hostname)).toEqual(["a", "b"]);
   });
 
-  test("never moves a node in use, and names what has to wait", () => {
+  test("never moves a node in use, and lists changes that need a restart", () => {
     const { config, messages, changed } = reload(
       one,
       "backend_hostname0 = 'x' backend_port0 = 1111 backend_weight0 = 1",
@@ -129,7 +129,7 @@ describe("a reload of backends", () => {
     expect(reload(one, text, true).config.backends[0]?.data_directory).toBe("/d");
   });
 
-  test("changes a weight and says so", () => {
+  test("changes a weight and logs it", () => {
     const { config, messages } = reload(one, `${address} backend_weight0 = 0.5`);
     expect(config.backends[0]?.weight).toBe(0.5);
     expect(messages).toEqual([
@@ -155,7 +155,7 @@ describe("a reload of backends", () => {
     ]);
   });
 
-  test.each(["", "log_connections = off"])("changes nothing for half a file: %j", (text) => {
+  test.each(["", "log_connections = off"])("changes nothing for a truncated file: %j", (text) => {
     const before = load(`${one} enable_pool_hba = on log_connections = on`);
     const { config, refusal } = reloadConfig(before, source(text), () => false);
     expect(config).toEqual(before.config);
@@ -165,7 +165,7 @@ describe("a reload of backends", () => {
   });
 });
 
-describe("a session's own settings", () => {
+describe("session-level settings", () => {
   const base = load("log_statement = off client_idle_limit = 10").config;
 
   test("change its configuration and no other", () => {
@@ -179,7 +179,7 @@ describe("a session's own settings", () => {
     expect(resetParameter(own, base, "client_idle_limit")).toEqual(base);
   });
 
-  test("outlive a reload, which changes the others", () => {
+  test("survive a reload, which changes the others", () => {
     const own = setParameter(base, "log_statement", "on");
     const reloaded = load("log_statement = off client_idle_limit = 20 log_connections = on").config;
     const after = rebase(own, base, reloaded);
@@ -202,7 +202,7 @@ describe("a session's own settings", () => {
     ["backend_weight", "1", 'parameter "backend_weight" expects the index value'],
     ["client_idle_limit", "x", 'invalid value for parameter "client_idle_limit": "x"'],
     ["client_min_messages", "x", 'invalid value for parameter "client_min_messages": "x"'],
-  ])("%s = %s is refused", (name, text, message) => {
+  ])("%s = %s is rejected", (name, text, message) => {
     expect(() => setParameter(base, name, text)).toThrow(SettingRefused);
     expect(() => setParameter(base, name, text)).toThrow(message);
   });

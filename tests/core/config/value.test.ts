@@ -46,7 +46,7 @@ describe("numbers", () => {
   );
 });
 
-describe("a wrong value is refused in Pgpool's words", () => {
+describe("an invalid value is rejected with Pgpool-II's message", () => {
   const time = 'Valid units for this parameter are "us", "ms", "s", "min", "h", and "d".';
   const size = 'Valid units for this parameter are "B", "kB", "MB", "GB", and "TB".';
   const cases: [string, string, string, string | undefined][] = [
@@ -124,7 +124,7 @@ describe("a wrong value is refused in Pgpool's words", () => {
     expect([error.message, error.hint]).toEqual([message, hint]);
   });
 
-  test("log_destination has texts of its own", () => {
+  test("log_destination has its own messages", () => {
     const unknown = errorOf(() => value("log_destination", "stderr,x"));
     expect(unknown.message).toBe('invalid configuration for "log_destination"');
     expect(unknown.detail).toBe("unknown destination :x");
@@ -142,14 +142,14 @@ describe("booleans", () => {
   test.each(["off", "of", "False", "f", "no", "n", "0", "off ", "disable"])("'%s' is off", (text) =>
     expect(value("ssl", text)).toBe(false),
   );
-  test.each(["perhaps", "o", "", "2", "onn", "flase"])("'%s' is refused", (text) => {
+  test.each(["perhaps", "o", "", "2", "onn", "flase"])("'%s' is rejected", (text) => {
     const error = errorOf(() => value("ssl", text));
     expect(error.message).toBe(`invalid value for parameter "ssl": "${text}"`);
     expect(error.hint).toBe("Available values: on, off.");
   });
 });
 
-describe("a number that may be meant otherwise is warned of", () => {
+describe("an ambiguous number gives a warning", () => {
   test.each([
     ["delay_threshold", "1.000", 1],
     ["client_idle_limit", "010", 8],
@@ -177,7 +177,7 @@ describe("a number that may be meant otherwise is warned of", () => {
   });
 });
 
-describe("words and lists", () => {
+describe("enums and lists", () => {
   const cases: [string, string, unknown][] = [
     ["syslog_facility", "local3 ", "LOCAL3"],
     ["log_min_messages", "DEBUG", "debug2"],

@@ -46,7 +46,7 @@ test.each(rows)("%s: %d", (text, count, why) => {
   expect(countWith(text)).toEqual({ count, why });
 });
 
-test("without descriptors to hand on one process serves all", () => {
+test("one process is used without descriptor passing", () => {
   const here = { ...machine, hasDescriptors: false };
   expect(countWith("workers = 2", here).count).toBe(1);
 });
@@ -56,7 +56,7 @@ test("auto is written and shown as such", () => {
   expect([value, formatValue(connectionParams.workers, value)]).toEqual([0, "auto"]);
 });
 
-test("the parts add up to the limit, and nobody is without one", () => {
+test("the shares add up to the limit, and none is zero", () => {
   const { config } = load("default_pool_size = 7 max_db_connections = 0 max_user_connections = 1");
   const parts = [0, 1, 2].map((index) => limitsOf(config, { index, count: 3 }));
   expect(parts.map((part) => part.default_pool_size)).toEqual([3, 2, 2]);
@@ -70,7 +70,7 @@ test.each([
   [33, 1, [16, 16]],
   [4, 3, [1, 0]],
 ])(
-  "%d places, %d of them reserved, leave each worker as many as it gets clients",
+  "%d slots, %d of them reserved, leave each worker as many as it gets clients",
   (places, reserved, left) => {
     const { config } = load(`num_init_children = ${places} reserved_connections = ${reserved}`);
     const own = [0, 1].map((index) => {
@@ -81,7 +81,7 @@ test.each([
   },
 );
 
-test("a reload does not ask of several workers what only one process can do", () => {
+test("a reload does not enable single-process features with several workers", () => {
   const { config: before } = load("disable_load_balance_on_write = always");
   const reload = (text: string) => reloadedFor(2, load(text).config, before);
   const refused = reload(

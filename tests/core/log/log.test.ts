@@ -56,7 +56,7 @@ describe("lines", () => {
     );
   });
 
-  test("beside the first are left out when terse", () => {
+  test("after the first are omitted when terse", () => {
     const out = written({ log_error_verbosity: "terse", log_line_prefix: "" }, child, [
       ["LOG", "a\nb", refusal],
     ]);
@@ -107,7 +107,7 @@ describe("log_line_prefix", () => {
     expect(line(prefix, source)).toBe(expected),
   );
 
-  test("is felt when it changes, as a reload does", () => {
+  test("changes take effect, as on reload", () => {
     let prefix = "a ";
     let out = "";
     const log = createLog(
@@ -165,7 +165,7 @@ describe("levels", () => {
   });
 });
 
-test("JSON is one object a message", () => {
+test("JSON has one object per message", () => {
   const session = { ...child, applicationName: "psql", user: "ann", database: "shop" };
   const out = written({ log_format: "json" }, session, [["LOG", 'a\n"b"', { detail: "d" }]]);
   expect(out.indexOf("\n")).toBe(out.length - 1);
@@ -187,7 +187,7 @@ test("a time has its milliseconds in three digits, before 1970 too", () => {
   expect(formatTimeMs(-1)).toEndWith(".999");
 });
 
-test("a source with settings of its own obeys them as long as it has some", () => {
+test("a source's own settings apply while it has any", () => {
   let out = "";
   const world = {
     settings: () => usual,

@@ -32,12 +32,12 @@ describe("strftime", () => {
     expect(strftime("%U %W %V %G", day.getTime())).toBe(weeks),
   );
 
-  test("tells the offset from UTC", () => {
+  test("formats the UTC offset", () => {
     const t = new Date(at(17));
     expect(strftime("GMT%z", t.getTime())).toBe(t.toTimeString().slice(9, 17));
   });
 
-  test("counts the hours of a clock face from 12", () => {
+  test("formats 12-hour times", () => {
     expect([0, 1, 12, 13].map((hour) => strftime("%I%p", at(hour)))).toEqual([
       "12AM",
       "01AM",
@@ -66,7 +66,7 @@ describe("rotation by age", () => {
     ["2026-10-25T00:10", "2026-10-25T23:10", "2026-10-25 23:00"],
     ["2026-03-28T12:00", "2026-03-29T10:00", "2026-03-29 00:00"],
     ["2026-03-28T12:00", "2026-03-30T00:30", "2026-03-30 00:00"],
-  ])("names the right day around a change of summer time: %s to %s", (opened, now, name) => {
+  ])("names the right day around a DST change: %s to %s", (opened, now, name) => {
     const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
     process.env[ZONE] = "Europe/Berlin";
     try {
@@ -77,7 +77,7 @@ describe("rotation by age", () => {
     }
   });
 
-  test("is never when 0", () => expect(rotationTime(at(17), rules(0))).toBeUndefined());
+  test("is disabled by 0", () => expect(rotationTime(at(17), rules(0))).toBeUndefined());
 
   test("is always later than now, by the age at most", () => {
     fc.assert(
@@ -90,7 +90,7 @@ describe("rotation by age", () => {
   });
 });
 
-test("a file is full at its size, and old at its time", () => {
+test("a file rotates at its size or age limit", () => {
   const rules = { log_rotation_age: 60, log_rotation_size: 1 };
   const file = { rotateAt: at(18), sizeBytes: 1023 };
   expect(rotationDue(file, rules, at(17, 59))).toBeUndefined();

@@ -47,11 +47,11 @@ const rows: [message: FrontendMessage, line: string][] = [
   [{ kind: "CopyDone" }, "CopyDone message from frontend."],
   [{ kind: "CopyFail", reason: "no" }, "CopyFail message from frontend."],
 ];
-test.each(rows)("%j is logged in Pgpool's words", (message, line) => {
+test.each(rows)("%j is logged in Pgpool-II's format", (message, line) => {
   expect(lineOf(message)).toBe(line);
 });
 
-test("CopyData are told by their number, and what is no message not at all", () => {
+test("CopyData is logged as a count, and invalid messages are not logged", () => {
   expect(copyDataLine(3)).toEqual({
     message: "CopyData message from frontend.",
     detail: "count: 3",
@@ -59,7 +59,7 @@ test("CopyData are told by their number, and what is no message not at all", () 
   expect(clientMessageLine(Uint8Array.of(0x21, 0, 0, 0, 4), 0, 5, String)).toBeUndefined();
 });
 
-test("terse counts what a node repeats and tells it when it says something else, or at the end", () => {
+test("terse counts repeated messages and logs the count on a change or at the end", () => {
   const lines = new BackendMessageLines();
   const say = (node: number, ...types: number[]) =>
     types.flatMap((type) => lines.terse(node, type));

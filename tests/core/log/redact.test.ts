@@ -61,7 +61,7 @@ describe("redactPasswords", () => {
   ];
   test.each(cases)("%s", (sql, expected) => expect(redactPasswords(sql)).toBe(expected));
 
-  test("leaves nothing of a password whatever it is", () => {
+  test("removes any password completely", () => {
     const password = fc.string({ minLength: 6 }).filter((text) => /^[^\\]*\w{6}[^\\]*$/.test(text));
     fc.assert(
       fc.property(password, (secret) => {
@@ -72,7 +72,7 @@ describe("redactPasswords", () => {
   });
 });
 
-test("what a server quotes of a password is hidden, and what it says of others is not", () => {
+test("passwords quoted in server messages are redacted, other text is not", () => {
   const near = (word: string) => `syntax error at or near "${word}"`;
   expect(redactAnswer(near("secret"), "ALTER ROLE ann PASSWORD secret")).toBe(near("*****"));
   expect(redactAnswer(near('"secret"'), 'ALTER ROLE ann PASSWORD "secret"')).toBe(near("*****"));

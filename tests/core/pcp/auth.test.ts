@@ -8,7 +8,7 @@ import { login } from "./vectors.ts";
 
 const { hash, user, salt, response } = login;
 
-test("the sum is 4.3.5's", () => {
+test("the hash matches 4.3.5's", () => {
   expect(pcpMd5(encodeText("secret"))).toBe(hash);
   expect(pcpResponse(hash, user, salt)).toBe(response);
 });
@@ -33,7 +33,7 @@ describe("pcp.conf", () => {
     expect(provesPassword(encodeText(file), { user, response, salt })).toBe(letsIn);
   });
 
-  test("only the response to this salt lets in", () => {
+  test("only the response to this salt is accepted", () => {
     const file = encodeText(`${user}:${hash}\n`);
     fc.assert(
       fc.property(fc.uint8Array({ minLength: 4, maxLength: 4 }), (other) => {
@@ -43,7 +43,7 @@ describe("pcp.conf", () => {
     );
   });
 
-  test("no response is right for a user or a hash that is not there", () => {
+  test("an unknown user or missing hash always fails", () => {
     for (const empty of ["", "0".repeat(31), "0".repeat(32)]) {
       const guess = { user: "ghost", response: pcpResponse(empty, "ghost", salt), salt };
       expect(provesPassword(encodeText("ghost:\n"), guess)).toBe(false);
@@ -51,7 +51,7 @@ describe("pcp.conf", () => {
     }
   });
 
-  test("every user and password of a file gets in", () => {
+  test("every user and password of a file is accepted", () => {
     const name = text.filter((value) => /^[^#\n\r:]+$/.test(value));
     fc.assert(
       fc.property(name, text, (who, password) => {
@@ -89,7 +89,7 @@ describe(".pcppass", () => {
     ["a blank at the end", "*:*:*:secret ", /^line 1: the password has a trailing space\./],
     ["nothing else", "*:*:*:sec\\:r\\\\et", undefined],
   ];
-  test.each(odd)("%s is remarked upon", (_, file, remark) => {
+  test.each(odd)("%s gives a warning", (_, file, remark) => {
     const found = pcpPassEntry(encodeText(file), question);
     if (remark === undefined) expect(found).toMatchObject({ remark: undefined });
     else expect(found?.remark).toMatch(remark);

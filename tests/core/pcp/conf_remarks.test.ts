@@ -7,11 +7,11 @@ const remarks = (text: string) =>
     ({ message, context = "" }) => `${context.split(" ", 2)[1]} ${message}`,
   );
 
-test("lines of pcp.conf that let somebody in are passed over", () => {
+test("valid pcp.conf lines give no warning", () => {
   expect(remarks(`\ufeff# admins\r\nadmin:${hash}\r\n\r\nother:${hash}`)).toEqual([]);
 });
 
-test("the others are named, and never quoted", () => {
+test("invalid lines are reported but never quoted", () => {
   const lines = [
     "admin:secret",
     `admin:md5${hash}`,

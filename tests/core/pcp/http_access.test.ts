@@ -8,7 +8,7 @@ const tokens = encodeText("# of the monitoring\n0123456789abcdef\r\nshort\n\n");
 const visitor = (authorization: string | null) => visitorOf(authorization, { users, tokens });
 const basic = (text: string) => `Basic ${encodeText(text).toBase64()}`;
 
-test("a user of pcp.conf with his password, and nobody else", () => {
+test("accepts only a pcp.conf user with the correct password", () => {
   expect(visitor(basic("admin:secret"))).toBe("admin");
   for (const text of ["admin:Secret", "admin:", "admin", ":secret", "other:secret", ""]) {
     expect(visitor(basic(text))).toBeUndefined();

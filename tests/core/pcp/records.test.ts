@@ -29,7 +29,7 @@ const node: NodeRecord = {
   lastStatusChange: 1_795_367_283,
 };
 
-test("nodes as 4.3.5's server tells of them", () => {
+test("node records from a 4.3.5 server", () => {
   const cutter = replyCutter();
   cutter.push(Uint8Array.fromHex(nodeFrames));
   const reader = new ReplyReader();
@@ -54,12 +54,12 @@ describe("a node of another release", () => {
     ["4.4", "h 1 2 0 up 2147483647 2 primary 1 5 streaming async 7", { delayByTime: true }],
     ["ours", "h 1 2 0 up 2147483647 2 primary 5 streaming async 7 1 pgpool", { delayByTime: true }],
   ];
-  test.each(fields)("%s is told by the number of its fields", (_, text, change) => {
+  test.each(fields)("%s is identified by its field count", (_, text, change) => {
     const changed = { hostname: "h", port: 1, status: 2, weight: 1, role: 2, pgRole: "primary" };
     const expected = { ...node, ...changed, delay: 5, lastStatusChange: 7, ...change };
     expect(decodeNodeRecord(text.split(" "))).toEqual(expected);
   });
-  test.each([0, 8, 15, 40])("%d fields are no node", (count) => {
+  test.each([0, 8, 15, 40])("%d fields are not a valid node", (count) => {
     expect(() => decodeNodeRecord(new Array(count).fill("1"))).toThrow(
       expect.objectContaining({ message: "invalid response from PCP server" }),
     );
@@ -99,7 +99,7 @@ test.each([
   expect(record.size).toBe(Math.min(count, processColumns.length));
 });
 
-test("fewer fields than any release has are no process", () => {
+test("a process record with too few fields is invalid", () => {
   expect(() => decodeProcessRecord(["1", "2"])).toThrow(
     expect.objectContaining({ detail: "a process of 2 fields" }),
   );

@@ -29,7 +29,7 @@ function read(bytes: Uint8Array): PcpReply | undefined {
   return reply;
 }
 
-test("an array comes back record by record, whatever its kind", () => {
+test("arrays of any kind round-trip record by record", () => {
   const kind = fc.constantFrom("node_info", "process_info", "pool_status" as const);
   const records = fc.array(fc.array(text, { minLength: 1, maxLength: 21 }), { maxLength: 8 });
   fc.assert(
@@ -40,7 +40,7 @@ test("an array comes back record by record, whatever its kind", () => {
   );
 });
 
-test("texts come back", () => {
+test("strings round-trip", () => {
   fc.assert(
     fc.property(fc.array(text), (texts) => {
       expect(read(encodeTexts("l", texts))).toEqual({ texts, records: [] });
@@ -53,7 +53,7 @@ test("the size of an array of settings is the one number that is not text", () =
   expect(first?.toHex()).toBe("620000001241727261795369" + "7a650000000098");
 });
 
-describe("refusals of 4.3.5's server", () => {
+describe("errors from a 4.3.5 server", () => {
   test.each([...refusals])("%s", (hex, report) => {
     const frame = frameOf(Uint8Array.fromHex(hex));
     expect(decodeReport(frame)).toMatchObject({ ...report, sqlstate: "XX000" });
@@ -63,7 +63,7 @@ describe("refusals of 4.3.5's server", () => {
 describe("an error", () => {
   const report = { severity: "ERROR", sqlstate: "XX000" };
 
-  test("is read back by anybody", () => {
+  test("is readable by any client", () => {
     fc.assert(
       fc.property(text, fc.option(text, { nil: undefined }), (message, detail) => {
         fc.pre(![message, detail ?? ""].some((part) => /^[SMD]/.test(part)));
@@ -83,19 +83,19 @@ describe("an error", () => {
     expect(decodeReport(frameOf(encodeError({ ...report, message }))).message).toBe(kept);
   });
 
-  test("is cut where clients reserve no more, and never within a character", () => {
+  test("is truncated to the clients' buffer size at a character boundary", () => {
     const message = `x${"é".repeat(200)}`;
     const cut = decodeReport(frameOf(encodeError({ ...report, message }))).message;
     expect(cut).toBe(`x${"é".repeat(126)}`);
   });
 });
 
-describe("what is no answer", () => {
+describe("invalid responses", () => {
   test.each([
     ["an unknown tag", "690000000a48656c6c6f00"],
     ["a record before its array", "690000000d4e6f6465496e666f00"],
     ["a text without an end", "690000000741727261"],
-  ])("%s is refused", (_, hex) => {
+  ])("%s is rejected", (_, hex) => {
     expect(() => read(Uint8Array.fromHex(hex))).toThrow();
   });
 });

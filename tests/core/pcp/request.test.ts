@@ -10,7 +10,7 @@ import {
 import { pcpRequest } from "./messages.ts";
 import { requests } from "./vectors.ts";
 
-describe("what 4.3.5's programs send", () => {
+describe("requests from 4.3.5's tools", () => {
   test.each(requests.map(([hex, request]) => [hex, request] as [string, PcpRequest]))(
     "%s is understood, and is what we send",
     (hex, request) => {
@@ -20,7 +20,7 @@ describe("what 4.3.5's programs send", () => {
   );
 });
 
-test("every request comes back as it was sent", () => {
+test("every request round-trips", () => {
   fc.assert(
     fc.property(pcpRequest, (request) => {
       expect(decodeRequest(frameOf(encodeRequest(request)))).toEqual(request);
@@ -38,7 +38,7 @@ test("a promotion in the form of 4.2 is a plain one", () => {
   });
 });
 
-test("a letter that means nothing ends the connection", () => {
+test("an unknown message type closes the connection", () => {
   const refused = () => decodeRequest({ letter: "K", body: new Uint8Array(0) });
   expect(refused).toThrow(PcpError);
   expect(refused).toThrow(
@@ -50,9 +50,9 @@ test("a letter that means nothing ends the connection", () => {
   );
 });
 
-describe("a length that cannot be", () => {
+describe("an invalid length", () => {
   test.each([-1, 0, 1, 3, REQUEST_LENGTH_MAX + 1, 10_000_000, 0x7fff_ffff, -0x8000_0000])(
-    "%d is refused before anything is allocated",
+    "%d is rejected before anything is allocated",
     (length) => {
       const cutter = requestCutter();
       const header = new Uint8Array(5);

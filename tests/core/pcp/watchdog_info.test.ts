@@ -12,7 +12,7 @@ const cluster43 = {
   ...{ LeaderNodeName: "a:1 Linux vm", LeaderHostName: "a" },
 };
 
-test("what 4.3 sends is read", () => {
+test("decodes the 4.3 format", () => {
   const info = decodeWatchdogInfo(JSON.stringify({ ...cluster43, WatchdogNodes: [node43] }));
   expect(info).toMatchObject({ remoteNodeCount: 1, quorumStatus: -1, escalated: true });
   expect(info.nodes[0]).toMatchObject({ stateName: "LEADER", membership: 0, priority: 1 });
@@ -30,7 +30,7 @@ test("4.1 has masters and no members, 4.8 says whether the life check has begun"
 });
 
 test.each(["", "[", "null", "7", '"x"', "{}", '{"WatchdogNodes":[1]}', '{"WatchdogNodes":{}}'])(
-  "%p is refused in words",
+  "%p is rejected with a message",
   (json) => {
     expect(() => decodeWatchdogInfo(json)).toThrow(
       expect.objectContaining({ message: "invalid watchdog information from PCP server" }),

@@ -1,4 +1,4 @@
-/** Computes facts and rewritings without the parser's memory. The remembered ones must equal them. */
+/** Analyzes and rewrites SQL without the parser's cache, as a reference for cached results. */
 
 import { factsOf, type StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { RewriteContext, Rewriting } from "../../../core/sql/rewrite/rewrite.ts";

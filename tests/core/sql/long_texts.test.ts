@@ -1,4 +1,4 @@
-/** Whatever a client writes is read in a time that grows with its length: everybody else waits meanwhile. */
+/** SQL must be processed in linear time, since it blocks all other clients. */
 import { expect, test } from "bun:test";
 import { join } from "node:path";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
@@ -61,7 +61,7 @@ const script = `
   }
   console.log("done");`;
 
-test("no text keeps everybody waiting", () => {
+test("no query string blocks the event loop", () => {
   const { stdout } = Bun.spawnSync(
     [process.execPath, "-e", script, join(import.meta.dir, "../../../")],
     { stdin: Buffer.from(JSON.stringify(texts)), timeout: 60_000 },
@@ -82,7 +82,7 @@ test.each([
   ["signs and comments in a string", `SET a = '${row("+/*")}'`, true],
   ["signs in a block", `DO $$${row("+")}$$`, true],
 ])(
-  "a row of %s is parsed unless the lexer would read it again for each",
+  "a run of %s is parsed unless lexing would be quadratic",
   (_name, sql, isParsed) => {
     expect(parser.facts(sql).isAnalysed).toBe(isParsed);
   },

@@ -57,7 +57,7 @@ const steps = fc.array(
   ),
 );
 
-test("what is written is read back, from any capacity the writer began with", () => {
+test("values round-trip for any initial capacity", () => {
   fc.assert(
     fc.property(steps, fc.nat(64), (all, capacity) => {
       const writer = new ByteWriter(capacity);
@@ -69,7 +69,7 @@ test("what is written is read back, from any capacity the writer began with", ()
   );
 });
 
-test("a reader of arbitrary bytes never fails in another way than by a ProtocolViolation", () => {
+test("reading arbitrary bytes throws only ProtocolViolation", () => {
   fc.assert(
     fc.property(steps, fc.uint8Array({ maxLength: 60 }), (all, bytes) => {
       const reader = new ByteReader(bytes);
@@ -104,7 +104,7 @@ describe("ByteReader", () => {
     );
   });
 
-  test("reads within the view it was given, not within the memory behind it", () => {
+  test("does not read beyond its view", () => {
     const behind = Uint8Array.of(1, 2, 3, 0, 5);
     const reader = new ByteReader(behind.subarray(1, 3));
     expect(reader.bytes(2)).toEqual(Uint8Array.of(2, 3));
@@ -124,7 +124,7 @@ describe("ByteWriter", () => {
     expect(writer.length).toBe(0);
   });
 
-  test.each([5, 500, 600, 5000])("never writes again into what was taken: %d bytes", (size) => {
+  test.each([5, 500, 600, 5000])("never overwrites a returned buffer: %d bytes", (size) => {
     const writer = new ByteWriter(64);
     const first = writer.bytes(new Uint8Array(size).fill(1)).take();
     writer.bytes(new Uint8Array(size).fill(2));
@@ -147,7 +147,7 @@ describe("ByteWriter", () => {
     ["two beginnings", (w) => w.begin(1).begin(2)],
     ["an end without a beginning", (w) => w.end()],
     ["taken before its end", (w) => w.begin(1).take()],
-  ])("refuses to make half a message: %s", (_, write) => {
+  ])("rejects an incomplete message: %s", (_, write) => {
     expect(() => write(new ByteWriter())).toThrow(Error);
   });
 });

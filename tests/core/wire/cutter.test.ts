@@ -19,7 +19,7 @@ test("memory is allocated for what has arrived, not for what was announced", () 
   );
 });
 
-test("nothing is allocated for pieces that come whole, nor kept of those given away", () => {
+test("complete messages are not copied, and returned ones are not retained", () => {
   const cutter = new StreamCutter(1, (bytes, at) => bytes[at] ?? 0);
   cutter.push(Uint8Array.of(2, 0, 3, 0, 0));
   expect(cutter.next()).toEqual(Uint8Array.of(2, 0));

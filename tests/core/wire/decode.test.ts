@@ -1,4 +1,4 @@
-/** What the decoders refuse, with PostgreSQL's own words where it has some, and what they let pass. */
+/** What the decoders accept and reject, with PostgreSQL's error messages where they exist. */
 
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
@@ -40,10 +40,10 @@ function reencoded(decode: () => Uint8Array): Uint8Array | undefined {
   }
 }
 
-describe("whatever a decoder accepts, it has understood to the last byte", () => {
+describe("a decoder consumes every byte of an accepted message", () => {
   const phases: readonly FrontendPhase[] = ["query", "password", "sasl_initial", "sasl", "gss"];
 
-  test("a client's", () => {
+  test("frontend messages", () => {
     fc.assert(
       fc.property(frameOfAnything, fc.constantFrom(...phases), (any, phase) => {
         const again = reencoded(() => encodeFrontend(decodeFrontend(any, phase)));
@@ -53,7 +53,7 @@ describe("whatever a decoder accepts, it has understood to the last byte", () =>
     );
   });
 
-  test("a server's", () => {
+  test("backend messages", () => {
     fc.assert(
       fc.property(frameOfAnything, (any) => {
         const again = reencoded(() => encodeBackend(decodeBackend(any)));
@@ -64,7 +64,7 @@ describe("whatever a decoder accepts, it has understood to the last byte", () =>
   });
 });
 
-describe("client messages that are refused", () => {
+describe("client messages that are rejected", () => {
   const short = "insufficient data left in message";
   const long = "invalid message format";
   test.each([
@@ -89,7 +89,7 @@ describe("client messages that are refused", () => {
     expect(() => decodeFrontend(message)).toThrow(new ProtocolViolation(text));
   });
 
-  test("an error says which message, and where in it", () => {
+  test("an error includes the message type and offset", () => {
     try {
       decodeFrontend(frame("B", "\0\0\0\x01\0"));
       expect.unreachable();
@@ -99,7 +99,7 @@ describe("client messages that are refused", () => {
   });
 });
 
-describe("while an answer to an authentication request is awaited", () => {
+describe("while a response to an authentication request is awaited", () => {
   const phases = [
     ["password", "password"],
     ["sasl_initial", "SASL"],
@@ -107,7 +107,7 @@ describe("while an answer to an authentication request is awaited", () => {
     ["gss", "GSS"],
   ] as const;
 
-  test.each(phases)("every other message is refused: %s", (phase, name) => {
+  test.each(phases)("every other message is rejected: %s", (phase, name) => {
     for (const type of Object.values(FRONTEND).filter((t) => t !== FRONTEND.Authentication)) {
       const message = frame(String.fromCharCode(type), "SELECT 1\0");
       const text = `expected ${name} response, got message type ${type}`;
@@ -127,11 +127,11 @@ describe("while an answer to an authentication request is awaited", () => {
       "insufficient data left in message",
     ],
     ["sasl_initial", "bytes after the response", "X\0\0\0\0\x01ab", "invalid message format"],
-  ])("%s: %s is refused", (phase, _, body, text) => {
+  ])("%s: %s is rejected", (phase, _, body, text) => {
     expect(() => decodeFrontend(frame("p", body), phase)).toThrow(new ProtocolViolation(text));
   });
 
-  test("no initial response is not an empty one", () => {
+  test("a missing initial response differs from an empty one", () => {
     const none = decodeFrontend(frame("p", "X\0\xff\xff\xff\xff"), "sasl_initial");
     const empty = decodeFrontend(frame("p", "X\0\0\0\0\0"), "sasl_initial");
     expect(none).toMatchObject({ kind: "SASLInitialResponse", response: undefined });
@@ -139,7 +139,7 @@ describe("while an answer to an authentication request is awaited", () => {
   });
 });
 
-describe("server messages that are refused", () => {
+describe("server messages that are rejected", () => {
   test.each([
     ["a key of 3 bytes", frame("K", "\0\0\0\x01abc"), "cancel key length is less than 4 bytes"],
     [
@@ -200,7 +200,7 @@ describe("an ErrorResponse is read whatever fields it has", () => {
   });
 });
 
-describe("what we say ourselves", () => {
+describe("internally generated messages", () => {
   const latin1 = (bytes: Uint8Array) => Buffer.from(bytes).toString("latin1");
 
   test.each([
@@ -266,7 +266,7 @@ describe("encoding", () => {
     expect(writer.take()).toEqual(Uint8Array.from([...parse, 0x53, 0, 0, 0, 4]));
   });
 
-  test("a zero byte in a string is refused, not sent as two strings", () => {
+  test("a zero byte in a string is rejected, not sent as two strings", () => {
     const smuggled = { kind: "Query", sql: "SELECT 1\0Q" } as const;
     expect(() => encodeFrontend(smuggled)).toThrow(ProtocolViolation);
     expect(() => parameterStatus("a", `${"x".repeat(5000)}\0b`)).toThrow(ProtocolViolation);

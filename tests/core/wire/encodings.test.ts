@@ -26,7 +26,7 @@ test.each([
   expect(characterCount(escaped)).toBe(bytes.length);
 });
 
-test("any bytes stay the same", () => {
+test("any bytes round-trip", () => {
   const property = fc.property(
     fc.uint8Array(),
     fc.constantFrom("SJIS", "GBK", "SQL_ASCII"),

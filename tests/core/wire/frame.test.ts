@@ -34,7 +34,7 @@ const rawsOf = (decoder: FrameDecoder, chunks: readonly Uint8Array[]) =>
   chunks.flatMap((chunk) => [...decoder.push(chunk)]).map((frame) => frame.raw);
 
 describe("FrameDecoder", () => {
-  test("yields the same frames however the stream is cut", () => {
+  test("yields the same frames however the stream is chunked", () => {
     const stream = fc.array(backendMessage.map(encodeBackend), { maxLength: 8 });
     fc.assert(
       fc.property(
@@ -122,7 +122,7 @@ describe("FrameDecoder", () => {
   });
 });
 
-describe("a frame's length is held against its phase's limit before the body is awaited", () => {
+describe("a frame's length is checked against its phase's limit before the body is awaited", () => {
   const lengths = [0, 3, 4, 5, 2 ** 31 - 1, 2 ** 31, 2 ** 32 - 1];
   const phases: readonly (readonly [string, BodySizeMax, number, number])[] = [
     ["a fixed limit", 100, FRONTEND.Query, 100],
@@ -177,7 +177,7 @@ describe("a frame's length is held against its phase's limit before the body is 
     ]);
   });
 
-  test("types that no client may send are refused by their first header", () => {
+  test("types that no client may send are rejected by their first header", () => {
     const known = new Set<number>(Object.values(FRONTEND));
     for (let type = 0; type < 256; type++) {
       const afterLogin = new FrameDecoder({ bodySizeMax: frontendBodySizeMax });
@@ -201,7 +201,7 @@ describe("a frame's length is held against its phase's limit before the body is 
   });
 });
 
-test("arbitrary bytes give frames or a ProtocolViolation, and nothing is kept beyond the limit", () => {
+test("arbitrary bytes give frames or a ProtocolViolation, and nothing is buffered beyond the limit", () => {
   const someBytes = fc.oneof(
     fc.uint8Array({ maxLength: 200, size: "max" }),
     // Zeros and small numbers, so that lengths are often plausible.

@@ -6,7 +6,7 @@ import { decodeStartup, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { answer, backendMessage, queryMessage, startupRequest } from "./messages.ts";
 
-describe("what is encoded decodes to the same message", () => {
+describe("messages round-trip", () => {
   test("from a client, once logged in", () => {
     fc.assert(
       fc.property(queryMessage, (message) => {
@@ -15,7 +15,7 @@ describe("what is encoded decodes to the same message", () => {
     );
   });
 
-  test("from a client, in answer to an authentication request", () => {
+  test("from a client, in response to an authentication request", () => {
     fc.assert(
       fc.property(answer, ([phase, message]) => {
         expect(decodeFrontend(frameOf(encodeFrontend(message)), phase)).toEqual(message);
@@ -23,7 +23,7 @@ describe("what is encoded decodes to the same message", () => {
     );
   });
 
-  test("from a client, before all that", () => {
+  test("from a client, at startup", () => {
     fc.assert(
       fc.property(startupRequest, (message) => {
         const raw = encodeFrontend(message);
@@ -49,7 +49,7 @@ describe("what is encoded decodes to the same message", () => {
   });
 });
 
-test("the random messages leave out none of the manual's", () => {
+test("the generators cover every documented message", () => {
   const kinds = (messages: { kind: string }[]) => [...new Set(messages.map((m) => m.kind))].sort();
   const sample = <M>(arbitrary: fc.Arbitrary<M>) =>
     fc.sample(arbitrary, { numRuns: 3000, seed: 1 });

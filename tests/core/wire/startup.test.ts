@@ -20,7 +20,7 @@ const parametersOf = (packet: StartupPacket | undefined) =>
   packet?.kind === "StartupMessage" ? [...packet.parameters] : undefined;
 
 describe("StartupDecoder", () => {
-  test("yields the same packets however the stream is cut", () => {
+  test("yields the same packets however the stream is chunked", () => {
     const requests = fc.tuple(
       fc.array(fc.constantFrom<"SSLRequest" | "GSSENCRequest">("SSLRequest", "GSSENCRequest"), {
         maxLength: 2,
@@ -89,7 +89,7 @@ describe("StartupDecoder", () => {
     expect(parametersOf(message)).toEqual([]);
   });
 
-  test("any minor version of 3 is for the dialogue to judge", () => {
+  test("any 3.x minor version is left to negotiation", () => {
     expect(read(packet((3 << 16) | 9999, "\0"))[0]).toMatchObject({ major: 3, minor: 9999 });
   });
 });
@@ -97,7 +97,7 @@ describe("StartupDecoder", () => {
 describe("direct TLS", () => {
   const clientHello = Uint8Array.of(0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5);
 
-  test("is known by the connection's first byte, and its bytes are kept", () => {
+  test("is detected by the connection's first byte, and its bytes are kept", () => {
     const decoder = new StartupDecoder();
     expect(read(clientHello.subarray(0, 1), decoder)).toEqual([{ kind: "DirectTls" }]);
     expect(read(clientHello.subarray(1), decoder)).toEqual([]);
@@ -116,8 +116,8 @@ describe("direct TLS", () => {
   });
 });
 
-describe("a start-up packet's length is checked before its body is awaited", () => {
-  test.each([0, 3, 4, 7, 10_005, 2 ** 31 - 1, 2 ** 31, 2 ** 32 - 1])("%d is refused", (length) => {
+describe("a startup packet's length is checked before its body is awaited", () => {
+  test.each([0, 3, 4, 7, 10_005, 2 ** 31 - 1, 2 ** 31, 2 ** 32 - 1])("%d is rejected", (length) => {
     expect(() => read(Uint8Array.from(int32(length)))).toThrow(
       new ProtocolViolation("invalid length of startup packet"),
     );
@@ -195,7 +195,7 @@ test.each([
       ["application_name", "psql"],
     ],
   ],
-])("a start-up packet of psql: %s", (hex, parameters) => {
+])("a startup packet of psql: %s", (hex, parameters) => {
   const [message] = read(Uint8Array.fromHex(hex));
   expect(parametersOf(message)).toEqual(parameters as [string, string][]);
 });

@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 
-test("any bytes come back from the text they were decoded to", () => {
+test("any bytes round-trip through text", () => {
   const mostlyText = fc
     .array(fc.oneof(fc.string({ unit: "binary" }).map(encodeText), fc.uint8Array()))
     .map((pieces) => Uint8Array.from(pieces.flatMap((piece) => [...piece])));

@@ -1,8 +1,8 @@
 /**
- * One line for each message, shaped as libpq's PQtrace prints it, so that whole conversations can be
- * read, logged and compared as text. Differences: control characters are escaped in strings too
- * (one message is always one line), authentication messages have their own names, and secrets are
- * never printed: passwords, what SASL and GSS exchange, cancel keys.
+ * One line for each message, formatted as libpq's PQtrace prints it, so that whole conversations
+ * can be read, logged and compared as text. Differences: control characters are escaped in strings
+ * too (one message is always one line), authentication messages have their own names, and secrets
+ * are never printed: passwords, what SASL and GSS exchange, cancel keys.
  */
 
 import { PgpoolError } from "../../../core/base/errors.ts";

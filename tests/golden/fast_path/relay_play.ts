@@ -1,4 +1,4 @@
-/** Plays requests that may be relayed, with other events before and after their answers. */
+/** Runs fast-path candidates, with other events before and after their responses. */
 import fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";

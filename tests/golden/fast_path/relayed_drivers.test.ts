@@ -1,6 +1,6 @@
 /**
- * The transactions of usual drivers are relayed, also when a primary and a standby share them. Whatever happens meanwhile,
- * servers and client are told the same as by a session that handles each message alone.
+ * Transactions of common drivers use the fast path, even across a primary and a standby. All
+ * traffic must match the general path.
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
@@ -92,7 +92,7 @@ function expectSame(given: SetUp, later: readonly Step[]) {
   expect(told).toEqual(play({ ...setUp, splitSteps }, steps, "single").told);
 }
 
-test.each(setUps)("each request is relayed: %j", (setUp) => {
+test.each(setUps)("each request uses the fast path: %j", (setUp) => {
   // A standby needs another text, which the relay makes only of a Query. It also needs a SET LOCAL.
   const isQuery = setUp.driver === "libpq, simple" || setUp.driver === "Npgsql";
   const steps = stepsOf(
@@ -129,7 +129,7 @@ test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
 
 // Npgsql sends no cancel request before it has read that answer.
 test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
-  "a Query with BEGIN is answered while the statement behind it runs: %j",
+  "a Query with BEGIN is answered while the statement after it runs: %j",
   (setUp) => {
     const stage = new Stage(setUp);
     for (const [chunk] of learned(setUp)) {

@@ -1,6 +1,6 @@
 /**
- * A program has many statements, which share a few routes in the relay. Servers and client are told the same as by a
- * session that handles each message alone.
+ * An application's many statements share a few fast-path routes. All traffic must match the general
+ * path.
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
@@ -42,7 +42,7 @@ const setUps = protocols.flatMap((protocol) =>
   [false, true].map((shares) => ({ protocol, shares })),
 );
 
-test.each(setUps)("all statements are relayed: %j", ({ protocol, shares }) => {
+test.each(setUps)("all statements use the fast path: %j", ({ protocol, shares }) => {
   const relayedOf = (steps: readonly Step[]) =>
     play({ nodes: 1, shares }, steps, "relayed").relayed;
   const before = relayedOf(learned(protocol));
@@ -52,7 +52,7 @@ test.each(setUps)("all statements are relayed: %j", ({ protocol, shares }) => {
 });
 
 test.each(["simple", "extended"] as const)(
-  "%s: a read that other clients have sent is relayed the first time, also after a change of the cluster",
+  "%s: a read that other clients have sent uses the fast path the first time, also after a change of the cluster",
   (protocol) => {
     const cluster = { nodes: 2, commonRequests: new CommonRequests() };
     const reads = work.filter((at) => texts[at]?.startsWith("SELECT"));
@@ -70,7 +70,7 @@ test.each(["simple", "extended"] as const)(
 );
 
 test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
-  "the routes outlast %j",
+  "the routes survive %j",
   (others) => {
     const relayedOf = (...more: Step[]) =>
       play(

@@ -1,7 +1,4 @@
-/**
- * A repeated read is relayed past the rest of the session. Whatever happens meanwhile, servers and client are
- * told the same as by a session that decides on each read.
- */
+/** Repeated reads use the fast path. All traffic must match the general path under any events. */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
@@ -57,7 +54,7 @@ const setUps = protocols.flatMap((protocol) =>
   ),
 );
 
-test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
+test.each(setUps)("each event during a fast-path read: %j", (setUp) => {
   for (const event of allEvents) {
     for (const step of [[7, event, "nothing"] as const, [7, "nothing", event] as const]) {
       const played = { ...setUp, steps: [...calm(6), step, ...calm(3)] };
@@ -69,7 +66,7 @@ test.each(setUps)("each event meets a relayed read: %j", (setUp) => {
 });
 
 test.each(setUps.filter(({ shares }) => shares))(
-  "each event meets a client's first read that the relay keeps while it waits for a connection: %j",
+  "each event while a client's first fast-path read waits for a connection: %j",
   ({ protocol, ...cluster }) => {
     const read = (value: number) => readOf(protocol, value);
     const commonRequests = new CommonRequests();
@@ -97,14 +94,14 @@ const mixedSetUps = setUps
   .filter(({ protocol }) => protocol === "simple")
   .map((setUp) => ({ ...setUp, protocol: "mixed" as Protocol }));
 
-test.each(mixedSetUps)("reads in turn are relayed: %j", (setUp) => {
+test.each(mixedSetUps)("alternating reads use the fast path: %j", (setUp) => {
   const before = play({ ...setUp, steps: eachKind }, true).relayed;
   expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(
     before + eachKind.length,
   );
 });
 
-test("a statement that a shared connection lacked is checked again before it is relayed", () => {
+test("a statement that a shared connection lacked is checked again before it uses the fast path", () => {
   const steps: Step[] = [
     ...eachKind,
     [0, "nothing", "connections without statements"],
@@ -138,7 +135,7 @@ test(
   timeoutMs,
 );
 
-test("a driver's first Parse of a read leaves the routes of other reads known", () => {
+test("a driver's first Parse of a read leaves the routes of other reads cached", () => {
   const stage = new Stage({ nodes: 2 });
   for (const bytes of [reads.simple(1), reads.simple(2), reads.extended(3)]) {
     stage.say(bytes);

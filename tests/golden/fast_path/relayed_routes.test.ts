@@ -1,4 +1,4 @@
-/** A client gets the route of a request from its own decision, and the request from what other clients have sent. */
+/** Routes are cached per client, while requests are cached across clients. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
@@ -15,7 +15,7 @@ function run(stage: Stage, request: Uint8Array, times = 1): void {
   }
 }
 
-test("a connection that has had only relayed reads is reset for the next client", () => {
+test("a connection that has had only fast-path reads is reset for the next client", () => {
   const commonRequests = new CommonRequests();
   run(new Stage({ nodes: 2, commonRequests }), query("SELECT 1"), 2);
   const stage = new Stage({ nodes: 2, commonRequests });
@@ -53,7 +53,7 @@ test("a read returns from another standby when its own one has caught up", () =>
   expect(read()).toMatch(/^node 1.*load_balanced/);
 });
 
-test("a Parse has the meaning of the client's present encoding, also for other clients", () => {
+test("a Parse is decoded in each client's current encoding", () => {
   const commonRequests = new CommonRequests();
   const stage = new Stage({ nodes: 1, commonRequests });
   const report = (value: string) => {
@@ -88,7 +88,7 @@ test("the routes do not keep many long statements that the client has closed", (
   expect(known.filter((each) => each && relayed?.routes.of(each, OUTSIDE)).length).toBeLessThan(3);
 });
 
-test("shared connections hear of each relayed read as soon as a view may set something", () => {
+test("the pool is notified of each fast-path read once a view may change settings", () => {
   const stage = new Stage({ nodes: 1, shares: true });
   const { session, lending } = stage;
   if (lending === undefined) throw new Error("the connections are not shared");
@@ -107,7 +107,7 @@ test("shared connections hear of each relayed read as soon as a view may set som
   expect(lending.noted).toHaveLength(3);
 });
 
-test("the default isolation level is asked again after ten seconds, also behind a BEGIN that names one", () => {
+test("the default isolation level is queried again after ten seconds, also after a BEGIN that names one", () => {
   let now = 0;
   let questions = 0;
   const onNode = (_: number, bytes: Uint8Array) => {

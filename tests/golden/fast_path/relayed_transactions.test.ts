@@ -1,6 +1,6 @@
 /**
- * Plain writes and transactions are sent as whole requests, and are relayed when they come again. Whatever happens
- * meanwhile, servers and client are told the same as by a session that handles each message alone.
+ * Stateless writes and transactions are sent as whole requests and use the fast path when repeated.
+ * All traffic must match the general path.
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
@@ -57,20 +57,20 @@ function expectSame(setUp: SetUp, steps: readonly Step[], what?: string) {
   expect(play(setUp, steps, "relayed").told, what).toEqual(told);
 }
 
-test.each(setUps)("a transaction is relayed as a whole: %j", (setUp) => {
+test.each(setUps)("a whole transaction uses the fast path: %j", (setUp) => {
   const first = learned(setUp.protocol);
   const before = play(setUp, first, "relayed").relayed;
   const after = play(setUp, [...first, ...round(setUp.protocol)], "relayed").relayed;
   expect(after - before).toBe(texts.length);
 });
 
-test.each(setUps)("a statement fails in a relayed transaction: %j", (setUp) => {
+test.each(setUps)("a statement fails in a fast-path transaction: %j", (setUp) => {
   const { protocol } = setUp;
   expectSame(setUp, [...learned(protocol), ...round(protocol, 0), ...round(protocol)]);
 });
 
 test.each(setUps.filter(({ settings }) => settings === undefined))(
-  "each event meets a transaction: %j",
+  "each event during a transaction: %j",
   (setUp) => {
     const first = learned(setUp.protocol);
     const steps = round(setUp.protocol);
@@ -108,7 +108,7 @@ test("a COMMIT ends the transaction on a standby that is drained meanwhile", () 
   expectSame({ nodes: 2, protocol: "simple" }, steps);
 });
 
-test("a known write waits for the next primary, also behind a read on a standby", () => {
+test("a cached write waits for the next primary, also after a read on a standby", () => {
   const [insert, read] = ["INSERT INTO t VALUES (1)", "SELECT 1"].map(query);
   expectSame({ nodes: 2, protocol: "simple" }, [
     ...Array(20)

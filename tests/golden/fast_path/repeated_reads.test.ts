@@ -1,4 +1,4 @@
-/** What another node is asked, and is not, when a standby shuts down before it has answered. */
+/** Which requests are retried on another node when a standby shuts down before responding. */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
@@ -37,7 +37,7 @@ function shutDown(stage: Stage, begun: Uint8Array = new Uint8Array(0)): void {
 }
 
 test.each(["before", "after"])(
-  "behind a message in pieces each request has its answer, if the rest comes %s the loss",
+  "after a partial message each request gets a response if the rest arrives %s the loss",
   (when) => {
     const stage = new Stage({ nodes: 2, wholeSizeMax: 24 });
     stage.say(concat([messageOf('P "s" SELECT $1'), messageOf("S")]));
@@ -58,7 +58,7 @@ test.each(["before", "after"])(
   },
 );
 
-test("no other node is told to end the process that has the same number there", () => {
+test("terminating a PID is not retried on another node", () => {
   const asked: number[] = [];
   const stage = new Stage({
     nodes: 2,
@@ -79,7 +79,7 @@ const begun = concat([
 test.each([
   ["Q", () => [messageOf("Q SELECT 1")], begun],
   ["P B D E S", () => ['P "" SELECT 1', 'B "" ""', "D P", 'E ""', "S"].map(messageOf), begun],
-])("%s: an answer that came with the farewell is another node's to give", (_, said, part) => {
+])("%s: a request whose response arrives with the shutdown error is retried on another node", (_, said, part) => {
   const stage = new Stage({ nodes: 2 });
   stage.say(concat(said()));
   const isSimple = said().length === 1;

@@ -1,6 +1,6 @@
 /**
- * The claim the proxy stands on: whatever a client says, and however bytes are cut and nodes hurry
- * or dawdle, the client of a cluster is told exactly what one PostgreSQL would have told it.
+ * The core property: for any client input, chunking and node timing, the client gets exactly the
+ * responses of a single PostgreSQL.
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
@@ -37,7 +37,7 @@ function freshCache(params = cacheParams): QueryCache {
   return new QueryCache({ params, clock });
 }
 
-describe("the client of a cluster sees what one PostgreSQL would have said", () => {
+describe("a cluster responds like a single PostgreSQL", () => {
   for (const nodes of [1, 2, 3]) {
     test(
       `with ${nodes} nodes`,
@@ -93,7 +93,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
   );
 
   test(
-    "also when clients share connections",
+    "with transaction pooling",
     () => {
       fc.assert(
         fc.property(
@@ -116,7 +116,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
   );
 
   test(
-    "also when no read may miss a commit",
+    "with read consistency",
     () => {
       const readConsistency = "global";
       const params = {
@@ -143,7 +143,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
   );
 
   test(
-    "also when answers are kept in memory",
+    "with the query cache",
     () => {
       let hits = 0;
       fc.assert(
@@ -174,7 +174,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     ["answered from memory", "eventual", true],
     ["answered from memory, also when no read may miss a commit", "global", true],
   ] as const)(
-    "also when reads are repeated, and %s",
+    "with repeated reads, and %s",
     (_, readConsistency, memory_cache_enabled) => {
       const params = { ...cacheParams, memory_cache_enabled, read_consistency: readConsistency };
       const hasCache = readConsistency === "global" || memory_cache_enabled;
@@ -211,7 +211,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     );
   });
 
-  test("a Describe behind a refused Bind finds no portal that a Query on a standby has dropped", () => {
+  test("a Describe after a refused Bind finds no portal that a Query on a standby has dropped", () => {
     const failed = [parse("", "BEGIN"), ...runs(""), query("SELECT 1/0")];
     const described = [message({ kind: "Describe", target: "P", name: "" }), sync];
     for (const draw of [0, 0.9])
@@ -229,7 +229,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
     checkInTurn({ nodes: 1 }, [opened, closed, ended], [0.5]);
   });
 
-  test("a standby without a connection joins behind a COMMIT that the primary has skipped", () => {
+  test("a standby without a connection joins after a COMMIT that the primary has skipped", () => {
     const run = (sql: string) => [parse("", sql), bind("", ""), execute("")];
     const failed = [query("BEGIN"), ...run("UPDATE busy SET n = 1"), ...run("COMMIT"), sync];
     const turns = [[...failed, query("BEGIN")], [query("COMMIT")], [query("SELECT n FROM t")]];
@@ -254,7 +254,7 @@ describe("the client of a cluster sees what one PostgreSQL would have said", () 
   ];
   for (const [title, fails] of ends) {
     for (const nodes of [1, 2]) {
-      test(`what ${title} was answered from memory is gone with it, on ${nodes} nodes`, () => {
+      test(`a cache hit in ${title} leaves no state after it ends, on ${nodes} nodes`, () => {
         const read = [query("SELECT n FROM t")];
         // In one segment it ends, and another begins behind a write that has yet to be committed.
         const round = [parse("", "ROLLBACK"), ...runs("").slice(0, -1)];

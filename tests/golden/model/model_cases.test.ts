@@ -1,4 +1,7 @@
-/** Rare conversations, which the random ones of model.test.ts reach only with some seeds. One model server is the standard. */
+/**
+ * Rare conversations, which the random ones of model.test.ts reach only with some seeds. One model
+ * server is the reference.
+ */
 import { test } from "bun:test";
 import { messageOf } from "../conversation.ts";
 import { check, checkInTurn } from "./model_play.ts";
@@ -6,7 +9,7 @@ import { check, checkInTurn } from "./model_play.ts";
 const turnsOf = (steps: readonly string[]) => steps.map((step) => step.split(" | ").map(messageOf));
 
 test.each([false, true])(
-  "a COMMIT waits behind a Describe that a standby refuses (shared connections: %p)",
+  "a COMMIT waits after a Describe that a standby refuses (shared connections: %p)",
   (shares) => {
     const steps = [
       'P s SELECT 1 | B "" s | E "" | S | Q BEGIN | Q UPDATE busy SET n = 1',
@@ -18,12 +21,12 @@ test.each([false, true])(
   },
 );
 
-test("a Bind with a value for BEGIN is refused where pgpool would answer that BEGIN itself", () => {
+test("a Bind with a value for BEGIN is rejected where pgpool would answer that BEGIN itself", () => {
   const script = 'P "" BEGIN | B "" "" 1 | E "" | S | Q SELECT 1'.split(" | ").map(messageOf);
   for (const nodes of [1, 2]) check({ nodes, shares: true }, script, [], [0]);
 });
 
-test("a shared statement is prepared again after a Parse of the same text was refused", () => {
+test("a shared statement is prepared again after a Parse of the same SQL was refused", () => {
   const insert = "INSERT INTO t VALUES ($1)";
   const steps = [
     `Q BEGIN | P s1 ${insert} | S | Q SAVEPOINT a | Q SELECT 1/0`,
@@ -51,18 +54,18 @@ test("the standby runs a DISCARD ALL in the segment that ends a transaction whic
 test.each([
   ["in its segment", "P s1 SELECT n FROM missing | P s2 SELECT n FROM missing | S"],
   ["in the next one", "P s1 SELECT n FROM missing | S | P s2 SELECT n FROM missing | S"],
-])("a refused Parse of a shared text makes no statement of the same Parse %s", (_, refused) => {
+])("a refused Parse of shared SQL creates no statement for the same Parse %s", (_, refused) => {
   for (const nodes of [1, 2])
     checkInTurn({ nodes, shares: true }, turnsOf([refused, "P s2 SELECT 1 | S"]), [0]);
 });
 
-test("a shared statement is found in a pipeline behind a refused Parse of the same text", () => {
+test("a shared statement is found in a pipeline after a refused Parse of the same SQL", () => {
   const insert = "INSERT INTO t VALUES ($1)";
   const steps = [`Q BEGIN | P s1 ${insert} | S | Q SELECT 1/0`, `P s2 ${insert} | S | D S s1 | S`];
   for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf(steps), [0]);
 });
 
-test("in native replication the answer to a Query closes no portal that was bound behind it", () => {
+test("in native replication the response to a Query closes no portal that was bound after it", () => {
   const steps = ['Q SELECT 1 | P "" SELECT 1 | B "" "" | H', 'E "" | S'];
   for (const nodes of [1, 2])
     checkInTurn({ nodes, mode: "native_replication" }, turnsOf(steps), [0]);

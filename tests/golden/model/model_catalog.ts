@@ -1,4 +1,4 @@
-/** The answers of the model server to pgpool's own questions. */
+/** The model server's responses to internal queries. */
 import { accessAnswers } from "../../../proxy/cache/catalog_access.ts";
 
 const column =

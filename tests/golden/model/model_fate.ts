@@ -1,4 +1,4 @@
-/** What may happen around a session in the model tests: servers work, are lost, and are replaced. */
+/** Fault injection for the model tests: servers run, fail and are replaced. */
 import fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { Stage, StageNode } from "../stage.ts";

@@ -1,4 +1,7 @@
-/** Compares what a client was told with the answers of one server that fails wherever the client was told of a loss. */
+/**
+ * Compares a client's responses with those of a single server that fails wherever a loss was
+ * reported.
+ */
 import fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";

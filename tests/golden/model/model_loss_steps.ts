@@ -1,4 +1,7 @@
-/** Plays a conversation again and again, and loses a node one step later each time. Random moves rarely meet such a moment. */
+/**
+ * Repeats a conversation, losing a node one step later each time. Random scheduling rarely hits
+ * these points.
+ */
 import fc from "fast-check";
 import { messagesIn } from "../../../proxy/session/forwarding/unbegun.ts";
 import type { Stage } from "../stage.ts";

@@ -1,6 +1,6 @@
 /**
- * Whichever servers are lost, and whenever: each request of the client is concluded, what it was told
- * is true of the data, and the session goes on unless it held what no other server has.
+ * Under any server loss, each request completes, its result matches the data, and the session
+ * continues unless it had unrecoverable state.
  */
 import { test } from "bun:test";
 import fc from "fast-check";
@@ -77,7 +77,7 @@ function checkLosses(
 }
 
 test(
-  "whichever standbys are lost, every request is concluded and the session goes on",
+  "whichever standbys are lost, every request completes and the session continues",
   () => {
     fc.assert(
       fc.property(
@@ -300,7 +300,7 @@ function checkData(stage: Stage, ledger: Ledger, script: Script, report: Report)
 }
 
 test(
-  "whichever nodes are lost, each request is concluded once, and what the client is told is true",
+  "under any node loss, each request completes once with a correct result",
   () => {
     fc.assert(
       fc.property(

@@ -68,7 +68,7 @@ function check({ nodes, shares, script, loss }: Case): void {
 }
 
 test(
-  "no write behind a lost BEGIN is committed by itself",
+  "no write after a lost BEGIN is committed by itself",
   () => {
     const options = { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true };
     fc.assert(fc.property(anyCase, check), { ...options, examples: [[beforeStandbyAnswers]] });

@@ -1,6 +1,6 @@
 /**
- * Messages that are too long to be had whole go on their way by their beginning. Here short ones are
- * taken for long: the client is told the same.
+ * Messages too long to buffer are routed by their prefix and streamed. Here short ones are streamed
+ * too, and must get the same responses.
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
@@ -14,7 +14,7 @@ import { block, copyDone, sync } from "./model_scripts.ts";
 const known = block.filter((script) => !script.some((raw) => /PREPARE .*;/.test(decodeText(raw))));
 
 test(
-  "messages in pieces are answered as whole ones are",
+  "streamed messages get the same responses as buffered ones",
   () => {
     fc.assert(
       fc.property(
@@ -32,7 +32,7 @@ test(
   timeoutMs,
 );
 
-describe("of a message of megabytes no more is kept than what has just come", () => {
+describe("only the current chunk of a multi-megabyte message is buffered", () => {
   const size = 5_000_000;
   const digits = "7".repeat(size);
   const bind = encodeFrontend({

@@ -1,6 +1,6 @@
 /**
- * What the tests with model servers share: how often, what one server alone says, how a cluster of
- * them is played, and reports.
+ * Shared code of the model tests: run counts, the single-server reference, the cluster runner and
+ * reports.
  */
 
 import fc from "fast-check";

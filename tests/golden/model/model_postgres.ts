@@ -1,7 +1,7 @@
 /**
  * A server that speaks the protocol as PostgreSQL does (manual: "Message Flow"; tcop/postgres.c),
- * over the SQL of model_sql.ts. It is the standard against which a session is measured: what one
- * server alone answers to a stream of bytes is what the client of a cluster must see.
+ * over the SQL of model_sql.ts. It is the reference: a cluster must respond to any byte stream as
+ * one such server does.
  */
 
 import { encodeBackend } from "../../../core/wire/backend.ts";

@@ -1,6 +1,6 @@
 /**
- * The same where pgpool replicates: servers that know nothing of each other hold the same at the end,
- * and the client is told what one of them alone would have told it.
+ * Model tests for replication modes: independent servers end up with the same data, and the client
+ * gets the responses of a single server.
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
@@ -152,7 +152,7 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
   ],
 ];
 
-describe("several servers that pgpool keeps the same answer as one", () => {
+describe("replicated servers respond like a single one", () => {
   const clusters = [
     { nodes: 1, mode: "native_replication" },
     { nodes: 2, mode: "native_replication" },
@@ -186,7 +186,7 @@ describe("several servers that pgpool keeps the same answer as one", () => {
   }
 });
 
-test("one write for many rows is asked of a node as one, and stops where a row is refused", () => {
+test("a batched write is sent to a node as one batch and stops at a rejected row", () => {
   const syncs = [0, 0];
   const stage = new Stage({
     nodes: 2,
@@ -259,7 +259,7 @@ test("a session without a client ends when its nodes disagree", () => {
   expect(ended?.kind).toBe("broken");
 });
 
-test("a Parse is refused the name of a PREPARE whose only node is lost", () => {
+test("a Parse cannot reuse the name of a PREPARE whose only node is lost", () => {
   const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
   stage.say(query("PREPARE r AS SELECT 1"));
   stage.settle();
@@ -273,7 +273,7 @@ test("a Parse is refused the name of a PREPARE whose only node is lost", () => {
 });
 
 test.each(["EXECUTE r", "DEALLOCATE r"])(
-  "a write behind %s in one text runs on every node, also where only one knows the statement",
+  "a write after %s in one query string runs on every node, also where only one knows the statement",
   (first) => {
     const stage = new Stage({ nodes: 2, mode: "native_replication" });
     stage.say(concat([parse("r", "SELECT 1"), sync, query(`${first}; INSERT INTO t VALUES (1)`)]));
@@ -282,7 +282,7 @@ test.each(["EXECUTE r", "DEALLOCATE r"])(
   },
 );
 
-test("EXECUTE of what writes runs on every node, also where only some know the statement", () => {
+test("EXECUTE of a write runs on every node, even if only some have the statement", () => {
   const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
   stage.say(query("PREPARE r AS INSERT INTO t VALUES (1)"));
   stage.settle();
@@ -295,7 +295,7 @@ test("EXECUTE of what writes runs on every node, also where only some know the s
 test.each([
   ["simple", query("INSERT INTO t VALUES (1)")],
   ["extended", concat([parse("", "INSERT INTO t VALUES (1)"), ...runs("")])],
-])("what could not be asked about is not run, and the client is told why: %s", (_, messages) => {
+])("a statement whose lookup failed is not run, and the client gets the reason: %s", (_, messages) => {
   const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
   const [main] = stage.nodes;
   if (main === undefined) throw new Error("no node 0");
@@ -314,7 +314,7 @@ test.each([
   expect(stage.session.inTransaction).toBe(false);
 });
 
-test("what failed on the main node is not waited for where it waits for somebody", async () => {
+test("a statement that failed on the main node is not awaited on nodes where it blocks", async () => {
   const stage = new Stage({ nodes: 2, mode: "native_replication", random: () => 0.5 });
   const [main, other] = stage.nodes;
   if (main === undefined || other === undefined) throw new Error("no nodes");
@@ -361,7 +361,7 @@ function committing(nodes: number, id: number, end = "COMMIT"): { stage: Stage; 
   return { stage, link };
 }
 
-test("a node whose connection ends while it commits ahead of all may have what others lack", () => {
+test("a node that disconnects while committing first may be ahead of the others", () => {
   const { stage, link: ahead } = committing(2, 1);
   stage.session.nodeLost(ahead, "the connection ended");
   stage.session.verdict(ahead, true);
@@ -370,7 +370,7 @@ test("a node whose connection ends while it commits ahead of all may have what o
   expect(stage.noted).toContain(warning);
 });
 
-test("a node whose connection ends while another commits ahead of all may lack it", () => {
+test("a node that disconnects while another commits first may miss the commit", () => {
   const { stage, link: main } = committing(3, 0);
   stage.session.nodeLost(main, "the connection ended");
   stage.session.verdict(main, true);
@@ -389,7 +389,7 @@ test("a node whose connection ends in a ROLLBACK lacks nothing", () => {
   expect([stage.ended?.kind, stage.noted]).toEqual(["broken", ["node 1 is lost"]]);
 });
 
-test("a node that says farewell behind its COMMIT has committed", () => {
+test("a node that sends a shutdown error after its COMMIT has committed", () => {
   const { stage, link: ahead } = committing(2, 1);
   const farewell = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
   const completed = encodeBackend({ kind: "CommandComplete", tag: "COMMIT" });
@@ -414,7 +414,7 @@ test.each([
   ["anything", single],
   ["statements that are sent together", mostlyBatched],
 ])(
-  "a client that leaves in the middle of %s leaves the nodes the same",
+  "a client that leaves in the middle of %s leaves the nodes consistent",
   (_, said) => {
     fc.assert(
       fc.property(

@@ -1,7 +1,6 @@
 /**
- * Where pgpool replicates, and nodes are lost: the client is told what one server alone would have
- * told it. If it is told of a loss, in the place of an answer, then that is an error like others, and
- * all that follows from it follows as it would from theirs.
+ * Node loss in replication modes: the client gets the responses of a single server. A reported loss
+ * has the same effects as any other error.
  */
 import { describe, test } from "bun:test";
 import fc from "fast-check";
@@ -214,7 +213,7 @@ describe.each([
   ["a read", [query("BEGIN"), ...statement(read), sync]],
   ["a Query", [query("BEGIN"), query(read)]],
   ["a Parse", [query("BEGIN"), parse("s1", read), sync]],
-])("another isolation level is refused behind %s whose node is lost", (_, looked) => {
+])("another isolation level is rejected after %s whose node is lost", (_, looked) => {
   const level = "BEGIN ISOLATION LEVEL SERIALIZABLE";
   test.each([
     ["Query", [query(level)]],
@@ -238,7 +237,7 @@ describe.each([
   ["Query", [query("BEGIN")]],
   ["Execute", statement("BEGIN", "s1")],
   ["nothing", []],
-])("a node is lost within each message of its answer, with %s for BEGIN", (_, begin) => {
+])("a node is lost within each message of its response, with %s for BEGIN", (_, begin) => {
   test.each([
     ["reads", [...statement(read), ...statement(read, "s2")]],
     ["reads with a Sync each", [...statement(read), sync, ...statement(read, "s2")]],
@@ -276,7 +275,7 @@ describe.each([
     ["a read", statement(read)],
     ["a BEGIN", [...statement("BEGIN"), sync, ...statement(insert)]],
     ["a Query", [query(insert)]],
-  ])("and %s behind it", (_, work) => {
+  ])("and %s after it", (_, work) => {
     const first = [query(read), query(insert), ...begin];
     const script = [...first, ...ended, ...work, sync, query("COMMIT")];
     const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
@@ -299,7 +298,7 @@ test.each([
   ["statements that are sent together", "native_replication", mostlyBatched],
   ["statements that are sent together", "snapshot_isolation", mostlyBatched],
 ] as const)(
-  "whichever nodes are lost, the client is told what one server would have told it: %s in %s",
+  "under any node loss, responses match a single server: %s in %s",
   (_, mode, said) => {
     fc.assert(
       fc.property(

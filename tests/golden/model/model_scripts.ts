@@ -1,4 +1,6 @@
-/** What the clients of the model tests say: sensible and not, in one protocol, the other and both. */
+/**
+ * Client scripts for the model tests: valid and invalid, in simple, extended and mixed protocol.
+ */
 import fc from "fast-check";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";

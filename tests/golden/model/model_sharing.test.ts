@@ -1,6 +1,6 @@
 /**
- * Whatever several clients say over fewer connections, and however bytes are cut and interleaved, each sees what it
- * would see alone on one PostgreSQL session. The whole engine runs, with its pools; a seed decides who moves next.
+ * In transaction pooling, each client sees a dedicated PostgreSQL session for any input, chunking
+ * and interleaving. Runs the whole engine with a seeded scheduler.
  */
 import { afterEach, beforeEach, expect, jest, test } from "bun:test";
 import fc from "fast-check";
@@ -45,7 +45,7 @@ test.each([
   [2, 1],
   [2, 2],
 ])(
-  "each client sees what it would see alone, with %d nodes and %d connections to each",
+  "each client sees a dedicated session, with %d nodes and %d connections to each",
   (nodes, size) =>
     fc.assert(
       fc.asyncProperty(
@@ -58,7 +58,7 @@ test.each([
   timeoutMs,
 );
 
-test("a connection that goes to a client with other settings takes no further exchange", async () => {
+test("switching a connection to other settings adds no round trip", async () => {
   const requestsFor = async (reads: number) => {
     const talks = ["mine", "yours"].map((name) => {
       const texts = [`SET application_name = '${name}'`, ...Array(reads).fill("SELECT 1")];

@@ -54,7 +54,7 @@ test.each([
     check(false, scriptOf(line), { node: 1, goodbye, turns: [] });
 });
 
-test("a SET does not last on the next standby when its segment fails before a COMMIT for the primary alone", () => {
+test("a SET does not persist on the next standby when its segment fails before a COMMIT for the primary alone", () => {
   const commit = 'P "c" COMMIT | B "" "c" | E ""';
   const line = `${commit} | ${run("SET statement_timeout = '7'")} | ${commit} | S`;
   check(false, scriptOf(line), { node: 2, goodbye: false, turns: [] });
@@ -66,7 +66,7 @@ test("the next standby's shared connection does not lack a SET of the same pipel
 });
 
 test(
-  "the client is told what one server would tell that has failed at the same messages",
+  "responses match a single server that fails at the same messages",
   () => {
     // The model server runs a Close before it fails there, and a lost standby does not.
     const anyScript = fc

@@ -1,6 +1,6 @@
 /**
- * Where pgpool replicates, statements that are sent to a node together: which ones are, what an error of a single
- * node does to them, and how long a snapshot keeps others from committing.
+ * Batching in replication modes: which statements are batched, the effect of an error on one node,
+ * and how long a snapshot blocks commits.
  */
 import { describe, expect, test } from "bun:test";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
@@ -29,7 +29,7 @@ test.each([
   ["SET NAMES 'LATIN1'", insert(1), false],
   ["RESET ALL", insert(1), false],
   ["SET TRANSACTION READ WRITE", insert(1), false],
-])("behind %s, %s is sent at once: %p", (first, next, follows) => {
+])("after %s, %s is sent immediately: %p", (first, next, follows) => {
   const { router, group } = new Cluster().requests;
   const textOf = (sql: string) => ({ sql, facts: router.facts(sql) });
   const [a, b] = [textOf(first), textOf(next)];
@@ -54,7 +54,7 @@ describe("a cancel request ends one message on one node", () => {
     ["Q BEGIN", 1, ""],
     [`${run("BEGIN")} | S`, 0, ""],
     [`${run("BEGIN")} | S`, 1, "1"],
-  ])("%s, at %d: the segment behind it is a transaction of its own", (begin, at, before) => {
+  ])("%s, at %d: the segment after it is a separate transaction", (begin, at, before) => {
     const works = [
       [writes, "12C2Ci", 2],
       [`${run(read)} | S`, "12DCi", 0],
@@ -77,7 +77,7 @@ describe("a cancel request ends one message on one node", () => {
     expect(cluster.rows).toEqual([1, 1]);
   });
 
-  test("a BEGIN by itself on another node: no write of the failed transaction lasts there", () => {
+  test("a BEGIN by itself on another node: no write of the failed transaction persists there", () => {
     const cluster = new Cluster();
     cluster.other.server.failAfter(0, cancelled);
     expect(cluster.answer(`${run("BEGIN")} | S`)).toMatch(/Ee$/);
@@ -91,7 +91,7 @@ describe("a cancel request ends one message on one node", () => {
     [`${run("RELEASE a")} | S`, 0],
     [`${run("RELEASE a")} | S`, 1],
     ["Q SHOW statement_timeout; SAVEPOINT a", 1],
-  ])("%s on node %d: no ROLLBACK TO returns to different places", (line, id) => {
+  ])("%s on node %d: no ROLLBACK TO returns to different savepoints", (line, id) => {
     const cluster = new Cluster();
     cluster.answer(`Q BEGIN | Q SAVEPOINT a | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(2)}`);
     cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
@@ -100,7 +100,7 @@ describe("a cancel request ends one message on one node", () => {
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
   });
 
-  test("a write behind a SAVEPOINT of its query string, on another node: the savepoint lasts", () => {
+  test("a write after a SAVEPOINT of its query string, on another node: the savepoint lasts", () => {
     const cluster = new Cluster();
     cluster.answer(`Q BEGIN | Q ${insert(1)}`);
     cluster.other.server.failAfter(1, cancelled);
@@ -133,7 +133,7 @@ describe("a cancel request ends one message on one node", () => {
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("a BEGIN in %s", (mode) => {
   test.each(["Q BEGIN", `${run("BEGIN")} | S`])(
-    "%s is cancelled as the client leaves: the write behind it is not committed",
+    "%s is cancelled as the client leaves: the write after it is not committed",
     (begin) => {
       const cluster = new Cluster(mode);
       const { stage } = cluster;
@@ -158,7 +158,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("a BEGIN in
   });
 });
 
-test("the other nodes run the writes in front of a deadlock, and none behind it", () => {
+test("the other nodes run the writes before a deadlock, and none after it", () => {
   const cluster = new Cluster();
   const line = `${run(insert(1))} | ${run("UPDATE busy SET n = 1")} | ${run(insert(2))} | S`;
   expect(cluster.answer(line)).toBe("12C12Ei");
@@ -179,7 +179,7 @@ test("nodes that fail at different executions have not changed different numbers
   expect(cluster.stage.noted).toEqual([]);
 });
 
-test("a Bind behind a discarded Parse of the segment before runs the older statement on all nodes", () => {
+test("a Bind after a discarded Parse of the segment before runs the older statement on all nodes", () => {
   const cluster = new Cluster();
   cluster.answer(`P "" ${insert(1)} | S`);
   const failing = `${run("SELECT 1/0", "r")} | ${run(read)} | S`;
@@ -240,11 +240,11 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer()).toMatch(/^12D?Ci$/);
   });
 
-  describe.each(["Q BEGIN", run("BEGIN"), `${run("BEGIN")} | S`])("behind %s", (begin) => {
+  describe.each(["Q BEGIN", run("BEGIN"), `${run("BEGIN")} | S`])("after %s", (begin) => {
     test.each([
       ["read", read, 1],
       ["write", insert(1), 0],
-    ])("the turn lasts until all nodes have their snapshots, before the %s runs", (_, sql, id) => {
+    ])("the snapshot lock is held until all nodes have their snapshots, before the %s runs", (_, sql, id) => {
       for (const isFirstLast of [true, false]) {
         const cluster = new Cluster("snapshot_isolation");
         const { stage, requests } = cluster;
@@ -295,7 +295,7 @@ describe("in snapshot isolation", () => {
       }
     });
 
-    test("a client that leaves during the wait for its turn has nothing run", () => {
+    test("nothing runs for a client that disconnects while waiting for the snapshot lock", () => {
       const cluster = new Cluster("snapshot_isolation");
       const { stage, requests } = cluster;
       const commit = requests.replication.enter("commit");
@@ -330,7 +330,7 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer()).toBe("TDCi");
   });
 
-  test("a client that reads slowly keeps nobody from committing", () => {
+  test("a slow reader does not block commits", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { stage, main } = cluster;
     stage.clientFull(true);
@@ -346,7 +346,7 @@ describe("in snapshot isolation", () => {
     ["a snapshot", "commit", `Q ${read}`, `Q ${read}`, "TDCi"],
     ["a commit", "snapshot", `Q BEGIN | Q ${insert(1)}`, "Q COMMIT", "Ci"],
   ] as const)(
-    "a client that does not read gets no turn for %s",
+    "a client that does not read gets no snapshot lock for %s",
     (_, use, first, second, answers) => {
       const cluster = new Cluster("snapshot_isolation");
       const { stage, requests } = cluster;
@@ -361,7 +361,7 @@ describe("in snapshot isolation", () => {
     },
   );
 
-  test("a turn ends though a notice has filled the client's socket during the wait for it", () => {
+  test("the snapshot lock is released even if a notice filled the client's socket during the wait", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { stage, requests } = cluster;
     const commit = requests.replication.enter("commit");
@@ -373,7 +373,7 @@ describe("in snapshot isolation", () => {
     expect(requests.replication.enter("commit").state).toBe("inside");
   });
 
-  test("a commit ends its turn though its answers fill the client's socket", () => {
+  test("a commit releases the snapshot lock even if its responses fill the client's socket", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { stage, requests, main, other } = cluster;
     cluster.answer(`Q BEGIN | Q ${insert(1)}`);
@@ -385,7 +385,7 @@ describe("in snapshot isolation", () => {
     expect(requests.replication.enter("snapshot").state).toBe("inside");
   });
 
-  test("a statement behind a SET of its segment is not parsed before its snapshots", () => {
+  test("a statement after a SET of its segment is not parsed before its snapshots", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;
     cluster.answer(`${run("SET statement_timeout = '7'")} | H`);
@@ -395,7 +395,7 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12Ci");
   });
 
-  test("a write that is parsed together with a SET waits for the turn of its snapshots", () => {
+  test("a write that is parsed together with a SET waits for the snapshot lock", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;
     const commit = replication.enter("commit");
@@ -406,7 +406,7 @@ describe("in snapshot isolation", () => {
     expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12C12Ci");
   });
 
-  test("a transaction that reads and then writes has all its snapshots from one turn", () => {
+  test("a transaction that reads and then writes takes all its snapshots under one lock", () => {
     const cluster = new Cluster("snapshot_isolation");
     cluster.answer(`${run(read)} | H`);
     expect(cluster.statuses).toBe("TT");
@@ -416,7 +416,7 @@ describe("in snapshot isolation", () => {
   });
 
   test.each(["COMMIT", "ROLLBACK"])(
-    "the transaction behind %s AND CHAIN has its own turn",
+    "the transaction after %s AND CHAIN acquires the snapshot lock again",
     (end) => {
       const cluster = new Cluster("snapshot_isolation");
       cluster.answer(`Q BEGIN | Q ${read} | Q ${end} AND CHAIN`);
@@ -428,7 +428,7 @@ describe("in snapshot isolation", () => {
     },
   );
 
-  test("a session ends with no answer due, though nothing has followed its snapshot", () => {
+  test("a session ends with no pending response, though nothing has followed its snapshot", () => {
     const cluster = new Cluster("snapshot_isolation");
     cluster.answer("Q BEGIN");
     cluster.say(`P "" ${read} | X`);
@@ -440,7 +440,7 @@ describe("in snapshot isolation", () => {
 });
 
 describe.each(["native_replication", "snapshot_isolation"] as const)(
-  "in %s a cancel request ends a message of pgpool in front of",
+  "in %s a cancel request hits an internal message before",
   (mode) => {
     const timed = "INSERT INTO t VALUES (CURRENT_TIMESTAMP)";
     const works = [
@@ -480,12 +480,12 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
       }
     }
 
-    test.each(works)("%s, a transaction of its own", (work, rows) => {
+    test.each(works)("%s, in its own transaction", (work, rows) => {
       check("", work, rows, mode === "snapshot_isolation" ? 16 : 7);
     });
 
     if (mode === "snapshot_isolation") {
-      test.each(works)("%s, behind an answered BEGIN", (work, rows) => {
+      test.each(works)("%s, after an answered BEGIN", (work, rows) => {
         check("Q BEGIN", work, rows, 8);
       });
 

@@ -1,4 +1,4 @@
-/** Where pgpool replicates, the main node commits last, unless the transaction may be SERIALIZABLE. */
+/** In replication modes, the main node commits last, unless the transaction may be SERIALIZABLE. */
 import { describe, expect, test } from "bun:test";
 import { Cluster, insert, run } from "../replicating_pair.ts";
 
@@ -18,7 +18,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     `${run(`BEGIN ${level}`)} | ${run(insert(1))} | S`,
     `Q BEGIN ${level} | Q COMMIT AND CHAIN | Q ${insert(1)}`,
     `Q BEGIN; SET TRANSACTION ${level} | Q ${insert(1)}`,
-  ])("the main node commits first behind %s", (line) => {
+  ])("the main node commits first after %s", (line) => {
     expect(firstToCommit(line)).toBe("main");
   });
 
@@ -26,7 +26,7 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     `Q BEGIN ${level} | Q ${insert(1)} | Q COMMIT`,
     `${run(`BEGIN ${level}`)} | ${run("ROLLBACK")} | S`,
     `Q BEGIN; SET TRANSACTION ${level} | Q COMMIT`,
-  ])("the main node commits last again behind %s", (line) => {
+  ])("the main node commits last again after %s", (line) => {
     expect(firstToCommit(`${line} | ${write}`)).toBe("other");
   });
 });

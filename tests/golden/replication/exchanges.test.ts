@@ -1,7 +1,6 @@
 /**
- * How often a client of a cluster waits for servers: as often as one PostgreSQL would make it wait,
- * whatever its driver. A line is what a driver sends before it waits for the answers, which is one
- * exchange where there is one server and nothing between.
+ * Server round trips must match those of a single PostgreSQL for any driver. Each line is what a
+ * driver sends before waiting: one round trip on a direct connection.
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../../core/base/state.ts";
@@ -128,7 +127,7 @@ describe.each([
   ["two servers", 2, false],
   ["one server whose connections are shared", 1, true],
   ["two servers whose connections are shared", 2, true],
-])("as directly, with %s", (_, nodes, shares) => {
+])("same as a direct connection, with %s", (_, nodes, shares) => {
   test.each([...drivers, [boundEnds.driver, boundEnds] as const])("%s", (_, talk) => {
     // pgpool answers a mere BEGIN, and sends it with the first statement. A shared statement stays on its server.
     const isKept = (line: string) =>

@@ -1,4 +1,7 @@
-/** What the other node gets of a repeated write that tells the time. The model servers do not know these texts. */
+/**
+ * The SQL sent to the other node for a repeated write that uses the current time. The model servers
+ * cannot run these statements.
+ */
 import { expect, test } from "bun:test";
 import { commandComplete, encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
 import { queryMessage } from "../../../proxy/session/protocol/messages.ts";

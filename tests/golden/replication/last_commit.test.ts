@@ -1,4 +1,7 @@
-/** In native replication the main node gets the next request right behind the COMMIT or ROLLBACK before it. */
+/**
+ * In native replication the main node gets the next request right after the COMMIT or ROLLBACK
+ * before it.
+ */
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { parseOf } from "../../../proxy/session/protocol/own_messages.ts";
@@ -32,7 +35,7 @@ test.each([
   [`${write} | Q SELECT nextval('s')`, 8, "12CiTDCi", 1],
   [`${write} | ${run("SELECT nextval('s')")} | S`, 8, "12Ci12DCi", 1],
   [`Q BEGIN | ${write} | ${run("COMMIT")} | ${reading}`, 4, "Ct12Ct12C12DCi", 1],
-])("%s takes %d exchanges", (line, exchanges, answer, rows) => {
+])("%s takes %d round trips", (line, exchanges, answer, rows) => {
   const cluster = new Cluster("native_replication", onMain);
   cluster.say(line);
   expect(cluster.stage.countExchanges()).toBe(exchanges);
@@ -69,7 +72,7 @@ test.each([
     "a COMMIT that restores a parameter",
     `Q BEGIN | Q SET LOCAL application_name = 'a' | Q ${insert(1)} | Q COMMIT`,
   ],
-])("a write waits for the main node behind %s", (_, line) => {
+])("a write waits for the main node after %s", (_, line) => {
   expect(committing(`${line} | ${write}`).main.server.pending).toBe(1);
 });
 
@@ -89,7 +92,7 @@ describe.each([
   const before = `Q BEGIN | Q ${insert(1)} | ${commit}`;
 
   test.each([write, `${run("BEGIN")} | ${write} | Q COMMIT`, `${run("SELECT nextval('s')")} | S`])(
-    "is refused by the main node: the session ends, and nothing is told or kept of %s",
+    "is rejected by the main node: the session ends, and nothing is reported or committed of %s",
     (next) => {
       const cluster = committing(`${before} | ${next}`);
       cluster.main.server.sql.abort();
@@ -105,7 +108,7 @@ describe.each([
     expect([cluster.answer(), cluster.rows]).toEqual([`CtCt${answer}12Ci`, [2, 2]]);
   });
 
-  test("is completed when the client leaves, and the write behind it does not last", () => {
+  test("is completed when the client leaves, and the write after it does not persist", () => {
     const cluster = committing(`${before} | ${write}`);
     cluster.stage.session.end(left);
     expect([cluster.answer(), cluster.stage.ended, cluster.rows]).toEqual(["CtCt", left, [1, 1]]);
@@ -113,7 +116,7 @@ describe.each([
 });
 
 test.each(["H", "S"])(
-  "%s among the data of COPY is no request: the client gets its answer when the main node is lost in the commit",
+  "%s among the data of COPY is no request: the client gets its response when the main node is lost in the commit",
   (ignored) => {
     const cluster = committing(`Q COPY t FROM STDIN | ${ignored} | d 1 | c`);
     cluster.stage.setStatus(0, "down");
@@ -122,13 +125,13 @@ test.each(["H", "S"])(
   },
 );
 
-test("a COMMIT that is parsed in front of the next write has its name on all nodes", () => {
+test("a COMMIT that is parsed before the next write has its name on all nodes", () => {
   const cluster = new Cluster();
   cluster.answer(`Q BEGIN | ${run("COMMIT", "c")} | ${write}`);
   expect(cluster.answer(`Q DEALLOCATE c | P c ${insert(1)} | S`)).toBe("Ci1i");
 });
 
-test("the client hears of the commit while the next write runs, which it can cancel from then on", () => {
+test("the client gets the commit response while the next write runs, which it can cancel from then on", () => {
   const cluster = committing(`${write} | ${write}`);
   const { stage, main } = cluster;
   expect(main.link.isCancellable).toBe(false);
@@ -139,7 +142,7 @@ test("the client hears of the commit while the next write runs, which it can can
   expect([cluster.answer(), cluster.statuses, cluster.rows]).toEqual(["12Ci12Ei", "II", [1, 1]]);
 });
 
-test("what other sessions have learnt of definitions before the commit is forgotten after it", () => {
+test("metadata cached by other sessions before the commit is invalidated after it", () => {
   const cluster = committing(`${run("ALTER TABLE t ALTER n TYPE int")} | ${write}`);
   const { catalog } = cluster.stage.router;
   const { generation } = catalog;
@@ -162,7 +165,7 @@ test("when the other node refuses the commit, the next write runs after the roll
 });
 
 test.each([write, reading, `${run("BEGIN")} | S | ${write}`])(
-  "when the main node refuses the commit, the session ends and nothing is told or kept of %s",
+  "when the main node refuses the commit, the session ends and nothing is reported or committed of %s",
   (next) => {
     for (const at of [2, 3]) {
       const cluster = committing(`${write} | ${next}`);
@@ -177,7 +180,7 @@ test.each([
   [write, true],
   [reading, true],
   [`${run("DISCARD ALL")} | S`, false],
-])("a client leaves: the commit is completed, and %s does not last", (next, isSent) => {
+])("a client leaves: the commit is completed, and %s does not persist", (next, isSent) => {
   const cluster = committing(`${write} | ${next}`);
   const { stage, main } = cluster;
   stage.session.end(left);
@@ -195,7 +198,7 @@ describe.each([
 ])("%s ends the session", (_, malformed) => {
   const segment = concat([malformed, encodeFrontend({ kind: "Sync" })]);
 
-  test("behind the ReadyForQuery of the commit", () => {
+  test("after the ReadyForQuery of the commit", () => {
     const cluster = committing(concat([bytesOf(write), segment]));
     expect(cluster.stage.ended).toBeUndefined();
     expect([cluster.answer(), cluster.rows]).toEqual(["12CiE", [1, 1]]);
@@ -203,7 +206,7 @@ describe.each([
     expect(cluster.stage.ended?.kind).toBe("broken");
   });
 
-  test("behind the answers to reads that were sent ahead", () => {
+  test("after the responses to reads that were sent ahead", () => {
     const cluster = new Cluster();
     cluster.stage.say(concat([bytesOf(`${reading} | ${reading}`), segment]));
     expect([cluster.answer(), cluster.stage.ended?.kind]).toEqual(["12DCi12DCiE", "broken"]);
@@ -214,7 +217,7 @@ test.each([
   [0, ["node 0 is lost", "node 0 may lack what other nodes have committed: gone"], [0, 1]],
   [1, ["node 1 is lost", "node 0 is to cancel"], [1, 1]],
 ])(
-  "the connection to the running node %d ends: the next write does not last",
+  "the connection to the running node %d ends: the next write does not persist",
   (id, noted, rows) => {
     const cluster = committing(`${write} | ${write}`);
     const { stage } = cluster;

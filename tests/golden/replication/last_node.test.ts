@@ -1,10 +1,10 @@
-/** Where pgpool replicates, the last node runs alone what several nodes would run. */
+/** In replication modes, the last node runs alone what several nodes would run. */
 import { expect, test } from "bun:test";
 import { query } from "../model/model_scripts.ts";
 import { concat, Stage } from "../stage.ts";
 
 test.each(["COMMIT; BEGIN", "COMMIT AND CHAIN"])(
-  "the isolation level can be set behind a query string with a read and %s",
+  "the isolation level can be set after a query string with a read and %s",
   (end) => {
     const stage = new Stage({ nodes: 1, mode: "native_replication" });
     const texts = ["BEGIN", `SELECT n FROM t; ${end}`, "BEGIN ISOLATION LEVEL SERIALIZABLE"];

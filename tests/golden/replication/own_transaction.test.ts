@@ -1,4 +1,7 @@
-/** Where pgpool replicates, routing takes the statements in pgpool's own block for one transaction. */
+/**
+ * In replication modes, routing treats the statements of an internal transaction block as one
+ * transaction.
+ */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { Cluster, insert, read, run } from "../replicating_pair.ts";
@@ -12,14 +15,14 @@ test.each([
   ["a write and a BEGIN", `${run(insert(1))} | ${run("BEGIN")}`, {}, 0],
   ["a SET", run("SET statement_timeout = '7'"), {}, 1],
   ["a write with a Sync", `${run(insert(1))} | S`, {}, 1],
-])("a read behind %s: %s with %j on node %d", (_, before, settings, node) => {
+])("a read after %s: %s with %j on node %d", (_, before, settings, node) => {
   const cluster = new Cluster("native_replication", settings);
   cluster.answer(`${before} | ${run(read)} | S`);
   expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
 });
 
 test.each(["Q BEGIN", "S"])(
-  "EXECUTE of a read behind %s and a write runs on the main node",
+  "EXECUTE of a read after %s and a write runs on the main node",
   (before) => {
     const cluster = new Cluster();
     cluster.answer(
@@ -29,7 +32,7 @@ test.each(["Q BEGIN", "S"])(
   },
 );
 
-test("lock_timeout on another node fails the transaction on all, and the session goes on", () => {
+test("lock_timeout on another node fails the transaction on all, and the session continues", () => {
   const cluster = new Cluster();
   cluster.answer("Q BEGIN");
   const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
@@ -37,7 +40,7 @@ test("lock_timeout on another node fails the transaction on all, and the session
   expect([cluster.answer(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
 });
 
-test("lock_timeout in different statements of a query string is no difference in rows", () => {
+test("lock_timeout in different statements of a query string is not a row count mismatch", () => {
   const cluster = new Cluster("native_replication", { failover_if_affected_tuples_mismatch: "on" });
   cluster.answer("Q BEGIN");
   cluster.main.server.failAfter(1, lockTimeout);
@@ -46,7 +49,7 @@ test("lock_timeout in different statements of a query string is no difference in
   expect([told, cluster.statuses, cluster.stage.noted]).toEqual(["CEe", "EE", []]);
 });
 
-test("a failed query string whose savepoint keeps rows on one node only is a difference in rows", () => {
+test("a failed query string whose savepoint keeps rows on one node only is a row count mismatch", () => {
   const cluster = new Cluster();
   cluster.answer("Q BEGIN");
   cluster.other.server.failAfter(0, lockTimeout);
@@ -65,7 +68,7 @@ test.each([
   expect([cluster.answer(`${run(insert(2), "s")} | S`), cluster.rows]).toEqual(["12Ci", [1, 1]]);
 });
 
-test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => {
+test("COMMIT AND CHAIN makes DDL visible to all sessions", () => {
   const cluster = new Cluster();
   const { catalog } = cluster.stage.router;
   const { generation } = catalog;
@@ -74,7 +77,7 @@ test("COMMIT AND CHAIN makes changed definitions valid for all sessions", () => 
 });
 
 test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
-  "changed definitions are the session's own until %s commits them",
+  "DDL is private to the session until %s commits it",
   (end) => {
     const cluster = new Cluster();
     const { catalog } = cluster.stage.router;
@@ -90,7 +93,7 @@ test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
 test.each([
   ["SET statement_timeout = '7'", true],
   ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false],
-])("behind %s, what the catalogs say outlasts the transaction: %p", (set, outlasts) => {
+])("after %s, cached metadata survives the transaction: %p", (set, outlasts) => {
   const cluster = new Cluster();
   const { router } = cluster.stage;
   cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
@@ -118,7 +121,7 @@ test.each([
   ["native_replication", "REPEATABLE READ", 0],
   ["snapshot_isolation", "SERIALIZABLE", 0],
   ["snapshot_isolation", "REPEATABLE READ", 1],
-] as const)("in %s a read behind SET TRANSACTION with %s runs on node %d", (mode, level, node) => {
+] as const)("in %s a read after SET TRANSACTION with %s runs on node %d", (mode, level, node) => {
   const cluster = new Cluster(mode);
   cluster.answer(`${run(`SET TRANSACTION ISOLATION LEVEL ${level}`)} | ${run(read)} | S`);
   expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);

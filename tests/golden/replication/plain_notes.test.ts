@@ -1,4 +1,4 @@
-/** What a transaction of plain statements changes in the session, although it is not recorded. */
+/** Session state changed by a transaction of stateless statements, although it is not recorded. */
 import { expect, test } from "bun:test";
 import { Cluster } from "../replicating_pair.ts";
 

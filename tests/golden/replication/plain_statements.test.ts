@@ -1,6 +1,6 @@
 /**
- * Frequent statements run without a script where pgpool replicates. Servers and client are told the same in
- * the same order as by scripts, which run everything while the log has lines for all messages.
+ * In replication modes, frequent statements use a fast path. Traffic and its order must match the
+ * general path (scripts), which is forced by logging all messages.
  */
 import { describe, expect, spyOn, test } from "bun:test";
 import fc from "fast-check";
@@ -155,7 +155,7 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
   ],
 ];
 
-describe("statements without a script are told as by one", () => {
+describe("the fast path matches the general path", () => {
   test.each(cases)("%s", (_, script) => {
     for (let at = 0; at < script.length; at++) {
       const played: Played = { script, moves: [], event: [at, "reloaded"] };
@@ -211,7 +211,7 @@ describe("statements without a script are told as by one", () => {
   }
 });
 
-describe("statements that are known by their bytes", () => {
+describe("cached statements", () => {
   const WHOLE = 1000;
   /** How far the nodes have come with a statement, and whether an answer arrives in pieces. */
   const progress: readonly Played["moves"][] = [
@@ -254,7 +254,7 @@ describe("statements that are known by their bytes", () => {
     expect(lookedUp(stage, usual(2))).toEqual(usualTexts(2));
   });
 
-  test("are looked up after a reload, and then known again", () => {
+  test("are looked up after a reload, and then cached again", () => {
     const stage = warmStage(2);
     happens(stage, "reloaded");
     expect(lookedUp(stage, usual(0))).toEqual(usualTexts(0));
@@ -268,7 +268,7 @@ describe("statements that are known by their bytes", () => {
     expect(lookedUp(stage, script)).toEqual([INSERT]);
   });
 
-  test("the other nodes get the time of the main node, as they did before it was known", () => {
+  test("the other nodes get the main node's timestamp, as before caching", () => {
     const stage = warmStage(3);
     sayAll(stage, script);
     const timed = `INSERT INTO t VALUES (CAST('${MODEL_TIME}'::pg_catalog.text AS pg_catalog.timestamptz))`;
@@ -277,7 +277,7 @@ describe("statements that are known by their bytes", () => {
   });
 
   test.each([0, 1, 3])(
-    "one that fails after %d seconds is cancelled on the other node as by a script",
+    "one that fails after %d seconds is cancelled on the other node as on the general path",
     (seconds) => {
       const notedIn = (byScripts: boolean) => {
         const stage = warmStage(2);
@@ -299,7 +299,7 @@ describe("statements that are known by their bytes", () => {
     },
   );
 
-  test.each([...events])("are told as by a script: %s", (kind) => {
+  test.each([...events])("match the general path: %s", (kind) => {
     for (const at of places)
       for (const moves of progress) expectSame(3, { script, moves, event: [at, kind] });
   });
@@ -307,7 +307,7 @@ describe("statements that are known by their bytes", () => {
   const refusals = [0, 1, 2].flatMap((node) =>
     [DUPLICATE, CANCELLED].map((code) => [node, code] as const),
   );
-  test.each(refusals)("are told as by a script when node %d answers %s", (node, code) => {
+  test.each(refusals)("match the general path when node %d returns %s", (node, code) => {
     for (const at of places) {
       // The main node answers the question for the time with two messages.
       for (const after of node === 0 && usualTexts(0)[at] === INSERT ? [0, 2] : [0])
@@ -317,7 +317,7 @@ describe("statements that are known by their bytes", () => {
   });
 
   test.each(["SELECT 1/0", "UPDATE busy SET n = 1", "ROLLBACK", "SAVEPOINT a", "BEGIN", "COMMIT"])(
-    "are told as by a script around %s",
+    "match the general path around %s",
     (sql) => {
       for (const at of places)
         expectSame(2, {

@@ -1,4 +1,4 @@
-/** Where pgpool replicates, the client is told with the error that its transaction has lost a setting. */
+/** In replication modes, parameters reverted by an error are reported with it. */
 import { describe, expect, test } from "bun:test";
 import { Cluster, insert, read, run } from "../replicating_pair.ts";
 

@@ -1,4 +1,4 @@
-/** Where pgpool replicates, one node stops in a text that commits by itself. */
+/** In replication modes, one node stops in a query string that commits by itself. */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { WHOLE_SIZE_MAX } from "../../../proxy/session/protocol/messages.ts";
@@ -23,7 +23,7 @@ describe.each([
     [`BEGIN; ROLLBACK; ${block}`, 3, "CCCEe", 0],
     [`${block}; BEGIN`, 4, "CCCCEe", 1],
   ])(
-    "the main node stops %s behind %d statements, and so does the other one",
+    "the main node stops %s after %d statements, and so does the other one",
     (sql, at, answer, rows) => {
       const cluster = new Cluster(mode);
       cluster.main.server.failAfter(at + 1, errorOf(code));
@@ -34,7 +34,7 @@ describe.each([
     },
   );
 
-  test("the main node stops behind a new savepoint: a rollback to it keeps the same rows on all nodes", () => {
+  test("the main node stops after a new savepoint: a rollback to it keeps the same rows on all nodes", () => {
     const cluster = new Cluster(mode);
     for (const sql of ["BEGIN", "SAVEPOINT a", write]) cluster.answer(`Q ${sql}`);
     cluster.main.server.failAfter(2, errorOf(code));
@@ -51,7 +51,7 @@ describe.each([
     expect(cluster.stage.ended?.kind).toBe("broken");
   });
 
-  test("another node stops behind the last COMMIT: the transaction fails on all", () => {
+  test("another node stops after the last COMMIT: the transaction fails on all", () => {
     const cluster = new Cluster(mode);
     cluster.other.server.failAfter(5, errorOf(code));
     expect(cluster.answer(`Q ${whole}; ${block}; BEGIN; ${write}`)).toBe("CCCCCEe");
@@ -63,7 +63,7 @@ test.each([
   [1, "CEe", 0],
   [4, "CCCCEe", 1],
 ])(
-  "both nodes stop behind %d statements of a text that is too long to be parsed",
+  "both nodes stop after %d statements of a query string that is too long to be parsed",
   (at, answer, rows) => {
     const cluster = new Cluster();
     cluster.main.server.failAfter(at, errorOf("55P03"));
@@ -99,7 +99,7 @@ test.each([
 describe.each([
   ["a Query", (sql: string) => `Q ${sql}`],
   ["an Execute", (sql: string) => `${run(sql)} | S`],
-])("%s outside of a block", (_, lineOf) => {
+])("%s outside a block", (_, lineOf) => {
   const index = "CREATE INDEX CONCURRENTLY ON t (n)";
 
   function stopped(sql: string, code: string) {

@@ -1,4 +1,4 @@
-/** What the API answers is what its schema says; no socket is asked. */
+/** API responses match their schema. Uses no sockets. */
 import { expect, test } from "bun:test";
 import { answerApi } from "../../../pcp/http/api.ts";
 import { sessionsOf } from "../../../pcp/http/overview.ts";
@@ -10,7 +10,7 @@ const at = "http://localhost/api/";
 const get = (stage: Stage, path: string) =>
   answerApi(path.split("?")[0] ?? "", new Request(at + path), stage.services);
 
-test("an overview and the sessions have the shapes that are promised", async () => {
+test("the overview and sessions match the schema", async () => {
   const stage = new Stage();
   const overview = overviewSchema.strict().parse(await (await get(stage, "overview")).json());
   expect(overview.nodes.map(({ node_id, delay }) => [node_id, delay])).toEqual([
@@ -28,7 +28,7 @@ test("an overview and the sessions have the shapes that are promised", async () 
   });
 });
 
-test("sessions are found by any of their texts", async () => {
+test("sessions are searchable by any text field", async () => {
   const stage = new Stage();
   const total = async (search: string) => {
     const answer = await get(stage, `sessions?${new URLSearchParams({ search })}`);
@@ -46,7 +46,7 @@ test("a session is not found by a password that its statement hides", () => {
   expect(["alter role", "'ses"].map(total)).toEqual([1, 0]);
 });
 
-test("an action is carried out with its checked input", async () => {
+test("an action runs with its validated input", async () => {
   const stage = new Stage();
   const post = (name: string, body: unknown) =>
     answerApi(

@@ -13,7 +13,7 @@ test.each(answers)("of %j the user is %p", (answer, user) => {
   expect(userIn(answer)).toBe(user as string);
 });
 
-test("the client's machine is asked about both ports of the connection", async () => {
+test("the ident request includes both ports", async () => {
   const asked: unknown[] = [];
   let handler: ConnHandler | undefined;
   const conn = {

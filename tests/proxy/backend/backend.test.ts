@@ -1,4 +1,4 @@
-/** A server's connection between its owners. */
+/** A server connection while it changes owners. */
 import { describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import {
@@ -12,11 +12,11 @@ import { queryRows } from "../../../proxy/backend/backend_query.ts";
 import { letIn, open, ServerConn, says, saysAndLeaves, worldOf } from "../server_conn.ts";
 
 describe("a backend", () => {
-  test("that leaves right behind its log-in is known to be closed", async () => {
+  test("that disconnects right after login is marked closed", async () => {
     expect((await open(new ServerConn([saysAndLeaves(letIn)]))).closed).toBe(true);
   });
 
-  test("that leaves before a session has taken it is known to be closed", async () => {
+  test("that disconnects before a session acquires it is marked closed", async () => {
     const conn = new ServerConn([says(letIn)]);
     const backend = await open(conn);
     expect(backend.closed).toBe(false);
@@ -24,21 +24,21 @@ describe("a backend", () => {
     expect(backend.closed).toBe(true);
   });
 
-  test("that has left answers no question", async () => {
+  test("that has disconnected fails internal queries", async () => {
     const conn = new ServerConn([says(letIn)]);
     const backend = await open(conn);
     conn.handler.onClose();
     await expect(queryRows(backend, "SELECT 1")).rejects.toThrow("connection closed");
   }, 2000);
 
-  test("that pgpool closes keeps no question waiting", async () => {
+  test("that pgpool closes leaves no internal query pending", async () => {
     const backend = await open(new ServerConn([says(letIn)]));
     const answer = queryRows(backend, "SELECT 1");
     backend.close();
     await expect(answer).rejects.toThrow("connection closed");
   }, 2000);
 
-  test("may be cancelled until the server has dealt with the request", async () => {
+  test("has a pending cancel until the server has processed it", async () => {
     const backend = await open(new ServerConn([says(letIn)]));
     const request = new ServerConn([]);
     const cancelled = backend.cancel(worldOf(request), 1000);
@@ -50,14 +50,14 @@ describe("a backend", () => {
     expect(backend.mayBeCancelled).toBe(false);
   });
 
-  test("may be cancelled for good when nobody knows what became of the request", async () => {
+  test("has a pending cancel forever if its outcome is unknown", async () => {
     const backend = await open(new ServerConn([says(letIn)]));
     const cancelled = backend.cancel(worldOf(new ServerConn([])), 1);
     await expect(cancelled).rejects.toThrow("has not closed the connection within 1 ms");
     expect(backend.mayBeCancelled).toBe(true);
   });
 
-  test("is not waited for when the client has gone while it was connected to", async () => {
+  test("is abandoned if the client disconnects during the connect", async () => {
     const conn = new ServerConn([]);
     const gone = new AbortController();
     gone.abort(new Error("the client is gone"));

@@ -14,7 +14,7 @@ describe("CancelKeys", () => {
   });
 
   test.each([4, 32])(
-    "each client of a connection has a secret of its own of %d bytes",
+    "each client of a connection gets its own %d-byte secret",
     (length) => {
       const keys = new CancelKeys<string>(drawing(1, 2));
       const alice = keys.issue(connection(length), "alice");

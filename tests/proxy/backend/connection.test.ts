@@ -11,7 +11,7 @@ const unreachable = (code: string) =>
     cause: Object.assign(new Error("connect"), { code }),
   });
 
-describe("what a failed connection says of the server", () => {
+describe("classification of a connection failure", () => {
   const rows: readonly [string, unknown, ReturnType<typeof failingOf>][] = [
     ["nobody listens", unreachable("ECONNREFUSED"), "refused"],
     ["no socket file", unreachable("ENOENT"), "refused"],
@@ -36,7 +36,7 @@ describe("what a failed connection says of the server", () => {
   ];
   test.each(rows)("%s", (_, error, failing) => expect(failingOf(error)).toBe(failing));
 
-  test("is told in one line", () => {
+  test("is reported in one line", () => {
     expect(reasonOf(new TooSlow(100))).toBe("no answer within 100 ms");
     expect(reasonOf(refusedWith("28P01"))).toBe("why");
     expect(reasonOf(undefined)).toBe("undefined");
@@ -47,7 +47,7 @@ describe("pause", () => {
   const race = (paused: Promise<void>) =>
     Promise.race([paused.then(() => "resolved"), Bun.sleep(20).then(() => "pending")]);
 
-  test("resolves at once if the signal is already aborted", async () => {
+  test("resolves immediately if the signal is already aborted", async () => {
     expect(await race(pause(60_000, AbortSignal.abort()))).toBe("resolved");
   });
 

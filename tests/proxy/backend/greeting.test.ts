@@ -1,4 +1,4 @@
-/** What a client is told at the end of its log-in. */
+/** Messages sent to a client at the end of login. */
 import { expect, test } from "bun:test";
 import {
   authenticationOk,

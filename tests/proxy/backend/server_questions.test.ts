@@ -3,7 +3,7 @@ import { encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
 import { startOf } from "../../../proxy/backend/server_questions.ts";
 import { letIn, open, ServerConn, says } from "../server_conn.ts";
 
-test("a server was started as long ago as it says when it is asked", async () => {
+test("the start time is derived from the reported uptime", async () => {
   const ranForMs = 60_000;
   const row = encodeBackend({ kind: "DataRow", values: [Buffer.from(`${ranForMs / 1000}.0005`)] });
   const answer = Buffer.concat([row, readyForQuery("I")]);

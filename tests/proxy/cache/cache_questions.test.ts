@@ -7,7 +7,7 @@ const triggers = [
   ["BEGIN PERFORM f(); RETURN NEW; END", ["v", "y"]],
 ];
 
-test("what triggers write is read off their code", () => {
+test("trigger writes are derived from their source", () => {
   const answer = { odd: false, wild: ["w"], kin: null, follows: [["a", "b"]], triggers };
   const follows = [...answer.follows, ["u", "log"], ["x", "log"]];
   expect(databaseAnswer(JSON.stringify(answer))).toEqual({
@@ -19,7 +19,7 @@ test("what triggers write is read off their code", () => {
   } as never);
 });
 
-test("where an operator may be a user's, triggers may write anything", () => {
+test("where an operator may be user-defined, triggers may write anything", () => {
   const answer = { odd: true, wild: null, kin: null, follows: null, triggers };
   expect(databaseAnswer(JSON.stringify(answer))?.wild).toEqual(["t", "u", "x", "v", "y"]);
 });

@@ -122,7 +122,7 @@ function scene(scope: "session" | "global") {
 }
 
 describe("global", () => {
-  test("asks for positions, and trusts a standby that has replayed them", () => {
+  test("queries LSNs and uses a standby that has replayed them", () => {
     const { of, write, replay, cache } = scene("global");
     write("a");
     expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "position" }], node: undefined });
@@ -134,7 +134,7 @@ describe("global", () => {
     expect(of("SELECT * FROM a")).toBe("shown");
   });
 
-  test("knows at once whether a standby shows what a read needs", () => {
+  test("decides immediately whether a standby is fresh enough", () => {
     const { of, shows, write, replay } = scene("global");
     write("a");
     replay();
@@ -165,7 +165,7 @@ describe("global", () => {
     expect(of("SELECT * FROM gr\ufffd\ufffde")).not.toBe("shown");
   });
 
-  test("what may read anything waits for everything", () => {
+  test("a read with unknown dependencies waits for all writes", () => {
     const { of, write, replay } = scene("global");
     replay();
     expect(of("SELECT * FROM w")).toBe("shown");
@@ -176,7 +176,7 @@ describe("global", () => {
     expect(of("SELECT 1")).toBe("shown");
   });
 
-  test("what is being committed may be seen by others already", () => {
+  test("an in-flight commit may already be visible to others", () => {
     const { of, begin, replay } = scene("global");
     replay();
     const commit = begin("a");
@@ -187,13 +187,13 @@ describe("global", () => {
   });
 });
 
-describe("what a standby cannot have", () => {
+describe("changes unavailable on a standby", () => {
   test.each([
     "SELECT 'made'::regclass",
     "SELECT to_regclass('made')",
     "SELECT made(1)",
     "SELECT 'a'::mood",
-  ])("a definition that it has not replayed: %s", (sql) => {
+  ])("unreplayed DDL: %s", (sql) => {
     const { of, replay, redefine, natures } = scene("global");
     natures("to_regclass", "reads");
     natures("made", "plain");
@@ -206,7 +206,7 @@ describe("what a standby cannot have", () => {
     expect(of(sql)).toBe("shown");
   });
 
-  test("what the session's own transaction has changed", () => {
+  test("the session's uncommitted changes", () => {
     for (const scope of ["session", "global"] as const) {
       const { of, replay, changed } = scene(scope);
       replay();
@@ -223,7 +223,7 @@ describe("what a standby cannot have", () => {
 describe.each(["session", "global"] as const)(
   "%s: a standby may be ahead of the primary",
   (scope) => {
-    test("in what is being committed, which it does not serve", () => {
+    test("for an in-flight commit, so it is not used", () => {
       const { of, begin, replay } = scene(scope);
       replay();
       const commit = begin("a");
@@ -233,7 +233,7 @@ describe.each(["session", "global"] as const)(
       expect(of("SELECT * FROM a")).toBe("shown");
     });
 
-    test("in what was committed while it was reading: the primary is waited for", async () => {
+    test("for a commit during the read, which then waits for the primary", async () => {
       const { of, begin, replay, fresh } = scene(scope);
       replay();
       expect(of("SELECT * FROM a")).toBe("shown");
@@ -252,7 +252,7 @@ describe.each(["session", "global"] as const)(
       another();
     });
 
-    test("in nothing when all it read was committed before", () => {
+    test("but not if all data read was committed earlier", () => {
       const { of, begin, replay, fresh } = scene(scope);
       replay();
       expect(of("SELECT * FROM a")).toBe("shown");
@@ -265,7 +265,7 @@ describe.each(["session", "global"] as const)(
   },
 );
 
-test("what was defined on the servers themselves is asked for after a minute, by one read", () => {
+test("one read checks for external DDL after a minute", () => {
   const { of, replay, later, cache } = scene("global");
   const database = cache.versions.database("db");
   const answer = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
@@ -293,7 +293,7 @@ test("what was defined on the servers themselves is asked for after a minute, by
   expect(of("SELECT 1 FROM a")).toEqual({ questions: [{ kind: "position" }], node: undefined });
 });
 
-test("a snapshot that was taken to ask how far a standby has come may be too old", () => {
+test("the snapshot of a replay LSN query may be too old", () => {
   const { of, write, replay, repeatable, fresh, cache } = scene("global");
   write("a");
   cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
@@ -306,7 +306,7 @@ test("a snapshot that was taken to ask how far a standby has come may be too old
 });
 
 test.each(["session", "global"] as const)(
-  "%s: a transaction of one snapshot begins where nothing is missing that it may read later",
+  "%s: a single-snapshot transaction starts on a node with all data it may read",
   (scope) => {
     const { of, write, replay, repeatable, fresh } = scene(scope);
     replay();
@@ -321,7 +321,7 @@ test.each(["session", "global"] as const)(
   },
 );
 
-describe("what one standby lacks another may show", () => {
+describe("fallback to another standby", () => {
   test.each(["session", "global"] as const)("%s: if that is known already", (scope) => {
     const { of, write, replay, fresh, cache } = scene(scope);
     write("a");
@@ -338,7 +338,7 @@ describe("what one standby lacks another may show", () => {
     expect(fresh.showsInstead(second)).toBe(false);
   });
 
-  test("but not what only the primary can: the session's own changes, and those under way", () => {
+  test("but not for the session's own or in-flight changes", () => {
     const { of, begin, replay, changed, fresh } = scene("global");
     replay();
     changed({ kind: "tables", names: ["a"] });
@@ -358,7 +358,7 @@ describe("what one standby lacks another may show", () => {
     expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", false]);
   });
 
-  test("session: and what it has shown the first must show, too", () => {
+  test("session: the first standby must then catch up with it", () => {
     const { of, write, replay, fresh, cache } = scene("session");
     write("a");
     fresh.sawPrimary();
@@ -372,7 +372,7 @@ describe("what one standby lacks another may show", () => {
   });
 });
 
-test("definitions that change all the time keep no read waiting", () => {
+test("continuous DDL does not block reads", () => {
   const { of } = scene("global");
   let rounds = 0;
   while (typeof of("SELECT * FROM unknown") === "object") expect(++rounds).toBeLessThan(100);
@@ -380,7 +380,7 @@ test("definitions that change all the time keep no read waiting", () => {
 });
 
 describe("session", () => {
-  test("a standby that was started again must show what it may have shown before", () => {
+  test("a restarted standby must reach its earlier position", () => {
     const { of, write, replay, fresh, restart, cache } = scene("session");
     fresh.sawPrimary();
     replay();
@@ -393,7 +393,7 @@ describe("session", () => {
     expect(of("SELECT * FROM a")).toBe("shown");
   });
 
-  test("what others write matters from when the session may have seen it", () => {
+  test("other sessions' writes matter once this one may have seen them", () => {
     const { of, write, replay, fresh } = scene("session");
     write("a");
     expect(of("SELECT * FROM a")).toBe("shown");
@@ -405,7 +405,7 @@ describe("session", () => {
     expect(of("SELECT * FROM a")).toBe("shown");
   });
 
-  test("another standby must show what the first one may have shown", () => {
+  test("another standby must catch up with the first", () => {
     const { of, write, replay } = scene("session");
     write("a");
     replay([first]);

@@ -4,7 +4,7 @@ import { KeptResult } from "../../../proxy/cache/result_store.ts";
 import { parser } from "../../golden/stage.ts";
 import { cacheParams } from "./cache_params.ts";
 
-test("a request is forgotten soon after its result was removed", () => {
+test("a request is evicted soon after its result was removed", () => {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const space = cache.space(cache.versions.database("db"), "settings");
   const facts = parser.facts("SELECT 1");

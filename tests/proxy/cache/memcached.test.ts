@@ -1,4 +1,4 @@
-/** The client against a server of a few lines that speaks memcached's text protocol, in pieces if told to. */
+/** Tests the client against a mock of memcached's text protocol, with optional chunking. */
 import { afterEach, expect, test } from "bun:test";
 import { createServer, type Server, type Socket } from "node:net";
 import { Memcached } from "../../../proxy/cache/memcached.ts";
@@ -96,7 +96,7 @@ test.each([
   ["127.0.0.1", 1 << 20],
   ["::1", 1 << 20],
   ["127.0.0.1", 3],
-])("values, counters and their absence, at %s in pieces of %i bytes", async (host, pieceSize) => {
+])("values, counters and their absence, at %s in chunks of %i bytes", async (host, pieceSize) => {
   const memory = await serve(store(), host, pieceSize);
   const value = "a\r\nEND\r\n\0\xff";
   const [before, stored, after] = await Promise.all([
@@ -118,7 +118,7 @@ test.each([
   expect(textOf(await memory.get("n"))).toBe("1");
 });
 
-test("an address of IPv6 may have its brackets", async () => {
+test("an IPv6 address may have brackets", async () => {
   const memory = await serve(store(), "::1");
   const address = server?.address();
   if (typeof address !== "object" || address === null) throw new Error("no port");
@@ -132,7 +132,7 @@ test.each([
   ["an error", "ERROR\r\n"],
   ["what is no memcached", "HTTP/1.1 400 Bad Request\r\n\r\n"],
   ["a line without an end", "x".repeat(5000)],
-])("%s is a failure of all that was asked, and the next question begins anew", async (_, wrong) => {
+])("%s fails all pending requests, and the next one reconnects", async (_, wrong) => {
   let isWrong = true;
   const right = store();
   const memory = await serve((command, value) => (isWrong ? wrong : right(command, value)));
@@ -144,7 +144,7 @@ test.each([
   expect(textOf(await memory.get("a"))).toBe("1");
 });
 
-test("who is away is an error", async () => {
+test("an unreachable server is an error", async () => {
   const memory = await serve(store());
   await new Promise((resolve) => server?.close(resolve));
   await expect(memory.get("k")).rejects.toThrow();

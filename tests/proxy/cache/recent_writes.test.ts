@@ -45,7 +45,7 @@ describe("RecentWrites", () => {
     expect(writes.ttlMs).toBe(ttlMs);
   });
 
-  test("a new factor counts at once for the delay that is known", () => {
+  test("a new factor applies immediately to the known delay", () => {
     const writes = writesOf();
     writes.noteDelay(1000);
     writes.configure({
@@ -56,7 +56,7 @@ describe("RecentWrites", () => {
     expect(writes.ttlMs).toBe(2000);
   });
 
-  test("a table written without end is read on the standbys again when the cap is reached", () => {
+  test("a table written continuously is read on the standbys again when the cap is reached", () => {
     const writes = writesOf({ track_table_mutation_max_staleness: 200 });
     const stale: boolean[] = [];
     for (let i = 0; i < 6; i++) {
@@ -67,7 +67,7 @@ describe("RecentWrites", () => {
     expect(stale).toEqual([true, true, true, true, false, false]);
   });
 
-  test("a pause longer than its time begins a new series", () => {
+  test("a pause longer than the TTL begins a new series", () => {
     const writes = writesOf({ track_table_mutation_max_staleness: 200 });
     writes.record("d", ["t"]);
     now += 250;
@@ -84,7 +84,7 @@ describe("RecentWrites", () => {
     expect(writes.isCold).toBe(true);
   });
 
-  test("its size is bounded, and no table that gave way too early is thought fresh", () => {
+  test("is bounded, and an evicted table is not considered fresh", () => {
     fc.assert(
       fc.property(
         fc.array(fc.tuple(fc.integer({ min: 0, max: 30 }), fc.integer({ min: 0, max: 60 }))),
@@ -108,7 +108,7 @@ describe("RecentWrites", () => {
     );
   });
 
-  test("the view of a database is its own", () => {
+  test("databases are tracked separately", () => {
     const writes = writesOf();
     writes.record("d", ["t"]);
     expect([writes.of("d").isStale("t"), writes.of("e").isStale("t")]).toEqual([true, false]);

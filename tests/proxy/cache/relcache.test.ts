@@ -37,7 +37,7 @@ function learn(session: SessionCatalog, question: CatalogQuestion, code: string,
 }
 
 describe("the relation cache", () => {
-  test("gives every session of a database what one of them has learnt", () => {
+  test("is shared by all sessions of a database", () => {
     learn(mine, askTable, "u");
     learn(mine, askFunction, "v");
     expect(other.relation(table)).toEqual({
@@ -63,12 +63,12 @@ describe("the relation cache", () => {
     expect(mine.columns(table)).toBeUndefined();
   });
 
-  test("keeps temporary tables to the session that asked", () => {
+  test("caches temporary tables per session", () => {
     learn(mine, askTemporary, "e");
     expect([mine.temporary("t"), other.temporary("t")]).toEqual([true, undefined]);
   });
 
-  test("forgets at once when a definition was changed outside a transaction", () => {
+  test("is invalidated immediately by DDL outside a transaction", () => {
     learn(mine, askFunction, "e");
     mine.noteSuccess(succeeded("catalog"), false);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
@@ -77,7 +77,7 @@ describe("the relation cache", () => {
     ]);
   });
 
-  test("shares nothing learnt in a transaction that changed definitions", () => {
+  test("shares nothing from a transaction that ran DDL", () => {
     learn(mine, askFunction, "e");
     mine.noteSuccess(succeeded("catalog"), true);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
@@ -96,7 +96,7 @@ describe("the relation cache", () => {
     ]);
   });
 
-  test("shares for ten seconds what a snapshot shows that is newer than all changes", () => {
+  test("shares results from a snapshot newer than all changes for ten seconds", () => {
     cache.invalidate("db");
     learn(mine, askTable, "e", true);
     mine.transactionEnded();
@@ -120,7 +120,7 @@ describe("the relation cache", () => {
     },
   );
 
-  test("shares nothing from a snapshot that may lack a change, and forgets it with the transaction", () => {
+  test("shares nothing from a snapshot that may lack a change, and discards it with the transaction", () => {
     cache.invalidate("db");
     mine.transactionEnded(); // in a pipeline the next transaction may have begun long before
     learn(mine, askFunction, "e", true);
@@ -132,7 +132,7 @@ describe("the relation cache", () => {
     expect(mine.function(called)?.volatile).toBeUndefined();
   });
 
-  test("does not share an answer that was on its way when definitions changed", () => {
+  test("does not share a result that was in flight during DDL", () => {
     mine.ask([askFunction]);
     other.noteSuccess(succeeded("catalog"), false);
     mine.answer([askFunction], ["e"], primary);
@@ -144,7 +144,7 @@ describe("the relation cache", () => {
     ]);
   });
 
-  test("declares facts void again at the Sync that commits a pipelined definition", () => {
+  test("is invalidated again at the Sync that commits pipelined DDL", () => {
     mine.noteSuccess(succeeded("catalog"), false);
     learn(other, askFunction, "e");
     mine.transactionEnded();
@@ -168,7 +168,7 @@ describe("the relation cache", () => {
     expect(mine.temporary("t")).toBeUndefined();
   });
 
-  test("nothing is known of any database when one is made or dropped: its name may be another's", () => {
+  test("is cleared when a database is created or dropped, since names can be reused", () => {
     const elsewhere = cache.session("elsewhere");
     learn(elsewhere, askTable, "e");
     mine.noteSuccess(succeeded("catalog"), false);
@@ -177,7 +177,7 @@ describe("the relation cache", () => {
     expect(elsewhere.relation(table)).toBeUndefined();
   });
 
-  test("a new temporary table voids what the session knew of temporary ones alone", () => {
+  test("a new temporary table invalidates only the session's temporary entries", () => {
     learn(mine, askTemporary, "-");
     learn(mine, askTable, "e");
     learn(mine, { kind: "any_temporary" }, "-");
@@ -193,14 +193,14 @@ describe("the relation cache", () => {
     });
   });
 
-  test("a temporary table made in a transaction may be gone after it", () => {
+  test("a temporary table created in a transaction may be gone after it", () => {
     mine.noteSuccess(succeeded("temporary"), true);
     learn(mine, askTemporary, "e");
     mine.transactionEnded();
     expect(mine.temporary("t")).toBeUndefined();
   });
 
-  test("believes in absence for ten seconds only, except in pg_catalog", () => {
+  test("negative entries expire after ten seconds, except in pg_catalog", () => {
     const builtIn = qualifiedName("pg_catalog", "extract");
     learn(mine, askFunction, "-");
     learn(mine, { kind: "function", function: builtIn }, "-");
@@ -223,7 +223,7 @@ describe("the relation cache", () => {
     expect(session.relation(table)).toBeUndefined();
   });
 
-  test("a decision sees all its answers, however small the cache", () => {
+  test("a decision sees all its lookup results, however small the cache", () => {
     const tiny = new RelationCache({ sizeMax: 1, expireMs: 0, clock: () => now }).session("db");
     const names = Array.from({ length: 50 }, (_, i) => qualifiedName(undefined, `t${i}`));
     const questions = names.flatMap((relation): CatalogQuestion[] => [
@@ -250,13 +250,13 @@ describe("with enable_shared_relcache = off", () => {
     other = cache.session("db");
   });
 
-  test("each session learns for itself", () => {
+  test("each session has its own cache", () => {
     learn(mine, askTable, "u");
     expect(mine.relation(table)?.unlogged).toBe(true);
     expect(other.relation(table)).toBeUndefined();
   });
 
-  test("a changed definition is news to all of them", () => {
+  test("DDL invalidates all of them", () => {
     learn(mine, askFunction, "e");
     learn(other, askFunction, "e");
     other.noteSuccess(succeeded("catalog"), false);
@@ -269,11 +269,11 @@ describe("with enable_shared_relcache = off", () => {
   });
 });
 
-describe("what a standby said", () => {
+describe("metadata from a standby", () => {
   test.each([
     [0, 10_000],
     [5000, 5000],
-  ])("with relcache_expire %i ms holds for %i ms", (expireMs, lifeMs) => {
+  ])("with relcache_expire %i ms is valid for %i ms", (expireMs, lifeMs) => {
     cache = new RelationCache({ sizeMax: 256, expireMs, clock: () => now });
     mine = cache.session("db");
     mine.ask([askTable, askFunction]);
@@ -288,7 +288,7 @@ describe("what a standby said", () => {
     expect([mine.relation(table), mine.function(called)?.volatile]).toEqual([undefined, undefined]);
   });
 
-  test("is not asked for while the transaction has definitions of its own", () => {
+  test("is not requested while the transaction has uncommitted DDL", () => {
     expect(mine.standbyKnows).toBe(true);
     mine.noteSuccess(succeeded("catalog"), true);
     expect(mine.standbyKnows).toBe(false);
@@ -310,7 +310,7 @@ test.each([
 });
 
 describe("catalogSql", () => {
-  test("asks everything in one row of as many columns", () => {
+  test("returns one row with a column per lookup", () => {
     const sql = catalogSql([askTable, askFunction, askTemporary, { kind: "isolation" }]);
     const tops = sql.match(/(?:SELECT |, )(?:CASE WHEN EXISTS|\(WITH RECURSIVE calls)/g);
     expect(tops).toHaveLength(3);
@@ -322,7 +322,7 @@ describe("catalogSql", () => {
     expect(catalogSql([{ kind: "isolation" }], true)).toStartWith("SELECT ");
   });
 
-  test("names no operator, table or function without its schema", () => {
+  test("schema-qualifies every operator, table and function", () => {
     const bare = catalogSql([askTable, askFunction, askTemporary])
       .replaceAll(/OPERATOR\(pg_catalog\.[=~*<>]+\)/g, "")
       .replaceAll(/'[^']*'/g, "");
@@ -330,7 +330,7 @@ describe("catalogSql", () => {
     expect(bare).not.toMatch(/(?:FROM|JOIN) (?!pg_catalog\.|below\b|calls\b|\(SELECT )/);
   });
 
-  test("quotes names so that they mean themselves under either setting of strings", () => {
+  test("quotes names independently of standard_conforming_strings", () => {
     const sql = (name: string) =>
       catalogSql([{ kind: "temporary", name: qualifiedName(undefined, name).name }]);
     expect(sql("o'clock")).toContain("'o''clock'");

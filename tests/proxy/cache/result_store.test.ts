@@ -24,7 +24,7 @@ function result(
   });
 }
 
-test("what was kept is found until it is removed, expired or replaced", () => {
+test("an entry is found until it is removed, expired or replaced", () => {
   const store = new ResultStore({ bytesMax: 10_000, countMax: 100 });
   const where = space();
   store.add(result(where, "a", { expiresAt: 50 }));
@@ -36,7 +36,7 @@ test("what was kept is found until it is removed, expired or replaced", () => {
   expect(store.find(space(), "a", () => 0)).toBeUndefined();
 });
 
-test.each(collisions)("results of texts of the same %s are two", (_, one, other) => {
+test.each(collisions)("queries with the same %s have separate results", (_, one, other) => {
   const store = new ResultStore({ bytesMax: 10_000, countMax: 100 });
   const where = space();
   store.add(result(where, one));
@@ -45,13 +45,13 @@ test.each(collisions)("results of texts of the same %s are two", (_, one, other)
   expect(store.find(where, one, () => 0)?.key).toBe(one);
 });
 
-test("a result larger than everything is not kept", () => {
+test("a result larger than the cache is not stored", () => {
   const store = new ResultStore({ bytesMax: 1000, countMax: 100 });
   expect(store.add(result(space(), "a", { size: 1000 }))).toBe(false);
   expect(store.count).toBe(0);
 });
 
-test("a flood of results that nobody asks for pushes out no used one", () => {
+test("a flood of unused results evicts no hot entry", () => {
   const store = new ResultStore({ bytesMax: 1_000_000, countMax: 100 });
   const where = space();
   for (let i = 0; i < 20; i++) store.add(result(where, `used ${i}`));
@@ -65,7 +65,7 @@ test("a flood of results that nobody asks for pushes out no used one", () => {
 });
 
 describe("whatever is added and removed", () => {
-  test("the bounds hold, and the sums are those of what is there", () => {
+  test("limits hold and counters match the contents", () => {
     const step = fc.record({
       kind: fc.constantFrom("add", "add", "find", "forget"),
       key: fc.nat(40),

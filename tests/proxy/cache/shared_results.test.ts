@@ -1,4 +1,6 @@
-/** Several pgpools on one memory that can be slow, lose what it has, be away and be written by others. */
+/**
+ * Several pgpools on a shared store that can be slow, lossy, unavailable or modified externally.
+ */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { Versioned } from "../../../proxy/cache/cached_database.ts";
@@ -94,7 +96,7 @@ const pair = async (memory = new Memory()) => ({
   b: await Pooler.started(memory, 2),
 });
 
-test("what one keeps another shows, and a write of either makes it void", async () => {
+test("results are shared, and a write by either pgpool invalidates them", async () => {
   const { a, b } = await pair();
   await a.keep("q", 7);
   expect(await b.look("q")).toBe(7);
@@ -107,7 +109,7 @@ test("what one keeps another shows, and a write of either makes it void", async 
   expect(await b.look("q")).toBe(8);
 });
 
-test.each(collisions)("results of texts of the same %s are two", async (_, one, other) => {
+test.each(collisions)("queries with the same %s have separate results", async (_, one, other) => {
   const { a, b } = await pair();
   await a.keep(one, 1);
   expect(await b.look(other)).toBe("miss");
@@ -115,7 +117,7 @@ test.each(collisions)("results of texts of the same %s are two", async (_, one, 
   expect([await a.look(one), await a.look(other)]).toEqual([1, 2]);
 });
 
-test("a result is not kept when what it depends on has changed since", async () => {
+test("a result is not cached if its dependencies have changed", async () => {
   const { a, b } = await pair();
   const found = await a.shared.fetch("q", [a.all, a.t]);
   if (found.kind !== "miss") throw new Error("it was not there before");
@@ -124,7 +126,7 @@ test("a result is not kept when what it depends on has changed since", async () 
   expect(await a.look("q")).toBe("miss");
 });
 
-test("while one of two writers is left nobody uses it", async () => {
+test("a result is not used while one of two writers is still active", async () => {
   const { a, b } = await pair();
   await a.keep("q", 1);
   const [first, second] = [await a.write(), await b.write()];
@@ -134,7 +136,7 @@ test("while one of two writers is left nobody uses it", async () => {
   expect(await a.look("q")).toBe("miss");
 });
 
-describe("is not shown:", () => {
+describe("is not served:", () => {
   const spoil: [string, (value: Uint8Array, other: Uint8Array) => Uint8Array][] = [
     ["what is cut short", (value) => value.slice(0, -1)],
     ["what is longer", (value) => Buffer.concat([value, Uint8Array.of(0)])],
@@ -157,7 +159,7 @@ describe("is not shown:", () => {
     expect(await a.look("r")).toBe(2);
   });
 
-  test("what was kept with another secret", async () => {
+  test("an entry stored with another secret", async () => {
     const memory = new Memory();
     const mine = await Pooler.started(memory, 1, "secret");
     const other = await Pooler.started(memory, 2, "another");
@@ -166,7 +168,7 @@ describe("is not shown:", () => {
   });
 });
 
-test("a result that memcached does not take is no loss", async () => {
+test("a result rejected by memcached is not an outage", async () => {
   const { memory, a } = await pair();
   memory.largest = 100;
   await a.keep("q", 1);
@@ -174,7 +176,7 @@ test("a result that memcached does not take is no loss", async () => {
   expect([a.shared.isReady, a.lost]).toEqual([true, []]);
 });
 
-test("after a loss nothing that was there before is used again, by anybody", async () => {
+test("no pgpool reuses entries from before an outage", async () => {
   const { memory, a, b } = await pair();
   await a.keep("q", 1);
   memory.isAway = true;
@@ -190,7 +192,7 @@ test("after a loss nothing that was there before is used again, by anybody", asy
   expect(await b.look("q")).not.toBe(1);
 });
 
-test("what one writes before it has found memcached for the first time voids what others kept", async () => {
+test("writes before the first connection to memcached invalidate shared entries", async () => {
   const { memory, b } = await pair();
   await b.keep("q", 1);
   memory.isAway = true;
@@ -203,7 +205,7 @@ test("what one writes before it has found memcached for the first time voids wha
   expect([await late.look("q"), await b.look("q")]).not.toContain(1);
 });
 
-test("what one writes that has not found memcached again, nobody shows as it was", async () => {
+test("writes before reconnecting to memcached cause no stale reads", async () => {
   const { memory, a, b } = await pair();
   memory.isAway = true;
   expect([await a.look("q"), await b.look("q")]).toEqual(["none", "none"]);
@@ -215,7 +217,7 @@ test("what one writes that has not found memcached again, nobody shows as it was
   expect(await a.look("q")).not.toBe(1);
 });
 
-test("a pgpool that starts uses what is there, unless it is to begin anew", async () => {
+test("a starting pgpool reuses entries unless asked to clear them", async () => {
   const { memory, a } = await pair();
   await a.keep("q", 1);
   expect(await (await Pooler.started(memory, 3)).look("q")).toBe(1);
@@ -225,7 +227,7 @@ test("a pgpool that starts uses what is there, unless it is to begin anew", asyn
   expect(await a.look("q")).not.toBe(1);
 });
 
-test("pcp_invalidate_query_cache also forgets writers that never came back", async () => {
+test("pcp_invalidate_query_cache also clears abandoned writers", async () => {
   const { a, b } = await pair();
   await a.write();
   expect(await b.look("q")).toBe("none");
@@ -233,7 +235,7 @@ test("pcp_invalidate_query_cache also forgets writers that never came back", asy
   expect(await b.look("q")).toBe("miss");
 });
 
-test("a writer that was killed is forgotten soon, and one that goes on is not", async () => {
+test("a killed writer expires soon, an active one does not", async () => {
   const { memory, a, b } = await pair();
   await a.write(a.t); // and is killed: none of its tasks runs any more
   const counted = await b.write(b.u);
@@ -250,7 +252,7 @@ test("a writer that was killed is forgotten soon, and one that goes on is not", 
   expect(await late.look("q", [late.all, late.u])).toBe("miss");
 });
 
-test("whatever memcached evicts, nobody is shown what a write has overtaken", async () => {
+test("evictions never cause stale reads", async () => {
   const step = fc.record({
     who: fc.nat(1),
     what: fc.constantFrom("read", "read", "read", "write", "begin", "end", "evict"),

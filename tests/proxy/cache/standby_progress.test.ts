@@ -10,7 +10,7 @@ function stage() {
   return { time, progress: new StandbyProgress(() => time.now) };
 }
 
-test("a standby shows a change when it has replayed a position asked for after it", () => {
+test("a standby has a change once it has replayed an LSN queried after it", () => {
   const { time, progress } = stage();
   expect(progress.next(standby, 5)).toBe("position");
   progress.notePosition(5, { lsn: 100n, timeline: 1 });
@@ -24,12 +24,12 @@ test("a standby shows a change when it has replayed a position asked for after i
   expect(progress.shows(standby, 6, 0)).toBe(false);
 });
 
-test("nothing is asked again at once", () => {
+test("queries are not repeated immediately", () => {
   const { progress } = stage();
   expect([1, 2].map(() => progress.next(standby, 5))).toEqual(["position", "nothing"]);
 });
 
-test("a server that takes its time to answer is not asked without end", () => {
+test("a slow server is not polled endlessly", () => {
   const { time, progress } = stage();
   const ask = () => {
     const asked = progress.next(standby, 5);
@@ -47,7 +47,7 @@ test("a server that takes its time to answer is not asked without end", () => {
   expect(progress.next(standby, 5)).toBe("nothing");
 });
 
-test("a question that has to wait does not count as asked", () => {
+test("a deferred query does not count as sent", () => {
   const { progress } = stage();
   expect(progress.next(standby, 5, false)).toBe("position");
   expect(progress.next(standby, 5)).toBe("position");
@@ -56,7 +56,7 @@ test("a question that has to wait does not count as asked", () => {
   expect(progress.next(standby, 5)).toBe("replayed");
 });
 
-test("a standby that was started again may have replayed less than before", () => {
+test("a restarted standby may have a lower replay LSN", () => {
   const { progress } = stage();
   progress.notePosition(5, { lsn: 100n, timeline: 1 });
   progress.notePosition(6, { lsn: 200n, timeline: 1 });
@@ -66,7 +66,7 @@ test("a standby that was started again may have replayed less than before", () =
   expect([5, 6].map((version) => progress.shows(standby, version, since))).toEqual([true, false]);
 });
 
-test("a connection that was opened later learns it anew: the server may have been started again", () => {
+test("a newer connection queries again, since the server may have restarted", () => {
   const { progress } = stage();
   progress.notePosition(5, { lsn: 100n, timeline: 1 });
   progress.noteReplayed(standby, { lsn: 200n, timeline: 1 });
@@ -76,7 +76,7 @@ test("a connection that was opened later learns it anew: the server may have bee
   expect(progress.shows(standby, 5, since)).toBe(true);
 });
 
-test("one that lags behind is found to have come as far as an earlier position", () => {
+test("a lagging standby is matched against an earlier LSN", () => {
   const { progress } = stage();
   for (let version = 1; version <= 10; version++)
     progress.notePosition(version, { lsn: BigInt(version * 10), timeline: 1 });
@@ -84,7 +84,7 @@ test("one that lags behind is found to have come as far as an earlier position",
   expect([4, 5].map((version) => progress.shows(standby, version, 0))).toEqual([true, false]);
 });
 
-test("one that lags far behind shows what was changed before, however much is written", () => {
+test("a far lagging standby serves older changes under any write load", () => {
   const { time, progress } = stage();
   for (; time.now < 600_000; time.now += 50)
     progress.notePosition(time.now, { lsn: BigInt(time.now), timeline: 1 });
@@ -104,7 +104,7 @@ test("at the end of a segment nothing is missing but the header of the next", ()
   expect([5, 6].map((version) => progress.shows(standby, version, 0))).toEqual([true, false]);
 });
 
-test("positions are read as PostgreSQL writes them", () => {
+test("LSNs are parsed in PostgreSQL's format", () => {
   expect(lsnOf("16/B374D848")).toBe(0x16_b374d848n);
   for (const text of [null, undefined, "", "1", "g/1", "1/2/3"])
     expect(lsnOf(text)).toBeUndefined();

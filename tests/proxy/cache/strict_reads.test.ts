@@ -30,7 +30,7 @@ function scene(more = {}) {
 const position: FreshnessQuestions = { questions: [{ kind: "position" }], node: undefined };
 const replayed: FreshnessQuestions = { questions: [{ kind: "replayed" }], node };
 
-test("each read asks both servers, and goes to the standby that has everything", () => {
+test("each read queries both servers and goes to a caught-up standby", () => {
   const { reads, standbys, versions } = scene();
   for (const lsn of [100n, 200n]) {
     expect(reads.of(read, node)).toEqual(position);
@@ -41,7 +41,7 @@ test("each read asks both servers, and goes to the standby that has everything",
   }
 });
 
-test("a standby that is behind is asked once for a read", () => {
+test("a lagging standby is queried once per read", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
   standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
@@ -51,7 +51,7 @@ test("a standby that is behind is asked once for a read", () => {
   expect(reads.of(read, node)).toEqual(position);
 });
 
-test("what one standby lacks another shows that others have asked meanwhile", () => {
+test("a read falls back to a standby that other sessions have checked meanwhile", () => {
   const { reads, standbys, versions } = scene();
   const other = nodeId(2);
   expect(reads.of(read, node)).toEqual(position);
@@ -63,7 +63,7 @@ test("what one standby lacks another shows that others have asked meanwhile", ()
   expect(reads.showsInstead(other)).toBe(true);
 });
 
-test("a read that failed of a question leaves the next one nothing to rely on", () => {
+test("a failed LSN query leaves no state for the next read", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
   standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
@@ -73,27 +73,27 @@ test("a read that failed of a question leaves the next one nothing to rely on", 
   expect(reads.of(read, node)).toEqual(position);
 });
 
-test("a server that tells no position is not asked without end", () => {
+test("a server that returns no LSN is not polled endlessly", () => {
   const { reads } = scene();
   const found = Array.from({ length: 6 }, () => reads.of(read, node));
   expect(found).toContain("missing");
 });
 
-test("what reads nothing asks nothing, and what was written is read where it is", () => {
+test("a read of no tables needs no query, and written data is read where it was written", () => {
   expect(scene().reads.of(parser.facts("SELECT 1"), node)).toBe("shown");
   const uncommitted = () => ({ kind: "tables", names: ["b"] });
   const { reads } = scene({ uncommitted });
   expect([reads.of(read, node), reads.showsInstead(nodeId(2))]).toEqual(["missing", false]);
 });
 
-test("no record stays of a writer that has vanished", () => {
+test("a disconnected writer leaves no record", () => {
   const { cache, versions } = scene();
   const database = versions.database("db");
   cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [], 7);
   expect([cache.orphans(), versions.isQuiet]).toEqual([undefined, true]);
 });
 
-test("a vanished writer that other pgpools know of is looked for together with the position", () => {
+test("a lost writer known to other pgpools is checked with the LSN query", () => {
   const { reads, cache, versions } = scene();
   const database = versions.database("db");
   cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [database], 7);

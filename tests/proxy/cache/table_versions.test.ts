@@ -24,7 +24,7 @@ function stage(answer: Partial<DatabaseAnswer> = {}) {
 
 const tables = (...names: string[]): Changes => ({ kind: "tables", names });
 
-test("a write makes what reads its table void, and nothing else", () => {
+test("a write invalidates only reads of its table", () => {
   const { versions, database, keep, has } = stage();
   keep("a", "t");
   keep("b", "u");
@@ -34,7 +34,7 @@ test("a write makes what reads its table void, and nothing else", () => {
   expect(versions.forgotten.write).toBe(2);
 });
 
-test("a read that was sent before a change is not kept after it", () => {
+test("a read that was sent before a change is not cached after it", () => {
   const { versions, database, read, has } = stage();
   const early = read("early", ["t"]);
   const other = read("other", ["u"]);
@@ -43,7 +43,7 @@ test("a read that was sent before a change is not kept after it", () => {
   expect(["early", "other"].map(has)).toEqual([false, true]);
 });
 
-test("what is in flux is neither shown nor kept until it is known how it went", () => {
+test("tables with in-flight writes are neither served nor cached until the outcome is known", () => {
   const { versions, database, read, keep, has } = stage();
   keep("before", "t");
   const under = read("under way", ["t"]);
@@ -59,7 +59,7 @@ test("what is in flux is neither shown nor kept until it is known how it went", 
   expect(keep("after", "t")).toBe(true);
 });
 
-describe("with a table are written", () => {
+describe("tables written together with a table", () => {
   const rows: [title: string, answer: Partial<DatabaseAnswer>, written: string, void_: string[]][] =
     [
       ["itself", {}, "t", ["t"]],
@@ -114,7 +114,7 @@ describe("with a table are written", () => {
   });
 });
 
-test("while nobody has asked the catalog a write makes the whole database void", () => {
+test("before the catalog lookup, a write invalidates the whole database", () => {
   const { versions, database, keep, has } = stage();
   versions.forget(database, { kind: "database", definitions: true }, "definition");
   expect(database.catalog).toBeUndefined();
@@ -123,7 +123,7 @@ test("while nobody has asked the catalog a write makes the whole database void",
   expect(has("a")).toBe(false);
 });
 
-test("other lists of tables, and other definitions, are judged anew", () => {
+test("changed table lists and DDL cause re-evaluation", () => {
   const { cache, versions, database } = stage();
   const facts = factsOf("SELECT * FROM t", { kind: "error", message: "" });
   const verdict = () => database.catalog?.verdicts.none.get(facts);
@@ -137,7 +137,7 @@ test("other lists of tables, and other definitions, are judged anew", () => {
   expect(verdict()).toBeUndefined();
 });
 
-test("an answer of the catalogs from before a change of definitions is not believed", () => {
+test("a lookup result from before DDL is discarded", () => {
   const { cache, versions, database } = stage();
   const { generation } = database;
   versions.forget(database, { kind: "all" }, "definition");
@@ -147,7 +147,7 @@ test("an answer of the catalogs from before a change of definitions is not belie
   expect(database.catalog).toBeInstanceOf(DatabaseCatalog);
 });
 
-test("a writer whose connection is gone keeps its tables in flux until its process is gone", () => {
+test("a disconnected writer's tables stay uncacheable until its process exits", () => {
   const { cache, versions, database, read } = stage();
   cache.abandon(database, versions.beginFlux(database, tables("t")), [], 77);
   expect(read("a", ["t"]).mark).toBeUndefined();
@@ -157,7 +157,7 @@ test("a writer whose connection is gone keeps its tables in flux until its proce
   expect(cache.orphans()).toBeUndefined();
 });
 
-test("a lost writer of roles is asked for in any database, each process by itself", () => {
+test("a lost writer of roles is checked from any database, per process", () => {
   const { cache, versions, read } = stage();
   const another = versions.database("nobody's");
   cache.abandon(another, versions.beginFlux(another, { kind: "all" }), [], 77);
@@ -169,7 +169,7 @@ test("a lost writer of roles is asked for in any database, each process by itsel
   expect(versions.isQuiet).toBe(false);
 });
 
-test("names of tables are forgotten beyond a limit, and no read under way is deceived", () => {
+test("table names are evicted beyond a limit without making in-flight reads stale", () => {
   const { versions, database, read } = stage();
   const early = read("early", ["t"]);
   for (let i = 0; i <= 100_001; i++) versions.reads(database, [`made up ${i}`]);

@@ -83,7 +83,7 @@ describe("Controller", () => {
     expect(desk.said).toEqual(["LOG Backend status file /log/pgpool_status does not exist"]);
   });
 
-  test("takes over what the file says", () => {
+  test("restores the status from the file", () => {
     const desk = new Desk(two, "down\nup\n");
     desk.controller.recall(false);
     expect(desk.statuses).toEqual(["down", "up"]);
@@ -93,13 +93,13 @@ describe("Controller", () => {
     ]);
   });
 
-  test("does not believe a file in which no node is up", () => {
+  test("ignores a file in which no node is up", () => {
     const desk = new Desk(two, "down\ndown\n");
     desk.controller.recall(false);
     expect(desk.statuses).toEqual(["waiting", "waiting"]);
   });
 
-  test("discards the file when told to", () => {
+  test("discards the file on request", () => {
     const desk = new Desk(two, "down\nup\n");
     desk.controller.recall(true);
     expect(desk.statuses).toEqual(["waiting", "waiting"]);
@@ -107,13 +107,13 @@ describe("Controller", () => {
     expect(desk.stored).toBe("up\nup\n");
   });
 
-  test("warns of lines that say nothing", () => {
+  test("warns about invalid lines", () => {
     const desk = new Desk(two, "up\n???\n");
     desk.controller.recall(false);
     expect(desk.said[0]).toBe("WARNING invalid data in status file, ignoring...");
   });
 
-  test("the first connection makes a waiting node up, once, and says so to the file", () => {
+  test("the first connection makes a waiting node up, once, and updates the file", () => {
     const desk = new Desk(two);
     desk.now = 5000;
     desk.controller.connected(nodeId(1));
@@ -130,7 +130,7 @@ describe("Controller", () => {
     expect(desk.statuses).toEqual(["down", "up"]);
   });
 
-  test("several changes are one snapshot, and what is not named stays", () => {
+  test("several changes form one snapshot, and other fields are unchanged", () => {
     const desk = new Desk(two);
     desk.controller.setPrimary(nodeId(0));
     desk.controller.report(nodeId(0), { replicationState: "streaming", delay: 7 });
@@ -187,7 +187,7 @@ describe("Controller", () => {
     }
   });
 
-  test("publishes only what is new, each with a higher version", () => {
+  test("publishes only changes, with increasing versions", () => {
     const desk = new Desk(two);
     const { controller, published } = desk;
     controller.report(nodeId(1), { serverRole: "standby", delay: 5 });

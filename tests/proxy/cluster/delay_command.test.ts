@@ -60,7 +60,7 @@ describe("replication_delay_source_cmd", () => {
     expect(said).toEqual([`ERROR: replication delay command ${how}: ${command}`, ...words]);
   });
 
-  test("a flood of output is read over", async () => {
+  test("excess output is discarded", async () => {
     const { delays } = await measure(configOf("echo 1 2; head -c 1000000 /dev/zero #"));
     expect(delays?.[0]).toEqual([nodeId(1), 1000]);
   });

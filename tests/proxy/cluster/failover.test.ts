@@ -119,7 +119,7 @@ describe("the failover of a primary among several pgpools", () => {
     expect(desk.runs).toHaveLength(1);
   });
 
-  test("the leader's failover is under way here until its next status, even one without a primary", async () => {
+  test("the leader's failover is in progress here until its next status, even one without a primary", async () => {
     const desk = new Desk({ failover_command: "%d" });
     await desk.failover.request(begun, decided);
     expect(desk.controller.state).toMatchObject({ ongoing: "failover", lostPrimary: 0 });
@@ -128,7 +128,7 @@ describe("the failover of a primary among several pgpools", () => {
     expect(desk.runs).toEqual([]);
   });
 
-  test("no snapshot lacks both the primary and the leader's failover, as log-ins would stop waiting", async () => {
+  test("no snapshot lacks both the primary and the leader's failover, as logins would stop waiting", async () => {
     const desk = new Desk();
     const seen = new Set<string | undefined>();
     desk.controller.subscribe(({ ongoing }) => seen.add(ongoing));
@@ -170,7 +170,7 @@ describe("the failover of a primary among several pgpools", () => {
     expect(desk.controller.state).toMatchObject({ primary: undefined, ongoing: undefined });
   });
 
-  test("the next leader awaits the former primary as a standby of the one that others promoted", async () => {
+  test("the next leader awaits the former primary as a standby of the externally promoted node", async () => {
     const { nodes, primary } = (await resumed(new Desk(), 2)).controller.state;
     expect<unknown>([primary, nodes[0]?.isAwaited]).toEqual([2, true]);
   });
@@ -186,7 +186,7 @@ describe("the failover of a primary among several pgpools", () => {
 });
 
 describe("the queue of transitions", () => {
-  test("carries out one after the other, in the order they were asked", async () => {
+  test("executes requests in FIFO order", async () => {
     const desk = new Desk({ failover_command: "%d" });
     const both = [desk.detach(1), desk.detach(2)];
     await settled();
@@ -199,7 +199,7 @@ describe("the queue of transitions", () => {
     expect(desk.controller.state.ongoing).toBeUndefined();
   });
 
-  test("what a hundred sessions ask is done once, and all of them are answered", async () => {
+  test("a hundred identical requests run once and all get the result", async () => {
     const desk = new Desk({ failover_command: "%d" });
     const first = desk.detach(1);
     await settled();
@@ -213,7 +213,7 @@ describe("the queue of transitions", () => {
     expect(desk.said.filter((line) => line.startsWith("=== Starting"))).toHaveLength(2);
   });
 
-  test("a request is repeated behind one that takes it back", async () => {
+  test("a request is repeated after one that reverts it", async () => {
     const desk = new Desk({ failover_command: "%d" });
     void desk.detach(1);
     void desk.detach(2);
@@ -224,7 +224,7 @@ describe("the queue of transitions", () => {
     expect(desk.statuses).toBe("waiting down down");
   });
 
-  test("holds ten; what is beyond is refused", async () => {
+  test("holds ten requests and rejects more", async () => {
     const desk = new Desk({ failover_command: "%d" });
     void desk.detach(1);
     await settled();
@@ -238,7 +238,7 @@ describe("the queue of transitions", () => {
     expect(desk.failover.busy).toBe(true);
   });
 
-  test("a search for the primary gives way to what is asked, and goes on afterwards", async () => {
+  test("a primary search yields to requests and then resumes", async () => {
     const desk = new Desk();
     desk.primary = undefined;
     const lost = desk.detach(0);
@@ -261,7 +261,7 @@ describe("the queue of transitions", () => {
     expect(desk.failover.busy).toBe(false);
   });
 
-  test("a long search keeps nobody waiting, and standbys follow who is found in the end", async () => {
+  test("a long search blocks no request, and standbys follow the primary it finds", async () => {
     const desk = new Desk({ follow_primary_command: "%d" });
     desk.primary = undefined;
     const lost = desk.detach(0);
@@ -281,7 +281,7 @@ describe("the queue of transitions", () => {
     expect(desk.failover.following).toBe(true);
   });
 
-  test("where there never was a primary an order waits for none", async () => {
+  test("an admin command does not wait if there never was a primary", async () => {
     const desk = new Desk();
     desk.primary = undefined;
     desk.controller.setPrimary(undefined);
@@ -290,7 +290,7 @@ describe("the queue of transitions", () => {
     expect(desk.failover.busy).toBe(true); // the search goes on
   });
 
-  test("the last node may come back to be the primary, where we watch over it", async () => {
+  test("the last node may return as the primary if it is monitored", async () => {
     for (const [method, busy] of [
       ["command", false],
       ["promote", true],
@@ -313,7 +313,7 @@ describe("the queue of transitions", () => {
     }
   });
 
-  test("a search ends with its time", async () => {
+  test("a search times out", async () => {
     const desk = new Desk({ search_primary_node_timeout: "10" });
     desk.primary = undefined;
     const lost = desk.detach(0);
@@ -326,7 +326,7 @@ describe("the queue of transitions", () => {
     expect(desk.failover.busy).toBe(false);
   });
 
-  test("while it is held nothing begins, but what the holder attaches", async () => {
+  test("while locked, runs only the holder's attach requests", async () => {
     const desk = new Desk();
     await desk.detach(1);
     const hold = await desk.failover.hold();
@@ -341,7 +341,7 @@ describe("the queue of transitions", () => {
     expect(desk.statuses).toBe("waiting waiting down");
   });
 
-  test("the vote decides, also on an operator's word, which it is told of", async () => {
+  test("the vote also decides admin requests, which are flagged as such", async () => {
     const desk = new Desk();
     desk.verdict = "open";
     expect((await desk.detach(1)).kind).toBe("refused");
@@ -357,7 +357,7 @@ describe("the queue of transitions", () => {
     expect(desk.statuses).toBe("waiting quarantine down");
   });
 
-  test("what still waits when this pgpool is no longer the leader is left to the next one", async () => {
+  test("pending requests are left to the next leader when leadership is lost", async () => {
     const desk = new Desk({ failover_command: "%d" });
     desk.leaderSince = 1;
     const first = desk.detach(1);
@@ -391,7 +391,7 @@ describe("the queue of transitions", () => {
     expect(desk.statuses).toBe("waiting down waiting");
   });
 
-  test("what the leader says of the nodes is taken over without a command, and ends quarantine", async () => {
+  test("the leader's node status is applied without a command and ends quarantine", async () => {
     const desk = new Desk({ failover_command: "fail %d", failback_command: "back %d" });
     desk.verdict = "quarantine";
     await desk.detach(0);
@@ -424,7 +424,7 @@ describe("the queue of transitions", () => {
     expect([desk.runs, desk.failover.following]).toEqual([[], false]);
   });
 
-  test("follow_primary_command runs behind, node by node, and nobody doubts the primary meanwhile", async () => {
+  test("follow_primary_command runs in the background, node by node, with primary verification suspended", async () => {
     const desk = new Desk({ follow_primary_command: "%d" });
     desk.primary = 1;
     expect(await desk.detach(0)).toEqual({ kind: "done" });

@@ -63,7 +63,7 @@ class Desk {
   }
 }
 
-test("a server that is new is used, and one that is gone is drained before it is forgotten", async () => {
+test("a new server is used, and a removed one is drained first", async () => {
   const desk = new Desk();
   desk.says = told("a", "b");
   await desk.members.find();
@@ -80,7 +80,7 @@ test("a server that is new is used, and one that is gone is drained before it is
   desk.members.stop();
 });
 
-test("in maintenance mode nobody leaves, and whoever is new is used", async () => {
+test("maintenance mode adds servers but removes none", async () => {
   const desk = new Desk();
   desk.says = told("a", "b");
   await desk.members.find();
@@ -102,7 +102,7 @@ test("a server that left while pgpool was off is not used at the next start", as
   expect(later.names).toBe("a:gone b:member c:member");
 });
 
-test("the servers of another cluster are not used, though nobody tells of others yet", async () => {
+test("servers of another cluster are not used, even before others are discovered", async () => {
   const desk = new Desk();
   desk.says = told("a", "b");
   await desk.members.find();
@@ -112,7 +112,7 @@ test("the servers of another cluster are not used, though nobody tells of others
   expect(other.said).toEqual(["the servers in pgpool_members are not used"]);
 });
 
-test("who does not answer, or names nobody, changes nothing, and is told of once", async () => {
+test("an unresponsive or empty source changes nothing and is logged once", async () => {
   const desk = new Desk();
   desk.says = told("a", "b");
   await desk.members.find();
@@ -129,7 +129,7 @@ test("who does not answer, or names nobody, changes nothing, and is told of once
   expect(later.names).toBe(desk.names);
 });
 
-test("a file that is no file of ours is told of, and the servers get new ids", async () => {
+test("an invalid file is logged, and the servers get new ids", async () => {
   const desk = new Desk("up\nup\n");
   desk.says = told("a");
   await desk.members.find();
@@ -137,7 +137,7 @@ test("a file that is no file of ours is told of, and the servers get new ids", a
   expect(desk.said[0]).toBe("could not read pgpool_members: servers get new node ids");
 });
 
-test("a file that cannot be written is told of once, and written when it can be", async () => {
+test("an unwritable file is logged once and retried", async () => {
   const desk = new Desk();
   desk.says = told("a", "b");
   for (const isFull of [true, true, false]) {
@@ -148,7 +148,7 @@ test("a file that cannot be written is told of once, and written when it can be"
   expect(new Desk(desk.stored).names).toBe("a:member b:member");
 });
 
-test("a stop does not wait for a silent name server", async () => {
+test("a stop does not wait for a silent DNS server", async () => {
   const desk = new Desk();
   desk.says = new Promise(() => {});
   const found = desk.members.find();

@@ -11,7 +11,7 @@ const backend = (id: number, hostname: string, port: number) => ({
 
 /** What the server of node 1 calls the server of node 0 when all are on this machine. */
 test.each(["localhost", "127.0.0.1", "::1", "", "/run/postgresql", ...ownAddresses()])(
-  "a server of this machine is known as %p",
+  "a local server is recognized as %p",
   async (host) => {
     for (const hostname of ["localhost", "127.0.0.1", "/tmp", ""]) {
       const backends = [backend(0, hostname, 5000), backend(1, "localhost", 5001)];
@@ -21,7 +21,7 @@ test.each(["localhost", "127.0.0.1", "::1", "", "/run/postgresql", ...ownAddress
   },
 );
 
-test("localhost, said by another machine, is that machine", async () => {
+test("localhost reported by a remote host means that host", async () => {
   const backends = [
     backend(0, "203.0.113.1", 5432),
     backend(1, "203.0.113.2", 5432),

@@ -1,7 +1,7 @@
 /**
- * The control plane in a world that is played: virtual time, servers that are killed, hang, come
- * back and flap, sessions that report and operators that order. The queue, the transitions, the
- * health checks and the promotion's decision are the real ones.
+ * The control plane in a simulation: virtual time, servers that are killed, hang, come back and
+ * flap, failure reports and admin commands. The queue, the transitions, the health checks and the
+ * promotion's decision are the real ones.
  */
 import { describe, expect, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
@@ -576,7 +576,7 @@ function judge(world: World): void {
   }
 }
 
-describe("when all servers were away, they are used again without an operator", () => {
+describe("servers are reattached automatically after a total outage", () => {
   for (const method of ["command", "promote"] as const) {
     test(`with failover_method = ${method}`, async () => {
       let comebacks = 0;
@@ -609,7 +609,7 @@ describe("when all servers were away, they are used again without an operator", 
   }
 });
 
-describe("whatever happens to the servers, the control plane ends in order", () => {
+describe("the control plane converges after any server faults", () => {
   const { SIM_RUNS, SIM_SEED } = process.env;
   const runs = Number(SIM_RUNS ?? 25);
   // The gate asks the same questions each time; for others: SIM_SEED=$RANDOM SIM_RUNS=1000 bun test …

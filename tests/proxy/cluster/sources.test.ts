@@ -38,7 +38,7 @@ afterAll(async () => {
   await Promise.all([patroni.stop(true), broken.stop(true)]);
 });
 
-test("of several endpoints one has to answer, and gets the user and the password", async () => {
+test("one responding endpoint is enough, and it gets the credentials", async () => {
   const config = configOf({
     cluster_source: "patroni",
     patroni_endpoints: `http://127.0.0.1:${broken.port}, http://127.0.0.1:${patroni.port}`,
@@ -51,7 +51,7 @@ test("of several endpoints one has to answer, and gets the user and the password
   expect(asked).toEqual([`Basic ${btoa("pgpool:se:cret")}`]);
 });
 
-test("TLS: the REST API is known by its certificate, and we by ours", async () => {
+test("TLS: mutual authentication with the REST API", async () => {
   await using scope = new Scope();
   const files = await serverCertificate(scope);
   const [cert, key] = [readFileSync(files.cert, "utf8"), readFileSync(files.key, "utf8")];
@@ -76,7 +76,7 @@ test("TLS: the REST API is known by its certificate, and we by ours", async () =
   await strict.stop(true);
 });
 
-test("what is wrong is said of each endpoint", async () => {
+test("errors are reported per endpoint", async () => {
   const config = configOf({
     cluster_source: "patroni",
     patroni_endpoints: `http://127.0.0.1:${broken.port}`,
@@ -85,7 +85,7 @@ test("what is wrong is said of each endpoint", async () => {
   await expect(source(never)).rejects.toThrow(/^http:\/\/127.0.0.1:\d+: it answers 503/);
 });
 
-test("each address of a name is a server, by the name server that is to be asked", async () => {
+test("each address from the configured DNS server is a server", async () => {
   const addresses = ["127.0.0.1", "127.0.0.2", "::1"];
   const server = await nameServer(() => addresses);
   const config = configOf({
@@ -104,7 +104,7 @@ test("each address of a name is a server, by the name server that is to be asked
   server.close();
 });
 
-test("an endpoint that names no server is left for the next", async () => {
+test("an endpoint that lists no server is skipped", async () => {
   await using empty = Bun.serve({
     port: 0,
     hostname: "127.0.0.1",

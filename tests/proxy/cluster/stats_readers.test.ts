@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { StatsReaders } from "../../../proxy/cluster/stats_readers.ts";
 
-test("who reads all statistics is asked again when the answer is old, and kept while nobody answers", async () => {
+test("statistics privileges are refreshed on expiry, and stay cached while no server responds", async () => {
   let now = 0;
   let asked = 0;
   let members: ReadonlySet<string> | undefined = new Set(["mon"]);

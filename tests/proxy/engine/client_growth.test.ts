@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { ClientGrowth } from "../../../proxy/engine/client_growth.ts";
 
-test("garbage is collected while clients become more, and not while they come and go", () => {
+test("GC runs while the client count grows, not during steady churn", () => {
   let collections = 0;
   const growth = new ClientGrowth(() => collections++);
   const growTo = (from: number, to: number) => {

@@ -1,4 +1,4 @@
-/** Which clients have to leave. All limits are 10 seconds here. */
+/** Client timeouts. All are 10 seconds here. */
 import { expect, test } from "bun:test";
 import { type IdleClient, idleTooLong } from "../../../proxy/engine/client_limits.ts";
 

@@ -1,4 +1,4 @@
-/** Clients that leave or are sent away. */
+/** Client disconnects and termination. */
 import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -6,7 +6,7 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { EngineClient, engineStage } from "../engine_stage.ts";
 import { ServerConn } from "../server_conn.ts";
 
-test("a client that has left is not ended again while its connection is cleaned", async () => {
+test("a disconnected client is not terminated again during the connection reset", async () => {
   const { engine, logged, enter } = engineStage();
   const client = await enter();
   await client.query("SELECT 1");
@@ -18,7 +18,7 @@ test("a client that has left is not ended again while its connection is cleaned"
   expect(logged.join("")).not.toContain("terminating connection");
 });
 
-test("a log-in that takes too long is logged once, however long its end takes", async () => {
+test("a login timeout is logged once, however long closing takes", async () => {
   const { engine, logged } = engineStage();
   const { promise, resolve } = Promise.withResolvers<boolean>();
   engine.cancel = () => promise;
@@ -33,7 +33,7 @@ test("a log-in that takes too long is logged once, however long its end takes", 
   expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
 });
 
-test("a client does not wait for a slot in vain while a PAUSE holds up the holder", async () => {
+test("a slot wait does not time out while PAUSE blocks the holder", async () => {
   const { engine, enter } = engineStage({ num_init_children: "1" });
   const holder = await enter();
   const waiter = new EngineClient(engine);
@@ -57,7 +57,7 @@ test("a client does not wait for a slot in vain while a PAUSE holds up the holde
   await engine.untilEmpty();
 });
 
-test("clients that have left are freed without a full collection", async () => {
+test("disconnected clients are freed without a full GC", async () => {
   const { engine, enter } = engineStage();
   const present: EngineClient[] = [];
   const seen: WeakRef<object>[] = [];
@@ -75,7 +75,7 @@ test("clients that have left are freed without a full collection", async () => {
   expect(seen.filter((each) => each.deref() !== undefined).length).toBeLessThan(seen.length / 5);
 });
 
-test("a client that has long been idle keeps nothing for its reads, and learns them again", async () => {
+test("a long idle client drops its read caches and rebuilds them", async () => {
   const { engine, enter } = engineStage();
   const client = await enter();
   const relayedAfterReads = async () => {

@@ -26,7 +26,7 @@ function start(...args: string[]) {
   };
 }
 
-test("compiled code stays in a process that has been idle for longer than one that loses it", async () => {
+test("JIT code is retained beyond the idle time that normally discards it", async () => {
   using keeping = start("keep");
   expect(await keeping.hasCode()).toBe(true);
   using other = start();

@@ -33,7 +33,7 @@ async function delayed(): Promise<ReturnType<typeof stage>> {
   return staged;
 }
 
-test("one who is let in lets the others go on, and the log says so", async () => {
+test("a successful login releases waiting clients and is logged", async () => {
   const { delays, begin, log, lines } = await delayed();
   const signal = new AbortController().signal;
   const other = await delays.begin({ ...ann, address: "10.0.0.8" }, signal);
@@ -55,7 +55,7 @@ test("one who is let in lets the others go on, and the log says so", async () =>
   ]);
 });
 
-test("one who leaves while he waits is forgotten", async () => {
+test("a client that disconnects while waiting is removed", async () => {
   const { delays, begin } = await delayed();
   const client = new AbortController();
   const waiting = begin(client.signal);
@@ -67,7 +67,7 @@ test("one who leaves while he waits is forgotten", async () => {
   expect(delays.view()).toMatchObject({ waitingCount: 0, origins: [{ waiting: 0 }] });
 });
 
-test("of many who come at once twenty may try, and the others when those have", async () => {
+test("twenty concurrent attempts proceed, and the rest queue", async () => {
   const { delays, begin, fail, log } = stage(1);
   await fail(2);
   const came: LoginAttempt[] = [];
@@ -93,14 +93,14 @@ test("only a wrong secret counts", async () => {
   expect(delays.view().origins).toEqual([]);
 });
 
-test("login_delay_max = 0 lets everybody try", async () => {
+test("login_delay_max = 0 disables throttling", async () => {
   const { delays, fail, lines } = stage(0);
   await fail(100);
   expect(delays.view()).toEqual({ delayedCount: 0, waitingCount: 0, origins: [] });
   expect(lines).toEqual([]);
 });
 
-test("what fails at another engine counts here, and who is let in there lets others go on here", async () => {
+test("failed and successful logins are shared between engines", async () => {
   const staged = stage();
   const told: unknown[] = [];
   const elsewhere = new LoginDelays({

@@ -1,4 +1,7 @@
-/** A standby that shuts down during a client's log-in, and closes its connection only when the session has begun. */
+/**
+ * A standby that shuts down during a client's login, and closes its connection only when the
+ * session has begun.
+ */
 import { expect, test } from "bun:test";
 import { createLog } from "../../../core/log/log.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
@@ -33,7 +36,7 @@ for (const [behind, last, connection_cache] of [
   ["its answer to pgpool's question", 2, "on"],
 ] as const) {
   for (const isApart of [false, true]) {
-    test(`the first read succeeds when it says so ${isApart ? "behind" : "with"} ${behind}`, async () => {
+    test(`the first read succeeds if the shutdown error arrives ${isApart ? "behind" : "with"} ${behind}`, async () => {
       const { config } = configOf({ connection_cache }, 2);
       const engine = memoryEngine({
         config,

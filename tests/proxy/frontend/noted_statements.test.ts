@@ -1,4 +1,4 @@
-/** What a client's statements mean for connections that are kept. */
+/** Effects of client statements on pooled connections. */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { NotedStatements } from "../../../proxy/frontend/noted_statements.ts";

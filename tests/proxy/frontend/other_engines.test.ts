@@ -1,4 +1,4 @@
-/** Clients of an engine that shares the places for clients with others. */
+/** Client slots shared between engines. */
 import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { OtherEngines } from "../../../proxy/frontend/other_engines.ts";
@@ -65,7 +65,7 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
   };
 }
 
-test("a client is let in when another engine gives a place", async () => {
+test("a client is admitted when another engine provides a slot", async () => {
   const { engine, conn, said, asked, end } = full(true);
   engine.accept(conn);
   await until(() => asked() === 1);
@@ -83,7 +83,7 @@ test("and refused when none does", async () => {
   await end();
 });
 
-test("no slot is taken from others for a client that can have the place of one that has left", async () => {
+test("no slot is taken from other engines if a disconnected client's slot is available", async () => {
   const answer = Promise.withResolvers<boolean>();
   const { engine, end } = full(answer.promise);
   engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
@@ -97,7 +97,7 @@ test("no slot is taken from others for a client that can have the place of one t
   await end();
 });
 
-test("a client that waits for the others does not keep the next one from a free place", async () => {
+test("a client that waits for the others does not keep the next one from a free slot", async () => {
   const { engine, conn, said, asked, end } = full(new Promise(() => {}));
   engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
   const [leaving, waiting] = [new ServerConn([]), new ServerConn([])];
@@ -129,7 +129,7 @@ test.each([
   await end();
 });
 
-test("a client that gets a place of max_client_conn from the others waits for a drain that has begun meanwhile", async () => {
+test("a client that gets a slot of max_client_conn from the others waits for a drain that has begun meanwhile", async () => {
   const answer = Promise.withResolvers<boolean>();
   const settings = { pool_mode: "transaction", max_client_conn: "1" };
   const { engine, conn, said, asked, end } = full(answer.promise, settings);

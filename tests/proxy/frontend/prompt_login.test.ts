@@ -1,4 +1,4 @@
-/** Log-ins that need neither a server nor an answer of the client. */
+/** Logins that need no round trip to a server or the client. */
 import { describe, expect, test } from "bun:test";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
@@ -67,7 +67,7 @@ async function stageOf(settings: Settings = {}) {
   return { ...stage, first, end };
 }
 
-test("a client like an earlier one is let in while its first packet is read", async () => {
+test("a client like an earlier one is admitted while its first packet is read", async () => {
   const { engine, first, logged, end } = await stageOf({
     log_connections: "on",
     log_disconnections: "on",
@@ -93,7 +93,7 @@ test("a client like an earlier one is let in while its first packet is read", as
   await end();
 });
 
-describe("when the role may have been altered the server is asked", () => {
+describe("when the role may have been altered the server is queried", () => {
   test.each([
     ["and nothing has changed", true, 2],
     ["and there is a change, so that a new connection is opened", false, 1],
@@ -111,7 +111,7 @@ describe("when the role may have been altered the server is asked", () => {
     await end();
   });
 
-  test("and a client that leaves meanwhile leaves nothing", async () => {
+  test("and a disconnect meanwhile leaks nothing", async () => {
     const { engine, end } = await stageOf();
     engine.keptAccess.isKnownToBeCurrent = () => false;
     const client = new Client(engine);
@@ -122,7 +122,7 @@ describe("when the role may have been altered the server is asked", () => {
   });
 });
 
-describe("a client that has asked for encryption in vain", () => {
+describe("a client whose encryption request was declined", () => {
   const sslRequest = encodeFrontend({ kind: "SSLRequest" });
   const asking = (engine: Engine) => {
     const said: Uint8Array[] = [];
@@ -134,7 +134,7 @@ describe("a client that has asked for encryption in vain", () => {
     return { conn, said };
   };
 
-  test("is let in at once, too", async () => {
+  test("is admitted immediately, too", async () => {
     const { engine, end } = await stageOf();
     const { conn, said } = asking(engine);
     conn.handler.onData(startupOf("alice"));
@@ -157,14 +157,14 @@ const failing = (engine: Engine, user: string) => {
   for (let i = 0; i < times; i++) engine.loginDelays.note({ user, address: "[local]" }, false);
 };
 
-test("failed log-ins of somebody else make no difference", async () => {
+test("other clients' failed logins have no effect", async () => {
   const { engine, end } = await stageOf();
   failing(engine, "bob");
   expect(new Client(engine).isIn).toBe(true);
   await end();
 });
 
-describe("a client that sends its first statement together with its start-up packet", () => {
+describe("a client that sends its first statement together with its startup packet", () => {
   const query = encodeFrontend({ kind: "Query", sql: "SELECT 1" });
   const enter = (engine: Engine, ...chunks: readonly Uint8Array[]) => {
     const conn = new ServerConn([]);
@@ -175,7 +175,7 @@ describe("a client that sends its first statement together with its start-up pac
     return () => Buffer.concat(said).toString("latin1");
   };
 
-  test("gets the same answers and is counted like others", async () => {
+  test("gets the same responses and is counted like others", async () => {
     const { engine, end } = await stageOf();
     const counted = () => namedSums(engine.meters.of("alice"), TRAFFIC);
     const answered = async (...chunks: readonly Uint8Array[]) => {
@@ -218,7 +218,7 @@ describe("a client that sends its first statement together with its start-up pac
   });
 });
 
-test("the time for which a client has waited for its place does not count as idle", async () => {
+test("waiting for a slot does not count as idle time", async () => {
   const { engine, end } = await stageOf({ num_init_children: "1" });
   const first = new Client(engine);
   const second = new Client(engine);
@@ -240,7 +240,7 @@ function useHba(engine: Engine, text: string): void {
   engine.login = { ...engine.login, hba: new HbaRules(file.rules) };
 }
 
-test("a client is let in at once where its rule is trust, until the rules change", async () => {
+test("a client is admitted immediately where its rule is trust, until the rules change", async () => {
   const { engine, end } = await stageOf();
   useHba(engine, "local all alice trust");
   const client = new Client(engine);
@@ -287,7 +287,7 @@ describe("a client on an encrypted connection", () => {
     ["hostssl all all all trust", "SR", "SR"],
     ["hostssl all all all trust clientcert=verify-ca", "SE", "SR"],
     ["hostnossl all all all trust", "SE", "SE"],
-  ])("meets its rule: %s", async (rule, without, withCertificate) => {
+  ])("matches its rule: %s", async (rule, without, withCertificate) => {
     const { engine, end } = await stageOf();
     engine.login = { ...engine.login, tls };
     useHba(engine, rule);
@@ -297,7 +297,7 @@ describe("a client on an encrypted connection", () => {
   });
 });
 
-describe("a client waits for its turn", () => {
+describe("a client is queued", () => {
   type Change = (engine: Engine) => void;
   const reasons: readonly [string, Settings, Change][] = [
     ["while its database is paused", {}, (engine) => engine.gate.pause("alice")],
@@ -329,7 +329,7 @@ describe("a client waits for its turn", () => {
     await end();
   });
 
-  test("when nobody like it has come before", async () => {
+  test("when no matching client has connected before", async () => {
     const { engine, end } = await stageOf();
     const client = new Client(engine, "bob");
     expect(client.heard).toEqual([]);
@@ -338,7 +338,7 @@ describe("a client waits for its turn", () => {
   });
 });
 
-describe("a client that shares connections", () => {
+describe("a client in transaction pooling", () => {
   /** The second client has had the role checked, and stays. */
   async function sharingStage(settings: Settings = {}) {
     const stage = await stageOf({ ...settings, pool_mode: "transaction" });
@@ -348,7 +348,7 @@ describe("a client that shares connections", () => {
   }
   const counted = ({ sharedPools }: Engine) => sharedPools.view().map(({ clients }) => clients);
 
-  test("is let in at once, also while all connections are in use", async () => {
+  test("is admitted immediately, even while all connections are in use", async () => {
     const { engine, first, second, end } = await sharingStage({ default_pool_size: "1" });
     second.handler.onData(encodeFrontend({ kind: "Query", sql: "BEGIN" }));
     await until(() => engine.sharedPools.view()[0]?.inUse === 1);
@@ -372,7 +372,7 @@ describe("a client that shares connections", () => {
     ],
     ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
     ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],
-  ])("takes all steps when %s", async (_, settings, change) => {
+  ])("uses the full login path when %s", async (_, settings, change) => {
     const { engine, end } = await sharingStage(settings);
     change(engine);
     expect(new Client(engine).heard).toEqual([]);
@@ -380,8 +380,8 @@ describe("a client that shares connections", () => {
   });
 });
 
-describe("a client that has not said anything", () => {
-  test("may leave", async () => {
+describe("a client that has sent nothing", () => {
+  test("may disconnect", async () => {
     const { engine, end } = await stageOf();
     const conn = new ServerConn([]);
     engine.accept(conn);
@@ -392,7 +392,7 @@ describe("a client that has not said anything", () => {
     await end();
   });
 
-  test("is told when pgpool stops", async () => {
+  test("is notified of shutdown", async () => {
     const { engine, end } = await stageOf();
     const conn = new ServerConn([]);
     engine.accept(conn);

@@ -1,4 +1,4 @@
-/** What a client is told of its own session's log. */
+/** Session log messages sent to the client. */
 import { expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { type EngineClient, engineStage } from "../engine_stage.ts";
@@ -10,7 +10,7 @@ const told = async (client: EngineClient, sql: string) =>
     return `${errorField(message, "S")} ${errorField(message, "M")}`;
   });
 
-test("client_min_messages = log: LOG lines come before what they are about", async () => {
+test("client_min_messages = log: LOG lines come before the related response", async () => {
   const stage = engineStage({ client_min_messages: "log", log_per_node_statement: "on" });
   const client = await stage.enter();
   expect(await told(client, "SELECT 1")).toEqual([
@@ -38,7 +38,7 @@ test("client_min_messages = log: LOG lines come before what they are about", asy
   await stage.engine.untilEmpty();
 });
 
-test("debug1 tells of a pg_terminate_backend that goes to the node of its process", async () => {
+test("debug1 reports a pg_terminate_backend that goes to the node of its process", async () => {
   const stage = engineStage({ client_min_messages: "debug1", log_min_messages: "debug1" });
   const client = await stage.enter();
   const line = "found the pg_terminate_backend request for backend pid:1 on backend node:0";
@@ -48,7 +48,7 @@ test("debug1 tells of a pg_terminate_backend that goes to the node of its proces
   await stage.engine.untilEmpty();
 });
 
-test("debug1 tells what the server has answered to SSLRequest", async () => {
+test("debug1 reports the server's response to SSLRequest", async () => {
   const stage = engineStage({ log_min_messages: "debug1" }, true);
   await stage.enter();
   expect(stage.logged.join("")).toContain("DEBUG:  client->server SSL response: S\n");

@@ -7,13 +7,13 @@ beforeEach(async () => {
 });
 
 describe("StatementParser", () => {
-  test("gives the same facts object for the same text, and for one that differs in constants", () => {
+  test("returns the same analysis for queries that are equal up to constants", () => {
     const facts = parser.facts("SELECT * FROM t WHERE id = 1");
     expect(parser.facts("SELECT * FROM t WHERE id = 1")).toBe(facts);
     expect(parser.facts("SELECT * FROM t WHERE id = 4711")).toBe(facts);
   });
 
-  test("does not share facts that depend on constants", () => {
+  test("does not share an analysis that depends on constants", () => {
     expect(parser.facts("SELECT pg_terminate_backend(1)").signalledPid).toBe(1);
     expect(parser.facts("SELECT pg_terminate_backend(2)").signalledPid).toBe(2);
     expect(parser.facts("SET transaction_read_only TO 0").destination).toBe("primary");
@@ -22,7 +22,7 @@ describe("StatementParser", () => {
     expect(parser.facts("PREPARE p AS SELECT 2").prepares[0]?.sql).toEndWith("2");
   });
 
-  test("stays small while a million statements come, each of them another", () => {
+  test("memory stays bounded over a million distinct statements", () => {
     for (let i = 0; i < 1_000_000; i++) {
       // One in a hundred is of a shape of its own.
       parser.facts(i % 100 === 0 ? `SELECT a${i} FROM t` : `SELECT ${i}, 'x${i}' FROM t`);
@@ -34,7 +34,7 @@ describe("StatementParser", () => {
     }
   }, 60_000);
 
-  test("asks the grammar once for each shape, however often and with whatever constants", () => {
+  test("parses each normalized query once", () => {
     const before = parser.parses;
     for (let i = 0; i < 50_000; i++) {
       parser.facts(`SELECT c${i % 50} FROM once WHERE id = ${i} AND name = 'n${i}'`);
@@ -44,24 +44,24 @@ describe("StatementParser", () => {
     expect(parser.parses - before).toBe(101);
   });
 
-  test("takes what it cannot parse for a write that may have done anything", () => {
+  test("treats unparsable SQL as a write with unknown effects", () => {
     const texts = ["selec 1", "SELECT 1 FROM", "\ud800", "SELECT\u00001", "'", "$a$", "/*"];
     for (const text of texts) {
       expect(parser.facts(text)).toMatchObject({ destination: "primary", redefines: "catalog" });
     }
   });
 
-  test("does not look at a megabyte, and counts it as several statements", () => {
+  test("treats a megabyte of SQL as multi-statement without parsing it", () => {
     const facts = parser.facts(`SELECT ${"1 + ".repeat(300_000)} 1`);
     expect(facts).toMatchObject({ destination: "primary", multiStatement: true });
   });
 
-  test("parses a long list of constants by its shape", () => {
+  test("parses a long list of constants in normalized form", () => {
     const list = Array.from({ length: 50_000 }, (_, i) => `'${i}'`).join(",");
     expect(parser.facts(`SELECT 1 FROM t WHERE a IN (${list})`).destination).toBe("either");
   });
 
-  test("looks at texts of many parameters and long constants, whatever their length", () => {
+  test("analyzes queries with many parameters and long constants at any length", () => {
     const parameters = Array.from({ length: 40_000 }, (_, i) => `$${i + 1}`);
     const long = "x".repeat(3_000_000);
     const read = { destination: "either", multiStatement: false, reason: "read" };
@@ -85,7 +85,7 @@ describe("StatementParser", () => {
     });
   });
 
-  test("does not say how many parameters a long text has, as it does not look at each", () => {
+  test("reports no parameter count for a long query, since it skips some", () => {
     const rows = Array.from({ length: 20_000 }, (_, i) => `($${i + 1})`).join(",");
     const insert = "INSERT INTO t VALUES";
     expect(parser.facts(`${insert} ${rows}`).lastParameter).toBeUndefined();
@@ -94,7 +94,7 @@ describe("StatementParser", () => {
     expect(parser.facts(`${insert} ($1),($1),($1)`).lastParameter).toBe(1);
   });
 
-  test("takes 100,000 statements in one text for several, unparsed", () => {
+  test("treats 100,000 statements as multi-statement without parsing them", () => {
     const facts = parser.facts("SELECT a;".repeat(100_000));
     expect(facts).toMatchObject({ destination: "primary", multiStatement: true });
   });
@@ -125,7 +125,7 @@ describe("StatementParser", () => {
     ["SET transaction.id = '\\'", "session"],
     ["UPDATE t\nSET a = '\\\\'", "nothing"],
     ["BEGIN; SET  LOCAL a.b = '\\\\'", "nothing"],
-  ] as const)("guesses what a text sets that it cannot analyse: %j", (sql, setsHere) => {
+  ] as const)("guesses the settings changed by SQL that it cannot analyze: %j", (sql, setsHere) => {
     expect(parser.facts(sql, false)).toMatchObject({ isAnalysed: false, setsHere });
   });
 });

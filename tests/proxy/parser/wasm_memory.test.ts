@@ -17,7 +17,7 @@ describe("withLessMemory", () => {
     expect(WebAssembly.validate(less)).toBe(true);
   });
 
-  test("leaves alone what it does not know", () => {
+  test("leaves an unknown module unchanged", () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 64 }), (bytes) => {
         expect(withLessMemory(withLessMemory(bytes))).toEqual(withLessMemory(bytes));

@@ -42,7 +42,7 @@ async function kept(
   return { identity: { user, database: "shop" }, backends: [backend], openedAs };
 }
 
-describe("a kept connection", () => {
+describe("a pooled connection", () => {
   const changes: readonly [what: string, now: readonly Value[], isCurrent: boolean][] = [
     ["nothing", unchanged, true],
     ["the role", ["0", "t", "1", "100.5", "{work_mem=7MB}"], false],
@@ -56,7 +56,7 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(await kept(access, [row(first()), row(now)]))).toBe(isCurrent);
   });
 
-  test("is good until the password is not", async () => {
+  test("is valid until the password expires", async () => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, [row(first(unchanged, "1060")), row(unchanged)]);
@@ -71,7 +71,7 @@ describe("a kept connection", () => {
     ["does not count its searches", "md5", [row(first(unchanged, null, "4"))]],
     ["may look elsewhere for passwords", "password", [row(first()), row(unchanged)]],
   ];
-  test.each(untold)("of a server that %s is good for ten seconds", async (_, demand, answers) => {
+  test.each(untold)("of a server that %s is valid for ten seconds", async (_, demand, answers) => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, answers, { demand });
@@ -81,7 +81,7 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(set)).toBe(false);
   });
 
-  test("whose server goes instead of an answer is closed", async () => {
+  test("whose server disconnects instead of responding is closed", async () => {
     const access = new KeptAccess(() => 0);
     const set = await kept(access, [row(first())]);
     const asked = access.isCurrent(set);
@@ -90,7 +90,7 @@ describe("a kept connection", () => {
     expect(set.backends[0]?.closed).toBe(true);
   });
 
-  test("of servers that have other settings for the same user is not handed on", async () => {
+  test("of servers that have other settings for the same user is not reused", async () => {
     const access = new KeptAccess(() => 0);
     const others = ["0", "t", "0", "100.5", null];
     const servers = await Promise.all(
@@ -101,7 +101,7 @@ describe("a kept connection", () => {
     expect(openedAs).toBeUndefined();
   });
 
-  test("speaks for a moment for those that were opened after it, and for no others", async () => {
+  test("briefly validates only connections opened after it", async () => {
     let now = 100;
     const access = new KeptAccess(() => now);
     const older = await kept(access, [row(first()), refusal], { since: 1 });
@@ -116,7 +116,7 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(older)).toBe(false);
   });
 
-  test("is asked again after a while, however closely log-ins follow each other", async () => {
+  test("is rechecked periodically at any login rate", async () => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, [row(first()), row(unchanged), refusal]);
@@ -124,7 +124,7 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(set)).toBe(false);
   });
 
-  test("is asked for each log-in when a client is altering roles", async () => {
+  test("is checked for each login when a client is altering roles", async () => {
     const access = new KeptAccess(() => 0);
     const set = await kept(access, [row(first()), row(unchanged), row(unchanged), refusal]);
     expect(await access.isCurrent(set)).toBe(true);
@@ -133,7 +133,7 @@ describe("a kept connection", () => {
     expect(await access.isCurrent(set)).toBe(false);
   });
 
-  test("is asked ahead while log-ins follow each other closely, so that none of them waits", async () => {
+  test("is checked in advance during frequent logins, so that none waits", async () => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, [row(first()), row(unchanged), row(unchanged), refusal]);
@@ -153,7 +153,7 @@ describe("a kept connection", () => {
     expect(access.isKnownToBeCurrent(set)).toBe(false);
   });
 
-  test("is not asked ahead when clients come now and then", async () => {
+  test("is not checked in advance for infrequent logins", async () => {
     let now = 0;
     const access = new KeptAccess(() => now);
     const set = await kept(access, [row(first()), row(unchanged)]);

@@ -1,4 +1,4 @@
-/** Where pgpool replicates, a session has a connection to every live node or does not begin. */
+/** In replication modes, a session has a connection to every live node or does not begin. */
 import { describe, expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { BackendUnavailable } from "../../../core/base/errors.ts";
@@ -68,7 +68,7 @@ class Play {
 const both = clusterOf([{}, {}]);
 const alone = clusterOf([{}, { status: "down" }]);
 
-describe("a log-in to every node", () => {
+describe("a login to every node", () => {
   const rows: readonly [string, Play, string][] = [
     ["begins with all of them", new Play(both, ["in", "in"]), "nodes 0,1"],
     ["needs none that is down", new Play(alone, ["in", "in"]), "nodes 0"],
@@ -100,13 +100,13 @@ describe("a log-in to every node", () => {
     expect(await play.logIn()).toBe("nodes 0,1");
   });
 
-  test("closes the connections that a node ends at once", async () => {
+  test("closes the connections that a node ends immediately", async () => {
     const play = new Play(both, ["in", "ended"], [[2000, alone]]);
     await play.logIn();
     expect([...new Set(play.closed)].join()).toBe("1");
   });
 
-  test("is given up with its client", async () => {
+  test("is aborted when the client disconnects", async () => {
     const play = new Play(both, ["in", "silent"]);
     play.stop.abort(new Error("the client is gone"));
     expect(await play.logIn()).toBe("the client is gone, soon");

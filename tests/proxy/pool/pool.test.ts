@@ -1,4 +1,4 @@
-/** The pool as one may reason about it: any order of takes, releases and removals keeps its books right. */
+/** Pool accounting stays correct for any sequence of acquire, release and remove. */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import type { NodeStatus } from "../../../core/base/state.ts";
@@ -28,7 +28,7 @@ function open(pool: Pool, key: string, slot: number, now: number): BackendSet {
 }
 
 describe("Pool", () => {
-  test("gives back the set of the same packet, the one used last", () => {
+  test("returns the most recently used set for the same startup packet", () => {
     const pool = new Pool({ slotCount: 4, placesPerSlot: 2 });
     const [first, second] = [open(pool, "alice", 0, 1), open(pool, "alice", 1, 1)];
     pool.release(first, 2);
@@ -49,7 +49,7 @@ describe("Pool", () => {
     expect([set.inUse, pool.slotOf(set)]).toEqual([true, 1]);
   });
 
-  test("a full slot exchanges places with the slot the set came from", () => {
+  test("a full slot swaps entries with the slot the set came from", () => {
     const pool = new Pool({ slotCount: 2, placesPerSlot: 1 });
     const alice = open(pool, "alice", 0, 1);
     const bob = open(pool, "bob", 1, 1);
@@ -59,7 +59,7 @@ describe("Pool", () => {
     expect([pool.at(0, 0), pool.at(1, 0)]).toEqual([bob, alice]);
   });
 
-  test("the victim is the set that has been idle longest, ties by the lowest place", () => {
+  test("evicts the longest idle set, breaking ties by lowest position", () => {
     const pool = new Pool({ slotCount: 1, placesPerSlot: 3 });
     const [a, b, c] = [open(pool, "a", 0, 0), open(pool, "b", 0, 0), open(pool, "c", 0, 0)];
     pool.release(c, 5);
@@ -71,7 +71,7 @@ describe("Pool", () => {
     expect(pool.take("c", 0, 9)).toBe(c);
   });
 
-  test("a set in use is nobody's victim: without a place it serves and is not kept", () => {
+  test("a set in use is never evicted, and one without a position is used but not pooled", () => {
     const pool = new Pool({ slotCount: 1, placesPerSlot: 1 });
     open(pool, "alice", 0, 0);
     const extra = open(pool, "bob", 0, 1);
@@ -80,11 +80,11 @@ describe("Pool", () => {
     expect(pool.take("bob", 0, 3)).toBeUndefined();
   });
 
-  test("max_pool = 0 still leaves a place for the session under way", () => {
+  test("max_pool = 0 still allows the current session", () => {
     expect(new Pool({ slotCount: 1, placesPerSlot: 0 }).placesPerSlot).toBe(1);
   });
 
-  test("a slot that goes to another engine leaves its sets here as far as there are places", () => {
+  test("a slot moved to another engine leaves its sets here if there is room", () => {
     const pool = new Pool({ slotCount: 3, placesPerSlot: 2 });
     const [ann, bob, cat] = [
       open(pool, "ann", 0, 1),
@@ -106,7 +106,7 @@ describe("Pool", () => {
     expect([pool.size, pool.at(0, 0), pool.at(0, 1)]).toEqual([1, undefined, busy]);
   });
 
-  test("whatever happens, places, sizes and idle lists agree", () => {
+  test("positions, sizes and idle lists always agree", () => {
     const step = fc.tuple(fc.nat(4), fc.nat(2), fc.constantFrom(...keys));
     fc.assert(
       fc.property(fc.nat(2), fc.array(step, { maxLength: 80, size: "max" }), (more, steps) => {

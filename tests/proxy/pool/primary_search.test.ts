@@ -1,4 +1,4 @@
-/** How long, and for what, a session without a node for its writes waits; the clock is the test's. */
+/** How a session waits for a write node, with a fake clock. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { BackendUnavailable } from "../../../core/base/errors.ts";
@@ -104,7 +104,7 @@ test("a session with settings waits for a successor only until its primary has r
   expect([failure?.sqlstate, watch.now]).toEqual(["57P01", 750]);
 });
 
-test("a server that is starting is tried again, one that refuses for good is not", async () => {
+test("a starting server is retried, a permanent rejection is not", async () => {
   let tries = 0;
   const open = async (node: NodeId) => {
     if (++tries < 4) throw refusal("57P03");
@@ -117,7 +117,7 @@ test("a server that is starting is tried again, one that refuses for good is not
   expect(refused).toEqual({ done: ["opened 1"], failure: wrong });
 });
 
-test("after half a minute the node that is there has to do, or the client hears why not", async () => {
+test("after 30 seconds the available node is used, or the client gets an error", async () => {
   const watch = new Watch({ 0: failing });
   expect((await play(watch, { links: [1] })).done).toEqual(["made do with 1"]);
   expect(watch.now).toBe(PRIMARY_WAIT_MS);
@@ -128,7 +128,7 @@ test("after half a minute the node that is there has to do, or the client hears 
   expect(alone.failure).toBe(unreachable);
 });
 
-test("a node that is detached while a connection to it is opened is not gone over to", async () => {
+test("a node detached during the connect is not used", async () => {
   const late = new Watch({ 0: clusterOf([{}, {}]), 250: promoted });
   const close = () => {};
   const open = async (node: NodeId) => {
@@ -138,7 +138,7 @@ test("a node that is detached while a connection to it is opened is not gone ove
   expect((await play(late, { open })).done).toEqual(["opened 0", "opened 1", "adopted 1"]);
 });
 
-test("no connection is left behind by a client that goes while it is opened", async () => {
+test("a client disconnect during the connect leaks no connection", async () => {
   let gone = false;
   const closed: NodeId[] = [];
   const open = async (node: NodeId) => {
@@ -149,14 +149,14 @@ test("no connection is left behind by a client that goes while it is opened", as
   expect([done, closed]).toEqual([["opened 1"], [nodeId(1)]]);
 });
 
-test("a server that ends each connection at once is not asked for ever", async () => {
+test("a server that closes each connection immediately is not retried forever", async () => {
   const watch = new Watch({ 0: promoted });
   const { failure } = await play(watch, { adoptsInVain: true });
   expect(failure).toMatchObject({ sqlstate: "57P01" });
   expect(watch.now).toBe(PRIMARY_WAIT_MS);
 });
 
-test("a log-in waits while a failover is carried out, for so long and no longer", async () => {
+test("a login waits for a failover, with a timeout", async () => {
   const short = new Watch({ 0: failing, 2000: promoted });
   await awaitPrimary(short, new AbortController().signal);
   expect(short.now).toBe(2000);
@@ -171,7 +171,7 @@ test("a log-in waits while a failover is carried out, for so long and no longer"
   expect(searching.now).toBe(PRIMARY_WAIT_MS);
 });
 
-test("a log-in waits in the first five seconds of the primary's quarantine, as the others may still vote", async () => {
+test("a login waits in the first five seconds of the primary's quarantine, as the others may still vote", async () => {
   const lost = { primary: undefined, lostPrimary: nodeId(0), quarantinedPrimary: nodeId(0) };
   const quarantined = clusterOf([{ status: "quarantine", lastStatusChange: 0 }, {}], lost);
   const agreed = new Watch({ 0: quarantined, 1000: failing, 7000: promoted });
@@ -183,7 +183,7 @@ test("a log-in waits in the first five seconds of the primary's quarantine, as t
   expect(alone.now).toBe(5000);
 });
 
-test("a log-in does not wait for an old quarantine when the machine's clock was set back", async () => {
+test("a login does not wait for an old quarantine when the machine's clock was set back", async () => {
   const lost = { primary: undefined, lostPrimary: nodeId(0), quarantinedPrimary: nodeId(0) };
   const node = { status: "quarantine", lastStatusChange: 3_600_000 } as const;
   const watch = new Watch({ 0: clusterOf([node, {}], lost) });

@@ -1,4 +1,4 @@
-/** What becomes of a server's connection between two clients. */
+/** Resetting a server connection between clients. */
 import { describe, expect, test } from "bun:test";
 import {
   commandComplete,
@@ -18,7 +18,7 @@ const done = Buffer.concat([commandComplete("DISCARD ALL"), readyForQuery("I")])
 const changed = encodeBackend({ kind: "ParameterStatus", name: "TimeZone", value: "Etc/UTC" });
 const refusal = errorResponse({ severity: "ERROR", code: "42501", message: "no" });
 
-describe("a connection is fit for its next client", () => {
+describe("a connection is reusable", () => {
   const answers: readonly [string, readonly string[], readonly Uint8Array[], boolean][] = [
     ["after its reset", ["DISCARD ALL"], [done], true],
     ["after two queries", ["RESET ALL", "SELECT 1"], [Buffer.concat([done, done])], true],
@@ -40,7 +40,7 @@ describe("a connection is fit for its next client", () => {
     expect(conn.handler).toBe(backend);
   });
 
-  test("not when it takes too long", async () => {
+  test("not after a timeout", async () => {
     const backend = await open(new ServerConn([says(letIn)]));
     const { promise, resolve } = Promise.withResolvers<boolean>();
     const late = new Reset(backend, new ResetQueries(["DISCARD ALL"]), resolve);
@@ -49,25 +49,25 @@ describe("a connection is fit for its next client", () => {
     expect(await promise).toBe(false);
   });
 
-  test("not when the server has left before", async () => {
+  test("not when the server has disconnected before", async () => {
     const backend = await open(new ServerConn([saysAndLeaves(letIn)]));
     expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
   });
 
-  test("not when the server leaves without an answer", async () => {
+  test("not when the server disconnects without a response", async () => {
     const backend = await open(new ServerConn([says(letIn), saysAndLeaves(new Uint8Array(0))]));
     expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
     expect(backend.closed).toBe(true);
   });
 });
 
-test("a parameter that the reset has changed is told to the next client", async () => {
+test("a parameter that the reset has changed is reported to the next client", async () => {
   const backend = await open(new ServerConn([says(letIn), says(Buffer.concat([changed, done]))]));
   await reset(backend, ["DISCARD ALL"]);
   expect(backend.parameters.get("TimeZone")).toEqual(new Uint8Array(changed));
 });
 
-test("a server that leaves after its reset, while other nodes are still at theirs, is known to be closed", async () => {
+test("a server that disconnects while other nodes are still resetting is marked closed", async () => {
   const conn = new ServerConn([says(letIn), says(done)]);
   const backend = await open(conn);
   expect(await reset(backend, ["DISCARD ALL"])).toBe(true);

@@ -11,7 +11,7 @@ function take(slots: Slots, client?: object): Slot {
 }
 
 describe("Slots", () => {
-  test("are given from the lowest number on, with pids of their own", () => {
+  test("are assigned lowest first, with distinct pids", () => {
     const slots = new Slots({ count: 3, firstPid: 100, now: 5 });
     const given = [take(slots), take(slots)];
     expect(given.map(({ index, pid, startedAt }) => [index, pid, startedAt])).toEqual([
@@ -22,7 +22,7 @@ describe("Slots", () => {
     expect(slots.all.map((slot) => slots.isFree(slot))).toEqual([false, false, true]);
   });
 
-  test("clients that find none free are served in the order they came", async () => {
+  test("waiting clients are served in FIFO order", async () => {
     const slots = new Slots({ count: 1, firstPid: 1, now: 0 });
     const only = take(slots);
     const served: string[] = [];
@@ -39,7 +39,7 @@ describe("Slots", () => {
     expect([only.clientCount, only.lastUsedAt]).toEqual([4, 9]);
   });
 
-  test("who gives up is told why, leaves the queue and holds nothing", async () => {
+  test("an aborted waiter gets the reason, leaves the queue and holds nothing", async () => {
     const slots = new Slots({ count: 1, firstPid: 1, now: 0 });
     const only = take(slots);
     const [leaver, stayer] = [new AbortController(), new AbortController()];
@@ -59,7 +59,7 @@ describe("Slots", () => {
     expect([slots.freeCount, slots.busyCount]).toEqual([1, 0]);
   });
 
-  test("a client is called by the number of the slot that it will get", () => {
+  test("a client is identified by the number of the slot that it will get", () => {
     const slots = new Slots({ count: 3, firstPid: 10, now: 0 });
     const [ann, bob] = [{}, {}];
     expect([slots.expect(ann), slots.expect(bob)]).toEqual([10, 11]);
@@ -67,7 +67,7 @@ describe("Slots", () => {
     expect([bob, undefined, ann].map((client) => take(slots, client).pid)).toEqual([11, 12, 10]);
   });
 
-  test("who only has a number keeps nobody waiting, and a number is never that of two", () => {
+  test("a reserved number is unique and blocks no client", () => {
     const slots = new Slots({ count: 1, firstPid: 10, now: 0 });
     const [silent, late, next] = [{}, {}, {}];
     expect([slots.expect(silent), slots.expect(late)]).toEqual([10, 11]);
@@ -82,7 +82,7 @@ describe("Slots", () => {
     expect([slots.freeCount, take(slots)]).toEqual([1, only]);
   });
 
-  test("a renewed slot shows a new pid that nobody had, and nothing served", () => {
+  test("a recycled slot has a new pid and a zero use count", () => {
     const slots = new Slots({ count: 2, firstPid: 10, now: 0 });
     const slot = take(slots);
     slots.release(slot, 50);
@@ -105,7 +105,7 @@ describe("Slots", () => {
     expect(slots.waitingCount).toBe(0);
   }, 1000);
 
-  test("while they are shut everybody waits, and comes in by turns when they are open", async () => {
+  test("clients queue while admission is closed and enter in order when it opens", async () => {
     const slots = new Slots({ count: 2, firstPid: 1, now: 0 });
     const first = take(slots);
     slots.shut();
@@ -125,7 +125,7 @@ describe("Slots", () => {
   });
 });
 
-test("clients that wait on when all may begin again are told of, as others may have free slots", () => {
+test("clients still waiting after a resume are reported, since other engines may have free slots", () => {
   let told = 0;
   const slots = new Slots({ count: 1, firstPid: 10, now: 0, onWait: () => told++ });
   slots.shut();
@@ -135,7 +135,7 @@ test("clients that wait on when all may begin again are told of, as others may h
   expect([slots.waitingCount, told]).toEqual([1, 3]);
 });
 
-test("a slot that nobody uses goes to a client who waits at another engine", async () => {
+test("an unused slot goes to a client waiting at another engine", async () => {
   const [one, other] = [[0], [1]].map((indexes) => {
     const given = indexes.map((index) => ({ index, pid: 10 + index, startedAt: 0 }));
     return new Slots({ count: 2, firstPid: 100, now: 0, given });
@@ -165,7 +165,7 @@ test("another engine gets a slot after the clients that have waited before, and 
   expect(slots.waitingSince).toBe(Number.POSITIVE_INFINITY);
 });
 
-test("only clients that have waited long enough for a slot may be turned away", () => {
+test("only clients that have waited long enough for a slot may be rejected", () => {
   const slots = new Slots({ count: 1, firstPid: 10, now: 0 });
   take(slots);
   const early = { name: "early" };
@@ -175,7 +175,7 @@ test("only clients that have waited long enough for a slot may be turned away", 
   expect([...slots.waitersBefore(6)]).toEqual([early]);
 });
 
-test("a slot that a silent client expects goes to one who waits at another engine", () => {
+test("a slot reserved for a silent client goes to a waiter at another engine", () => {
   const slots = new Slots({ count: 2, firstPid: 10, now: 0 });
   const silent = {};
   slots.expect(silent);
@@ -185,7 +185,7 @@ test("a slot that a silent client expects goes to one who waits at another engin
   expect(slots.freeCount).toBe(0);
 });
 
-describe("slots are held for good", () => {
+describe("slots are held permanently", () => {
   const pooled = { slotTakenAt: 10, idleSeenAt: 95 };
   const rows: readonly [string, readonly (Holder | undefined)[], boolean][] = [
     ["by connections that stay open", [pooled, pooled], true],

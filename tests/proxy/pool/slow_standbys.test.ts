@@ -22,11 +22,11 @@ async function passedOver(settled: Promise<unknown>): Promise<readonly NodeId[]>
   return doubted;
 }
 
-test("a standby that does not answer is not waited for", async () => {
+test("an unresponsive standby is skipped", async () => {
   expect(await passedOver(new Promise(() => undefined))).toEqual([nodeId(1)]);
 });
 
-test("what has come while we stood still counts as an answer in time", async () => {
+test("a response that arrived during a process stall is not a timeout", async () => {
   const server = createServer();
   const connected = once(server, "connection");
   await once(server.listen(0, "127.0.0.1"), "listening");

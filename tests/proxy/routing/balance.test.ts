@@ -21,7 +21,7 @@ function draws(...values: number[]): () => number {
   };
 }
 
-describe("the lottery", () => {
+describe("weighted random selection", () => {
   test("gives each node exactly its share of the draws", () => {
     const weights = fc.array(fc.integer({ min: 0, max: 9 }), { minLength: 1, maxLength: 6 });
     fc.assert(
@@ -42,7 +42,7 @@ describe("the lottery", () => {
     );
   });
 
-  test("never chooses a node that is down, out of reach or without weight", () => {
+  test("never chooses a node that is down, unreachable or without weight", () => {
     const cluster = clusterOf([
       { weight: 0.4, status: "down" },
       { weight: 0.3 },
@@ -57,12 +57,12 @@ describe("the lottery", () => {
     );
   });
 
-  test("falls back on the main node when nobody has weight", () => {
+  test("falls back to the main node if all weights are zero", () => {
     const cluster = clusterOf([{ weight: 0, status: "down" }, { weight: 0 }, { weight: 0 }]);
     expect(chooseLoadBalanceNode(reader, cluster, rulesOf({}), draws(0, 0.9))).toBe(nodeId(1));
   });
 
-  test("is not held when load balancing is off", () => {
+  test("is skipped when load balancing is off", () => {
     const rules = rulesOf({ load_balance_mode: "off" });
     expect(chooseLoadBalanceNode(reader, clusterOf([{}, {}]), rules, draws())).toBe(nodeId(0));
   });
@@ -92,13 +92,13 @@ describe("redirect preferences", () => {
     expect(chooseLoadBalanceNode(reader, cluster, rules, draws(...values))).toBe(nodeId(node));
   });
 
-  test("a node that is down is no preference", () => {
+  test("a preference for a down node is ignored", () => {
     const cluster = clusterOf([{}, {}, { status: "down" }]);
     const rules = rulesOf(lists("app:2"));
     expect(chooseLoadBalanceNode(reader, cluster, rules, draws(0, 0.9))).toBe(nodeId(1));
   });
 
-  test("does not exist where pgpool replicates", () => {
+  test("does not exist in replication modes", () => {
     const cluster = clusterOf([{}, {}], { mode: "native_replication", primary: undefined });
     const rules = rulesOf(lists("app:1"));
     expect(chooseLoadBalanceNode(reader, cluster, rules, draws(0, 0))).toBe(nodeId(0));
@@ -128,7 +128,7 @@ describe("delay", () => {
     expect(isTooLate(clusterOf([{}, node]), rulesOf(settings), nodeId(1))).toBe(expected);
   });
 
-  test("is looked at in streaming replication only, and never on the primary", () => {
+  test("is checked in streaming replication only, and never on the primary", () => {
     const rules = rulesOf({ delay_threshold: "1" });
     const logical = clusterOf([{}, late], { mode: "logical_replication" });
     expect(isTooLate(logical, rules, nodeId(1))).toBe(false);

@@ -1,7 +1,4 @@
-/**
- * PGPOOL EXPLAIN ROUTE: what it says of a decision, and that it says what would happen and changes
- * nothing.
- */
+/** PGPOOL EXPLAIN ROUTE describes the actual routing decision and has no side effects. */
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import { routeTable } from "../../../core/admin/show_route.ts";
@@ -221,7 +218,7 @@ describe("the rule that decided is named with its value", () => {
   });
 });
 
-test("what was looked up is listed with what was found, and nothing else", () => {
+test("lists exactly the lookups and their results", () => {
   const sql = "SELECT f_vol(), s.g() FROM a JOIN s.b ON true";
   expect(explain({ before: ["SELECT f_vol()"] }, sql).why.lookedUp).toEqual([
     "function f_vol: volatile",
@@ -255,7 +252,7 @@ test("a transaction's beginning is shown for each node, with what a standby gets
   ]);
 });
 
-test("a read that another standby serves names the node that lacks something", () => {
+test("a read that another standby serves names the lagging node", () => {
   const router = routerOf({ settings: { read_consistency: "global" }, standbys: 2 });
   const first = router.loadBalanceNode;
   router.freshness = {
@@ -275,7 +272,7 @@ test("a read that another standby serves names the node that lacks something", (
   ]);
 });
 
-test("what would happen is foretold, and nothing is changed by asking", () => {
+test("predicts the route without side effects", () => {
   for (const { mode, settings, cases } of groups) {
     if (mode !== "streaming_replication") continue;
     const router = routerOf({ settings: settings as Settings, relcacheSize: 1 });

@@ -1,6 +1,6 @@
 /**
- * disable_load_balance_on_write = dml_adaptive_global: what one session commits, all of them read on
- * the primary for a while.
+ * disable_load_balance_on_write = dml_adaptive_global: all sessions read recently written tables on
+ * the primary.
  */
 
 import { beforeAll, beforeEach, expect, test } from "bun:test";
@@ -142,7 +142,7 @@ test("in its own transaction a session reads what it wrote on the primary, and t
   expect(why(mine, "SELECT * FROM u")).toBe("load_balanced");
 });
 
-test("what depends on a table or a function by the relationship list counts as written", () => {
+test("dependents of a table or function in the relationship list count as written", () => {
   run(mine, [["INSERT INTO t VALUES (1)", "I"]]);
   expect(why(other, "SELECT * FROM v")).toBe("written_lately");
   expect(why(other, "SELECT * FROM m")).toBe("load_balanced");
@@ -150,13 +150,13 @@ test("what depends on a table or a function by the relationship list counts as w
   expect(why(other, "SELECT * FROM m")).toBe("written_lately");
 });
 
-test("the standbys are read again when the time is over", () => {
+test("reads return to the standbys after the TTL", () => {
   run(mine, [["INSERT INTO t VALUES (1)", "I"]]);
   now += 100;
   expect(why(other, "SELECT * FROM t")).toBe("load_balanced");
 });
 
-test("whatever reads a table waits for the cold start to end, and so does what reads none", () => {
+test("the cold start period applies to all reads, with or without tables", () => {
   const cold = { ...view, writes: { isCold: true, isStale: () => false } };
   for (const sql of ["SELECT * FROM u", "SELECT 1"]) {
     const route = decideRoute(parser.facts(sql), sql, "simple", other, cold);
@@ -164,7 +164,7 @@ test("whatever reads a table waits for the cold start to end, and so does what r
   }
 });
 
-test("what EXECUTE reads counts like what a SELECT reads", () => {
+test("EXECUTE is treated like its SELECT", () => {
   run(other, [
     ["PREPARE p AS SELECT * FROM t", "I"],
     ["PREPARE q AS SELECT * FROM u", "I"],

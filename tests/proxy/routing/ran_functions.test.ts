@@ -29,7 +29,7 @@ test("a full list takes a function that is known to set something", () => {
   expect(leftByFunctions(session, knowing("enters"))).toBe("settings");
 });
 
-test("a function in a full list counts again when it runs behind a RESET ALL", () => {
+test("a function in a full list counts again when it runs after a RESET ALL", () => {
   const session = full();
   dateRan(session, "before_reset");
   noteRan(session, [named("f0")], knowing(""), false);

@@ -1,4 +1,4 @@
-/** Reasons, questions and the session's memory: what the table of destinations does not show. */
+/** Route reasons, catalog lookups and session state, which the routing cases do not cover. */
 
 import { beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
@@ -98,7 +98,7 @@ function parsedOn(nodes: readonly number[], reads = true): void {
   registry.places = { nodesOf: () => nodes.map(nodeId) };
 }
 
-describe("every route says why", () => {
+describe("every route has a reason", () => {
   const cases: [sql: string, why: string, settings?: Settings][] = [
     ["SELECT * FROM t", "load_balanced"],
     ["SELECT * FROM t", "load_balance_off", { load_balance_mode: "off" }],
@@ -142,7 +142,7 @@ describe("every route says why", () => {
     expect(nodesOf(decide("SELECT 1")).why).toBe("old_protocol");
   });
 
-  test("a lagging node gives way to the primary", () => {
+  test("a lagging node falls back to the primary", () => {
     const cluster = clusterOf([{ weight: 0 }, { weight: 1, delay: 9 }]);
     const route = nodesOf(decide("SELECT 1", { cluster, settings: { delay_threshold: "8" } }));
     expect([route.nodes, route.why]).toEqual([[nodeId(0)], "delayed"]);
@@ -161,7 +161,7 @@ describe("a route is shared", () => {
   );
 });
 
-describe("questions", () => {
+describe("catalog lookups", () => {
   const unknown: CatalogLookups = {
     relation: () => undefined,
     columns: () => undefined,
@@ -170,7 +170,7 @@ describe("questions", () => {
     function: () => undefined,
   };
 
-  test("come all at once, and before any chance is drawn", () => {
+  test("are batched and precede random selection", () => {
     session.isolation = "unknown";
     session.noteReady("T");
     const route = decide("SELECT f(), s.g() FROM a, s.b", {
@@ -202,7 +202,7 @@ describe("questions", () => {
     expect(why({})).toBe("load_balanced");
   });
 
-  test("settings that come in one go are for every node that keeps the session's state", () => {
+  test("batched settings go to every node with session state", () => {
     const route = decide("SET a.b TO 1; SET c.d TO 2");
     expect(route).toMatchObject({ nodes: [0, 1], why: "session_setting" });
   });
@@ -227,7 +227,7 @@ describe("questions", () => {
     expect(route.kind === "ask" && route.questions.length).toBe(500);
   });
 
-  test("the isolation level is asked once per session, until something may have changed it", () => {
+  test("the isolation level is queried once per session, until something may have changed it", () => {
     session.isolation = "unknown";
     session.defaultIsolation = "read_committed";
     succeed([["BEGIN", "T"]]);
@@ -246,7 +246,7 @@ describe("questions", () => {
     expect(decide("SELECT 1")).toEqual({ kind: "ask", questions: [{ kind: "isolation" }] });
   });
 
-  test("a level given with BEGIN needs no asking", () => {
+  test("a level given with BEGIN needs no lookup", () => {
     session.defaultIsolation = "unknown";
     succeed([["BEGIN ISOLATION LEVEL REPEATABLE READ", "T"]]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("one_snapshot");
@@ -334,7 +334,7 @@ describe("writes in a transaction", () => {
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe(why as never);
   });
 
-  test("a pipelined BEGIN and INSERT count before ReadyForQuery tells of them", () => {
+  test("a pipelined BEGIN and INSERT count before ReadyForQuery reports them", () => {
     const view = viewOf({});
     for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
       noteSuccess(session, parser.facts(sql), view.rules, view.catalog, [nodeId(0)]);
@@ -348,7 +348,7 @@ describe("writes in a transaction", () => {
 describe("a failed transaction", () => {
   beforeEach(() => succeed([["BEGIN", "T"]]));
 
-  test("that failed on the standby is refused here, whether or not the primary failed with it", () => {
+  test("that failed on the standby is rejected here, whether or not the primary failed with it", () => {
     session.noteError("elsewhere", true);
     expect(decide("INSERT INTO t VALUES (1)")).toEqual({
       kind: "proxy",
@@ -365,7 +365,7 @@ describe("a failed transaction", () => {
     ["whose text PostgreSQL cannot read either", "elsewhere", "selec 1", "simple"],
     ["that a PREPARE TRANSACTION ends", "elsewhere", "PREPARE TRANSACTION 'x'", "simple"],
     ["in the extended protocol", "elsewhere", "SELECT 1", "extended"],
-  ] as const)("%s is for the primary to answer, in its words", (_, where, sql, protocol) => {
+  ] as const)("%s gets the primary's response", (_, where, sql, protocol) => {
     session.noteReady("E");
     session.noteError(where, true);
     const route = nodesOf(decideRoute(parser.facts(sql), sql, protocol, session, viewOf({})));
@@ -377,14 +377,14 @@ describe("a failed transaction", () => {
     expect(nodesOf(decide("")).nodes).toEqual([nodeId(0)]);
   });
 
-  test("is forgotten when it ends", () => {
+  test("is cleared when it ends", () => {
     session.noteError("elsewhere", true);
     succeed([["ROLLBACK", "I"]]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
 });
 
-describe("what other nodes do not have", () => {
+describe("node-local state", () => {
   const mine = catalogOf({ temporary: new Set(["tt"]) });
   const none = catalogOf({});
 
@@ -438,7 +438,7 @@ describe("what other nodes do not have", () => {
     "SELECT pg_current_xact_id()",
     "SELECT pg_walfile_name('0/1')",
     "SELECT schema_to_xml('public', true, false, '')",
-  ])("%s is answered by the node that takes writes, whatever the lists say", (sql) => {
+  ])("%s goes to the write node regardless of the lists", (sql) => {
     for (const settings of [{}, { read_only_function_list: ".*" }]) {
       // What was remembered of a text of the same shape must not count.
       decide(sql.replace(/'.*'/, "'work_mem'"), { settings });
@@ -452,7 +452,7 @@ describe("what other nodes do not have", () => {
     expect(why("SELECT * FROM columns")).toBe("load_balanced");
   });
 
-  test("the transaction's own characteristics are the primary's", () => {
+  test("transaction characteristics come from the primary", () => {
     succeed([["BEGIN READ WRITE", "T"]]);
     expect(nodesOf(decide("SHOW transaction_isolation")).why).toBe("asks_session");
     expect(nodesOf(decide("SHOW work_mem")).why).toBe("load_balanced");
@@ -466,7 +466,7 @@ describe("what other nodes do not have", () => {
   });
 });
 
-describe("what is set on the primary alone", () => {
+describe("a primary-only setting", () => {
   const set = "SELECT set_config('a.b', 'c', false)";
   const local = "SELECT set_config('a.b', 'c', true)";
   const rows: readonly [string, readonly (readonly [string, TransactionStatus])[], string][] = [
@@ -532,7 +532,7 @@ describe("what is set on the primary alone", () => {
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe(why as never);
   });
 
-  test("is heeded by reads of its transaction where writes do not matter", () => {
+  test("applies to reads of its transaction where writes do not matter", () => {
     const settings = { disable_load_balance_on_write: "off" };
     succeed([["BEGIN", "T"]], settings);
     expect(nodesOf(decide("SELECT 1", { settings })).why).toBe("load_balanced");
@@ -540,7 +540,7 @@ describe("what is set on the primary alone", () => {
     expect(nodesOf(decide("SELECT 1", { settings })).why).toBe("set_on_primary");
   });
 
-  test("is heeded by EXECUTE", () => {
+  test("applies to EXECUTE", () => {
     succeed([["PREPARE p AS SELECT 1", "I"]]);
     expect(nodesOf(decide("EXECUTE p")).why).toBe("prepared_statement");
     succeed([[set, "I"]]);
@@ -548,7 +548,7 @@ describe("what is set on the primary alone", () => {
   });
 });
 
-describe("what functions leave where they ran", () => {
+describe("session state created by functions", () => {
   const catalog = catalogOf({
     volatile: ["f_vol", "set_tenant", "set_local"],
     leaves: { set_tenant: "settings", set_local: "transaction_settings", opens: "objects" },
@@ -563,7 +563,7 @@ describe("what functions leave where they ran", () => {
   const why = (sql: string, settings: Settings = {}) =>
     nodesOf(decide(sql, { catalog, settings })).why;
 
-  test("is on the primary, though a function is stable or a list vouches for it", () => {
+  test("is on the primary, even for a stable or allowlisted function", () => {
     expect(why("SELECT opens('c')")).toBe("writing_function");
     const settings = { read_only_function_list: ".*" };
     expect(why("SELECT opens('c')", settings)).toBe("writing_function");
@@ -579,14 +579,14 @@ describe("what functions leave where they ran", () => {
     "INSERT INTO t SELECT set_tenant('a')",
     "DO $$BEGIN PERFORM set_config('app.tenant', 'a', false); END$$",
     "DO 'BEGIN SET app.tenant = 1; END'",
-  ])("settings of %s are heeded by all that is read until they are reset", (sql) => {
+  ])("settings of %s apply to all reads until reset", (sql) => {
     ran(sql, "I");
     expect(why("SELECT * FROM t")).toBe("set_on_primary");
     ran("RESET ALL", "I");
     expect(why("SELECT * FROM t")).toBe("load_balanced");
   });
 
-  test("asyncpg's look-up of a type leaves the reads balanced", () => {
+  test("asyncpg's lookup of a type leaves the reads balanced", () => {
     ran("SELECT current_setting('jit') AS cur, set_config('jit', 'off', false) AS new", "I");
     ran("SELECT set_config('jit', $1, false)", "I");
     expect(why("SELECT * FROM t")).toBe("load_balanced");
@@ -594,7 +594,7 @@ describe("what functions leave where they ran", () => {
     expect(why("SELECT * FROM t")).toBe("set_on_primary");
   });
 
-  test("settings of a transaction are heeded until its end", () => {
+  test("transaction-local settings apply until its end", () => {
     const settings = { disable_load_balance_on_write: "off" };
     ran("BEGIN", "T", settings);
     ran("SELECT set_local('a')", "T", settings);
@@ -603,7 +603,7 @@ describe("what functions leave where they ran", () => {
     expect(why("SELECT * FROM t", settings)).toBe("load_balanced");
   });
 
-  test("is asked with the next read, where it was not known", () => {
+  test("is looked up with the next read if unknown", () => {
     const unknown = { ...catalog, function: () => undefined };
     const facts = parser.facts("CALL set_tenant('a')");
     noteSuccess(session, facts, view().rules, unknown, [nodeId(0)]);
@@ -613,7 +613,7 @@ describe("what functions leave where they ran", () => {
   });
 });
 
-describe("the text by which a pool resets a connection", () => {
+describe("a client pool's reset query", () => {
   const texts = [
     "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;",
     "SET SESSION AUTHORIZATION DEFAULT;RESET ALL;CLOSE ALL;UNLISTEN *;SELECT pg_advisory_unlock_all();DISCARD SEQUENCES;DISCARD TEMP;",
@@ -661,14 +661,14 @@ describe("the text by which a pool resets a connection", () => {
     }
   });
 
-  test("undoes what was set on the primary alone", () => {
+  test("resets primary-only settings", () => {
     succeed([["SELECT set_config('a.b', 'c', false)", "I"]]);
     succeed([["UNLISTEN *; RESET ALL", "I"]]);
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
   });
 
   test.each(["CLOSE c; RESET ALL", "SELECT set_config('a.b', 'c', false), f_vol(); RESET ALL"])(
-    "is none when it does more: %s",
+    "is not recognized if it does more: %s",
     (sql) => expect(nodesOf(decide(sql)).nodes).toEqual([nodeId(0)]),
   );
 });
@@ -736,7 +736,7 @@ describe("a transaction with one snapshot", () => {
   });
 
   test.each(["", "SET CONSTRAINTS ALL DEFERRED", "SET TRANSACTION READ WRITE", "SHOW work_mem"])(
-    "has none yet behind %j, so that its isolation level can still change",
+    "has none yet after %j, so that its isolation level can still change",
     (sql) => {
       succeed([["BEGIN", "T"]], settings);
       nodes(sql);
@@ -746,7 +746,7 @@ describe("a transaction with one snapshot", () => {
     },
   );
 
-  test("is known to be read-only by what the server says of it", () => {
+  test("is read-only if the server reports so", () => {
     for (const [answer, why] of [
       ["repeatable read on", "load_balanced"],
       ["repeatable read off", "one_snapshot"],
@@ -760,7 +760,7 @@ describe("a transaction with one snapshot", () => {
     }
   });
 
-  test("that is given a snapshot runs where it was exported", () => {
+  test("that imports a snapshot runs where it was exported", () => {
     succeed([["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "T"]], settings);
     expect(why("SET TRANSACTION SNAPSHOT 'x'")).toBe("snapshot_setting");
     succeed([["SET TRANSACTION SNAPSHOT 'x'", "T"]], settings);
@@ -769,10 +769,10 @@ describe("a transaction with one snapshot", () => {
   });
 });
 
-describe("statements made by PREPARE", () => {
+describe("statements created by PREPARE", () => {
   const read = ["PREPARE p AS SELECT * FROM t", "I"] as const;
 
-  test("are explained where they are executed, and made again for CREATE TABLE AS", () => {
+  test("are explained where they are executed, and prepared again for CREATE TABLE AS", () => {
     succeed([read]);
     expect(decide("EXPLAIN EXECUTE p")).toEqual(decide("EXECUTE p"));
     for (const sql of ["CREATE TABLE u AS EXECUTE p", "EXPLAIN CREATE TABLE u AS EXECUTE p"]) {
@@ -804,7 +804,7 @@ describe("statements made by PREPARE", () => {
     expect(nodesOf(decide(sql)).why).toBe("system_catalog");
   });
 
-  test("are made again on the primary when a write came first", () => {
+  test("are prepared again on the primary when a write came first", () => {
     succeed([read, ["BEGIN", "T"], ["DELETE FROM t", "T"]]);
     expect(decide("EXECUTE p")).toMatchObject({
       nodes: [nodeId(0)],
@@ -823,7 +823,7 @@ describe("statements made by PREPARE", () => {
     });
   });
 
-  test("inside a multi-statement live where it went", () => {
+  test("in a multi-statement query exist on its nodes", () => {
     succeed([["SELECT 1; PREPARE p AS SELECT 2", "I"]]);
     expect(nodesOf(decide("EXECUTE p")).nodes).toEqual([nodeId(0)]);
   });
@@ -917,13 +917,13 @@ describe("the load-balance node", () => {
     expect(chosen).toEqual([nodeId(0), nodeId(1), nodeId(2)]);
   });
 
-  test("is chosen anew when it went down", () => {
+  test("is chosen again when it went down", () => {
     decide("SELECT 1");
     const cluster = clusterOf([{ weight: 0.5 }, { weight: 0.5, status: "down" }]);
     expect(nodesOf(decide("SELECT 1", { cluster })).nodes).toEqual([nodeId(0)]);
   });
 
-  test("the primary answers for the cluster even if its number is the higher", () => {
+  test("the primary's response is used even if its node id is higher", () => {
     const cluster = clusterOf([{ weight: 1 }, { weight: 0 }], { primary: nodeId(1) });
     const route = nodesOf(decide("BEGIN READ WRITE", { cluster }));
     expect([route.nodes, route.main, route.otherNodesSql]).toEqual([
@@ -933,13 +933,13 @@ describe("the load-balance node", () => {
     ]);
   });
 
-  test("with every node down a statement goes to node 0, whose connection will tell", () => {
+  test("with every node down a statement goes to node 0, whose connection reports the error", () => {
     const cluster = clusterOf([{ status: "down" }, { status: "down" }], { primary: undefined });
     expect(nodesOf(decide("SELECT 1", { cluster })).nodes).toEqual([nodeId(0)]);
   });
 });
 
-describe("a read whose standby lacks something", () => {
+describe("a read whose standby lags", () => {
   /** These nodes show what is read. */
   const shownBy = (...nodes: readonly number[]): Freshness => ({
     of: (_, node) => (nodes.includes(node) ? "shown" : "missing"),
@@ -961,7 +961,7 @@ describe("a read whose standby lacks something", () => {
     ),
   });
 
-  test("goes to another that shows it, and the session keeps its own", () => {
+  test("goes to a caught-up standby without changing the session's node", () => {
     expect(read({ freshness: shownBy(1, 2, 3) })).toEqual([nodeId(1), "load_balanced"]);
     expect(read({ freshness: shownBy(3) })).toEqual([nodeId(3), "other_standby"]);
     expect(read({ freshness: shownBy(2, 3) })).toEqual([nodeId(2), "other_standby"]);
@@ -996,7 +996,7 @@ describe("a read whose standby lacks something", () => {
   });
 });
 
-describe("where pgpool replicates", () => {
+describe("in replication modes", () => {
   const around: Around = {
     settings: { backend_clustering_mode: "native_replication" },
     cluster: clusterOf([{ weight: 0 }, { weight: 1 }], { mode: "native_replication" }),
@@ -1017,7 +1017,7 @@ describe("where pgpool replicates", () => {
     expect<[number[], string]>([[...route.nodes], route.why]).toEqual([[...nodes], why]);
   });
 
-  test("EXECUTE asks what it inserts into, also where no node knows the statement any more", () => {
+  test("EXECUTE looks up its INSERT target even if no node still has the statement", () => {
     const prepare = parser.facts("PREPARE p AS INSERT INTO t VALUES (1)");
     const view = viewOf(around);
     registry.sqlDone(prepare, [], view.catalog);
@@ -1028,7 +1028,7 @@ describe("where pgpool replicates", () => {
     expect(nodesOf(decide("EXECUTE p", around)).nodes).toEqual([nodeId(0), nodeId(1)]);
   });
 
-  test("what only looks leaves the reads of its transaction where they are", () => {
+  test("a read-only call does not reroute its transaction's reads", () => {
     const view = viewOf(around);
     for (const sql of ["BEGIN", "SELECT pg_relation_size('t')"]) {
       session.noteReady("T");

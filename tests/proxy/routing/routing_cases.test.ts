@@ -1,6 +1,6 @@
 /**
- * The table of destinations against the decision alone: a session is led through the statements
- * before, then asked. tests/cluster/routing/routing_cases.test.ts does the same with real servers.
+ * Runs the routing cases against the router alone, after each case's setup statements.
+ * tests/cluster/routing/routing_cases.test.ts does the same with real servers.
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";

@@ -1,4 +1,6 @@
-/** Makes rules, clusters and catalogs for tests of routing, from the few values that a test needs. */
+/**
+ * Builds rules, clusters and catalogs for tests of routing, from the few values that a test needs.
+ */
 
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";

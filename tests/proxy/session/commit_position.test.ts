@@ -1,4 +1,4 @@
-/** The questions that come along with a commit, message by message. */
+/** Internal queries pipelined with a commit, message by message. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
@@ -50,7 +50,7 @@ const commits: readonly (readonly [string, readonly string[], string])[] = [
   ["COMMIT in the extended protocol", [extended("BEGIN"), extended(write)], extended("COMMIT")],
 ];
 
-test.each(commits)("%s: the next read need not ask the primary", (_, before, commit) => {
+test.each(commits)("%s: the next read need not query the primary", (_, before, commit) => {
   const { say, pass, written } = sceneOf();
   for (const line of before) {
     say(line);
@@ -65,7 +65,7 @@ test.each(commits)("%s: the next read need not ask the primary", (_, before, com
   expect(written).toEqual([]);
 });
 
-test("it goes in the same write as the client's message, once in a while", () => {
+test("the LSN query is periodically sent in the same write as the client's message", () => {
   const { say, pass, written } = sceneOf();
   say(`Q ${write}`);
   expect(written).toHaveLength(1);
@@ -83,7 +83,7 @@ test.each([
   ["the text may begin one", [`Q ${write}; BEGIN`]],
   ["the server reads data", ["Q COPY t FROM STDIN", "d 1", "c"]],
   ["nothing was written", ["Q BEGIN", "Q COMMIT", "Q BEGIN", `Q ${write}`, "Q ROLLBACK"]],
-])("it is not asked for where %s", (_, lines) => {
+])("the LSN is not queried where %s", (_, lines) => {
   const { say, pass, written } = sceneOf();
   for (const line of lines) {
     say(line);
@@ -92,7 +92,7 @@ test.each([
   expect(written.join()).not.toContain(position);
 });
 
-test("nor where nobody could use it", () => {
+test("the LSN is not queried if it would be unused", () => {
   for (const more of [{ readConsistency: "eventual" }, { nodes: 1 }] as const) {
     const { say, written } = sceneOf(more);
     say(`Q ${write}`);
@@ -100,7 +100,7 @@ test("nor where nobody could use it", () => {
   }
 });
 
-test("what is committed behind it is not taken for seen", () => {
+test("the LSN does not cover later commits", () => {
   const { cache, stage, say, pass } = sceneOf();
   const { versions, standbys } = cache;
   const isKnown = () => standbys.knows(versions.now);
@@ -120,7 +120,7 @@ test("what is committed behind it is not taken for seen", () => {
   expect(isKnown()).toBe(true);
 });
 
-test("an error in its answer is nobody's", () => {
+test("an error from the LSN query is ignored", () => {
   const { stage, say, pass } = sceneOf();
   const [primary] = stage.nodes;
   if (primary === undefined) throw new Error("no primary");
@@ -147,7 +147,7 @@ test("an error in its answer is nobody's", () => {
 });
 
 test.each(commits)(
-  "%s: lost writers are looked for behind it, once a second",
+  "%s: lost writers are looked for after it, once a second",
   (_, before, commit) => {
     for (const readConsistency of ["eventual", "global"] as const) {
       const { cache, stage, say, written } = sceneOf({ readConsistency });

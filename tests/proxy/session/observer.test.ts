@@ -1,4 +1,4 @@
-/** Who watches a session's messages is told of each of them once, however they come. */
+/** An observer sees each message of a session once, for any chunking. */
 import { expect, test } from "bun:test";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import { concat, Stage } from "../../golden/stage.ts";
@@ -28,7 +28,7 @@ const messages: readonly FrontendMessage[] = [
 const frames = messages.map((message) => encodeFrontend(message));
 
 for (const size of [1, 7, 64, 10_000]) {
-  test(`every message is told of once, in pieces of ${size} bytes`, () => {
+  test(`every message is reported once, with ${size}-byte chunks`, () => {
     const stage = new Stage({ nodes: 2 });
     const fromClient: string[] = [];
     const fromNodes: string[] = [];
@@ -49,7 +49,7 @@ for (const size of [1, 7, 64, 10_000]) {
   });
 }
 
-test("nobody is told of anything when nobody watches any more", () => {
+test("nothing is reported after the observer is removed", () => {
   const stage = new Stage({ nodes: 1 });
   let told = 0;
   const count = () => {

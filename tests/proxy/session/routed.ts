@@ -1,4 +1,4 @@
-/** Routes statements for a session, with a catalog that answers at once. */
+/** Routes statements for a session, with a catalog that answers immediately. */
 import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
 import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";

@@ -3,7 +3,7 @@ import { nodeId } from "../../../core/base/state.ts";
 import { REASON_INDEX, REASON_TEXTS, routeReasons } from "../../../core/routing/reasons.ts";
 import { Counters } from "../../../proxy/stats/counters.ts";
 
-test("statements are counted by node and reason, in an array that is made once", () => {
+test("statements are counted by node and reason, in an array that is allocated once", () => {
   const counters = new Counters();
   counters.routed(nodeId(1), "load_balanced");
   const before = counters.reasonsOf(nodeId(1));
@@ -15,7 +15,7 @@ test("statements are counted by node and reason, in an array that is made once",
   expect(counters.reasonsOf(nodeId(0)).every((count) => count === 0)).toBe(true);
 });
 
-test("what statements waited is added up by node and reason", () => {
+test("wait time is summed by node and reason", () => {
   const counters = new Counters();
   counters.waited(nodeId(1), "load_balanced", 1.5);
   counters.waited(nodeId(1), "load_balanced", 2);
@@ -23,7 +23,7 @@ test("what statements waited is added up by node and reason", () => {
   expect(counters.waitsOf(nodeId(0)).every((ms) => ms === 0)).toBe(true);
 });
 
-test("every reason has a place of its own and a sentence", () => {
+test("every reason has a unique index and a description", () => {
   expect(new Set(Object.values(REASON_INDEX)).size).toBe(routeReasons.length);
   for (const reason of routeReasons) {
     expect(routeReasons[REASON_INDEX[reason]]).toBe(reason);

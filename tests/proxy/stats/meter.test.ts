@@ -35,7 +35,7 @@ function stage() {
   return { meters, meter, session, answer, traffic: () => meters.databases.get("app") };
 }
 
-test("a request lasts until its answer, and pgpool's part is told apart", () => {
+test("a request is timed until its response, with pgpool's share separate", () => {
   const { meters, meter, answer, traffic } = stage();
   meter.fromClient(query);
   answer(97);
@@ -44,7 +44,7 @@ test("a request lasts until its answer, and pgpool's part is told apart", () => 
   expect(meters.own.sum).toBeCloseTo(0.003);
 });
 
-test("a transaction lasts from its first request to its last answer", () => {
+test("a transaction lasts from its first request to its last response", () => {
   const { meter, answer, traffic } = stage();
   for (const inTransaction of [true, true, false]) {
     meter.fromClient(query);
@@ -53,7 +53,7 @@ test("a transaction lasts from its first request to its last answer", () => {
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
 });
 
-test("of very many requests few are timed, and each stands for several", () => {
+test("requests are sampled and weighted at high rates", () => {
   const { meters } = stage();
   const second = (length: number) => {
     const timed = Array.from({ length }, () => meters.weigh()).filter((weight) => weight > 0);
@@ -81,13 +81,13 @@ test.each([2, 4, 7, 8])("transactions of %d statements are timed under load", (s
   expect(Math.abs(transactionMs / (5000 * statements * 10) - 1)).toBeLessThan(0.1);
 });
 
-test("a goodbye is no transaction", () => {
+test("Terminate is not a transaction", () => {
   const { meter, traffic } = stage();
   meter.fromClient(new TextEncoder().encode("X...."));
   expect(traffic()?.transactions).toBe(0);
 });
 
-test("a transaction goes on behind a Flush, until its Sync is answered", () => {
+test("a transaction continues after a Flush, until its Sync is answered", () => {
   const { meter, answer, traffic } = stage();
   for (const messages of [[parse("", "SELECT 1"), flush], [execute(), flush], [sync]]) {
     meter.fromClient(Buffer.concat(messages));
@@ -96,7 +96,7 @@ test("a transaction goes on behind a Flush, until its Sync is answered", () => {
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
 });
 
-test("a Flush behind the Sync does not keep the transaction open", () => {
+test("a Flush after the Sync does not keep the transaction open", () => {
   const { meter, answer, traffic } = stage();
   meter.fromClient(Buffer.concat([execute(), sync, flush]));
   answer(7);

@@ -20,7 +20,7 @@ function scene() {
   return { waits, ask, send, looks: () => looks };
 }
 
-test("a statement has waited for all its questions, which counts for one server", () => {
+test("a statement's wait covers all its lookups and is attributed to one server", () => {
   const { ask, send } = scene();
   ask(2);
   ask(3);
@@ -28,12 +28,12 @@ test("a statement has waited for all its questions, which counts for one server"
   expect(send()).toEqual([0, 0]);
 });
 
-test("who does not wait does not look at the clock", () => {
+test("the clock is not read without a wait", () => {
   const { send, looks } = scene();
   expect([send(), looks()]).toEqual([[0, 0], 0]);
 });
 
-test("the next statement has not waited for one that failed, or that no server was to answer", () => {
+test("wait time does not carry over from a failed or internal statement", () => {
   const { waits, ask, send } = scene();
   ask(2);
   waits.forget();

@@ -1,4 +1,4 @@
-/** What becomes of a client whose connection to a server is refused. */
+/** Client behavior when a server connection is refused. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
@@ -132,7 +132,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   return sent;
 }
 
-test("what a session sends while pgpool cleans its connection reaches a server", async () => {
+test("messages sent during a connection reset reach a server", async () => {
   expect(await sentDuring("examine")).toEqual(["asked meanwhile"]);
   expect(await sentDuring("resetSettings")).toEqual(["asked meanwhile"]);
 });
@@ -277,18 +277,18 @@ async function learned(
   return found;
 }
 
-test("a setting that a text has changed on the primary alone is not undone by a standby", async () => {
+test("a setting that a query string has changed on the primary alone is not undone by a standby", async () => {
   const settings = await learned(primary, (leases, node) => leases.ranUnknown(node));
   expect(settings).toEqual([changed, changed]);
 });
 
-test("the next connection has the settings that another one of the client has yet to tell", async () => {
+test("the next connection has the settings that another one of the client has yet to report", async () => {
   const applied: unknown[] = [];
   await learned(primary, (leases, node) => leases.ranUnknown(node), applied);
   expect(applied).toEqual([changed, changed]);
 });
 
-test("a client keeps all connections with a new setting until the primary can tell it", async () => {
+test("a client keeps all connections with a new setting until the primary can report it", async () => {
   const settings = await learned(
     primary,
     (leases, node) => leases.ranUnknown(node),
@@ -339,7 +339,7 @@ test("no other client gets a connection that its server is ending", () => {
   expect(given).toEqual([false, true]);
 });
 
-test("a transaction that found no free connection is reminded once a second to begin", () => {
+test("a transaction without a free connection retries its BEGIN every second", () => {
   for (const [inTransaction, times] of [
     [true, 1],
     [false, 0],
@@ -452,21 +452,21 @@ test.each<[string, Examination]>([
   ["DISCARD ALL", { breaksOn: primary }],
   ["CREATE TEMP TABLE own (n int)", { breaksOn: primary }],
   ["INSERT INTO t VALUES (1)", { breaksOn: primary, mayHaveOthers: true }],
-])("a session ends when no server can tell what %s has left (%j)", async (sql, examination) => {
+])("a session ends if no server can report the state left by %s (%j)", async (sql, examination) => {
   expect((await examined(sql, examination)).errors).toEqual(["FATAL 57P01"]);
 });
 
 test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)", "SELECT price_of(1)"])(
-  "a client notices nothing when its connection breaks behind %s",
+  "a client notices nothing when its connection breaks after %s",
   async (sql) => expect((await examined(sql, { breaksOn: primary })).errors).toEqual([]),
 );
 
-test("the primary tells a setting that a standby cannot tell any more", async () => {
+test("the primary reports a setting that a standby no longer can", async () => {
   const outcome = await examined("SET work_mem = '8MB'", { ranOn: both, breaksOn: standby });
   expect(outcome).toEqual({ errors: [], settings: changed });
 });
 
-test("a setting counts though another node becomes the primary before it is told", async () => {
+test("a setting counts though another node becomes the primary before it is reported", async () => {
   const outcome = await examined("SET work_mem = '8MB'", {
     meanwhile: (session) => {
       session.primaryLink = { id: standby } as NodeLink;
@@ -475,7 +475,7 @@ test("a setting counts though another node becomes the primary before it is told
   expect(outcome).toEqual({ errors: [], settings: changed });
 });
 
-test("a session ends whose node is detached before it tells of a temporary table", async () => {
+test("a session ends if its node is detached before reporting a temporary table", async () => {
   const { errors } = await examined("CREATE TEMP TABLE own (n int)", {
     bond: "temporary table",
     meanwhile: (_, [lease]) => lease?.end(),

@@ -1,4 +1,4 @@
-/** What goes to a server behind the settings of a client, and what its session gets of the answers. */
+/** Messages pipelined after a client's settings, and the responses that reach its session. */
 import { expect, test } from "bun:test";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
@@ -49,7 +49,7 @@ test.each([
   ["a third value", [zone("EST")], [zone("EST")]],
   ["the last client's value", [], [zone("UTC")]],
 ])(
-  "the session gets its own answers, however they are cut, when it has set %s",
+  "the session gets its own responses, however they are chunked, when it has set %s",
   (_, said, told) => {
     const around = (reports: Uint8Array[]) => [complete("DO"), ...reports, ready("I"), zone("GMT")];
     for (let size = 1; size < 120; size++) {
@@ -62,7 +62,7 @@ test.each([
   },
 );
 
-test("messages behind the first Sync wait until the settings are confirmed", () => {
+test("messages after the first Sync wait until the settings are confirmed", () => {
   const { leading, answer, sent } = stage();
   for (const bytes of [flushMessage, parseOf("", "a"), Buffer.concat([sync, query("b")]), sync])
     expect(leading.send(bytes)).toBe(true);
@@ -84,7 +84,7 @@ test.each([
   [[query("a")], "QS"],
   [[parseOf("", "a"), sync, query("b")], "PS"],
 ])(
-  "an error behind the COMMIT leaves all of the client to be sent again (%#)",
+  "an error after the COMMIT leaves all client messages to be sent again (%#)",
   (messages, types) => {
     const { leading, answer, sent } = stage();
     leading.send(Buffer.concat(messages));

@@ -1,4 +1,4 @@
-/** What a server tells of a database without code. */
+/** The lookup result for a database without user-defined code. */
 export const noCode = {
   ...{ settings: [], ofTriggers: undefined, unnamed: [], ofRelations: [] },
   ...{ trees: [], calls: [], isInViews: false, lastsInViews: false, wronglyImmutable: undefined },

@@ -29,7 +29,7 @@ test.each([
   ["DISCARD ALL,ROLLBACK,I", "unknown"],
   ["SET,SAVEPOINT,ROLLBACK,T,COMMIT,I", "unknown"],
   ["SET,ROLLBACK,row,suspended,I", "unknown"],
-] as const)("the outcome of %s is %s, however the bytes are cut", (words, outcome) => {
+] as const)("the outcome of %s is %s, however the bytes are chunked", (words, outcome) => {
   const bytes = Buffer.concat(
     words.split(",").map((word) => messages[word] ?? commandComplete(word)),
   );

@@ -1,4 +1,4 @@
-/** Who gets which connection, and when another is opened. */
+/** Connection assignment and pool growth. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { nodeId } from "../../../core/base/state.ts";
@@ -87,7 +87,7 @@ class Client implements Lessee {
 /** All that was opened is there. */
 const settle = () => new Promise((resolve) => setImmediate(resolve));
 
-test("no more are opened than there may be, and who came first is served first", async () => {
+test("the pool respects its size and serves clients in FIFO order", async () => {
   const { pool } = new Stage();
   const clients = [1, 2, 3, 4].map(() => new Client().ask(pool));
   await settle();
@@ -98,7 +98,7 @@ test("no more are opened than there may be, and who came first is served first",
   expect(new Client().ask(pool).server).toBeUndefined();
 });
 
-test("a client without a connection may get one to a server that was started again", async () => {
+test("a client without a connection may get one to a server that was restarted", async () => {
   const { pool } = new Stage();
   const lease = new Lease(nodeId(1), pool, {} as Tenant);
   const before = lease.youngest;
@@ -115,7 +115,7 @@ test("a client without a connection may get one to a server that was started aga
   expect(lease.youngest).not.toBe(opened);
 });
 
-test("a connection that is set as the client wants it is preferred", async () => {
+test("a connection with matching settings is preferred", async () => {
   const { pool } = new Stage();
   const clients = [new Client().ask(pool), new Client().ask(pool)];
   await settle();
@@ -129,7 +129,7 @@ test("a connection that is set as the client wants it is preferred", async () =>
   expect(client.ask(pool).server).toBe(one as ServerConnection);
 });
 
-test("who waits too long is told so, and the reserve comes before", async () => {
+test("the reserve pool is used before a wait times out", async () => {
   const stage = new Stage({ size: 1, reserve: 1 });
   const { pool } = stage;
   const [, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
@@ -144,7 +144,7 @@ test("who waits too long is told so, and the reserve comes before", async () => 
   expect(pool.timeouts).toBe(1);
 });
 
-test("the whole reserve is opened at once for those who wait, and so is the minimum", async () => {
+test("the reserve and the minimum are each opened concurrently", async () => {
   const stage = new Stage({ size: 1, reserve: 4 });
   const clients = [1, 2, 3, 4].map(() => new Client().ask(stage.pool));
   await settle();
@@ -158,7 +158,7 @@ test("the whole reserve is opened at once for those who wait, and so is the mini
   expect(pool.size).toBe(3);
 });
 
-test("a server that is full is asked again, and nobody is refused", async () => {
+test("a full server is retried without rejecting clients", async () => {
   const stage = new Stage();
   const message = "sorry, too many clients already";
   const response = errorResponse({ severity: "FATAL", code: "53300", message });
@@ -174,7 +174,7 @@ test("a server that is full is asked again, and nobody is refused", async () => 
   expect(client.server).toBeDefined();
 });
 
-test("a server that is out of reach refuses all at once", async () => {
+test("an unreachable server fails all waiters immediately", async () => {
   const stage = new Stage();
   stage.fails = new Error("no route");
   const clients = [1, 2, 3].map(() => new Client().ask(stage.pool));
@@ -215,7 +215,7 @@ test("the connection that ends a deadlock goes to a client for which the others 
   expect([drained.server !== undefined, stage.opened]).toEqual([true, 2]);
 });
 
-test("who waits while connections are being opened is not stuck", async () => {
+test("waiting for connections being opened is not a deadlock", async () => {
   const stage = new Stage({ size: 2 });
   const clients = Array.from({ length: 10 }, () => {
     const client = new Client();
@@ -227,7 +227,7 @@ test("who waits while connections are being opened is not stuck", async () => {
   expect(clients.filter(({ server }) => server !== undefined)).toHaveLength(2);
 });
 
-test("a connection beyond the pool's size is closed when it is returned", async () => {
+test("a connection beyond the pool's size is closed when it is released", async () => {
   const stage = new Stage({ size: 1 });
   const { pool } = stage;
   const [first, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
@@ -264,7 +264,7 @@ test.each([
   expect(third?.server?.backend.closed).toBe(false);
 });
 
-test("a pool grows to min_pool_size, and replaces what is older than server_lifetime", async () => {
+test("a pool grows to min_pool_size, and replaces connections older than server_lifetime", async () => {
   const stage = new Stage({ size: 5, min: 3, lifeMs: 10_000 });
   const { pool } = stage;
   const ticks = async (count: number) => {
@@ -284,7 +284,7 @@ test("a pool grows to min_pool_size, and replaces what is older than server_life
   expect(old.map(({ backend }) => backend.closed)).toEqual([true, true, true]);
 });
 
-test("idle connections are closed, but not the last that are to be kept", async () => {
+test("idle connections are closed down to the minimum", async () => {
   const stage = new Stage({ min: 1 });
   const { pool } = stage;
   const clients = [new Client().ask(pool), new Client().ask(pool)];
@@ -295,7 +295,7 @@ test("idle connections are closed, but not the last that are to be kept", async 
   expect(pool.size).toBe(1);
 });
 
-test("a new connection that its server has closed is lent to nobody", async () => {
+test("a new connection closed by its server is never leased", async () => {
   const { pool } = new Stage();
   const dead = { closed: true, parameters: new Map() } as unknown as Backend;
   pool.add(new ServerConnection(dead, undefined, 0));
@@ -304,7 +304,7 @@ test("a new connection that its server has closed is lent to nobody", async () =
   expect(client.server?.backend.closed).toBe(false);
 });
 
-test("min_pool_size opens nothing without clients, or once the server has denied a log-in", async () => {
+test("min_pool_size opens nothing without clients, or once the server has denied a login", async () => {
   const stage = new Stage({ min: 1 });
   stage.keepsMin = false;
   stage.pool.tick();

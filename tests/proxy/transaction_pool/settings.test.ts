@@ -1,4 +1,4 @@
-/** What a client sets, from its start-up packet and its statements to the connection that it gets. */
+/** Tracking of client settings, from startup parameters and statements to the server connection. */
 import { expect, test } from "bun:test";
 import {
   lastingBond,
@@ -22,7 +22,7 @@ import { parser } from "../../golden/stage.ts";
 const settings = (values: Readonly<Record<string, string>>) =>
   settingsOf(new Map(Object.entries(values)));
 
-test("equal settings are one, in whatever order", () => {
+test("equal settings are interned regardless of order", () => {
   expect(settings({ a: "1", b: "2" })).toBe(settings({ b: "2", a: "1" }));
   expect(changeSql(settings({ a: "1" }), settings({ a: "1" }))).toBeUndefined();
 });
@@ -36,14 +36,14 @@ test("a timeout is short however it is spelled", () => {
   expect(hasShortTimeout(settings({ lock_timeout: "1ms" }))).toBe(false);
 });
 
-test("a timeout behind many blanks is read at once", () => {
+test("a timeout with many leading spaces is parsed quickly", () => {
   const padded = settings({ statement_timeout: `${" ".repeat(100_000)}5s` });
   const began = performance.now();
   expect(hasShortTimeout(padded)).toBe(false);
   expect(performance.now() - began).toBeLessThan(2000);
 });
 
-test("a connection is led from one client's settings to the next one's", () => {
+test("a connection is switched from one client's settings to the next one's", () => {
   const sql = changeSql(settings({ a: "1", b: "2" }), settings({ b: "3", role: "r" }));
   expect(sql).toBe(
     "SELECT pg_catalog.set_config(E'a', NULL, false), pg_catalog.set_config(E'b', E'3', false); " +
@@ -72,7 +72,7 @@ test.each(["", "a,b", "A", '"a b"', '"$user", public', "user", "a,  b", "ä"])(
   },
 );
 
-test("a standby on which nothing is serializable can be led away from it", () => {
+test("a standby connection can be switched away from serializable", () => {
   const before = settings({ default_transaction_isolation: "serializable" });
   expect(changeSql(before, settings({}))).toBe(
     "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " +
@@ -95,7 +95,7 @@ const startup = (parameters: Readonly<Record<string, string>>) =>
     parameters: new Map(Object.entries({ user: "u", database: "d", ...parameters })),
   });
 
-test("clients share connections whatever they set when they connect", () => {
+test("clients share connections regardless of startup parameters", () => {
   const one = startup({
     application_name: "a",
     options: "-c geqo=off --work-mem=1MB -csearch_path=a\\ b",
@@ -139,11 +139,11 @@ test.each([
   ["SELECT set_config('a.b', 'c', true); LISTEN a", true],
   ["SELECT set_config('a.b', 'c', true), pg_advisory_lock(1)", true],
   ["DECLARE c CURSOR WITH HOLD FOR SELECT set_config('a.b', 'c', true)", true],
-])("%s may leave something: %p", (sql, leaves) => {
+])("%s may leave session state: %p", (sql, leaves) => {
   expect(mayLeave(parser.facts(sql, true))).toBe(leaves);
 });
 
-test("what keeps a session where it is may end, or not", () => {
+test("pin reasons are temporary or permanent", () => {
   const loosens = (sql: string) => mayLoosen(parser.facts(sql, true), sql);
   expect(
     ["UNLISTEN a", "DROP TABLE x", "CLOSE c", "SELECT pg_advisory_unlock(1)"].every(loosens),
@@ -166,7 +166,7 @@ test("what keeps a session where it is may end, or not", () => {
   expect(bond("SET app.É = 1")).toContain("ASCII");
 });
 
-test("settings that no server lists are asked for by name", () => {
+test("settings that no server lists are queried by name", () => {
   const sql = `SET app.user = 'a'; SET SESSION "App"."Role" TO b; SELECT set_config('x.y', '1', false)`;
   expect([...new Set(namesIn(sql))]).toEqual(["app.user", "app.role", "x.y"]);
 });
@@ -185,7 +185,7 @@ test.each([
   expect(namesIn(sql)).toEqual(["app.tenant"]);
 });
 
-test("the server's word on what there is", () => {
+test("session state reported by the server", () => {
   const told = {
     set: [
       ["TimeZone", "UTC", "user"],
@@ -257,12 +257,12 @@ test.each([
   expect(restorationOf(sql, startup)?.onPrimary.join("; ")).toBe(restoring);
 });
 
-test("a standby is not given serializable as its default behind a RESET", () => {
+test("a standby is not given serializable as its default after a RESET", () => {
   const restoration = restorationOf("RESET ALL", { default_transaction_isolation: "serializable" });
   expect(restoration?.onStandbys).toEqual([`SET "default_transaction_isolation" TO DEFAULT`]);
 });
 
-test("a setting that needs rights is set again only when the role is reset too", () => {
+test("a setting that needs privileges is set again only when the role is reset too", () => {
   const follows = (sql: string) => restorationOf(sql, { log_statement: "all" })?.onPrimary;
   expect(follows("RESET ALL")).toBeUndefined();
   expect(follows("DISCARD ALL")).toEqual([`SET "log_statement" TO E'all'`]);

@@ -1,4 +1,6 @@
-/** Pools under one max_db_connections or max_user_connections. Time is played, a millisecond at a step. */
+/**
+ * Pools under one max_db_connections or max_user_connections. Uses a fake clock with 1 ms steps.
+ */
 
 import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
@@ -202,7 +204,7 @@ describe.each([
     expect(served / stage.opened).toBeGreaterThan(25);
   });
 
-  test("a pool whose connections are closed after each use does not keep their room", async () => {
+  test("a pool whose connections are closed after each use does not keep their capacity", async () => {
     const stage = new Stage({ [cap]: "1" });
     const [[busy], [other]] = [await stage.enter(first), await stage.enter(second)];
     for (let i = 0; i < 3; i++) stage.client(busy, 2);
@@ -214,7 +216,7 @@ describe.each([
     expect(client.served).toBe(1);
   });
 
-  test("an idle connection makes room after a moment", async () => {
+  test("an idle connection is evicted after a short delay", async () => {
     const stage = new Stage({ [cap]: "1" });
     await stage.enter(first);
     const client = stage.client((await stage.enter(second))[0], FOR_GOOD);
@@ -241,7 +243,7 @@ describe.each([
     expect(await stage.run(100)).toBe(2);
   });
 
-  test("a client that waits in vain is told which limit it was", async () => {
+  test("a wait timeout names the limit", async () => {
     const stage = new Stage({ [cap]: "1", query_wait_timeout: "1" });
     stage.client((await stage.enter(first))[0], FOR_GOOD);
     const client = stage.client((await stage.enter(second))[0], 1);
@@ -252,7 +254,7 @@ describe.each([
   test.each([
     ["one pool", first],
     ["two pools", second],
-  ])("a deadlock in %s does not exceed it: one client is refused", async (_, name) => {
+  ])("a deadlock in %s does not exceed it: one client is rejected", async (_, name) => {
     const stage = new Stage({ [cap]: "1" });
     const { held, wanted } = await crossed(stage, first, name);
     expect(await stage.run(1000)).toBe(1);
@@ -299,7 +301,7 @@ test("a pool gets its turn when busy pools fill both of its caps", async () => {
   expect(Math.max(...clients.map(({ longestWaitMs }) => longestWaitMs))).toBeLessThan(350);
 });
 
-test("a pool that cannot have room under one cap takes none under the other", async () => {
+test("a pool blocked by one cap reserves nothing under the other", async () => {
   const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
   stage.client((await stage.enter("ann@shop"))[0], FOR_GOOD);
   const busy = stage.client((await stage.enter("bob@app"))[0], 2);
@@ -309,7 +311,7 @@ test("a pool that cannot have room under one cap takes none under the other", as
   expect([busy.longestWaitMs, stage.opened]).toEqual([0, opened]);
 });
 
-test("the room that is kept for a pool under two caps is free again after a second", async () => {
+test("capacity reserved under two caps is released after a second", async () => {
   const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
   const [shop] = await stage.enter("ann@shop");
   const busy = stage.client((await stage.enter("bob@app"))[0], 2);
@@ -331,7 +333,7 @@ test("deadlocks in several databases end in the same second", async () => {
   expect(wanted.filter(({ error }) => error instanceof WaitedTooLong)).toHaveLength(3);
 });
 
-test("a pool that its server refuses tries once a second, and leaves the room to others", async () => {
+test("a pool that its server refuses tries once a second, and leaves the capacity to others", async () => {
   const stage = new Stage({ max_db_connections: "1" });
   const [refused] = await stage.enter("ann@app");
   const [healthy] = await stage.enter("bob@app");
@@ -345,7 +347,7 @@ test("a pool that its server refuses tries once a second, and leaves the room to
   expect(busy.served).toBeGreaterThan(800);
 });
 
-test("a step of the machine's clock ends no wait and no connection", async () => {
+test("a wall clock jump expires no wait or connection", async () => {
   const stage = new Stage({
     default_pool_size: "1",
     query_wait_timeout: "10",

@@ -4,7 +4,7 @@ import { diceOf } from "../../random.ts";
 
 type Waiter = { readonly id: number; position?: number };
 
-test("it keeps the order of a list, whoever leaves and however long it is used", () => {
+test("behaves like a list under any removals and long use", () => {
   const dice = diceOf(1);
   const queue = new WaitQueue<Waiter>();
   const list: { waiter: Waiter; since: number }[] = [];

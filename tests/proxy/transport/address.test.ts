@@ -38,7 +38,7 @@ describe("a name that has several addresses", () => {
       },
     ).catch((error: { readonly code: string }) => error.code);
 
-  test("is refused although one address is of a family that this machine has not", async () => {
+  test("counts as refused although one address family is unsupported", async () => {
     // No machine has an address of the family of a name, which stands for a missing family here.
     const answers = { "127.0.0.1": "ECONNREFUSED", nowhere: "EADDRNOTAVAIL" };
     expect(await connectTo(["nowhere", "127.0.0.1"], answers)).toBe("ECONNREFUSED");
@@ -51,7 +51,7 @@ describe("a name that has several addresses", () => {
     expect(await connectTo(["127.0.0.1", "127.0.0.2"], answers)).toBe("EADDRNOTAVAIL");
   });
 
-  test("that takes too long to resolve is no connection that took too long", async () => {
+  test("distinguishes a DNS timeout from a connect timeout", async () => {
     const target = {
       kind: "tcp",
       host: "db",
@@ -68,7 +68,7 @@ describe("a name that has several addresses", () => {
   });
 });
 
-test("a connection is closed that opens just when it is given up", async () => {
+test("a connection that opens just as it is aborted is closed", async () => {
   const leaving = new AbortController();
   const { promise: closed, resolve } = Promise.withResolvers<string>();
   const dial = async () => {

@@ -1,4 +1,4 @@
-/** A dialogue's connection with a list for a socket: bytes in, packets out, one at a time. */
+/** Packet-by-packet reads from a `Channel` with a mock socket. */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { readyForQuery } from "../../../core/wire/backend.ts";
@@ -51,7 +51,7 @@ function open(): { conn: FakeConn; channel: Channel } {
 const concat = (pieces: readonly Uint8Array[]) => new Uint8Array(Buffer.concat(pieces));
 
 describe("Channel", () => {
-  test("gives whole packets in order, however the bytes come", async () => {
+  test("returns whole packets in order for any chunking", async () => {
     const frames = [query("SELECT 1"), encodeFrontend({ kind: "Sync" }), query("")];
     await fc.assert(
       fc.asyncProperty(fc.array(fc.integer({ min: 1, max: 9 })), async (sizes) => {
@@ -69,7 +69,7 @@ describe("Channel", () => {
     );
   });
 
-  test("who waits is woken by what comes", async () => {
+  test("incoming data wakes a waiting reader", async () => {
     const { conn, channel } = open();
     const frame = channel.frame();
     conn.handler.onData(query("SELECT 1").slice(0, 7));
@@ -84,7 +84,7 @@ describe("Channel", () => {
     expect((await channel.frame()).raw).toEqual(readyForQuery("I"));
   });
 
-  test("what was not asked for goes to the next owner, half packets included", async () => {
+  test("unread data, including partial packets, goes to the next owner", async () => {
     const { conn, channel } = open();
     const stream = concat([startup, query("a"), query("b"), query("c").slice(0, 3)]);
     conn.handler.onData(stream);
@@ -95,7 +95,7 @@ describe("Channel", () => {
     expect(channel.hasUnread).toBe(false);
   });
 
-  test("a peer that says too much unasked is paused until it has been heard", async () => {
+  test("a peer is paused until excess data has been read", async () => {
     const { conn, channel } = open();
     const long = query("x".repeat(40_000));
     conn.handler.onData(long);
@@ -107,7 +107,7 @@ describe("Channel", () => {
     expect((await channel.frame()).raw).toEqual(long);
   });
 
-  test("the end of the connection is told to who waits, after what came before it", async () => {
+  test("a reader sees the close after all earlier data", async () => {
     const { conn, channel } = open();
     let told = 0;
     channel.onClosed = () => told++;
@@ -120,7 +120,7 @@ describe("Channel", () => {
     expect(told).toBe(1);
   });
 
-  test("what is given up stays given up, for the first reason", async () => {
+  test("an abort is permanent and keeps its first reason", async () => {
     const { channel } = open();
     const waiting = channel.frame().catch((error: unknown) => error);
     const reason = new Error("authentication timeout");
@@ -130,7 +130,7 @@ describe("Channel", () => {
     expect(await channel.byte().catch((error: unknown) => error)).toBe(reason);
   });
 
-  test("lengths that cannot be are refused", async () => {
+  test("invalid lengths are rejected", async () => {
     for (const bytes of [
       [0x51, 0, 0, 0, 3],
       [0x51, 0x7f, 0xff, 0xff, 0xff],

@@ -84,7 +84,7 @@ const endings: readonly (readonly [string, readonly Way[], string])[] = [
   ["mute after an orderly end", ["close", "mute"], "close"],
   ["closeSoon after an orderly end", ["close", "closeSoon"], "close bug"],
 ];
-test.each(endings)("%s drops what was held and is told once", async (_, ways, told) => {
+test.each(endings)("%s drops buffered data and is reported once", async (_, ways, told) => {
   const delivery = new Delivery({ onThrown() {} });
   const finish: Record<Way, () => void> = {
     failure: () => delivery.close(new Error("reset")),
@@ -106,7 +106,7 @@ test.each(endings)("%s drops what was held and is told once", async (_, ways, to
   expect(said).toEqual([told]);
 });
 
-test("what a handler throws is given to the owner, also when it is no Error", () => {
+test("a handler's exception reaches the owner, even if it is not an Error", () => {
   const thrown: string[] = [];
   const delivery = new Delivery({ onThrown: (error) => thrown.push(error.message) });
   delivery.handler = {

@@ -50,7 +50,7 @@ test("chunks that have become old do not accumulate", async () => {
   expect(heap.oldBytes).toBeLessThanOrEqual(8 * MB);
 });
 
-test("collecting all leaves most of the time to the clients", async () => {
+test("full GCs use only a minority of the time", async () => {
   const { heap, transfer } = heapOf(8 * MB);
   await transfer(8000, 1);
   expect(heap.all).toBeGreaterThan(1);

@@ -1,10 +1,10 @@
-/** What a connection of the kernel transport asks of its socket. */
+/** Socket calls made by a kernel transport connection. */
 import { expect, test } from "bun:test";
 import { KernelConn } from "../../../proxy/transport/kernel/conn.ts";
 import type { EpollPoller } from "../../../proxy/transport/kernel/epoll.ts";
 import type { EpollSocket, SocketOwner } from "../../../proxy/transport/kernel/epoll_socket.ts";
 
-test("reads on when its owner has got all that a pause held back", async () => {
+test("resumes reading once data buffered during a pause is delivered", async () => {
   let owner: SocketOwner | undefined;
   let isReading = true;
   const socket: Partial<EpollSocket> = {

@@ -12,7 +12,7 @@ const params = {
   listen_backlog_multiplier: 2,
 };
 
-test("every address and directory is listened at, TCP first", () => {
+test("listens on every address and directory, TCP first", () => {
   expect(listenAddresses(params)).toEqual([
     { kind: "tcp", host: "127.0.0.1", port: 9999, backlog: 512 },
     { kind: "tcp", host: "::1", port: 9999, backlog: 512 },
@@ -21,17 +21,17 @@ test("every address and directory is listened at, TCP first", () => {
   ]);
 });
 
-test("the backlog has Pgpool's ceiling", () => {
+test("the backlog has Pgpool-II's maximum", () => {
   const [first] = listenAddresses({ ...params, num_init_children: 9000 });
   expect(first).toMatchObject({ kind: "tcp", backlog: 10_000 });
 });
 
-test("Unix sockets are given to the group asked for", () => {
+test("Unix sockets get the configured group", () => {
   const sockets = listenAddresses(params, 17).filter(({ kind }) => kind === "unix");
   expect(sockets).toMatchObject([{ groupId: 17 }, { groupId: 17 }]);
 });
 
-describe("a path that no Unix socket can have", () => {
+describe("an invalid Unix socket path", () => {
   const long = `/${"d".repeat(110)}`;
   const open = async (directories: readonly string[]) => {
     const opened: string[] = [];

@@ -20,8 +20,8 @@ function resolver() {
   return { answers, written, names: new KnownNames(lookup, log), asked: () => asked };
 }
 
-describe("a server's name that is not resolved any more", () => {
-  test("stands for its last address, which is told once", async () => {
+describe("a host name that no longer resolves", () => {
+  test("falls back to its last address, which is logged once", async () => {
     const { answers, written, names } = resolver();
     answers.set("db", ["10.0.0.1"]);
     expect(await names.resolve("db")).toEqual(["10.0.0.1"]);
@@ -34,13 +34,13 @@ describe("a server's name that is not resolved any more", () => {
     expect(written[1]).toBe('host name "db" is resolved again');
   });
 
-  test("is an error when it was never known", async () => {
+  test("is an error if it never resolved", async () => {
     const { names } = resolver();
     const failure = await names.resolve("db").catch((error: { readonly code: string }) => error);
     expect(failure).toMatchObject({ code: "ENOTFOUND" });
   });
 
-  test("does not stand for an address that another server has now", async () => {
+  test("does not fall back to an address that another server has now", async () => {
     const { answers, names } = resolver();
     answers.set("one", ["10.0.0.1"]);
     answers.set("two", ["10.0.0.2"]);
@@ -52,14 +52,14 @@ describe("a server's name that is not resolved any more", () => {
     expect(await names.resolve("one").catch(() => "unknown")).toBe("unknown");
   });
 
-  test("is asked for once by all who want it at the same time", async () => {
+  test("is looked up once for concurrent callers", async () => {
     const { answers, names, asked } = resolver();
     answers.set("db", ["10.0.0.1"]);
     await Promise.all([names.resolve("db"), names.resolve("db"), names.resolve("db")]);
     expect(asked()).toBe(1);
   });
 
-  test("an address is no name", async () => {
+  test("an IP address is not resolved", async () => {
     const { names, asked } = resolver();
     expect(await names.resolve("::1")).toEqual(["::1"]);
     expect(asked()).toBe(0);

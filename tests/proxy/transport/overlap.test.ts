@@ -25,7 +25,7 @@ test.each<[list: string, opened: string, repeated: string]>([
   ["::", "::", ""],
   ["127.0.0.1 0.0.0.0 ::1", "0.0.0.0 ::1", "0.0.0.0"],
   ["nowhere db", "nowhere db", ""],
-])("of %p pgpool listens at %p", async (list, opened, repeated) => {
+])("with %p pgpool listens on %p", async (list, opened, repeated) => {
   const addresses = list
     .split(" ")
     .map((host) => ({ kind: "tcp", host, port: 1, backlog: 1 }) as const);
@@ -34,7 +34,7 @@ test.each<[list: string, opened: string, repeated: string]>([
   expect([hosts.join(" "), found.repeated.join(" ")]).toEqual([opened, repeated]);
 });
 
-test("two paths of one directory are one place", async () => {
+test("two paths to one directory are deduplicated", async () => {
   const dir = mkdtempSync(join(tmpdir(), "overlap-"));
   mkdirSync(join(dir, "run"));
   symlinkSync(join(dir, "run"), join(dir, "old"));

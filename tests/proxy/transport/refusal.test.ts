@@ -17,6 +17,6 @@ console.log(well, await outcome(bunTransport), await outcome(nodeTransport));
 process.exit(0);
 `;
 
-test("a connect without a descriptor is no refusal, in either transport", async () => {
+test("descriptor exhaustion is not a refused connection, in either transport", async () => {
   expect(await runWithFewDescriptors(script)).toBe("undefined EMFILE EMFILE");
 });

@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { SendQueue } from "../../../proxy/transport/send_queue.ts";
 
-test("whatever is pushed comes out in order, however little is taken at a time", () => {
+test("data stays in order across partial writes", () => {
   const step = fc.oneof(
     fc.record({ push: fc.integer({ min: 1, max: 40_000 }) }),
     fc.record({ take: fc.double({ min: 0, max: 1, noNaN: true }) }),

@@ -37,7 +37,7 @@ const loops: [string, Loop][] = [
   ],
 ];
 
-test.each(loops)("%s leaves out those who leave, and visits the others once", (_, loop) => {
+test.each(loops)("%s skips removed members and visits the others once", (_, loop) => {
   const members = membersOf(6);
   const set = new ChangingSet<Numbered>();
   for (const member of members) set.add(member);

@@ -6,7 +6,7 @@ const failing = (code: string) => () => {
   throw Object.assign(new Error(code), { code });
 };
 
-test("whoever takes the last file descriptor is told so", () => {
+test("taking the last file descriptor is detected", () => {
   expect(() => leaveDescriptor(failing("EMFILE"))).toThrow(
     expect.objectContaining({
       sqlstate: "53000",
@@ -15,7 +15,7 @@ test("whoever takes the last file descriptor is told so", () => {
   );
 });
 
-test("a file that cannot be opened for another reason is no lack", () => {
+test("other open errors are not resource exhaustion", () => {
   leaveDescriptor(failing("EACCES"));
   leaveDescriptor(() => openSync("/dev/null", "r"));
 });

@@ -2,8 +2,8 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { TwoGenerations } from "../../../proxy/util/two_generations.ts";
 
-describe("TwoGenerations", () => {
-  test("never holds more than it may, nor anything that was not put in last", () => {
+describe("GenerationalCache", () => {
+  test("never exceeds its capacity or returns stale values", () => {
     const step = fc.record({ key: fc.constantFrom(..."abcdefghij"), put: fc.boolean() });
     fc.assert(
       fc.property(fc.array(step), fc.integer({ min: 2, max: 8 }), (steps, countMax) => {
@@ -22,7 +22,7 @@ describe("TwoGenerations", () => {
     );
   });
 
-  test("keeps what is used while other things pass through", () => {
+  test("keeps hot entries during churn", () => {
     const cache = new TwoGenerations<number>({ countMax: 10 });
     cache.set("used", 1);
     for (let i = 0; i < 1000; i++) {
@@ -31,7 +31,7 @@ describe("TwoGenerations", () => {
     }
   });
 
-  test("stays within its weight, and does not take what is heavier than half of it", () => {
+  test("respects its weight limit and rejects entries above half of it", () => {
     const weigh = (key: string) => key.length;
     const cache = new TwoGenerations<number>({ countMax: 1000, weightMax: 100, weigh });
     for (let i = 0; i < 500; i++) cache.set("x".repeat(i % 70), i);

@@ -24,8 +24,8 @@ async function ends(work: Partial<Work>) {
   return { asking, answering, ended: ended.promise };
 }
 
-describe.skipIf(process.platform !== "linux")("functions of another process", () => {
-  test("answer, fail, and hear when nobody waits any more", async () => {
+describe.skipIf(process.platform !== "linux")("RPC calls", () => {
+  test("return, throw and can be aborted", async () => {
     const { asking, answering, ended } = await ends({
       double: async (value) => 2 * value,
       fail: () => {
@@ -49,14 +49,14 @@ describe.skipIf(process.platform !== "linux")("functions of another process", ()
     expect(asking.ask("double", [1])).rejects.toThrow("the other process has ended");
   });
 
-  test("are told patterns and maps as they are", async () => {
+  test("preserve patterns and maps", async () => {
     const heard = Promise.withResolvers<unknown[]>();
     const { asking } = await ends({ note: (...args) => heard.resolve(args) });
     asking.tell("note", /a+/i, new Map([["b", 1]]));
     expect(await heard.promise).toEqual([/a+/i, new Map([["b", 1]])]);
   });
 
-  test("a descriptor is another one of the same socket", () => {
+  test("a passed descriptor refers to the same socket", () => {
     const [way, end] = socketPair();
     const [near, far] = socketPair();
     expect(receiveDescriptor(end)).toBeUndefined();
@@ -99,7 +99,7 @@ describe.skipIf(process.platform !== "linux")("functions of another process", ()
   });
 });
 
-test("messages are found in whatever pieces they come", () => {
+test("messages are decoded for any chunking", () => {
   const bytes = Buffer.concat([1, "two", [3]].map(packed));
   for (let size = 1; size <= bytes.length; size++) {
     const pieces = new Pieces();

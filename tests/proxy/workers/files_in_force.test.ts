@@ -35,7 +35,7 @@ test("a worker has the rules and certificates of the main process", () => {
   expect(hba.identMaps).toEqual(ident.lines);
 });
 
-test("rules that could not be read let nobody in at a worker either", () => {
+test("unreadable rules also reject all logins in a worker", () => {
   const world = {
     login: { tls: undefined, hba: "broken" },
     backendWorld: { tls: undefined },

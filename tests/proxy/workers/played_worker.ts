@@ -1,4 +1,4 @@
-/** Runs as a worker with one client, which leaves when clients are ended. */
+/** A mock worker with one client, which disconnects when clients are terminated. */
 import { adoptDescriptor } from "../../../proxy/transport/bun.ts";
 import { receiveDescriptor } from "../../../proxy/transport/kernel/passing.ts";
 import { Calls } from "../../../proxy/workers/calls.ts";

@@ -10,7 +10,7 @@ function told() {
   return { messages, redefinitions };
 }
 
-test("a statement and its commit are told at once, and nothing afterwards", () => {
+test("a statement and its commit are broadcast immediately, and nothing afterwards", () => {
   const { messages, redefinitions } = told();
   redefinitions.note("shop");
   redefinitions.note("shop");
@@ -20,7 +20,7 @@ test("a statement and its commit are told at once, and nothing afterwards", () =
   expect(jest.getTimerCount()).toBe(0);
 });
 
-test("frequent changes take 200 messages a second, and the last ones are told within 20 ms", () => {
+test("frequent changes take 200 messages a second, and the last ones are sent within 20 ms", () => {
   const { messages, redefinitions } = told();
   for (let ms = 0; ms < 990; ms++) {
     for (let i = 0; i < 10; i++) redefinitions.note("busy");

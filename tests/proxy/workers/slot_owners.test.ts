@@ -1,4 +1,4 @@
-/** Which worker gets the slots of others. */
+/** Slot balancing between workers. */
 import { expect, test } from "bun:test";
 import type { Slot, SlotRecord } from "../../../proxy/pool/slots.ts";
 import type { WorkerLoad } from "../../../proxy/workers/duties.ts";
@@ -66,7 +66,7 @@ test("a client that waits longer than those of another worker gets the next slot
   expect(owners.of(3)).toHaveLength(1);
 });
 
-test("a slot that nobody needs any more goes back", async () => {
+test("an unneeded slot is returned", async () => {
   const { owners, workers, loads, taken, inTurn } = stage(waitingSince(0), idle);
   owners.balance(workers);
   loads[0] = idle;

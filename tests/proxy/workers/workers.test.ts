@@ -24,7 +24,7 @@ async function started() {
 }
 
 test.skipIf(process.platform !== "linux")(
-  "clients have left when the workers say so, whatever was known of them before",
+  "the workers' reports decide when clients have left, not cached state",
   async () => {
     const { engine, workers } = await started();
     const quiet = workers.quiesce(60_000);
@@ -39,7 +39,7 @@ test.skipIf(process.platform !== "linux")(
 );
 
 test.skipIf(process.platform !== "linux")(
-  "a drain ends although a worker does not answer",
+  "a drain ends although a worker does not respond",
   async () => {
     const { engine, workers } = await started();
     const { empty, release } = await workers.drain([], 0);
@@ -50,7 +50,7 @@ test.skipIf(process.platform !== "linux")(
   },
 );
 
-test("a worker whose report is overdue is asked again only when that has come", async () => {
+test("a worker with an overdue report is not polled again until it arrives", async () => {
   const report = Promise.withResolvers();
   const worker = { calls: { ask: mock(() => report.promise) } };
   const reports = new Reports(() => [worker as never]);

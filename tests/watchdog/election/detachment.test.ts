@@ -28,7 +28,7 @@ test("the status names a detached primary, which must be down", () => {
   }
 });
 
-test("a failover that has ended without a primary lets writes wait, and is not under way any more", () => {
+test("a failover that has ended without a primary lets writes wait, and is not in progress any more", () => {
   const lost = { primary: undefined, lostPrimary: nodeId(0) };
   const searching = clusterOf([{ status: "down" }, {}], lost);
   const shown = viewOf(searching, true, detachmentOf(searching, detached)).status;
@@ -40,7 +40,7 @@ test("a failover that has ended without a primary lets writes wait, and is not u
   expect(summaryOf({ ...searching, lostPrimary: undefined })).not.toBe(summaryOf(searching));
 });
 
-test("the leader tells each node once, and knows who has not answered", () => {
+test("the leader notifies each node once and tracks acknowledgments", () => {
   const played = new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2] }));
   expect(played.on({ kind: "backends", view })).toEqual(["0<backend_status", "2<backend_status"]);
   expect(played.on({ kind: "backends", view })).toEqual([]);
@@ -50,7 +50,7 @@ test("the leader tells each node once, and knows who has not answered", () => {
   expect(uninformedNodes(played.node)).toEqual([]);
 });
 
-test("a standby hears only its leader, and answers when its pgpool has left the primary", () => {
+test("a standby accepts only its leader's notice and acknowledges once it stops using the primary", () => {
   const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
   expect(played.packet(2, { kind: "backend_status", status })).toEqual([]);
   expect(played.packet(0, { kind: "backend_status", status })).toEqual(["sync_backends"]);

@@ -10,7 +10,7 @@ const stand = bare("stand_for_coordinator");
 const declare = bare("declare_coordinator");
 
 /** Node 1 has priority 2, node 0 has 3, node 2 has 1. */
-describe("a candidate's word", () => {
+describe("a candidacy message", () => {
   test.each<[StateName, number, ReceivedMessage, string | undefined, StateName]>([
     ["LOADING", 0, stand, "0<accept", "PARTICIPATING IN ELECTION"],
     ["LOADING", 2, stand, "2<reject", "STANDING FOR LEADER"],
@@ -32,7 +32,7 @@ describe("a candidate's word", () => {
     ["STANDBY", 2, declare, "2<error", "STANDBY"],
     ["STANDBY", 0, declare, "0<accept", "STANDBY"],
     ["NETWORK ISOLATION", 0, stand, undefined, "NETWORK ISOLATION"],
-  ])("%s hears node %d %o", (state, from, message, reply, next) => {
+  ])("%s receives it from node %d %o", (state, from, message, reply, next) => {
     const leader = state === "STANDBY" ? 0 : state === "LEADER" ? 1 : undefined;
     const played = new Played(nodeIn({ state, ...(leader === undefined ? {} : { leader }) }));
     const words = played.packet(from, message);
@@ -45,7 +45,7 @@ describe("a candidate's word", () => {
     ["who started later gives way", -5000, "0<accept"],
     ["who started earlier stays", 5000, "0<reject"],
     ["in the same second both stay", 0, "0<reject"],
-  ])("of equals, %s", (_, laterMs, reply) => {
+  ])("on a tie, %s", (_, laterMs, reply) => {
     const node = nodeIn({ state: "STANDING FOR LEADER" });
     const remotes = node.remotes.map((remote) => ({
       ...remote,
@@ -78,7 +78,7 @@ describe("a leader is lost", () => {
   });
 });
 
-describe("a candidate's word while a node is initializing", () => {
+describe("a candidacy message during initialization", () => {
   test.each<[number, ReceivedMessage, string]>([
     [0, stand, "0<accept"],
     [2, stand, "2<reject"],
@@ -94,7 +94,7 @@ describe("a candidate's word while a node is initializing", () => {
   });
 });
 
-describe("the way to leadership", () => {
+describe("becoming leader", () => {
   test("alone it takes fifteen seconds, and there is no quorum", () => {
     const remotes = { state: "DEAD", outbound: "closed" } as const;
     const played = new Played(nodeIn({ state: "DEAD", remotes }));
@@ -112,7 +112,7 @@ describe("the way to leadership", () => {
     expect([played.node.leader, played.node.quorum]).toEqual([1, -1]);
   });
 
-  test("a standby makes a majority, and with it the delegate IP comes", () => {
+  test("a standby completes the quorum, and the delegate IP is acquired", () => {
     const played = new Played(nodeIn({ state: "LEADER", leader: 1, node: { quorum: -1 } }));
     expect(played.packet(2, bare("join_coordinator"))).toEqual([
       "2<accept",
@@ -124,7 +124,7 @@ describe("the way to leadership", () => {
     ]);
   });
 
-  test("all accept: it declares itself; all accept that: it leads", () => {
+  test("a candidate declares itself when all accept, and leads when all accept the declaration", () => {
     const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
     expect(played.wait(1)).toEqual([
       "0<stand_for_coordinator",
@@ -149,7 +149,7 @@ describe("the way to leadership", () => {
     expect(played.node.state).toBe(next);
   });
 
-  test("silence for four seconds is consent", () => {
+  test("no response for four seconds counts as acceptance", () => {
     const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
     played.wait(5);
     expect(played.node.state).toBe("LEADER");
@@ -170,7 +170,7 @@ describe("the way to leadership", () => {
 describe("a standby", () => {
   const standby = () => new Played(nodeIn({ state: "STANDBY", leader: 0 }));
 
-  test("asks a silent leader after twenty seconds and gives it up after thirty", () => {
+  test("probes a silent leader after twenty seconds and marks it lost after thirty", () => {
     const played = standby();
     expect(played.wait(19)).not.toContain("0<request_info");
     expect(played.wait(1)).toEqual(["0<request_info"]);
@@ -178,7 +178,7 @@ describe("a standby", () => {
     expect([played.node.state, played.node.remotes[0]?.state]).toEqual(["JOINING", "LOST"]);
   });
 
-  test("answers its leader's beacon, and tells all of another's", () => {
+  test("acknowledges its leader's beacon and reports another leader's to all", () => {
     const beacon = {
       state: "LEADER",
       startupAge: 9,
@@ -221,7 +221,7 @@ describe("a standby", () => {
       "the life check finds its leader dead",
       (played) => played.on({ kind: "lifecheck", node: 0, alive: false }),
     ],
-  ])("joins anew when %s", (_, happen) => {
+  ])("joins again when %s", (_, happen) => {
     const played = standby();
     happen(played);
     expect(played.node.state).toBe("JOINING");
@@ -243,7 +243,7 @@ describe("a standby", () => {
     expect(played.node.state).toBe("STANDBY");
   });
 
-  test("takes the leader's backends at the end of a failover, and joins when it is asked to", () => {
+  test("syncs backend status at the end of a failover, and joins when it is asked to", () => {
     const played = standby();
     expect(played.packet(0, { kind: "failover_start" })).toEqual([]);
     expect(played.packet(0, { kind: "failover_end" })).toEqual(["sync_backends"]);
@@ -258,7 +258,7 @@ describe("a leader", () => {
   const leading = () =>
     new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2], node: { timerAt: START } }));
 
-  test("gives up a standby that misses four beacons, some forty seconds later", () => {
+  test("drops a standby that misses four beacons, some forty seconds later", () => {
     const played = leading();
     for (let second = 0; second < 60; second++) {
       played.wait(1);
@@ -272,7 +272,7 @@ describe("a leader", () => {
     expect([played.node.standbys, played.node.quorum]).toEqual([[0], 1]);
   });
 
-  test("without a majority lets the delegate IP go, and stays", () => {
+  test("without a majority releases the delegate IP and remains leader", () => {
     const played = leading();
     played.on({ kind: "lifecheck", node: 0, alive: false });
     expect(played.node.escalated).toBe(true);
@@ -280,7 +280,7 @@ describe("a leader", () => {
     expect([played.node.state, played.node.quorum]).toEqual(["LEADER", -1]);
   });
 
-  test("does not let a node in that its life check finds dead", () => {
+  test("rejects a node that its life check finds dead", () => {
     const played = leading();
     played.on({ kind: "lifecheck", node: 2, alive: false });
     expect(played.packet(2, bare("join_coordinator"))).toEqual([]);
@@ -300,22 +300,22 @@ describe("a leader", () => {
     expect(played.node.remotes[1]?.state).toBe("LOADING");
   });
 
-  test("brings the delegate IP back when somebody takes it off", () => {
+  test("restores a delegate IP that was removed externally", () => {
     const event = { kind: "network", up: true, hasDelegateIp: false } as const;
     expect(leading().on(event)).toEqual(["restore_delegate_ip"]);
   });
 
-  test("ends with its network", () => {
+  test("exits when its network fails", () => {
     const words = leading().on({ kind: "network", up: false, hasDelegateIp: false });
     expect(words).toContain("fatal");
     expect(words).toContain("de_escalate");
   });
 
-  test("says goodbye and lets the delegate IP go", () => {
+  test("announces shutdown and releases the delegate IP", () => {
     expect(leading().on({ kind: "stop" })).toEqual(["0<going_down", "2<going_down", "de_escalate"]);
   });
 
-  test("that is its own life check's dead ends", () => {
+  test("exits when its own life check reports it dead", () => {
     expect(leading().on({ kind: "lifecheck", node: 1, alive: false })).toContain("fatal");
   });
 });
@@ -377,14 +377,14 @@ describe("two leaders", () => {
     expect(played.node.state).toBe(next);
   });
 
-  test("the one that is told of a truer one resigns", () => {
+  test("the one that learns of a better leader resigns", () => {
     const played = leading();
     expect(played.packet(0, { kind: "service", service: "true_leader" })).toContain("0<#resigning");
     expect(played.node.state).toBe("JOINING");
   });
 });
 
-describe("strangers", () => {
+describe("unknown peers", () => {
   const address = "192.0.2.7";
   const stranger = (message: ReceivedMessage, from = address) =>
     ({ kind: "stranger", connection: 5, address: from, id: 3, message }) as const;
@@ -405,7 +405,7 @@ describe("strangers", () => {
     ["is no node of ours", add({ nodeId: 7 }), "refuse"],
     ["has another host", add({ hostName: "evil" }), "refuse"],
     ["says that it is us", add({ nodeId: 1, hostName: "h1" }), "hang_up"],
-  ])("who %s is sent away, and nothing has changed", (_, message, word) => {
+  ])("a peer that %s is rejected without side effects", (_, message, word) => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
     const before = structuredClone(played.node);
     expect(played.on(stranger(message))).toEqual([word]);
@@ -416,7 +416,7 @@ describe("strangers", () => {
     ["in both files", 0, 0],
     ["in ours", 0, 7777],
     ["in theirs", 9999, 0],
-  ])("a node whose pgpool_portN is left out %s comes in", (_, ours, theirs) => {
+  ])("a node whose pgpool_portN is left out %s is accepted", (_, ours, theirs) => {
     const node = nodeIn({ state: "STANDBY", leader: 0, remotes: { pgpoolPort: ours } });
     const said = new Played(node).on(stranger(add({ pgpoolPort: theirs }), "h0"));
     expect(said).not.toContain("refuse");
@@ -430,7 +430,7 @@ describe("strangers", () => {
       "with that of another message",
       "d18fb41b25e5d979dcbb31cf54147930fb47a9d567d3f10a5ae20aa14a4b539b",
     ],
-  ])("where there is a wd_authkey, %s nobody comes in", (_, authKey) => {
+  ])("with wd_authkey, %s no peer is accepted", (_, authKey) => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }), {
       authKey: "w3-secret-key",
     });
@@ -439,7 +439,7 @@ describe("strangers", () => {
     expect(played.node).toEqual(before);
   });
 
-  test("a node is known by its host name, or by where it comes from", () => {
+  test("a node is identified by host name or source address", () => {
     const played = new Played(
       nodeIn({ state: "STANDBY", leader: 2, remotes: { outbound: "closed" } }),
     );
@@ -447,14 +447,14 @@ describe("strangers", () => {
     expect(played.on(stranger(add({ hostName: "other" }), "h0"))).toEqual(["attach"]);
   });
 
-  test("a newcomer is answered by the leader alone: the first answer may make it go on", () => {
+  test("only the leader responds to a joining node, which may act on the first response", () => {
     const played = new Played(
       nodeIn({ state: "LEADER", leader: 1, remotes: { outbound: "closed" }, node: { quorum: -1 } }),
     );
     expect(played.on(stranger(add()))).toEqual(["attach", "dial 0", "0<info LEADER"]);
   });
 
-  test("a node that was given up is found, asked, and told to join", () => {
+  test("a lost node is rediscovered, queried and asked to join", () => {
     const lost = { state: "LOST", lostReason: "NOT REACHABLE", outbound: "closed" } as const;
     const played = new Played(
       nodeIn({ state: "LEADER", leader: 1, remotes: lost, node: { quorum: -1 } }),
@@ -470,14 +470,14 @@ describe("strangers", () => {
   });
 });
 
-describe("a newcomer", () => {
-  test("that the cluster rejects ends", () => {
+describe("a joining node", () => {
+  test("exits if the cluster rejects it", () => {
     const remotes = { state: "DEAD", outbound: "open" } as const;
     const played = new Played(nodeIn({ state: "LOADING", remotes }));
     expect(played.packet(0, { kind: "reject" })).toEqual(["fatal"]);
   });
 
-  test("that nobody answers dials again", () => {
+  test("reconnects if no node responds", () => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
     expect(played.on({ kind: "outbound_closed", node: 2 })).toEqual(["close 2"]);
     expect(played.node.remotes[1]?.lostReason).toBe("NOT REACHABLE");
@@ -494,7 +494,7 @@ describe("membership", () => {
   };
   const absent = { outbound: "closed", inbound: "closed" } as const;
 
-  test("ends for who never came, after its time", () => {
+  test("is revoked after a timeout for a node that never joined", () => {
     const dead = { state: "DEAD", ...absent };
     expect(waited({ noShowNodeRemovalS: 105 }, dead, 4)).toEqual(["MEMBER", "MEMBER"]);
     expect(waited({ noShowNodeRemovalS: 105 }, dead, 5)).toEqual([
@@ -503,13 +503,13 @@ describe("membership", () => {
     ]);
   });
 
-  test("ends for who is lost, after its time", () => {
+  test("is revoked after a timeout for a lost node", () => {
     const lost = { state: "LOST", lostAt: START, ...absent };
     expect(waited({ lostNodeRemovalS: 9 }, lost, 8)).toEqual(["MEMBER", "MEMBER"]);
     expect(waited({ lostNodeRemovalS: 9 }, lost, 9)).toEqual(["REVOKED-LOST", "REVOKED-LOST"]);
   });
 
-  test("ends for who leaves, when it is so set, and comes back with the node", () => {
+  test("is revoked on shutdown if configured, and restored when the node returns", () => {
     const leaving = new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2] }), {
       removeShutdownNodes: true,
     });

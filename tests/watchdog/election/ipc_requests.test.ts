@@ -21,7 +21,7 @@ const failover = (flags = 1) =>
   ask({ kind: "failover", call: call("DEGENERATE_BACKEND_REQUEST", flags) });
 
 describe("a request about a backend", () => {
-  test("of two nodes is done by the leader, which tells the second so", () => {
+  test("from two nodes is executed by the leader, which notifies the second", () => {
     const played = leading();
     expect(played.packet(0, { kind: "failover_function", call: down })).toEqual([
       "0<waiting_for_consensus",
@@ -35,7 +35,7 @@ describe("a request about a backend", () => {
     ]);
   });
 
-  test("that the leader itself completes is done by whoever asked it", () => {
+  test("that gets its deciding vote from the leader is executed by the requester", () => {
     const played = leading();
     played.packet(0, { kind: "failover_function", call: down });
     expect(played.on(failover())).toEqual(["#9 PROCEED"]);
@@ -67,39 +67,39 @@ describe("a request about a backend", () => {
       (played: Played) => played.reply(0, { kind: "error" }),
       "#9 LEADER_REJECTED",
     ],
-  ])("to %s comes back", (_, happen, word) => {
+  ])("to %s fails", (_, happen, word) => {
     const played = standby();
     played.on(failover());
     expect(happen(played)).toContain(word);
   });
 
-  test("that a leader does not answer in five seconds is the end of it", () => {
+  test("fails if the leader does not respond in five seconds, and the leader is marked lost", () => {
     const played = standby();
     played.on(failover());
     expect(played.wait(5)).toContain("#9 bad");
     expect(played.node.remotes[0]?.lostReason).toBe("RECEIVE TIMEOUT");
   });
 
-  test.each(["LOST", "SHUTDOWN"] as const)("to a leader that says it is %s comes back", (state) => {
+  test.each(["LOST", "SHUTDOWN"] as const)("to a leader that reports %s fails", (state) => {
     const played = standby();
     played.on(failover());
     expect(played.info(0, state)).toContain("#9 bad");
     expect(played.node.remotes[0]?.state).toBe(state);
   });
 
-  test("whose answer is lost comes back, though the leader goes on to be heard", () => {
+  test("whose response is lost fails, although the leader is still alive", () => {
     const played = standby();
     played.on(failover());
     const heard = [1, 2, 3, 4, 5].flatMap(() => [...played.wait(1), ...played.info(0, "LEADER")]);
     expect(heard).toContain("#9 bad");
   });
 
-  test("to somebody who does not lead is an error", () => {
+  test("to a non-leader is an error", () => {
     const message = { kind: "failover_function", call: down } as const;
     expect(standby().packet(2, message)).toEqual(["2<error"]);
   });
 
-  test("that nobody knows is invalid, from near and far", () => {
+  test("of an unknown kind is invalid, locally and remotely", () => {
     const nope = call("NOPE");
     expect(leading().on(ask({ kind: "failover", call: nope }))).toEqual(["#9 INVALID_FUNCTION"]);
     expect(leading().packet(0, { kind: "failover_function", call: nope })).toEqual([
@@ -107,7 +107,7 @@ describe("a request about a backend", () => {
     ]);
   });
 
-  test("of a client that has gone is answered to nobody", () => {
+  test("from a disconnected client gets no response", () => {
     const played = standby();
     played.on(failover());
     const id = played.node.commands[0]?.id;
@@ -131,7 +131,7 @@ describe("a leader whose primary only it cannot reach", () => {
     return played;
   };
 
-  test("resigns when nobody has agreed in time, and stands last in the next election", () => {
+  test("resigns if consensus times out, and has the lowest priority in the next election", () => {
     const played = voted(view);
     expect(played.wait(1)).toContain("0<#resigning");
     expect([played.node.state, played.node.priority]).toEqual(["JOINING", -1]);
@@ -152,10 +152,10 @@ describe("a leader whose primary only it cannot reach", () => {
   });
 });
 
-describe("the leader's status of the backends", () => {
+describe("the leader's backend status", () => {
   const request = { ...NO_SECRETS, type: "BackendStatus" };
 
-  test("is a standby's to ask for, and the leader's own", () => {
+  test("is requested by a standby and local on the leader", () => {
     const command = { kind: "leader_data", request } as const;
     expect(leading().on(ask(command))).toEqual(["#9 ok"]);
     expect(new Played(nodeIn({ state: "JOINING" })).on(ask(command))).toEqual(["#9 in_transition"]);
@@ -165,13 +165,13 @@ describe("the leader's status of the backends", () => {
     expect(played.reply(0, { kind: "backend_status", status })).toEqual(["#9 backend_status"]);
   });
 
-  test("is asked for again when no answer has come", () => {
+  test("is requested again if there is no response", () => {
     const played = standby();
     played.on(ask({ kind: "leader_data", request }));
     expect(played.wait(5)).toEqual(["sync_backends", "#9 bad"]);
   });
 
-  test("is told in every state, and nothing else is", () => {
+  test("is reported in every state, and nothing else is", () => {
     for (const state of ["LOADING", "STANDBY", "LEADER"] as const satisfies readonly StateName[]) {
       const played = new Played(nodeIn({ state, leader: 0 }));
       expect(played.packet(2, { kind: "data_request", request })).toContain("2<backend_status");
@@ -215,7 +215,7 @@ describe("variables and nodes", () => {
     });
   });
 
-  test("a node that there is not has no entry", () => {
+  test("a nonexistent node has no entry", () => {
     const [effect] = leading().effects(ask({ kind: "node_list", node: 7 }));
     expect(effect).toHaveProperty("answer.list.nodes", undefined);
   });
@@ -233,7 +233,7 @@ describe("a life check's report over the socket", () => {
   });
 });
 
-describe("commands for all", () => {
+describe("cluster-wide commands", () => {
   const command = (name: string, args: Record<string, string> = {}) => ({
     ...NO_SECRETS,
     name,
@@ -249,11 +249,11 @@ describe("commands for all", () => {
     [command("RELOAD_CONFIG_CLUSTER"), ["reload"]],
     [command("LOGROTATE_CLUSTER"), ["rotate_log"]],
     [command("REELECT_LEADER"), []],
-  ])("%o is obeyed", (order, words) => {
+  ])("%o is executed", (order, words) => {
     expect(standby().packet(2, { kind: "cluster_command", command: order })).toEqual(words);
   });
 
-  test("are passed on, and what nobody knows is not", () => {
+  test("are forwarded unless unknown", () => {
     const passOn = (name: string) => ask({ kind: "cluster_command", command: command(name) });
     expect(standby().on(passOn("RELOAD_CONFIG_CLUSTER"))).toEqual([
       "0<cluster_command",
@@ -264,7 +264,7 @@ describe("commands for all", () => {
     expect(standby().on(passOn("APPLY_LOCK_ON_STANDBY"))).toEqual(["#9 bad"]);
   });
 
-  test("the leader's lock waits for who holds it here, and a lost leader's goes with it", () => {
+  test("the leader's lock waits for the local holder and is released if the leader is lost", () => {
     const played = standby();
     const wish = (wanted: boolean) => played.on({ kind: "follow_lock", wanted, client: 5 });
     expect(wish(true)).toEqual(["#5 granted"]);
@@ -278,7 +278,7 @@ describe("commands for all", () => {
     expect(wish(true)).toEqual(["#5 granted"]);
   });
 
-  test("a leader that has inherited the lock of the one before is rid of it", () => {
+  test("a new leader releases its predecessor's lock", () => {
     const played = standby();
     played.packet(0, { kind: "cluster_command", command: lock("acquire") });
     expect(played.node.followLock.holder).toBe("leader");
@@ -294,7 +294,7 @@ describe("commands for all", () => {
     expect(played.node.followLock.holder).toBe("nobody");
   });
 
-  test("whoever joins while standbys are led to a new primary hears of the lock", () => {
+  test("a node that joins during follow-primary is notified of the lock", () => {
     const played = leading();
     const join = () => played.packet(2, { kind: "join_coordinator" });
     expect(join()).toEqual(["2<accept", "2<ask_config"]);
@@ -302,12 +302,12 @@ describe("commands for all", () => {
     expect(join()).toEqual(["2<accept", "2<ask_config", "2<cluster_command"]);
   });
 
-  test("a lock is not had of a watchdog that is over", () => {
+  test("a stopped watchdog grants no lock", () => {
     const played = new Played(nodeIn({ state: "SHUTDOWN" }));
     expect(played.on({ kind: "follow_lock", wanted: true, client: 5 })).toEqual(["#5 bad"]);
   });
 
-  test("a lock is the leader's to ask for", () => {
+  test("only the leader can request a lock", () => {
     const played = standby();
     played.packet(2, { kind: "cluster_command", command: lock("acquire") });
     expect(played.node.followLock.holder).toBe("nobody");
@@ -329,7 +329,7 @@ describe("with a lease", () => {
   const strict = (node: Parameters<typeof nodeIn>[0]) =>
     new Played(nodeIn(node), { lease: STRICT_LEASE });
 
-  test("a standby answers no other leader until its promise is over", () => {
+  test("a standby acknowledges no other leader until its promise expires", () => {
     const played = strict({ state: "STANDBY", leader: 0 });
     expect(played.packet(0, beacon)).toEqual(["0<info STANDBY"]);
     played.node = { ...played.node, leader: 2 };
@@ -339,12 +339,12 @@ describe("with a lease", () => {
     expect(played.packet(2, beacon)).toEqual(["2<info STANDBY"]);
   });
 
-  test("a node that has just started answers none: it may have promised before", () => {
+  test("a node that has just started acknowledges no leader: it may have promised before", () => {
     const played = strict({ state: "STANDBY", leader: 0, node: { startedAt: START - 1000 } });
     expect(played.packet(0, beacon)).toEqual([]);
   });
 
-  test("a leader counts who has answered, and only for so long", () => {
+  test("a leader counts acknowledgments until they expire", () => {
     const played = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
     played.packet(2, { kind: "join_coordinator" });
     expect(played.node.quorum).toBe(-1);
@@ -355,7 +355,7 @@ describe("with a lease", () => {
     expect(played.on({ kind: "backends", view: played.node.backends })).toContain("de_escalate");
   });
 
-  test("half of the nodes are no majority, whatever else is set, nor are those that are left", () => {
+  test("neither half of the nodes nor a reduced membership is a majority, under any settings", () => {
     const changed = {
       lease: STRICT_LEASE,
       halfVotes: true,
@@ -373,7 +373,7 @@ describe("with a lease", () => {
     expect(real.on({ kind: "backends", view: node.backends })).toContain("escalate");
   });
 
-  test("a leader that was stopped for long decides nothing with what it believed", () => {
+  test("a leader does not act on stale state after a long pause", () => {
     const played = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
     played.packet(2, { kind: "join_coordinator" });
     played.reply(2, { kind: "node_info", info: infoOf(2, "STANDBY") });

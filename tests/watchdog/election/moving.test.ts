@@ -1,4 +1,4 @@
-/** A node that goes on in another process; clusters of such are in simulation/. */
+/** Handover of a node to another process. See simulation/ for cluster tests. */
 import { describe, expect, setSystemTime, test } from "bun:test";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -26,7 +26,7 @@ const hold = {
   isOver: false,
 };
 
-describe("may go", () => {
+describe("handover preconditions", () => {
   const seeking = "it is looking for its place in the watchdog cluster";
   test.each<[string, Watchdog, string | undefined]>([
     ["a leader", leader, undefined],
@@ -49,13 +49,13 @@ test.each<[string, Partial<WatchdogRules["self"]>]>([
   ["pgpool_port1", { pgpoolPort: 1 }],
   ["delegate_ip", { delegateIp: "10.0.0.1" }],
   ["pgpool_node_id", { id: 3 }],
-])("a configuration with another %s is another node's", (parameter, self) => {
+])("a configuration with a different %s belongs to another node", (parameter, self) => {
   const changed = { ...rules, self: { ...rules.self, ...self } };
   expect(changedIdentity(changed, leaving(rules, leader, times))).toBe(parameter);
   expect(changedIdentity(rules, leaving(rules, leader, times))).toBeUndefined();
 });
 
-test("a cluster that is kept elsewhere is another one", () => {
+test("a different state store means a different cluster", () => {
   const inEtcd = leaving(rules, leader, times, "/pgpool/");
   expect(changedIdentity(rules, inEtcd, "/pgpool/")).toBeUndefined();
   expect(changedIdentity(rules, inEtcd, "/other/")).toBe("wd_etcd_prefix");
@@ -63,7 +63,7 @@ test("a cluster that is kept elsewhere is another one", () => {
   expect(changedIdentity(rules, leaving(rules, leader, times), "/pgpool/")).toBe("wd_store");
 });
 
-test("it is what it was, with nodes of the new configuration and without connections", () => {
+test("state is restored with the new configuration's nodes and no connections", () => {
   const remotes = leader.remotes.map((remote) => ({
     ...remote,
     state: "LOST" as const,
@@ -89,7 +89,7 @@ test("it is what it was, with nodes of the new configuration and without connect
   ]);
 });
 
-test("heartbeats do not grow older by a move after the clock was set back", async () => {
+test("heartbeats do not grow older by a handover after the clock was set back", async () => {
   const dir = mkdtempSync(join(tmpdir(), "moving-"));
   const options = {
     rules: () => ({ ...rules, remotes: [] }),

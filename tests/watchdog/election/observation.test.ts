@@ -1,4 +1,7 @@
-/** Whose status of the backends a pgpool in a smart stop takes over, and for which of them the leader waits. */
+/**
+ * Which backend status a pgpool applies during a smart stop, and which observers the leader waits
+ * for.
+ */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { isFollowed, observedAdoptionOf } from "../../../watchdog/election/observation.ts";
@@ -70,7 +73,7 @@ test.each<[string, Partial<Observed>, number, boolean]>([
   expect([status !== undefined, observeStore(after, store, 0)[1]]).toEqual([expected, undefined]);
 });
 
-test("in etcd the leader waits for the observers that have not taken over its record", () => {
+test("in etcd the leader waits for the observers that have not applied its record", () => {
   const store = storeWith({
     [KEYS.observer("1")]: { nodeName: "late", revision: 4 },
     [KEYS.observer("2")]: { nodeName: "informed", revision: 5 },

@@ -33,7 +33,7 @@ describe("quorum", () => {
     }
   });
 
-  test("is never in two parts of one cluster, unless half votes count", () => {
+  test("never exists in two partitions, unless half votes count", () => {
     for (let nodes = 2; nodes <= 128; nodes++) {
       const quorumFacts = { remotes: nodes - 1, halfVotes: false };
       for (let left = 1; left < nodes; left++) {
@@ -120,12 +120,12 @@ describe("judge()", () => {
     expect(results(changed, voters, flags)).toEqual([...expected] as never);
   });
 
-  test("the flags are those of the first who voted", () => {
+  test("the first voter's flags are used", () => {
     const first = judge(rules, [], { ...down, flags: 1 }, 0, 0);
     expect(judge(rules, first.votes, { ...down, flags: 0 }, 2, 0).flags).toBe(1);
   });
 
-  test("another backend, or another wish, is another question", () => {
+  test("each backend and request kind has a separate vote", () => {
     const { votes } = judge(rules, [], down, 0, 0);
     expect(judge(rules, votes, { ...down, nodes: [0] }, 2, 0).result).toBe("BUILDING_CONSENSUS");
     const up = { ...down, name: "FAILBACK_REQUEST" } as const;
@@ -146,7 +146,7 @@ describe("judge()", () => {
     );
   });
 
-  test("a node that asks about ever other sets of backends fills no memory", () => {
+  test("memory stays bounded under requests for many backend sets", () => {
     let votes: readonly VoteObject[] = [];
     for (let set = 1; set < 2000; set++) {
       const nodes = [...set.toString(2)].flatMap((bit, at) => (bit === "1" ? [at] : []));
@@ -155,7 +155,7 @@ describe("judge()", () => {
     expect(votes.length).toBe(384);
   });
 
-  test("votes that nobody joins in time are dropped", () => {
+  test("votes expire without consensus", () => {
     const { votes } = judge(rules, [], down, 0, 1000);
     expect(expireVotes(votes, 15_000, 15_999).open).toHaveLength(1);
     expect(expireVotes(votes, 15_000, 16_000).expired).toHaveLength(1);
@@ -245,7 +245,7 @@ describe("stepFollowLock()", () => {
     fc.record({ by: fc.constantFrom("local" as const, "leader" as const), acquire: fc.boolean() }),
   );
 
-  test("is never held by both, and what was wished for is had in the end", () => {
+  test("is mutually exclusive, and every request is eventually granted", () => {
     fc.assert(
       fc.property(wishes, (all) => {
         let lock = { holder: "nobody" as "nobody" | "local" | "leader", pending: false };

@@ -1,4 +1,7 @@
-/** Online recovery in a replicating mode, as three nodes go through it: who is told, held and doubted. */
+/**
+ * Online recovery in replication modes with three nodes: notification, client blocking and
+ * invalidation.
+ */
 import { describe, expect, test } from "bun:test";
 import { recoveryDoubt } from "../../../watchdog/election/recovery.ts";
 import { NO_SECRETS } from "../../../watchdog/protocol/bodies.ts";
@@ -16,7 +19,7 @@ describe("online recovery", () => {
   const ours = (name: string) => ask({ kind: "recovery", call: call(name) });
   const clients = (count: number) => ({ kind: "client_count", count }) as const;
 
-  test("waits for clients to go, for as long as they may take", () => {
+  test("waits for clients to disconnect, up to the timeout", () => {
     const played = standby();
     expect(played.packet(0, start)).toEqual(["enter_recovery"]);
     expect(played.on(clients(1))).toEqual([]);
@@ -26,7 +29,7 @@ describe("online recovery", () => {
     expect(played.packet(0, start)).toEqual(["enter_recovery"]);
   });
 
-  test("looks for clients when it begins: some may have come since it last did", () => {
+  test("rechecks for clients when it begins", () => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }), { recoveryTimeoutS: 0 });
     played.on(clients(0));
     expect(played.packet(0, start)).toEqual(["enter_recovery"]);
@@ -41,7 +44,7 @@ describe("online recovery", () => {
     expect(played.wait(1)).toEqual(["0<reject"]);
   });
 
-  test("ends by the word of the node that recovers, or with its loss, and by nobody else's", () => {
+  test("ends only on the initiator's message or loss", () => {
     const played = standby();
     expect(played.packet(2, start)).toEqual(["enter_recovery"]);
     expect(played.packet(0, end)).toEqual(["0<accept"]);
@@ -52,7 +55,7 @@ describe("online recovery", () => {
     expect(played.packet(0, end)).toEqual(["0<accept"]);
   });
 
-  test("is told from one before and one after it, whatever comes late", () => {
+  test("is distinguished from earlier and later recoveries despite delayed messages", () => {
     const numbered = (name: string, flags: number) =>
       ({ kind: "online_recovery", call: { ...call(name), flags } }) as const;
     const played = standby();
@@ -66,19 +69,19 @@ describe("online recovery", () => {
     expect(played.packet(2, numbered("END_RECOVERY", 0))).toEqual(["leave_recovery", "2<accept"]);
   });
 
-  test("goes on, of whatever else a program speaks", () => {
+  test("is unaffected by unrelated IPC requests", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     expect(played.on(ours("X"))).toEqual(["#9 bad"]);
     expect(played.node.recovery?.isOver).toBe(false);
   });
 
-  test("that nobody knows is an error", () => {
+  test("with an unknown request is an error", () => {
     const message = { kind: "online_recovery", call: call("X") } as const;
     expect(standby().packet(0, message)).toEqual(["0<error"]);
   });
 
-  test("is asked of all, and one may refuse", () => {
+  test("is requested from all nodes, and any may reject it", () => {
     const agreed = leading();
     expect(agreed.on(ours("START_RECOVERY"))).toEqual(["0<online_recovery", "2<online_recovery"]);
     expect(agreed.reply(0, { kind: "accept" })).toEqual([]);
@@ -90,7 +93,7 @@ describe("online recovery", () => {
     expect(joining.on(ours("START_RECOVERY"))).toEqual(["#9 in_transition"]);
   });
 
-  test("goes on though a node of 4.3.5, whose clients take their time, is told again, and rejects that", () => {
+  test("continues if a 4.3.5 node with slow clients rejects a repeated request", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     played.reply(0, { kind: "accept" });
@@ -99,7 +102,7 @@ describe("online recovery", () => {
     expect(played.reply(2, { kind: "accept" })).toEqual(["#9 ok"]);
   });
 
-  test("of two nodes at the same time is refused to both", () => {
+  test("started by two nodes concurrently is rejected for both", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     expect(played.packet(2, start)).toEqual(["2<reject"]);
@@ -110,7 +113,7 @@ describe("online recovery", () => {
     expect(other.node.hold).toMatchObject({ by: 2, isOver: false });
   });
 
-  test("that a node does not answer is given up when its clients have had their time", () => {
+  test("is aborted after the client timeout if a node does not respond", () => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }), { recoveryTimeoutS: 9 });
     played.on(ours("START_RECOVERY"));
     played.reply(0, { kind: "accept" });
@@ -118,7 +121,7 @@ describe("online recovery", () => {
     expect(played.wait(1)).toContain("#9 bad");
   });
 
-  test("is over for all, whatever becomes of this node meanwhile", () => {
+  test("ends on all nodes, whatever happens to this one", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     for (const id of [0, 2]) played.reply(id, { kind: "accept" });
@@ -129,7 +132,7 @@ describe("online recovery", () => {
     expect(played.on({ kind: "outbound_opened", node: 2 })).not.toContain("2<online_recovery");
   });
 
-  test("is told to a node that comes while it is under way, which holds its clients too", () => {
+  test("is announced to a joining node, which also blocks its clients", () => {
     const played = standby();
     played.on({ kind: "lifecheck", node: 2, alive: false });
     played.on(ours("START_RECOVERY"));
@@ -143,7 +146,7 @@ describe("online recovery", () => {
     expect(late.packet(2, end)).toEqual(["leave_recovery", "2<accept"]);
   });
 
-  test("is said to be over once more to a node that may not have heard it", () => {
+  test("resends its end to a node that may have missed it", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     for (const id of [0, 2]) played.reply(id, { kind: "accept" });
@@ -152,7 +155,7 @@ describe("online recovery", () => {
     expect(played.on({ kind: "outbound_opened", node: 2 })).toContain("2<online_recovery");
   });
 
-  test("is said to be over once more though another has begun and ended since", () => {
+  test("resends its end even after a later recovery has finished", () => {
     const played = standby();
     played.on(ours("START_RECOVERY"));
     for (const id of [0, 2]) played.reply(id, { kind: "accept" });
@@ -192,7 +195,7 @@ describe("online recovery", () => {
       return played;
     };
 
-    test("when a node that was told has been out of sight, until it begins anew", () => {
+    test("when a notified node was unreachable, until it restarts", () => {
       const played = begun();
       expect(recoveryDoubt(played.node)).toBeUndefined();
       played.on(life(false));
@@ -203,7 +206,7 @@ describe("online recovery", () => {
       expect(recoveryDoubt(played.node)).toBeUndefined();
     });
 
-    test("when a node that was told has let its clients in, which it says when it is asked again", () => {
+    test("when a notified node reports on a recheck that it admitted clients", () => {
       const played = begun();
       expect(played.on(opened)).toContain("2<online_recovery");
       expect(recoveryDoubt(played.node)).toBeUndefined();
@@ -212,14 +215,14 @@ describe("online recovery", () => {
       expect(recoveryDoubt(played.node)).toBe(name);
     });
 
-    test("not when a node of 4.3.5 says that it holds its clients already", () => {
+    test("not when a 4.3.5 node reports that it already blocks clients", () => {
       const played = begun();
       played.on(ours("CONFIRM_RECOVERY"));
       played.reply(0, { kind: "accept" });
       expect(played.reply(2, { kind: "reject" })).toEqual(["#9 ok"]);
     });
 
-    test("when a node that could not be told shows that it was there all the time", () => {
+    test("when an unnotified node turns out to have been running", () => {
       const played = standby();
       played.on(life(false));
       played.on(ours("START_RECOVERY"));
@@ -229,7 +232,7 @@ describe("online recovery", () => {
       expect(recoveryDoubt(played.node)).toBe(name);
     });
 
-    test("when a node that comes meanwhile is older than it takes to be told", () => {
+    test("when a joining node has been up longer than notification takes", () => {
       const gone = standby();
       gone.packet(2, { kind: "going_down" });
       gone.on(ours("START_RECOVERY"));
@@ -248,7 +251,7 @@ describe("online recovery", () => {
       expect(recoveryDoubt(found.node)).toBe(name);
     });
 
-    test("not when a newcomer is told at once, by its own connection", () => {
+    test("not when a joining node is notified immediately on its own connection", () => {
       const played = standby();
       played.on(life(false));
       played.on(ours("START_RECOVERY"));
@@ -265,21 +268,21 @@ describe("online recovery", () => {
       expect(recoveryDoubt(played.node)).toBeUndefined();
     });
 
-    test("already when all have answered: nothing is begun then", () => {
+    test("by the time all have responded, so it does not start", () => {
       const played = standby();
       played.on(ours("START_RECOVERY"));
       played.packet(2, { kind: "going_down" });
       expect(played.reply(0, { kind: "accept" })).toEqual(["#9 bad"]);
     });
 
-    test("when a node that goes has not said that its clients are gone", () => {
+    test("when a node leaves without confirming that it has no clients", () => {
       const played = standby();
       played.on(ours("START_RECOVERY"));
       played.packet(2, { kind: "going_down" });
       expect(recoveryDoubt(played.node)).toBe(name);
     });
 
-    test("not when a node has gone whose clients were gone, and comes back", () => {
+    test("not when a node without clients leaves and returns", () => {
       const stopped = begun();
       stopped.packet(2, { kind: "going_down" });
       stopped.info(2, "SHUTDOWN");
@@ -313,7 +316,7 @@ describe("online recovery", () => {
     });
   });
 
-  describe("of ours, which is numbered,", () => {
+  describe("with a sequence number", () => {
     const numbered = {
       kind: "online_recovery",
       call: { ...call("START_RECOVERY"), flags: 7 },
@@ -325,7 +328,7 @@ describe("online recovery", () => {
       return played;
     };
 
-    test("is said again every five seconds until it is over", () => {
+    test("is announced every five seconds until it ends", () => {
       const played = standby();
       played.on(ours("START_RECOVERY"));
       for (const id of [0, 2]) played.reply(id, { kind: "accept" });
@@ -335,7 +338,7 @@ describe("online recovery", () => {
       expect(played.wait(10)).not.toContain("2<online_recovery");
     });
 
-    test("holds clients for 30 seconds after that, though the connection is lost", () => {
+    test("blocks clients for 30 seconds after that, even if the connection is lost", () => {
       const played = held();
       played.wait(20);
       expect(played.packet(2, numbered)).toEqual(["2<accept"]);
@@ -347,7 +350,7 @@ describe("online recovery", () => {
       expect(played.wait(1)).toContain("leave_recovery");
     });
 
-    test("holds clients for as long as a release is heard that says it only once", () => {
+    test("blocks clients while a version that announces it only once is reachable", () => {
       const played = held();
       for (let i = 0; i < 24; i++) {
         played.now += 100;
@@ -359,7 +362,7 @@ describe("online recovery", () => {
       expect(played.wait(30)).toContain("leave_recovery");
     });
 
-    test("is refused by whoever has let its clients in", () => {
+    test("is rejected by a node that has admitted clients", () => {
       const played = held();
       played.wait(15);
       played.info(0, "LEADER");
@@ -369,7 +372,7 @@ describe("online recovery", () => {
       expect(played.packet(0, another)).toEqual(["enter_recovery"]);
     });
 
-    test("is not taken up again by a word of it that comes behind a later one", () => {
+    test("is not resumed by an out-of-order message", () => {
       const later = { ...numbered, call: { ...numbered.call, flags: 8 } };
       const played = held();
       expect(played.packet(2, later)).toEqual(["2<accept"]);
@@ -377,12 +380,12 @@ describe("online recovery", () => {
       expect(played.node.hold).toMatchObject({ number: 8, isOver: false });
     });
 
-    test("is over at once when the pgpool that recovers has ended", () => {
+    test("ends immediately when the initiator exits", () => {
       expect(held().packet(2, { kind: "going_down" })).toContain("leave_recovery");
     });
   });
 
-  test("of a node that is not heard of any more holds nobody for ever", () => {
+  test("does not block clients forever if the initiator goes silent", () => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }), { recoveryTimeoutS: 9 });
     played.packet(2, start);
     played.on(clients(0));
@@ -397,7 +400,7 @@ describe("online recovery", () => {
     expect(played.wait(10)).toContain("leave_recovery");
   });
 
-  test("holds a node that has stood still until it has heard nothing for a minute", () => {
+  test("blocks a node that was paused until a minute passes without messages", () => {
     const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
     played.packet(2, start);
     played.now += 70_000;
@@ -410,7 +413,7 @@ describe("online recovery", () => {
     expect(played.wait(10)).toContain("leave_recovery");
   });
 
-  test("is over when the pgpool that recovers has been started anew, though nobody saw it end", () => {
+  test("ends when the initiator restarts, even if its exit went unnoticed", () => {
     const played = standby();
     played.packet(2, start);
     played.now += 2000;

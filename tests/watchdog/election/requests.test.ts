@@ -31,7 +31,7 @@ describe("requests on the wire", () => {
     ["pcp_attach_node", { kind: "attach", node: one }, order, "FAILBACK_REQUEST", 4],
     ["pcp_promote_node", { kind: "promote", node: one }, order, "PROMOTE_BACKEND_REQUEST", 4],
     ["a switchover", { kind: "switchover", node: one }, order, "DEGENERATE_BACKEND_REQUEST", 21],
-  ])("%s comes back as what it was", (_, request, details, name, flags) => {
+  ])("%s round-trips", (_, request, details, name, flags) => {
     const call = callOf(request, details);
     expect(call).toEqual({ name, flags, nodes: [1] } as never);
     if (call === undefined) return;
@@ -41,7 +41,7 @@ describe("requests on the wire", () => {
     if (back?.kind === "detach") expect(back.byOperator).toBe(details.confirmed);
   });
 
-  test("what is nobody else's business is not told", () => {
+  test("local-only information is not sent", () => {
     const own: FailoverRequest[] = [
       { kind: "restore", node: one },
       { kind: "quarantine", nodes: [one], why: "" },
@@ -73,7 +73,7 @@ const state = (primary: number | undefined, ...statuses: NodeStatus[]): ClusterS
   })),
 });
 
-describe("what another node carries out", () => {
+describe("requests executed by another node", () => {
   const call = (name: Call["name"], flags = 0): Call => ({ name, flags, nodes: [1] });
   test.each<[string, Call, ClusterState, boolean]>([
     ["a detach, not yet", call("DEGENERATE_BACKEND_REQUEST"), state(0, "up", "up"), false],
@@ -107,7 +107,7 @@ describe("what another node carries out", () => {
     expect(isCarriedOut(asked, heard, nodeId(0))).toBe(done);
   });
 
-  test("an attachment and a graceful order are not taken for done without the leader's word", () => {
+  test("attach and graceful commands complete only on the leader's confirmation", () => {
     const detach = call("DEGENERATE_BACKEND_REQUEST");
     expect(needsConfirmation(detach, order)).toBe(false);
     expect(needsConfirmation(detach, { ...order, gracefully: true })).toBe(true);
@@ -115,14 +115,14 @@ describe("what another node carries out", () => {
   });
 });
 
-describe("how backends stand, as others hear it", () => {
+describe("backend status sent to peers", () => {
   test("one in quarantine counts as waiting", () => {
     const view = viewOf(state(1, "quarantine", "up", "down", "waiting", "unused"), true);
     expect(view.status).toEqual({ statuses: [1, 2, 3, 1, 0], primary: 1 });
     expect(view.quarantined).toEqual([0]);
   });
 
-  test("that there is no primary is said once it has been looked for", () => {
+  test("a missing primary is reported only after a search", () => {
     expect(viewOf(state(undefined, "up"), false).status.primary).toBe(-2);
     expect(viewOf(state(undefined, "up"), true).status.primary).toBe(-1);
   });
@@ -135,10 +135,10 @@ test("a primary in quarantine stays the primary when the leader knows none, unle
   expect(adoptionOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
 });
 
-describe("an order that no leader takes", () => {
+describe("a command that no leader accepts", () => {
   const awaited = { ...order, isAwaited: true };
 
-  test("is given up before PCP would acknowledge it", () => {
+  test("times out before PCP would acknowledge it", () => {
     expect([5000, 8000].map((ms) => isOverdue(awaited, ms))).toEqual([false, true]);
     expect(isOverdue({ ...awaited, gracefully: true }, 8000)).toBe(false);
   });
@@ -147,7 +147,7 @@ describe("an order that no leader takes", () => {
     expect(isOverdue(awaited, 30_000)).toBe(false);
   });
 
-  test("has no such limit when it is pgpool's own", () => {
+  test("has no timeout if it is internal", () => {
     expect([order, vote].map((details) => isOverdue(details, 8000))).toEqual([false, false]);
   });
 });

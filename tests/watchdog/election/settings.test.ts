@@ -26,7 +26,7 @@ const nodes = [
   ]),
 ];
 
-describe("what the watchdog obeys", () => {
+describe("watchdog settings", () => {
   test("this node is the one of pgpool_node_id, the others are remotes", () => {
     const { self, remotes, lease } = rulesOf(configOf(nodes), host);
     expect(self).toMatchObject({ id: 1, hostname: "h1", wdPort: 9001, pgpoolPort: 7001 });
@@ -36,14 +36,14 @@ describe("what the watchdog obeys", () => {
     expect(lease).toBeUndefined();
   });
 
-  test("a pgpool_portN that is left out is told as 0, which is what Pgpool-II tells", () => {
+  test("an omitted pgpool_portN is sent as 0, as by Pgpool-II", () => {
     const without = nodes.filter((line) => !line.startsWith("pgpool_port"));
     const { self, remotes } = rulesOf(configOf(without), host);
     expect([self, ...remotes].map(({ pgpoolPort }) => pgpoolPort)).toEqual([0, 0, 0]);
     expect(self.nodeName).toBe("h1:7000 Linux here");
   });
 
-  test("wd_leader_lease is obeyed, and told to others only when it is on", () => {
+  test("wd_leader_lease is applied, and sent to peers only when on", () => {
     expect(rulesOf(configOf(nodes), host).config.leaderLease).toBe(false);
     const { lease, config } = rulesOf(configOf([...nodes, "wd_leader_lease = on"]), host);
     expect(lease).toBeDefined();
@@ -59,7 +59,7 @@ describe("what the watchdog obeys", () => {
     ]);
   });
 
-  test("heartbeats are received at our own port, on every address but where some are named", () => {
+  test("heartbeats are received on our port, on all addresses unless some are configured", () => {
     expect(heartbeatPlaces(configOf(nodes))).toEqual({ hosts: [undefined], port: 9691 });
     const named = ["wd_heartbeat_listen_addresses = 'x, y'", "wd_heartbeat_listen_port = 5"];
     const places = heartbeatPlaces(configOf([...nodes, ...named]));
@@ -88,7 +88,7 @@ describe("commands of the delegate IP", () => {
     expect(interfaceCommand(text, "/sbin", "10.0.0.9")).toEqual({ file, args });
   });
 
-  test("a program that is missing is found at the start, unless if_up_cmd has a path", () => {
+  test("a program that is missing is detected at startup, unless if_up_cmd has a path", () => {
     const lines = [...nodes, "delegate_ip = '10.0.0.9'", "if_down_cmd = '/bin/sh'"];
     const wanting = configOf([...lines, "if_up_cmd = 'no-such-program'", "arping_cmd = '/bin/sh'"]);
     expect(() => checkInterfaceCommands(wanting)).toThrow("if_up_cmd");

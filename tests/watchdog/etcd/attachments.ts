@@ -1,4 +1,7 @@
-/** A backend that etcd has as detached is attached by an operator, never by a leader that did not know. */
+/**
+ * Invariant: a backend detached in etcd is attached only by an operator, never by a leader with
+ * stale state.
+ */
 
 import { type BackendsRecord, KEYS } from "../../../watchdog/etcd/store.ts";
 import type { EtcdWorld } from "./world.ts";

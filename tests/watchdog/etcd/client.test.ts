@@ -1,4 +1,4 @@
-/** The client of etcd, with members that are played. */
+/** The etcd client against mock members. */
 import { afterEach, expect, test } from "bun:test";
 import { askEtcd } from "../../../cmd/server/watchdog/watchdog_links.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
@@ -32,7 +32,7 @@ const grant = { kind: "grant", seconds: 6 } as const;
 const answer = { kind: "granted", lease: "7", seconds: 6 } as const;
 const base64 = (text: string) => Buffer.from(text).toString("base64");
 
-test("leaves a member that does not answer for the next one, and stays with that", async () => {
+test("fails over from an unresponsive member and stays with the next", async () => {
   let asked = 0;
   const silent = member(async () => {
     asked++;
@@ -44,7 +44,7 @@ test("leaves a member that does not answer for the next one, and stays with that
   expect(asked).toBe(1);
 });
 
-test("says why when no member answers", async () => {
+test("reports why no member responds", async () => {
   const error = "etcdserver: request timed out";
   const client = clientOf([member(() => Response.json({ error, code: 14 }, { status: 503 }))]);
   expect(await client.ask(grant)).toEqual({ kind: "failed", why: error });
@@ -69,7 +69,7 @@ test.each([
   expect(tokens).toEqual(["token0", "token1"]);
 });
 
-test("logs in once for all that is asked at the same time, and waits longer for that", async () => {
+test("logs in once for concurrent requests, with a longer timeout", async () => {
   let logins = 0;
   const url = member(async ({ path }) => {
     if (path !== "/v3/auth/authenticate") return granted();
@@ -82,7 +82,7 @@ test("logs in once for all that is asked at the same time, and waits longer for 
   expect(logins).toBe(1);
 });
 
-test("writes on conditions, and reads all below the prefix", async () => {
+test("supports conditional writes and prefix reads", async () => {
   const calls: Call[] = [];
   const client = clientOf([
     member((call) => {
@@ -116,12 +116,12 @@ test("writes on conditions, and reads all below the prefix", async () => {
   ]);
 });
 
-test("takes a lease that etcd does not know for one that has ended", async () => {
+test("treats an unknown lease as expired", async () => {
   const client = clientOf([member(() => Response.json({ result: { ID: "7" } }))]);
   expect(await client.ask({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 0 });
 });
 
-test("pgpool check --connect tells of each member whether it answers", async () => {
+test("pgpool check --connect reports each member's reachability", async () => {
   const there = member(() => Response.json({ header: { revision: "1" }, responses: [] }));
   const error = "etcdserver: permission denied";
   const refusing = member(() => Response.json({ error, code: 7 }, { status: 403 }));
@@ -132,13 +132,13 @@ test("pgpool check --connect tells of each member whether it answers", async () 
   ]);
 });
 
-test("gives up an answer that begins and does not end", async () => {
+test("times out on an incomplete response", async () => {
   const endless = new ReadableStream({ start: (it) => it.enqueue('{"ID":') });
   const client = clientOf([member(() => new Response(endless)), member(granted)]);
   expect(await client.ask(grant)).toEqual(answer);
 });
 
-test("leaves a server that answers with something else", async () => {
+test("skips a server that sends an invalid response", async () => {
   const other = member(() => Response.json({ status: "ok" }));
   expect(await clientOf([other, member(granted)]).ask(grant)).toEqual(answer);
   const write = { kind: "write", conditions: [], changes: [] } as const;

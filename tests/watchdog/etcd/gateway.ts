@@ -1,4 +1,4 @@
-/** A member of etcd that is played behind its JSON gateway, for the client in watchdog/etcd/client.ts. */
+/** A mock etcd JSON gateway for watchdog/etcd/client.ts. */
 
 import type { Change, StoreAnswer } from "../../../watchdog/etcd/store.ts";
 import { VirtualTime } from "../simulation/time.ts";

@@ -1,4 +1,4 @@
-/** What a pgpool that keeps its cluster's state in etcd makes of an etcd that fails in unusual ways. */
+/** Behavior of a cluster member under unusual etcd failures. */
 import { describe, expect, test } from "bun:test";
 import {
   initialMember,
@@ -55,7 +55,7 @@ class Alone {
   }
 }
 
-describe("an etcd that has lost what it knew", () => {
+describe("an etcd that has lost its data", () => {
   const statesOf = (world: EtcdWorld) => world.hosts.map(({ member }) => member?.state).sort();
   const agreed = ["LEADER", "STANDBY", "STANDBY"] as const;
 
@@ -67,7 +67,7 @@ describe("an etcd that has lost what it knew", () => {
     return world;
   }
 
-  test("is filled anew by those who live", () => {
+  test("is repopulated by live nodes", () => {
     const world = playing();
     world.backendsUp[1] = false;
     world.time.run(40_000, () => {});
@@ -78,7 +78,7 @@ describe("an etcd that has lost what it knew", () => {
     expect(world.etcd.has("backends")).toBe(true);
   });
 
-  test("and has an old copy of it again does not bring back how the backends were", () => {
+  test("and is restored from an old backup does not revert backend status", () => {
     const world = playing();
     const copy = world.etcd.contents;
     world.backendsUp[0] = false;
@@ -96,7 +96,7 @@ describe("an etcd that has lost what it knew", () => {
   });
 });
 
-describe("a pgpool that is started while no other one is there", () => {
+describe("a pgpool that starts alone", () => {
   /** It has read in its pgpool_status that both backends are up. */
   function startedAfter(statuses: readonly number[], discardsStatus = false, more = {}): Alone {
     const alone = new Alone();
@@ -118,7 +118,7 @@ describe("a pgpool that is started while no other one is there", () => {
     return alone.wait(5);
   }
 
-  test("takes over which backends the last leader had detached, and searches for the primary itself", () => {
+  test("restores which backends the last leader had detached, and searches for the primary itself", () => {
     const alone = startedAfter([3, 2]);
     expect(alone.of("answer").at(-1)?.answer).toMatchObject({
       kind: "backend_status",
@@ -144,7 +144,7 @@ describe("a pgpool that is started while no other one is there", () => {
   });
 });
 
-test("says why it has no place, and does not ask without a pause", () => {
+test("reports why it cannot register, and backs off", () => {
   const alone = new Alone();
   let asked = 0;
   alone.answer = () => {
@@ -164,7 +164,7 @@ test("says why it has no place, and does not ask without a pause", () => {
 });
 
 test.each([0, 0.25, 0.5, 0.75])(
-  "keeps its place when etcd is away for two and a half seconds, from %d s after a renewal",
+  "keeps its membership when etcd is down for two and a half seconds, from %d s after a renewal",
   (seconds) => {
     const alone = new Alone().wait(5);
     const { answer } = alone;
@@ -192,7 +192,7 @@ test("renews its lease once a second while etcd answers", () => {
   expect(renewals).toBe(10);
 });
 
-test("a recovery that has begun when etcd is lost is refused, and its clients go on", () => {
+test("a recovery that has begun when etcd is lost is rejected, and its clients continue", () => {
   const alone = new Alone().wait(5);
   expect(alone.member.state).toBe("LEADER");
   const call = { ...NO_SECRETS, name: "START_RECOVERY", flags: 7, nodes: [] };
@@ -203,7 +203,7 @@ test("a recovery that has begun when etcd is lost is refused, and its clients go
   expect(alone.of("answer")).toEqual([{ kind: "answer", client: 9, answer: { kind: "bad" } }]);
 });
 
-test("the leader carries an order out once, though etcd's answer to it was lost", () => {
+test("the leader executes a command once, even if etcd's response was lost", () => {
   const alone = new Alone().wait(5);
   const order = {
     question: "DEGENERATE_BACKEND_REQUEST:1",
@@ -226,7 +226,7 @@ test("the leader carries an order out once, though etcd's answer to it was lost"
   expect(alone.of("failover").map(({ nodes }) => nodes)).toEqual([[1]]);
 });
 
-test("the leader does not carry out an order whose votes have become too old", () => {
+test("the leader does not execute a command with expired votes", () => {
   const alone = new Alone().wait(5);
   const name = "DEGENERATE_BACKEND_REQUEST";
   const order = { question: `${name}:1`, name, nodes: [1], flags: 0, requestedBy: 2 };
@@ -244,7 +244,7 @@ test("the leader does not carry out an order whose votes have become too old", (
   expect(alone.of("failover")).toEqual([]);
 });
 
-test("standbys are not led to a new primary for ever when etcd was away at the end", () => {
+test("follow-primary does not stay active if etcd was down when it ended", () => {
   const alone = new Alone().wait(5);
   const lock = (LockingOperation: string) => {
     const args = Object.entries({ StandbyLockType: "1", LockingOperation });
@@ -285,7 +285,7 @@ function attachingAgain() {
   return { alone, attach };
 }
 
-test("an order of most pgpools from before a backend was attached again does not detach it", () => {
+test("a majority vote from before a backend was reattached does not detach it", () => {
   const { alone, attach } = attachingAgain();
   const leave = (name: string, question: string) => {
     const order = { name: "DEGENERATE_BACKEND_REQUEST", nodes: [1], flags: 0, requestedBy: 2 };
@@ -301,7 +301,7 @@ test("an order of most pgpools from before a backend was attached again does not
   expect(leave("since", "DEGENERATE_BACKEND_REQUEST:1.2")).toBe(1);
 });
 
-test("nor does what the leader itself has asked before that", () => {
+test("nor does the leader's own earlier request", () => {
   const { alone, attach } = attachingAgain();
   const flags = REQUEST_FLAGS.confirmed;
   const call = { ...NO_SECRETS, name: "DEGENERATE_BACKEND_REQUEST", flags, nodes: [1] };
@@ -311,7 +311,7 @@ test("nor does what the leader itself has asked before that", () => {
   expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
 });
 
-test("what a leader has made of a backend while it had lost etcd is written down", () => {
+test("backend changes made by the leader during an etcd outage are persisted", () => {
   const alone = new Alone();
   alone.on(seeing([2, 2]));
   alone.wait(5);
@@ -373,7 +373,7 @@ function expectTakeOver(alone: Alone): void {
   expect(alone.wait(10).of("notify")).toEqual([]);
 }
 
-test("a standby votes on a backend when it knows what the leader has made of it", () => {
+test("a standby votes on a backend once it has the leader's status for it", () => {
   const { alone, put } = following();
   const call = { ...NO_SECRETS, name: "DEGENERATE_BACKEND_REQUEST", flags: 0, nodes: [1] };
   const request = { ...NO_SECRETS, type: "BackendStatus" };
@@ -388,7 +388,7 @@ test("a standby votes on a backend when it knows what the leader has made of it"
   expect(ask({ kind: "failover", call })).toMatchObject({ result: "BUILDING_CONSENSUS" });
 });
 
-test("a leader takes over its predecessor's last word, though it was not to be had at first", () => {
+test("a leader applies its predecessor's last status, even if initially unavailable", () => {
   const { alone, put, lease } = following();
   put("backends", { statuses: [2, 3], primary: 0, nodeName: "n1", changes: [0, 1] });
   alone.etcd.revoke(lease);
@@ -397,7 +397,7 @@ test("a leader takes over its predecessor's last word, though it was not to be h
   expectTakeOver(alone);
 });
 
-test("nor does it write its own status over that before", () => {
+test("a leader does not overwrite that status before applying it", () => {
   const { alone, put, lease } = following();
   put("backends", { statuses: [2, 3], primary: 0, nodeName: "n1", changes: [0, 1] });
   alone.etcd.revoke(lease);
@@ -441,7 +441,7 @@ test.each([
   expectTakeOver(alone);
 });
 
-test("a leader writes down what it could not when it had lost etcd", () => {
+test("a leader retries writes that failed during an etcd outage", () => {
   const alone = new Alone().wait(5);
   const { answer } = alone;
   alone.answer = () => failed;
@@ -460,7 +460,7 @@ test("a leader writes down what it could not when it had lost etcd", () => {
   expect(alone.member.store?.backends).toMatchObject(status);
 });
 
-test("but not when another one has led since, whose status it has taken over", () => {
+test("but not when another one has led since, whose status it has applied", () => {
   const alone = new Alone();
   alone.on(seeing([2, 2]));
   alone.wait(5);
@@ -481,7 +481,7 @@ test("but not when another one has led since, whose status it has taken over", (
   expect(alone.member.store?.backends).toMatchObject({ statuses: [3, 2] });
 });
 
-test("a leader that stood still makes no failover that was agreed on before", () => {
+test("a leader does not run a failover agreed before it was paused", () => {
   const alone = new Alone().wait(5);
   const flags = REQUEST_FLAGS.confirmed;
   const call = { ...NO_SECRETS, name: "DEGENERATE_BACKEND_REQUEST", flags, nodes: [1] };
@@ -492,7 +492,7 @@ test("a leader that stood still makes no failover that was agreed on before", ()
   expect(alone.of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
 });
 
-describe("beside pgpools of an earlier version, who do not count how often backends change", () => {
+describe("with older versions that have no backend change counter", () => {
   const name = "DEGENERATE_BACKEND_REQUEST";
   const order = { name, nodes: [1], flags: 0, requestedBy: 2 };
   const call = { ...NO_SECRETS, name, flags: 0, nodes: [1] };
@@ -507,7 +507,7 @@ describe("beside pgpools of an earlier version, who do not count how often backe
     expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
   });
 
-  test("a leader goes on from what the last one of them has written", () => {
+  test("a leader continues from what the last one of them has written", () => {
     const { alone, put, lease } = following();
     put("backends", { statuses: [2, 3], primary: 0, nodeName: "n1" });
     alone.wait(3);
@@ -543,7 +543,7 @@ describe("beside pgpools of an earlier version, who do not count how often backe
   });
 });
 
-describe("goes on in another process", () => {
+describe("handover to another process", () => {
   const lead = () => {
     const alone = new Alone();
     alone.on(seeing([2, 2]));
@@ -554,7 +554,7 @@ describe("goes on in another process", () => {
       JSON.stringify(leavingMember(rulesOf(0, 3), "/p/", member, { now: time.now, movedAt: 0 })),
     ).node;
 
-  test("with its lease and its place, and asks again what was not answered", () => {
+  test("keeps the lease and membership, and resends pending requests", () => {
     const alone = lead();
     const { lease, place } = alone.member;
     alone.on(seeing([2, 3]));
@@ -572,7 +572,7 @@ describe("goes on in another process", () => {
     expect(alone.of("de_escalate")).toEqual([]);
   });
 
-  test("not without a place, nor in a recovery, nor while standbys are led to a new primary", () => {
+  test("is rejected without membership, during recovery, or during follow-primary", () => {
     const { member } = lead();
     expect(reasonToStay(member)).toBeUndefined();
     expect(reasonToStay(initialMember(0))).toContain("looking for its place");

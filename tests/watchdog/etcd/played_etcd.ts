@@ -1,4 +1,4 @@
-/** etcd as its clients see it: one store that is changed by one transaction after the other, and leases. */
+/** A mock etcd: a single store with serial transactions and leases. */
 
 import type { Contents, StoreAnswer, StoreRequest } from "../../../watchdog/etcd/store.ts";
 import type { VirtualTime } from "../simulation/time.ts";

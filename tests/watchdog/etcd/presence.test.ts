@@ -1,4 +1,4 @@
-/** Whether the process of another pgpool is there. */
+/** Liveness detection for another pgpool process. */
 import { afterEach, expect, test } from "bun:test";
 import { createServer } from "node:net";
 import { Presence, type Watched } from "../../../watchdog/etcd/presence.ts";
@@ -22,7 +22,7 @@ function presence(isRefusal = true): { readonly it: Presence; readonly gone: Wat
 
 const host = "127.0.0.1";
 
-test("whoever was there, and does not listen any more, is gone", async () => {
+test("a previously reachable peer that stops listening is gone", async () => {
   const port = await freePort();
   const leader = presence();
   await leader.it.listen(host, port);
@@ -40,7 +40,7 @@ test("whoever was there, and does not listen any more, is gone", async () => {
   ).toEqual([watched]);
 });
 
-test("not so whoever was never reached, or is behind a wall, or is not watched any more", async () => {
+test("a never reached, firewalled or unmonitored peer is not gone", async () => {
   const port = await freePort();
   const never = presence();
   never.it.watch({ host, port: await freePort(), lease: "7" });
@@ -56,7 +56,7 @@ test("not so whoever was never reached, or is behind a wall, or is not watched a
   expect([never.gone, walled.gone, other.gone]).toEqual([[], [], []]);
 });
 
-test("an address that takes every connection and ends it at once is not called without a pause", async () => {
+test("reconnects back off if the peer closes every connection immediately", async () => {
   let calls = 0;
   const proxy = createServer((socket) => {
     calls++;

@@ -1,4 +1,6 @@
-/** A pgpool of a cluster with etcd whose place another process had for a while, as in an upgrade that fails. */
+/**
+ * An etcd cluster member whose membership another process held temporarily, as in a failed upgrade.
+ */
 import { afterEach, expect, test } from "bun:test";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -75,7 +77,7 @@ async function lend(service: EtcdService, seconds: number, meanwhile = nothing):
   await service.takeBack();
 }
 
-test("a leader goes on that has its place back late, as the other process has renewed the lease", async () => {
+test("a leader that regains its membership late continues if the other process renewed the lease", async () => {
   const { service } = await leading();
   await lend(service, 60);
   expect(service.isTrueLeader).toBe(true);

@@ -1,7 +1,7 @@
 /**
- * pgpools that keep their state in etcd, three to five of them in a world that is played: three minutes
- * of lost, late and unanswered requests, an etcd without a quorum, paused and crashed processes, clocks that
- * run apart, backends that fail and are recovered. `SIM_SEED=n SIM_RUNS=1000` plays others.
+ * pgpools that keep their state in etcd, three to five of them in a simulation: three minutes of
+ * lost, late and unanswered requests, an etcd without a quorum, paused and crashed processes, clock
+ * drift, backends that fail and are recovered. `SIM_SEED=n SIM_RUNS=1000` runs other seeds.
  */
 import { describe, expect, test } from "bun:test";
 import { playEtcd } from "./trouble.ts";
@@ -20,7 +20,7 @@ const batches = Array.from({ length: Math.ceil(RUNS / RUNS_PER_TEST) }, (_, at) 
   return [from, Math.min(from + RUNS_PER_TEST, SEED + RUNS)] as const;
 });
 
-describe("one leads, one holds the delegate IP, each failover is made once, and all agree in the end", () => {
+describe("one leader, one delegate IP holder, each failover runs once, and all converge", () => {
   const expectSound = (seed: number) => {
     const { failure, story } = playEtcd(seed);
     if (failure === undefined) return;
@@ -35,16 +35,16 @@ describe("one leads, one holds the delegate IP, each failover is made once, and 
   test.each(LOST_AT_WORK)("a leader is lost at work: seed %d", expectSound);
 });
 
-describe("the invariants are looked at", () => {
+describe("the invariants are exercised", () => {
   const played = Array.from({ length: 30 }, (_, at) => playEtcd(at + 1));
 
-  test("backends fail over and are recovered in it, and recoveries doubted", () => {
+  test("runs include failovers, recoveries and in-doubt recoveries", () => {
     expect(played.some(({ failovers }) => failovers > 0)).toBe(true);
     expect(played.some(({ recovered }) => recovered > 0)).toBe(true);
     expect(played.some(({ doubted }) => doubted > 0)).toBe(true);
   });
 
-  test("clocks that run apart by more than a lease allows for do break them", () => {
+  test("clock drift beyond the lease margin violates them", () => {
     const broken = Array.from({ length: 60 }, (_, at) => playEtcd(at + 1, 0.9).failure);
     expect(broken.some((failure) => failure?.includes(" lead"))).toBe(true);
   });

@@ -1,4 +1,4 @@
-/** What befalls pgpools and etcd, and what must hold all the time: a seed's worth of trouble, then peace. */
+/** Injects seeded faults into pgpools and etcd, then heals them, checking invariants throughout. */
 
 import { randomOf } from "../../random.ts";
 import { Attachments } from "./attachments.ts";

@@ -1,7 +1,7 @@
 /**
- * pgpools that keep their cluster's state in etcd, in a world that is played. The transitions are the real
- * ones; etcd, the network to it, clocks, health checks, backends and the delegate IP are played, in virtual
- * time from one seed.
+ * pgpools that keep their cluster's state in etcd, in a simulation. The transitions are the real
+ * ones; etcd, the network to it, clocks, health checks, backends and the delegate IP are simulated,
+ * in virtual time from one seed.
  */
 
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";

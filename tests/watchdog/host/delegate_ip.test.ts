@@ -1,4 +1,4 @@
-/** The delegate IP's commands, which are scripts here, when they take longer than their turn. */
+/** Slow delegate IP commands, mocked by scripts. */
 import { expect, test } from "bun:test";
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -14,7 +14,7 @@ import { runWithFewDescriptors } from "../../without_descriptors.ts";
 
 const log: Log = { enabled: () => false, write: () => {}, as: () => log };
 
-test("an address that a slow de-escalation takes after all is missed, and so brought back", async () => {
+test("an IP removed late by a slow de-escalation is restored", async () => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
     const [gate, taken, arpings] = [join(dir, "gate"), join(dir, "taken"), join(dir, "arpings")];
@@ -55,7 +55,7 @@ test("an address that a slow de-escalation takes after all is missed, and so bro
   }
 });
 
-test("the address is given up at once, although its check is not over", async () => {
+test("the IP is released immediately, even during its check", async () => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
     const [checked, taken] = [join(dir, "checked"), join(dir, "taken")];
@@ -91,7 +91,7 @@ test.each([
   ["wd_de_escalation_command", { wd_leader_lease: true }],
   ["arping_cmd", { wd_store: "etcd", wd_etcd_lease: 3 }],
   ["if_up_cmd", { wd_store: "etcd", wd_etcd_lease: 1 }],
-] as const)("with a lease the address is given up while %s hangs", async (name, lease) => {
+] as const)("with a lease the address is released while %s hangs", async (name, lease) => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
     const [gate, taken] = [join(dir, "gate"), join(dir, "taken")];
@@ -122,7 +122,7 @@ test.each([
   }
 });
 
-test("an address that a slow if_up_cmd brings up is given up after a second, short lead", async () => {
+test("an address that a slow if_up_cmd brings up is released after a second, short leadership", async () => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
     const put = (name: string, body: string) =>
@@ -192,7 +192,7 @@ test.each([
   expect([file, ...args].join(" ")).toBe(run);
 });
 
-test("what a command said when it failed is in the log", async () => {
+test("a failed command's output is logged", async () => {
   const dir = mkdtempSync(join(tmpdir(), "delegate-ip-"));
   try {
     const put = (name: string, body: string) =>

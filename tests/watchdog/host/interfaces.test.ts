@@ -7,7 +7,7 @@ test("without monitoring the network counts as up, and its addresses are seen", 
   expect(addresses).toContain("127.0.0.1");
 });
 
-test("links that are not there are down, and wrong at the start", () => {
+test("missing interfaces count as down, and are an error at startup", () => {
   expect(viewNetwork(["no-such-link"]).up).toBe(false);
   expect(() => checkMonitored(["no-such-link"])).toThrow(
     'initializing watchdog failed. invalid interface name "no-such-link"',

@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { Heartbeats } from "../../../watchdog/lifecheck/heartbeats.ts";
 import { eventually, freePort } from "../../cluster/harness/machine.ts";
 
-test("a heartbeat goes to the known address of a name, without the name server", async () => {
+test("a heartbeat uses the cached address without a DNS lookup", async () => {
   const port = await freePort();
   const heard: string[] = [];
   const heartbeats = new Heartbeats({

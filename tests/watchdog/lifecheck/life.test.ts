@@ -5,7 +5,7 @@ import { LifeCheck } from "../../../watchdog/lifecheck/life.ts";
 
 afterEach(() => jest.useRealTimers());
 
-test("a query that fails during a failover costs no point, as log-ins wait at all pgpools", async () => {
+test("a query that fails during a failover costs no point, as logins wait at all pgpools", async () => {
   jest.useFakeTimers();
   const world = { answers: true, isFailingOver: false };
   const reports: boolean[] = [];

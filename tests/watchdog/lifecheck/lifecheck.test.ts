@@ -24,7 +24,7 @@ const beat = (host: string, seconds: number, pgpoolPort = 9999) => ({
 });
 
 describe("heartbeats", () => {
-  test("the check begins when all have been heard", () => {
+  test("the check starts after a heartbeat from every node", () => {
     const one = hear(nodes, beat("h0", 1), "192.0.2.1", 0);
     expect(allHeard(one)).toBe(false);
     // By its address, as its own name for itself is another.
@@ -35,7 +35,7 @@ describe("heartbeats", () => {
     expect(allHeard(hear(portless, beat("h2", 1, 5), "192.0.2.2", 0))).toBe(true);
   });
 
-  test("a node that was never heard is not dead", () => {
+  test("a node that never sent a heartbeat is not dead", () => {
     expect(checkHeartbeats(nodes, 30_000, 1e9)[1]).toEqual([]);
   });
 
@@ -51,7 +51,7 @@ describe("heartbeats", () => {
     ]);
   });
 
-  test("the silence of a node that is looking for its place is not its death", () => {
+  test("a silent node that is still joining is not dead", () => {
     const heard = hear(nodes, beat("h0", 1), "", 0);
     const returning = excuse(heard, () => false, 31_000);
     expect(checkHeartbeats(returning, 30_000, 31_000)[1]).toEqual([]);
@@ -68,20 +68,20 @@ describe("heartbeats", () => {
     ).toEqual([]);
   });
 
-  test("a node that begins anew is heard, though its clock was set back", () => {
+  test("a restarted node's heartbeats are accepted even if its clock was set back", () => {
     const heard = hear(nodes, beat("h0", 7000), "", 0);
     const returning = excuse(heard, () => false, 1000);
     const again = hear(returning, beat("h0", 7), "", 20_000);
     expect(checkHeartbeats(again, 30_000, 40_000)[1]).toEqual([]);
   });
 
-  test("a stranger's heartbeat from the future does not make a node's own ones old", () => {
+  test("a foreign heartbeat with a future timestamp does not make real ones stale", () => {
     const forged = hear(nodes, beat("h0", 2 ** 32 - 1), "", 0, false);
     const heard = hear(forged, beat("h0", 7), "", 29_000, false);
     expect(checkHeartbeats(heard, 30_000, 31_000)[1]).toEqual([]);
   });
 
-  test("whoever repeats a signed heartbeat does not keep a node alive", () => {
+  test("replaying a signed heartbeat does not keep a node alive", () => {
     const heard = hear(nodes, beat("h0", 7), "", 0);
     const repeated = hear(hear(heard, beat("h0", 7), "", 29_000), beat("h0", 6), "", 29_000);
     expect(checkHeartbeats(repeated, 30_000, 31_000)[1]).toHaveLength(1);
@@ -89,7 +89,7 @@ describe("heartbeats", () => {
 });
 
 describe("queries", () => {
-  test("all life points lost are a death, one answer gives them back", () => {
+  test("a node is dead at zero life points, and one response restores them", () => {
     let node: QueriedNode = { id: 2, points: 3, dead: false };
     const reports = [false, false, true, false, false, false, false, true].map((answered) => {
       const [next, report] = noteQuery(node, answered, 3);

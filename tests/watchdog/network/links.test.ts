@@ -1,4 +1,7 @@
-/** With `wd_ssl` a node is known by its certificate, whatever it says and whichever side has dialled. */
+/**
+ * With `wd_ssl` a node is identified by its certificate, whatever it claims and whichever side
+ * connected.
+ */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { mkdtempSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
@@ -42,7 +45,7 @@ function linksOf(pair: Pair, port: number, happen: (event: WatchdogEvent) => voi
   return links;
 }
 
-test("what a node has said is of no use to who has another host's certificate", async () => {
+test("a node's messages cannot be replayed with another host's certificate", async () => {
   const port = await freePort();
   const heard: string[] = [];
   const links = linksOf(certificates.server, port, (event) => {
@@ -68,7 +71,7 @@ test("what a node has said is of no use to who has another host's certificate", 
   expect(heard).toEqual(["stranger"]);
 });
 
-test("who answers in a node's place with another host's certificate is not that node", async () => {
+test("a peer at a node's address with another host's certificate is rejected", async () => {
   const dial = async (pair: Pair) => {
     const port = await freePort();
     await linksOf(pair, port, () => {}).listen();
@@ -81,7 +84,7 @@ test("who answers in a node's place with another host's certificate is not that 
   expect(await dial(certificates.server)).toBe("outbound_opened");
 });
 
-test("a node is gone that closes its connections just before it stops listening", async () => {
+test("a node that closes its connections just before its listener is detected as gone", async () => {
   const port = await freePort();
   const server = createServer((socket) => {
     socket.destroy();

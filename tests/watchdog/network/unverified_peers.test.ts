@@ -1,4 +1,4 @@
-/** Who comes as a node is one when he comes from its host, or when the node itself says so. */
+/** A peer is accepted as a node if it connects from that node's host or the node confirms it. */
 import { expect, test } from "bun:test";
 import { UnverifiedPeers } from "../../../watchdog/network/unverified_peers.ts";
 import type { Packet, ReceivedMessage } from "../../../watchdog/protocol/wire.ts";
@@ -36,21 +36,21 @@ function gate(address: string, addresses: readonly string[] = ["10.0.0.1", "10.0
 
 const wordOf = ({ kind }: ReceivedMessage) => kind;
 
-test("who comes from an address of the node's host is let in, with all that he has said", async () => {
+test("a peer from the node's host is accepted with its buffered messages", async () => {
   const { hear, events, questions } = gate("10.0.0.2");
   await hear(hello, packet("request_info"));
   expect(events).toEqual(["admit 5: add_node,request_info"]);
   expect(questions).toEqual([]);
 });
 
-test("where our own connection with the node has led, it comes from, though no name resolves", async () => {
+test("the address of our outgoing connection identifies the node, even without DNS", async () => {
   const { newcomers, hear, events } = gate("10.0.0.9", []);
   newcomers.opened(0, "10.0.0.9");
   await hear(hello);
   expect(events).toEqual(["admit 5: add_node"]);
 });
 
-test("who comes from elsewhere is let in when he has answered what the node was asked", async () => {
+test("a peer from another address is accepted after answering the challenge sent to the node", async () => {
   const { newcomers, hear, events, questions } = gate("10.9.9.9");
   await hear(hello);
   expect(events.splice(0)).toEqual(["doubt 0: "]);
@@ -67,7 +67,7 @@ test("who comes from elsewhere is let in when he has answered what the node was 
   expect(events).toEqual([`admit 5: ${said}`]);
 });
 
-test("an observer is let in from the node's host, or from where the node has answered before", async () => {
+test("an observer is admitted from the node's host, or from where the node has answered before", async () => {
   const observe: Packet = { id: 0, message: { kind: "observe", info: infoOf(0, "STANDBY") } };
   const atHome = gate("10.0.0.2");
   await atHome.hear(observe);
@@ -81,7 +81,7 @@ test("an observer is let in from the node's host, or from where the node has ans
   expect(events.at(-1)).toBe("admit 5: observe");
 });
 
-test("who cannot answer is never let in, whatever he says", async () => {
+test("a peer that fails the challenge is never accepted", async () => {
   const { newcomers, hear, events } = gate("10.9.9.9");
   await hear(hello, info(1), packet("declare_coordinator"));
   await hear(info(2), info(3), hello);
@@ -95,7 +95,7 @@ test("who cannot answer is never let in, whatever he says", async () => {
   expect(events).toEqual(["send 5 away"]);
 });
 
-test("two nodes that doubt each other both hear who the other is", async () => {
+test("two nodes can verify each other concurrently", async () => {
   const { newcomers, hear, events } = gate("10.9.9.9");
   await hear(hello);
   await hear(packet("request_info"));
@@ -103,7 +103,7 @@ test("two nodes that doubt each other both hear who the other is", async () => {
   expect(events).toEqual(["doubt 0: ", "doubt 0: 9", "doubt 0: 9"]);
 });
 
-test("who names no node that there is, or says something else first, is the machine's to refuse", async () => {
+test("an unknown node or unexpected first message is left to the state machine to reject", async () => {
   const { hear, events } = gate("10.9.9.9");
   await hear({ id: 1, message: { kind: "add_node", info: infoOf(7, "LEADER") } });
   await hear(packet("declare_coordinator"));

@@ -68,9 +68,9 @@ describe("commands of real programs", () => {
   });
 });
 
-describe("answers of real watchdogs", () => {
+describe("responses from Pgpool-II watchdogs", () => {
   test.each(answered.map((each) => [each.line, each] as const))(
-    "%s is what we write",
+    "%s matches our encoding",
     (_, frame) => {
       const json = text(frame.body);
       if (json === "") return expect(["6", "7"]).toContain(frame.letter);
@@ -91,7 +91,7 @@ describe("answers of real watchdogs", () => {
     expect(text(variableBody(true))).toBe('{"ValueDataType":3,"ValueData":1}\0');
   });
 
-  test("nobody has no state, and there may be no leader", () => {
+  test("handles a missing node's state and a missing leader", () => {
     const list: NodeList = {
       remoteCount: 2,
       memberRemoteCount: 2,
@@ -150,7 +150,7 @@ function listOf(json: string): NodeList {
   };
 }
 
-describe("who may say what", () => {
+describe("authorization", () => {
   const open = { sharedKey: 77, authKey: "" };
   const keyed = { sharedKey: 77, authKey: "secret" };
   const invalidKey = "authentication failed: invalid KEY";
@@ -195,7 +195,7 @@ describe("who may say what", () => {
     expect(messageOf(command.reply.body) ?? "").toBe(refusal ?? "(taken)");
   });
 
-  test("an indication of nothing is an invalid function", () => {
+  test("an empty indication is an invalid function", () => {
     const command = decodeIpcCommand({ letter: "i", body: bytes('{"IPCSharedKey":77}') }, open);
     expect(command).toEqual({
       kind: "refused",
@@ -205,12 +205,12 @@ describe("who may say what", () => {
 });
 
 describe("frames", () => {
-  test("the answer to a report of a node is none", () => {
+  test("a node status report gets no response", () => {
     expect(encodeIpcReply({ kind: "silence" })).toBeUndefined();
     expect(encodeIpcReply(okReply())).toEqual(Uint8Array.of(0x37, 0, 0, 0, 0));
   });
 
-  test("a length that nobody sends is refused", () => {
+  test("an excessive length is rejected", () => {
     const cutter = ipcCutter();
     cutter.push(Uint8Array.of(0x76, 0x7f, 0xff, 0xff, 0xff));
     expect(() => cutter.next()).toThrow(OversizedMessage);

@@ -31,7 +31,7 @@ describe("configDifferences()", () => {
     );
   });
 
-  test("says of the captured pair what the real leader logged", () => {
+  test("matches the real leader's log for the captured pair", () => {
     const other: PoolConfig = { ...captured(true), watchdogNodes: config.watchdogNodes };
     expect(configDifferences(config, other, "127.0.0.1:24030 Linux mock")).toEqual([
       {
@@ -77,7 +77,7 @@ describe("decodePoolConfig()", () => {
     expect(read?.processItems).toEqual(processItems);
   });
 
-  test("does not take a form in which an item is missing, as 4.1's", () => {
+  test("rejects a format with a missing item, such as 4.1's", () => {
     const json = new TextDecoder().decode(encodePoolConfig(config));
     const cut = json.replace('"pgpool_node_id":1,', "");
     expect(cut).not.toBe(json);

@@ -24,14 +24,14 @@ const packet = (letter: string, body: string, id = 7) =>
 const decoded = (letter: string, body: string) => decodePacket(packet(letter, body)).message;
 
 describe("packets of real nodes", () => {
-  test("there are some of every letter that 4.3.5 sends", () => {
+  test("cover every message type that 4.3.5 sends", () => {
     const letters = new Set(packets.map(({ letter }) => letter));
     expect([...letters].sort().join("")).toBe("!#-ABCDEFGHIJKMRSXYZdfr");
   });
 
   test.each(
     packets.filter(({ isForeign }) => !isForeign).map((each) => [each.line, each] as const),
-  )("%s is read, and written to the same bytes", (_, captured) => {
+  )("%s round-trips to the same bytes", (_, captured) => {
     const original = bytesOf(captured);
     const read = decodePacket(original);
     if (read.message.kind === "unreadable") throw new Error("unreadable");
@@ -41,13 +41,13 @@ describe("packets of real nodes", () => {
   });
 
   test.each(packets.filter(({ isForeign }) => isForeign).map((each) => [each.line, each] as const))(
-    "%s is read, though it is spaced otherwise",
+    "%s is decoded despite different whitespace",
     (_, captured) => {
       expect(decodePacket(bytesOf(captured)).message.kind).not.toBe("unreadable");
     },
   );
 
-  test("with wd_authkey, the sum in each NODE INFO is the one we compute", () => {
+  test("with wd_authkey, the hash in each NODE INFO is the one we compute", () => {
     let checked = 0;
     for (const captured of packets) {
       const { message: read } = decodePacket(bytesOf(captured));
@@ -62,7 +62,7 @@ describe("packets of real nodes", () => {
 });
 
 describe("packets", () => {
-  test("any message comes back as it was", () => {
+  test("any message round-trips", () => {
     fc.assert(
       fc.property(fc.nat(2 ** 32 - 1), message, (id, original) => {
         expect(decodePacket(encodePacket({ id, message: original }))).toEqual({
@@ -73,14 +73,14 @@ describe("packets", () => {
     );
   });
 
-  test("a length that nobody sends ends the connection, before anything is allocated for it", () => {
+  test("an excessive length closes the connection before allocation", () => {
     const cutter = packetCutter();
     cutter.push(Uint8Array.of(0x49, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff));
     expect(() => cutter.next()).toThrow(OversizedMessage);
     expect(cutter.allocated).toBeLessThan(10_000);
   });
 
-  test("a length that could be sent is believed only as bytes arrive", () => {
+  test("memory for a valid length is allocated only as bytes arrive", () => {
     const cutter = packetCutter();
     const header = Buffer.alloc(9);
     header.writeUInt32BE(BODY_SIZE_MAX, 5);
@@ -141,7 +141,7 @@ describe("packets", () => {
     });
   });
 
-  test("bytes that are no UTF-8 come back", () => {
+  test("non-UTF-8 bytes round-trip", () => {
     const body = Buffer.from('{"DataRequestType":"K\xf6ln"}', "latin1");
     const read = decodePacket(bytesOf({ line: "", isForeign: false, letter: "d", id: 1, body }));
     if (read.message.kind !== "data_request") throw new Error(read.message.kind);
@@ -163,7 +163,7 @@ describe("packets", () => {
   });
 });
 
-describe("authSum", () => {
+describe("the authentication hash", () => {
   test.each([
     [nodeClaim(1, 24012), "d18fb41b25e5d979dcbb31cf54147930fb47a9d567d3f10a5ae20aa14a4b539b"],
     [nodeClaim(4, 24002), "c1dc8b3ae91cf1320f38560ac9e7e8b605b4f0adcc92798d810e77963957a9d9"],
@@ -204,7 +204,7 @@ describe("heartbeats", () => {
     },
   );
 
-  test("with another key, or none, is nobody's", () => {
+  test("with a wrong or missing key are rejected", () => {
     for (const { key, bytes: original } of heartbeats) {
       expect(decodeHeartbeat(original, `${key}x`)).toBeUndefined();
     }
@@ -212,17 +212,17 @@ describe("heartbeats", () => {
     expect(decodeHeartbeat(encodeHeartbeat(beat, ""), "key")).toBeUndefined();
   });
 
-  test("any other size is nobody's", () => {
+  test("of any other size are rejected", () => {
     for (const size of [0, 1, 224, 351, 353, 65_507]) {
       expect(decodeHeartbeat(new Uint8Array(size), "")).toBeUndefined();
     }
   });
 
-  test("a host name without an end is nobody's", () => {
+  test("with an unterminated host name are rejected", () => {
     expect(decodeHeartbeat(new Uint8Array(HEARTBEAT_SIZE).fill(65), "")).toBeUndefined();
   });
 
-  test("one that was heard already, or an older one, tells nothing new", () => {
+  test("that are duplicate or older are ignored", () => {
     const at = (seconds: number, microseconds: number) => ({
       host: "h",
       pgpoolPort: 1,

@@ -1,6 +1,6 @@
 /**
- * Scenarios as text: what is done, then `---`, then what came of it. `GOLDEN=write` writes the second
- * half anew, to be reviewed as a change of behaviour.
+ * Scenarios as text: actions, then `---`, then results. `GOLDEN=write` writes the second half
+ * again, to be reviewed as a change of behaviour.
  */
 import { expect, test } from "bun:test";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";

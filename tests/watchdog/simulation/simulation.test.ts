@@ -1,8 +1,8 @@
 /**
- * Watchdog clusters of three to five nodes in a world that is played, three minutes of trouble each:
- * links cut in one direction or both, lost, doubled and reordered messages, slow links, paused and
- * crashed processes and hosts, restarts, clocks that run apart, backends that fail and are recovered.
- * `SIM_SEED=n SIM_RUNS=1000` plays others; a failure prints its seed and the story that led to it.
+ * Watchdog clusters of three to five nodes in a simulation, three minutes of faults each: links cut
+ * in one direction or both, lost, duplicated and reordered messages, slow links, paused and crashed
+ * processes and hosts, restarts, clock drift, backends that fail and are recovered. `SIM_SEED=n
+ * SIM_RUNS=1000` runs other seeds; a failure prints its seed and the trace that led to it.
  */
 import { describe, expect, test } from "bun:test";
 import { type Lease, STRICT_LEASE } from "../../../watchdog/election/node.ts";
@@ -42,25 +42,25 @@ function playAll(
   }
 }
 
-describe("with a lease, at no time do two lead with a quorum or hold the delegate IP", () => {
+describe("with a lease, at most one node leads with a quorum or holds the delegate IP", () => {
   test.each(batches)("seeds %d up to %d", (from, to) => playAll(from, to, STRICT_LEASE, 0));
 });
 
-describe("as 4.3.5, two lead for no longer than it takes to miss four beacons", () => {
+describe("as in 4.3.5, split brain lasts at most four missed beacons", () => {
   test.each(batches)("seeds %d up to %d", (from, to) => {
     playAll(from, to, undefined, OVERLAP_MAX_MS);
   });
 });
 
-describe("both hold while nodes go on in other processes", () => {
+describe("both hold across process handovers", () => {
   test.each(batches.slice(0, Math.ceil(batches.length / 4)))("seeds %d up to %d", (from, to) => {
     playAll(from, to, STRICT_LEASE, 0, true);
     playAll(from, to, undefined, OVERLAP_MAX_MS, true);
   });
 });
 
-describe("the invariants are looked at", () => {
-  test("a world in which two may not lead for an instant breaks them without a lease", () => {
+describe("the invariants are exercised", () => {
+  test("forbidding any leader overlap violates them without a lease", () => {
     const seeds = Array.from({ length: 60 }, (_, at) => at + 40);
     const broken = seeds.find((seed) => {
       const options = { seed, lease: undefined, overlapMaxMs: 0, agreeWithinMs: AGREE_WITHIN_MS };
@@ -78,14 +78,14 @@ describe("the invariants are looked at", () => {
     expect(broken).toBeDefined();
   });
 
-  test("backends are recovered in it, and recoveries doubted", () => {
+  test("runs include recoveries and in-doubt recoveries", () => {
     const options = { lease: undefined, overlapMaxMs: OVERLAP_MAX_MS, agreeWithinMs: 60_000 };
     const played = Array.from({ length: 20 }, (_, at) => play({ ...options, seed: at + 1 }));
     expect(played.some(({ recovered }) => recovered > 0)).toBe(true);
     expect(played.some(({ doubted }) => doubted > 0)).toBe(true);
   });
 
-  test("the same seed is the same story", () => {
+  test("the same seed gives the same trace", () => {
     const story = () =>
       play({ seed: 7, lease: undefined, overlapMaxMs: OVERLAP_MAX_MS, agreeWithinMs: 60_000 })
         .story;

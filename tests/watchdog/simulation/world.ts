@@ -1,7 +1,7 @@
 /**
- * Watchdog nodes in a world that is played. The transitions are the real ones; sockets, clocks, life
- * checks, health checks, backends and the delegate IP are played, in virtual time from one seed.
- * Nothing but the status of the backends is saved by a node that crashes.
+ * Watchdog nodes in a simulation. The transitions are the real ones; sockets, clocks, life checks,
+ * health checks, backends and the delegate IP are simulated, in virtual time from one seed. Nothing
+ * but the status of the backends is saved by a node that crashes.
  */
 
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";

@@ -1,6 +1,6 @@
 /**
- * Answers requests from the query cache: a simple query, or all messages of one statement in the extended
- * protocol, from Parse or Bind to Sync.
+ * Serves requests from the query cache: a simple query, or one extended-protocol statement from
+ * Parse or Bind to Sync.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
@@ -23,7 +23,7 @@ export class KeptAnswers {
   readonly #session: SessionContext;
   readonly #extended: Extended;
   readonly repeated: RepeatedHits;
-  /** The end of the request that was answered last, as a position in its chunk. */
+  /** Chunk offset of the end of the last request served. */
   end = 0;
 
   constructor(session: SessionContext, extended: Extended) {
@@ -32,15 +32,15 @@ export class KeptAnswers {
     this.repeated = new RepeatedHits(session, extended);
   }
 
-  /** Whether this is a plain read and the session has begun nothing. Its route can then be remembered. */
+  /** Whether this is a stateless read in an idle session, so that its route can be cached. */
   isQuietFor(facts: StatementFacts): boolean {
     const { plain } = this.#extended;
     return plain.isPlainRead(facts) && plain.isQuiet;
   }
 
   /**
-   * Whether the query cache has answered the client. `message`: the client's Query, if nothing was received
-   * together with it and the session is quiet.
+   * Tries to serve a Query from the cache. `message` is set if the Query filled its chunk and the
+   * session is idle.
    */
   query(
     cache: SessionCache,
@@ -62,8 +62,8 @@ export class KeptAnswers {
   }
 
   /**
-   * Answers all messages of one statement in the extended protocol if its result is stored. `end` is then
-   * the end of the Sync.
+   * Tries to serve an extended-protocol batch from the cache. A hit sets `end` to the end of the
+   * Sync.
    */
   unit(bytes: Uint8Array, at: number): Outcome {
     const session = this.#session;
@@ -103,7 +103,7 @@ export class KeptAnswers {
     return "sent";
   }
 
-  /** The statement of a unit if the query cache can answer it now. */
+  /** The batch's statement, if the query cache may serve it now. */
   #statementOf(unit: StatementRequest, bytes: Uint8Array): Prepared | undefined {
     const { names } = this.#extended;
     const { transaction, segment, router, cache } = this.#session;
@@ -133,10 +133,7 @@ export class KeptAnswers {
     return statement;
   }
 
-  /**
-   * Updates the client's names, as no server has received these messages. A later Bind prepares the
-   * statement on its node.
-   */
+  /** No server received these messages, so a later Bind must prepare the statement on its node. */
   #answered({ parse }: StatementRequest, statement: Prepared): void {
     const { names } = this.#extended;
     if (parse !== undefined) names.statements.set("", statement);
@@ -144,7 +141,7 @@ export class KeptAnswers {
     names.own?.clearPortals();
   }
 
-  /** Tells the observer of all messages but the first, of which it knows. */
+  /** Skips the first message, which the observer has already seen. */
   #observe(bytes: Uint8Array, from: number, to: number): void {
     const { observer } = this.#session;
     if (observer === undefined) return;
@@ -155,7 +152,7 @@ export class KeptAnswers {
     }
   }
 
-  /** Sends a stored answer, which ends with ReadyForQuery and the status "idle". */
+  /** Sends a cached response. It is stored with an idle ReadyForQuery. */
   #answer(bytes: Uint8Array): void {
     const { replies, transaction } = this.#session;
     if (!transaction.isOpen) {

@@ -1,7 +1,7 @@
 /**
- * Answers a request from the query cache that any client has sent before with the same bytes. After such an
- * answer the session is as it was before. So the next request needs no check of the session's state, as long
- * as nothing else happens to it (`Replies.isSteady`). The general way (`KeptAnswers`) reads the messages.
+ * Serves query cache hits for requests that are byte-identical to an earlier one from any client. A
+ * hit leaves the session unchanged, so state checks are skipped while `Responses.isSteady` holds.
+ * The general path, `CachedResponses`, decodes the messages.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import type { KeptResult } from "../../../cache/result_store.ts";
@@ -9,9 +9,9 @@ import type { SessionContext } from "../../handler/ports.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { Extended } from "../extended.ts";
 
-/** A request that the query cache has just answered in the general way. */
+/** A request just served from the query cache on the general path. */
 type Answered = {
-  /** All bytes that were received together. */
+  /** The entire received chunk. */
   readonly bytes: Uint8Array;
   readonly sql: string;
   readonly facts: StatementFacts;
@@ -29,7 +29,7 @@ export class RepeatedHits {
     this.#extended = extended;
   }
 
-  /** May only be called when `PlainRequests.isQuiet` was true before the answer. */
+  /** Requires that `StatelessRequests.isIdle` was true before the response. */
   note({ bytes, sql, facts, statement, result }: Answered): void {
     const { replies, cache } = this.#session;
     replies.isSteady = true;
@@ -40,7 +40,7 @@ export class RepeatedHits {
     cache.requests.add({ bytes, sql, facts, name: statement?.name, identity, result });
   }
 
-  /** Whether these bytes were such a request, which has its answer now. */
+  /** Returns whether the request was served from the cache. */
   answer(bytes: Uint8Array): boolean {
     const { replies, cache, router, ports } = this.#session;
     if (!replies.isSteady || !replies.empty || replies.clientFull) return false;

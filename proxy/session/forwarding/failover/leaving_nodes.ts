@@ -1,4 +1,4 @@
-/** Closes connections that the session no longer needs, as soon as no answer is due on them. */
+/** Closes connections that the session no longer needs, once they have no pending responses. */
 import { isLive } from "../../../../core/base/state.ts";
 import type { SessionContext } from "../../handler/ports.ts";
 import { type DueResponse, IDLE, type NodeLink } from "../../protocol/due_response.ts";
@@ -7,7 +7,7 @@ import { factsOf } from "../due_statements.ts";
 
 export const DIVERGED = "its answer differs from the main node's";
 
-/** Whether a node keeps nothing of this message when its transaction has ended, so that it need not leave. */
+/** Whether the message leaves no state after its transaction, so that the node can stay in use. */
 export function leavesNothing(due: DueResponse): boolean {
   const { kind, subject } = due;
   if (kind === "Parse" && !(subject instanceof Prepared && subject.name === "")) return false;
@@ -35,15 +35,15 @@ export class LeavingNodes {
     const isFree = link.queue.size === 0 && !link.inSegment;
     const isPrimary = link === this.#session.primaryLink;
     const mayGo = atLeisure ? isFree && this.#isDoneWith(link) : isFree || isPrimary;
-    // A detachment does not wait as long as a drain that has begun before it.
+    // A detach overrides an earlier graceful drain.
     const leavesAsSoon = (each: Leaving) => each.link === link && (atLeisure || !each.atLeisure);
     if (mayGo) this.#session.nodeLost(link, why);
     else if (!this.#leaving.some(leavesAsSoon)) this.#leaving.push({ link, why, atLeisure });
   }
 
   /**
-   * Whether the session has neither a transaction on the node nor anything else that only this node has. The status
-   * does not show a transaction before its Sync.
+   * Whether the session has no transaction or exclusive state on the node. The status shows a
+   * transaction only after its Sync.
    */
   #isDoneWith(link: NodeLink): boolean {
     const { primaryLink, left, nodes } = this.#session;
@@ -51,7 +51,7 @@ export class LeavingNodes {
     return link.status === IDLE && !link.inSegment && (link !== primaryLink || !hasMore);
   }
 
-  /** All answers have come. */
+  /** Called when no responses are pending. */
   drop(): void {
     if (this.#leaving.length === 0) return;
     const session = this.#session;
@@ -59,7 +59,7 @@ export class LeavingNodes {
       const { link, why, atLeisure = false } = leaving;
       if (session.replies.links[link.id] !== link) continue;
       const node = session.router.cluster.nodes[link.id];
-      if (atLeisure && node !== undefined && isLive(node)) continue; // the order was refused
+      if (atLeisure && node !== undefined && isLive(node)) continue; // the detach command was rejected
       if (atLeisure && !this.#isDoneWith(link)) {
         this.#leaving.push(leaving);
         continue;
@@ -73,6 +73,6 @@ export class LeavingNodes {
       session.router.lost(link.id);
       session.ports.dropped(link, why);
     }
-    session.stream.nodeDrained(); // one of these nodes may have been the one that accepted no more bytes
+    session.stream.nodeDrained(); // a dropped node may have caused the backpressure
   }
 }

@@ -1,9 +1,8 @@
 /**
- * Handles lost connections of a session. A standby that is not answering anything is not used any more. A
- * read that it was answering is sent to another node if the server was shut down. Otherwise the read fails
- * with an error, as it may have crashed the server. When the primary is lost, `LostServer` answers the
- * running statements and the rest of the transaction. The session then continues on the next primary,
- * unless more was lost than the transaction.
+ * Handles lost server connections. An idle standby is dropped. A pending read is retried on another
+ * node after a shutdown; otherwise it fails, since it may have crashed the server. If the primary
+ * is lost, `LostServer` responds for the rest of the transaction. The session then moves to the new
+ * primary, unless session state was lost too.
  */
 import { emptyMap, ownMap } from "../../../../core/base/shared_empty.ts";
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
@@ -26,8 +25,8 @@ interface SessionOwner {
 }
 
 /**
- * The codes with which a standby ends a connection for reasons of its own: a broken connection, a conflict with recovery,
- * a lack of resources, an operator, and errors of the system and of PostgreSQL itself.
+ * SQLSTATEs for server-side causes: connection failure, recovery conflict, insufficient resources,
+ * operator intervention, and system or internal errors.
  */
 const serversReasons = /^(?:08|40|53[0-3]|57P|58|F0|XX)/;
 
@@ -37,8 +36,8 @@ export class Losses {
   /** The last errors of servers that have closed their connections. */
   #farewells: Map<NodeLink, Uint8Array> = emptyMap;
   /**
-   * Standbys that have announced the end of their connection, with the error message. It is not known yet
-   * whether the server goes down.
+   * Standbys that sent a shutdown error, with the message, until it is known whether the server is
+   * going down.
    */
   #judged: Map<NodeLink, string> = emptyMap;
   #lostServer: LostServer | undefined;
@@ -48,14 +47,17 @@ export class Losses {
     this.#owner = owner;
   }
 
-  /** Whether it is still open if one of these servers goes down or only this session was terminated. */
+  /**
+   * Whether it is still unknown if one of these servers is going down or only this backend was
+   * terminated.
+   */
   areJudged(links: readonly NodeLink[]): boolean {
     return this.#judged.size > 0 && links.some((link) => this.#judged.has(link));
   }
 
   /**
-   * The server has announced the end of the connection. Soon it is known whether the server goes down or an
-   * administrator has terminated only this session.
+   * Saves the error until it is known whether the server is going down or only this backend was
+   * terminated.
    */
   farewell(link: NodeLink, frame: Uint8Array): void {
     this.#farewells = ownMap(this.#farewells);
@@ -63,8 +65,8 @@ export class Losses {
   }
 
   /**
-   * A standby ends the connection with this error. A timeout ends the session too, unless another server's timer counts. So
-   * does the error of a client's statement, which exit_on_error has made fatal.
+   * Handles a standby's FATAL error. A timeout terminates the session unless another server's timer
+   * applies. So does a statement error made fatal by exit_on_error.
    */
   standbyEnds(link: NodeLink, frame: Uint8Array): void {
     const { ports, replies, stream, transaction } = this.#session;
@@ -93,7 +95,7 @@ export class Losses {
     return !replies.links.some((each) => each !== link && hasTransaction(each));
   }
 
-  /** The session does not need the connection any more that the server is ending. It will get another one. */
+  /** The terminating connection was released. The session will acquire another. */
   released(link: NodeLink): void {
     this.#farewells.delete(link);
     link.connection = "sound";
@@ -102,7 +104,7 @@ export class Losses {
   lost(link: NodeLink, message: string): void {
     const session = this.#session;
     if (link.isMidMessage) {
-      // The client has received a part of a message whose rest will not come. So no error can reach it.
+      // The client has received a partial message, so no error can be sent.
       session.ports.dropped(link, message);
       this.#owner.finish({ kind: "broken", why: message });
       return;
@@ -112,7 +114,7 @@ export class Losses {
       return;
     }
     const farewell = this.#farewells.get(link);
-    // A kept error that announces no shutdown ends the session (`standbyEnds`).
+    // A saved error other than a shutdown terminates the session (see `onStandbyFatal`).
     if (farewell !== undefined && !isFarewell(farewell)) {
       this.end(link, `DB node ${link.id} says: ${fieldOf(farewell, "M")}`, false);
       return;
@@ -123,7 +125,7 @@ export class Losses {
     }
     session.router.lost(link.id);
     session.ports.dropped(link, message);
-    session.stream.nodeDrained(); // the lost node may be the one that was too slow
+    session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (this.#farewells.has(link)) {
       session.replies.replace(link, nobody);
       link.diverged = true; // its last status must not make the client's next transaction fail
@@ -133,7 +135,6 @@ export class Losses {
     } else this.#leaveOut(link, message);
   }
 
-  /** The session continues without this standby. */
   #leaveOut(link: NodeLink, message: string): void {
     this.#judged.delete(link);
     const saidGoodbye = this.#farewells.delete(link);
@@ -153,8 +154,8 @@ export class Losses {
   }
 
   /**
-   * Repeats on another node the requests that only this standby was to answer, if the client has received no
-   * part of the answers. Returns whether that will happen when `Replies.proceed` is called.
+   * Retries the standby's pending requests on another node if the client has received no part of
+   * the responses. Returns whether `Responses.proceed` will do so.
    */
   #askAnother(link: NodeLink): boolean {
     const { replies, stream, transaction, unanswered } = this.#session;
@@ -174,7 +175,7 @@ export class Losses {
     if (lost !== "none") this.#failTransaction(lost);
   }
 
-  /** The node with the transaction's snapshot is lost, and had nothing to answer. */
+  /** The node with the transaction's snapshot was lost while idle. */
   #snapshotLost(error: Uint8Array): void {
     const { primaryLink, nodeTransactions } = this.#session;
     if (!primaryLink.inSegment) this.#failTransaction("none");
@@ -185,7 +186,7 @@ export class Losses {
   #failTransaction(lost: Lost): void {
     const { primaryLink, transaction, segment } = this.#session;
     if (lost === "open") segment.discarding = true;
-    // The BEGIN may not have been answered yet.
+    // The BEGIN may still be pending.
     if (primaryLink.status === IN_TRANSACTION || transaction.status === "T")
       this.#session.nodeTransactions.failOnPrimary();
     // The segment is one implicit transaction, so its Sync must not commit a SET on the other nodes.
@@ -215,7 +216,7 @@ export class Losses {
     });
     session.replies.replace(link, lostServer);
     this.#lostServer = lostServer;
-    session.stream.nodeDrained(); // the lost node may be the one that was too slow
+    session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (saidGoodbye) session.ports.saidGoodbye(link);
     else lostServer.begin();
   }
@@ -236,7 +237,8 @@ export class Losses {
   }
 
   /**
-   * Ends the session, which cannot continue without this node. `told`: the client has received the reason.
+   * Terminates a session that cannot continue without this node. `isReported`: the client already
+   * has the error.
    */
   end(link: NodeLink, message: string, told: boolean): void {
     const { replies } = this.#session;
@@ -247,7 +249,8 @@ export class Losses {
   }
 
   /**
-   * The result of the check: when the server is still running, only this session was terminated, and ends.
+   * If the server is still running, only this backend was terminated, so the session terminates
+   * too.
    */
   verdict(link: NodeLink, isAlive: boolean): void {
     const lostStandby = this.#judged.get(link);

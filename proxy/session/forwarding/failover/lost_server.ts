@@ -1,7 +1,7 @@
 /**
- * Replaces the lost primary of a session. It answers the running statements and the rest of the lost
- * transaction like PostgreSQL in a failed transaction. So the client learns what was lost. The session then
- * continues on another server, when nothing else was lost with the old one.
+ * Emulates a lost primary. It responds to pending statements and the rest of the transaction as
+ * PostgreSQL does in an aborted transaction, so the client learns what was lost. The session then
+ * moves to another server, unless session state was lost too.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { undoesPart } from "../../../../core/sql/analysis/transaction_end.ts";
@@ -29,11 +29,11 @@ const unknownOutcome = "It may have been executed all the same: look before you 
 
 interface LossOptions extends EmulationOptions {
   readonly why: string;
-  /** Whether a BEGIN was answered, even if its Sync was not. */
+  /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
   /** Whether the client has sent messages that no node has received. */
   readonly hasSentMore: () => boolean;
-  /** Ends the open segment by a Sync of pgpool's own. */
+  /** Ends the open segment with an internal Sync. */
   readonly closeSegment: () => void;
 }
 
@@ -45,17 +45,17 @@ export class LostServer extends EmulatedServer {
   #lostInBlock = false;
   /** Whether the server may have ended the block, and so have committed later requests. */
   #mayHaveEnded = false;
-  /** Whether a transaction was open that the client has not ended yet. Undefined until the first answer. */
+  /** Whether the client has yet to end the lost transaction. Undefined until the first response. */
   #inTransaction: boolean | undefined;
-  /** The server has answered a part of a segment, which only its Sync would have committed. */
+  /** The server completed part of a segment, which only its Sync would have committed. */
   #halfDone: boolean;
   /**
-   * `waiting`: no answer may be given yet. `untold`: the client has not received the error about the lost
-   * connection. `told`: it has. `misled`: it has, but may think that only the work behind a savepoint is lost.
+   * `waiting`: must not respond yet. `untold`, `told`: whether the loss was reported to the client.
+   * `misled`: reported, but the client may assume that only work after a savepoint was lost.
    */
   #state: "waiting" | "untold" | "told" | "misled" = "waiting";
 
-  /** No answer is given before `begin`. */
+  /** Does not respond until `begin` is called. */
   constructor(options: LossOptions) {
     super(options);
     this.#loss = options;
@@ -67,7 +67,7 @@ export class LostServer extends EmulatedServer {
     this.schedule();
   }
 
-  /** This statement of the present request does not run, as an error has come before it. */
+  /** Records a statement skipped after an earlier error in its request. */
   skipped(facts: StatementFacts): void {
     this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
     this.#lostInBlock = this.#expectsBlock && (this.#lostInBlock || !begins(facts));
@@ -119,7 +119,7 @@ export class LostServer extends EmulatedServer {
     return false;
   }
 
-  /** The work since the last Sync is lost, although each message was answered. */
+  /** Work since the last Sync is lost, even though each message succeeded. */
   #sync(due: DueResponse): Uint8Array {
     const unheard = this.#inTransaction && this.#state === "untold";
     const fails = due.interrupted || this.#halfDone || unheard;
@@ -130,7 +130,7 @@ export class LostServer extends EmulatedServer {
   }
 
   #ready(): Uint8Array {
-    // Requests that were sent behind a lost BEGIN must fail, or the next server would commit them one by one.
+    // Requests pipelined after a lost BEGIN must fail, or the next server would autocommit them.
     const isFollowed = this.link.queue.size > 1 || this.#loss.hasSentMore();
     // If the first statement is lost, the client must not be able to commit the rest without it.
     if (this.#expectsBlock && (isFollowed || this.#lostInBlock)) this.#inTransaction = true;
@@ -155,10 +155,10 @@ export class LostServer extends EmulatedServer {
    * rollback) when the client knows of the loss.
    */
   #fails(due: DueResponse): boolean {
-    // The client does not see errors of pgpool's own messages. After such an error the client's following
-    // messages would be skipped.
+    // An error on an internal message is hidden, so the client's later messages would be skipped
+    // silently.
     if (due.shows === "nothing") return false;
-    // A lost question of pgpool costs the client nothing, as it is put to the next server. An open segment cannot move there.
+    // A lost internal query is retried on the next server, unless a segment is open.
     const mayMove = !this.#inTransaction && !this.#halfDone && !this.link.inSegment;
     if (isAsking(due.subject) && mayMove) return false;
     if (due.interrupted) return true;
@@ -177,7 +177,7 @@ export class LostServer extends EmulatedServer {
     return connectionLost("ERROR", this.link, this.#loss.why, hint);
   }
 
-  /** The message that is being answered, and those that were sent behind it in its request. */
+  /** The current message and the rest of its request. */
   *#restOfRequest(): Generator<DueResponse> {
     for (const due of this.link.queue) {
       yield due;
@@ -185,7 +185,7 @@ export class LostServer extends EmulatedServer {
     }
   }
 
-  /** Follows the BEGIN and COMMIT in the rest of the request, which an error ends. */
+  /** Tracks BEGIN and COMMIT among the messages skipped after an error. */
   #noteSkipped(): void {
     for (const due of this.#restOfRequest()) {
       const facts = factsOf(due);
@@ -209,7 +209,10 @@ export class LostServer extends EmulatedServer {
   }
 }
 
-/** Whether the lost primary has executed this BEGIN. The session does not know that before the other nodes have answered. */
+/**
+ * Whether the lost primary executed this BEGIN. The session records it only after the other nodes
+ * respond.
+ */
 export function isAnsweredBegin(due: DueResponse | undefined): boolean {
   if (due?.kind !== "Execute" || due.interrupted || due.failed) return false;
   const facts = factsOf(due);

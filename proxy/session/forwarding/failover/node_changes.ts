@@ -21,7 +21,7 @@ export function followPrimary(session: MovingSession): void {
     return;
   }
   if (primary === from.id || session.nodes.awaitsExamination) return;
-  // The session ends when it would leave a temporary table or the like behind.
+  // Terminate the session if it would lose state such as a temporary table.
   if (link === undefined ? mustLeave(session) : session.left === "state" && !from.lost) {
     session.nodeLost(from, takesWrites(primary));
     return;
@@ -33,8 +33,8 @@ export function followPrimary(session: MovingSession): void {
 }
 
 /**
- * Lets the client's waiting message go on. A primary that the session is to leave is examined first, as a client whose
- * pipeline never ends would otherwise write there for good.
+ * Resumes the waiting message. Inspects the old primary's settings first, or a client with an
+ * endless pipeline would keep writing to it.
  */
 export function examineBeforeLeaving(session: MovingSession, client: { answered(): void }): void {
   const { nodes, ports, primaryLink, replies, router } = session;
@@ -49,10 +49,16 @@ export function examineBeforeLeaving(session: MovingSession, client: { answered(
   });
 }
 
-/** A connection that is dropped for this reason stays open. `Reconnection` asks there for the code of the functions. */
+/**
+ * A connection dropped for this reason stays open: `Reconnection` uses it to look up the function
+ * bodies.
+ */
 export const UNEXAMINED = "functions may have made settings that its connection lacks";
 
-/** Why the session's connection to this node cannot take the writes as it is. Shared connections were examined after each call. */
+/**
+ * Why this connection cannot become the primary link as is. Under transaction pooling, settings are
+ * inspected after each call.
+ */
 function doubtOfSettings(session: MovingSession, node: NodeId): string | undefined {
   const { settings, router, nodes, primaryLink } = session;
   if (settings?.areOn(node) === false) return "its connection lacks settings of the session";
@@ -62,16 +68,22 @@ function doubtOfSettings(session: MovingSession, node: NodeId): string | undefin
 
 const takesWrites = (node: NodeId): string => `DB node ${node} takes the writes now`;
 
-/** Whether the session must give up its former node for writes, which still works. Otherwise clients would write to two servers. */
+/**
+ * Whether the session must leave a former primary that still works, so that clients never write to
+ * two servers.
+ */
 function mustLeave({ primaryLink: from, router, left, settings }: MovingSession): boolean {
   if (from.connection !== "sound" || !from.isAtRest || from.unexamined !== "nothing") return false;
-  // A standby refuses writes, so a session may stay there when it would lose something.
+  // A standby rejects writes, so the session may stay if moving would lose state.
   const areKnown = settings?.statements !== undefined && router.session.ran.size === 0;
   const losesNothing = left === "nothing" || (left === "settings" && areKnown);
   return !router.replaysWal || (losesNothing && router.cluster.primary !== undefined);
 }
 
-/** Uses this connection to the node from now on, which has the session's settings. No answer may be expected. */
+/**
+ * Attaches a new connection that already has the session's settings. Requires that no response is
+ * pending.
+ */
 export function adopt(session: MovingSession, id: NodeId, sink: ByteSink): NodeLink {
   const { replies, router, cache } = session;
   const before = replies.links[id];

@@ -1,11 +1,10 @@
 /**
- * Keeps a copy of the client's unanswered requests while only a standby answers them. When that standby
- * shuts down, they are sent to another node. The bytes must be copied, as the memory of received chunks is
- * used again.
+ * Buffers requests pending on a standby, to retry them on another node if it shuts down. The bytes
+ * are copied because receive buffers are reused.
  */
 import { endOfFrame } from "../../protocol/server_frames.ts";
 
-/** Longer requests are not kept, and fail when the standby shuts down. */
+/** Longer requests are not buffered, and fail if the standby shuts down. */
 const SIZE_MAX = 16_384;
 const SIZE_MIN = 512;
 const nothing = new Uint8Array(0);
@@ -15,13 +14,13 @@ export class Unanswered {
   #size = 0;
   #isWhole = false;
 
-  /** No answer is expected. `isNew`: the client has not begun a request either. */
+  /** Called when no response is pending. `isNew`: no request is partly sent either. */
   begin(isNew: boolean): void {
     this.#size = 0;
     this.#isWhole = isNew;
   }
 
-  /** The client has sent a message that must not be repeated on another node. */
+  /** Called for a message that must not be retried. */
   spoil(): void {
     this.#isWhole = false;
   }
@@ -48,9 +47,7 @@ export class Unanswered {
     this.#bytes.set(before.subarray(0, this.#size));
   }
 
-  /**
-   * The last `count` requests. Undefined when they were not all kept, or when the last one is not complete.
-   */
+  /** The last `count` requests. Undefined if any is not buffered or the last is incomplete. */
   last(count: number): Uint8Array | undefined {
     if (!this.#isWhole) return undefined;
     const begins = [0];

@@ -1,6 +1,6 @@
 /**
- * A relayed request with BEGIN, COMMIT or ROLLBACK for two nodes. It has the messages that pgpool sends in place of
- * the request, to a node or to the client.
+ * A fast-path BEGIN, COMMIT or ROLLBACK for two nodes, with prebuilt messages for the nodes and the
+ * client.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
@@ -21,7 +21,7 @@ import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { int16 } from "../../statements/parameters.ts";
 import { completionOfBegin, needOf } from "../emulated_server.ts";
 
-/** What is known of all requests of one pattern. */
+/** Common to all requests of one pattern. */
 type Known = {
   readonly facts: StatementFacts;
   /** Undefined for a Query. */
@@ -37,11 +37,11 @@ export class Boundary {
   readonly #isQuery: boolean;
   readonly sql: string;
   readonly #standbySql: string;
-  /** False when only a server can tell whether it accepts the request. */
+  /** False if only a server can validate the request. */
   readonly isValid: boolean;
   /** The Query for a standby, without options that it refuses; undefined when it gets the client's request. */
   readonly forStandby: Uint8Array | undefined;
-  /** For a BEGIN: the answer of a server. */
+  /** The synthetic response to a BEGIN. */
   readonly answer: Uint8Array;
   readonly #lateOnPrimary: Uint8Array;
   readonly #lateOnStandby: Uint8Array;
@@ -69,19 +69,19 @@ export class Boundary {
     return areEqual(request, this.#request);
   }
 
-  /** The BEGIN without a Sync. If it fails, the server skips the statement behind it. */
+  /** The BEGIN without a Sync, so that the server skips the next statement if it fails. */
   late(role: Role): Uint8Array {
     return role === "primary" ? this.#lateOnPrimary : this.#lateOnStandby;
   }
 
-  /** The BEGIN as a request of its own. */
+  /** The BEGIN as a separate request. */
   whole(role: Role): Uint8Array {
     if (!this.#isQuery) return Buffer.concat([this.late(role), syncMessage]);
     return queryMessage(role === "primary" ? this.sql : this.#standbySql);
   }
 }
 
-/** Whether the Bind has no values, and ends behind the formats of its results. */
+/** Whether the Bind has no parameters and no trailing bytes. */
 function hasNoValues(request: Uint8Array, { bindAt, valuesAt }: StatementRequest): boolean {
   const formats = int16(request, valuesAt);
   const countAt = valuesAt + 2 + 2 * formats;
@@ -90,7 +90,7 @@ function hasNoValues(request: Uint8Array, { bindAt, valuesAt }: StatementRequest
   return formats <= 1 && int16(request, countAt) === 0 && end === bindEnd;
 }
 
-/** The answers in front of that to the Execute. */
+/** The responses that precede the Execute's. */
 function acceptances(messages: StatementRequest | undefined): readonly Uint8Array[] {
   if (messages === undefined) return [];
   const bound = messages.describes ? [bindComplete, noData] : [bindComplete];

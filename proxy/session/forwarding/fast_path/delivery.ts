@@ -1,4 +1,7 @@
-/** Decides which servers get a relayed request. BEGIN and COMMIT concern two nodes, and one may lack the transaction. */
+/**
+ * Decides which servers receive a fast-path request. BEGIN and COMMIT involve two nodes, and one
+ * may not have started the transaction.
+ */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import {
   isOnBoth,
@@ -14,25 +17,25 @@ import { begins } from "../../protocol/effects.ts";
 export type Way =
   /** One node gets the request. */
   | "alone"
-  /** One node gets the transaction's BEGIN, and the request behind it. */
+  /** One node gets the deferred BEGIN, then the request. */
   | "behind_begin"
   /** Two nodes get a BEGIN, or the end of the transaction. */
   | "both"
-  /** The transaction ends on the only one of its two nodes on which it has begun. */
+  /** The transaction ends, and only one of its two nodes had started it. */
   | "one_of_two"
-  /** pgpool answers a BEGIN, as the client has no connection. */
+  /** The BEGIN is deferred because the client holds no connection. */
   | "nowhere";
 
 export type Delivery = {
   readonly way: Way;
-  /** The node whose answer the client gets. */
+  /** The node whose response is forwarded. */
   readonly link: NodeLink;
   readonly role: Role;
   /** The standby that gets the request too. */
   readonly other: NodeLink | undefined;
 };
 
-/** The nodes that routing has chosen for a statement, and the stages before and after its usual answer. */
+/** The nodes chosen for a statement, and the stages before and after it succeeds. */
 export type Routed = {
   readonly links: readonly NodeLink[];
   readonly stage: Stage;
@@ -41,7 +44,7 @@ export type Routed = {
 
 export type Nodes = { readonly primaryLink: NodeLink; readonly areShared: boolean };
 
-/** Returns undefined when such a request cannot be relayed. */
+/** Returns undefined if the request cannot use the fast path. */
 export function deliveryOf(
   facts: StatementFacts,
   { links, stage, next }: Routed,

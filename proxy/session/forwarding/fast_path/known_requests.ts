@@ -1,7 +1,7 @@
 /**
- * Finds the statement of a request by the request's bytes, without decoding a text. A Query or a request with a Parse
- * is the same statement for each client, so an engine has one table of these. The name in a Bind means another
- * statement for each client, so each has a table of its own for those.
+ * Looks up a request's statement by its raw bytes, without decoding. A Query or Parse means the
+ * same for every client, so the engine shares one cache. Statement names in a Bind are per client,
+ * and so is their cache.
  */
 import { emptyMap, ownMap } from "../../../../core/base/shared_empty.ts";
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
@@ -13,28 +13,31 @@ import type { Prepared } from "../../statements/statements.ts";
 import { Boundary } from "./boundary.ts";
 import { Renaming, RequestPattern } from "./request_pattern.ts";
 
-/** The longest request that can be known, in bytes. */
+/** Maximum size of a cached request, in bytes. */
 export const KNOWN_SIZE_MAX = 4096;
-/** The most patterns with one key. The strings of a text with a comment, for example, give it another pattern but no other key. */
+/**
+ * Maximum patterns per key. In a query with a comment, for example, string literals change the
+ * pattern but not the key.
+ */
 const SAME_KEY_MAX = 4;
-/** The bytes that the objects of a known request take beside its text. */
+/** Bytes per entry, excluding the query string. */
 const OBJECTS_SIZE = 500;
 
 /** The messages of the extended protocol that run one statement, and that statement. */
 export type Unit = { readonly request: StatementRequest; readonly statement: Prepared };
 
-/** The requests that match one pattern. It has nothing that belongs to one client, unless it begins with a Bind. */
+/** A request pattern. Has no client-specific data unless it starts with a Bind. */
 export class KnownRequest extends RequestPattern {
   readonly facts: StatementFacts;
-  /** A copy of `facts.isPlainRead`, so that a relayed request need not load the facts. */
+  /** Copied from the analysis to save a memory load on the fast path. */
   readonly isRead: boolean;
-  /** Whether the strings of such a Query are arguments of functions, which may execute prepared statements by them. */
+  /** Whether the Query's literals are function arguments, which may name prepared statements. */
   readonly mayNameStatements: boolean;
   /** The statement that the Bind names; undefined for a Query, and for a request with a Parse. */
   readonly named: Prepared | undefined;
-  /** Undefined unless servers have the statement under a name of pgpool. */
+  /** Set if the statement has a generated name on the servers. */
   readonly renaming: Renaming | undefined;
-  /** For `named`: the period of the relay in which the statement was last checked, and the nodes that had it. */
+  /** For `named`: the fast-path epoch of the last check, and the nodes that had the statement. */
   period = -1;
   checkedOn: readonly NodeLink[] | undefined;
   #boundary: Boundary | undefined;
@@ -44,7 +47,7 @@ export class KnownRequest extends RequestPattern {
   readonly parse: Uint8Array | undefined;
   /** Empty for a Query, whose text differs from request to request. */
   readonly sql: string = "";
-  /** The client_encoding in which the Parse was read; undefined when all of them give the same text. */
+  /** The client_encoding of the Parse; undefined if it is pure ASCII. */
   readonly #encoding: string | undefined;
 
   /** `form`: the pattern of the text of a Query, or the messages of the extended protocol. */
@@ -67,13 +70,15 @@ export class KnownRequest extends RequestPattern {
       this.renaming = new Renaming(bytes, request, statement.nameThere);
   }
 
-  /** These bytes match, and begin or end a transaction on two nodes. Returns undefined when a server must judge them. */
+  /**
+   * For matching bytes that begin or end a transaction on two nodes. Returns undefined if a server
+   * must validate them.
+   */
   boundaryOf(bytes: Uint8Array): Boundary | undefined {
     if (this.#boundary?.isFor(bytes) !== true) this.#boundary = new Boundary(this, bytes);
     return this.#boundary.isValid ? this.#boundary : undefined;
   }
 
-  /** Whether the bytes are this statement for a client with this encoding. */
   isMeantIn(encoding: string): boolean {
     return this.#encoding === undefined || this.#encoding === encoding;
   }
@@ -82,13 +87,16 @@ export class KnownRequest extends RequestPattern {
 const none: readonly KnownRequest[] = [];
 
 export class KnownRequests {
-  /** The newest request of each `requestKey`, and the older ones. Few keys have any, and a list takes time to load. */
+  /**
+   * The newest entry per `requestKey` is stored separately: collisions are rare, and a list costs
+   * an extra load.
+   */
   readonly #newest = new Map<number, KnownRequest>();
   #older: Map<number, readonly KnownRequest[]> = emptyMap;
   readonly #sizeMax: number;
   #size = 0;
 
-  /** All requests are forgotten when they take more than about `sizeMax` bytes. */
+  /** The cache is cleared when it exceeds about `sizeMax` bytes. */
   constructor(sizeMax: number) {
     this.#sizeMax = sizeMax;
   }
@@ -103,17 +111,17 @@ export class KnownRequests {
     return undefined;
   }
 
-  /** Whether a further request with this key would replace another one. */
+  /** Whether adding this key would evict an entry. */
   protected isFull(key: number): boolean {
     return this.#older.get(key)?.length === SAME_KEY_MAX - 1;
   }
 
-  /** Whether the request can be added without forgetting all others. */
+  /** Whether the request fits without clearing the cache. */
   hasRoom(known: KnownRequest, bytes: Uint8Array): boolean {
     return this.#size + sizeOf(known, bytes) <= this.#sizeMax;
   }
 
-  /** `known` was made of these bytes. It replaces a request that they match too. */
+  /** Adds an entry built from `bytes`, replacing any other that matches them. */
   add(known: KnownRequest, bytes: Uint8Array): void {
     if (!this.hasRoom(known, bytes)) {
       this.#newest.clear();
@@ -137,13 +145,13 @@ const sizeOf = ({ sql }: KnownRequest, bytes: Uint8Array): number =>
 
 const COMMON_SIZE_MAX = 8 * 1024 * 1024;
 const MISSED_COUNT_MAX = 4096;
-/** A pattern has no placeholder for such a number. Most are values that come only a few times. */
+/** Numbers that get no placeholder in a pattern. Most rarely repeat. */
 const fixedNumber = /\d{10}|\d\.\d/;
 const FIXED_NUMBER_MISSES_MIN = 64;
 
 /** The requests that all clients of an engine share. */
 export class CommonRequests extends KnownRequests {
-  /** How often a request of each key was not found. */
+  /** Cache misses per key. */
   readonly #misses = new Map<number, number>();
 
   constructor() {
@@ -151,8 +159,8 @@ export class CommonRequests extends KnownRequests {
   }
 
   /**
-   * Whether a request that `find` has not found should be added. Making a pattern takes longer than routing a request,
-   * and fails for some texts. So this is true only for the second, fourth, eighth… request of a key.
+   * Whether to cache a request after a miss. Building a pattern costs more than routing and can
+   * fail, so it is tried only on the 2nd, 4th, 8th… miss of a key.
    */
   wants(bytes: Uint8Array, sql: string): boolean {
     const key = requestKey(bytes);

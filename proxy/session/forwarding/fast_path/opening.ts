@@ -1,6 +1,6 @@
 /**
- * A BEGIN that a driver sends in front of the transaction's first statement, without waiting for its answer. Npgsql sends
- * a Query, and pgjdbc the messages of the extended protocol without a Sync.
+ * A BEGIN pipelined with the transaction's first statement. Npgsql sends it as a Query, pgjdbc as
+ * extended-protocol messages without a Sync.
  */
 import { areEqual, hasAt } from "../../../../core/wire/compare.ts";
 import type { Role } from "../../../routing/stage.ts";
@@ -10,14 +10,14 @@ import type { Boundary } from "./boundary.ts";
 import type { KnownRequest } from "./known_requests.ts";
 
 export class Opening {
-  /** The BEGIN as a request of its own, with the bytes of that request. */
+  /** The BEGIN as a standalone request. */
   readonly known: KnownRequest;
   readonly boundary: Boundary;
   readonly request: Uint8Array;
-  /** The client's messages, and the answers to them. */
+  /** The client's messages and their response. */
   readonly messages: Uint8Array;
   readonly answer: Uint8Array;
-  /** These messages with the name that the statement has on a shared connection. */
+  /** `messages` with the shared statement's server-side name. */
   readonly #renamed: Uint8Array;
 
   /** The client's messages are the first `size` bytes of the request. */
@@ -37,28 +37,28 @@ export class Opening {
     return bytes.length > this.messages.length && hasAt(bytes, 0, this.messages);
   }
 
-  /** What a node gets of it. `isFollowed`: the node gets the statement too. */
+  /** The messages for a node. `isFollowed`: it also receives the statement. */
   messagesFor(role: Role, isFollowed: boolean): Uint8Array {
     const forStandby = role === "reader" ? this.boundary.forStandby : undefined;
     return forStandby ?? (isFollowed ? this.#renamed : this.request);
   }
 }
 
-/** Reads the answers to an `Opening` and the statement behind it. */
+/** Reads the responses to a `PipelinedBegin` and the statement after it. */
 export class OpeningAnswers {
   readonly opening: Opening;
   /** The node that runs the statement. */
   readonly #link: NodeLink;
   /** The node that gets only the BEGIN. */
   readonly other: NodeLink | undefined;
-  /** pgpool answers the BEGIN, and sends it in its own form. */
+  /** pgpool responds to the BEGIN itself and sends it in deferred form. */
   readonly isLate: boolean;
   #hasBegun = false;
   #hasOtherBegun = false;
-  /** The answer to the statement, while it waits for the other node. */
+  /** The statement's response, buffered until the other node responds. */
   #held: Uint8Array | undefined;
 
-  /** `links` get the BEGIN now; none do when it is late. */
+  /** `links` receive the BEGIN now; empty if it is deferred. */
   constructor(opening: Opening, link: NodeLink, links: readonly NodeLink[]) {
     this.opening = opening;
     this.#link = link;
@@ -66,13 +66,19 @@ export class OpeningAnswers {
     this.isLate = links.length === 0;
   }
 
-  /** Whether the BEGIN is a Query, whose answer a server sends at once, and no node has yet to answer it. */
+  /**
+   * Whether the BEGIN is a Query, whose response a server flushes immediately, and is pending on no
+   * node.
+   */
   get isBeginDue(): boolean {
     if (this.opening.known.messages !== undefined) return false;
     return this.isLate || (this.#hasBegun && (this.other === undefined || this.#hasOtherBegun));
   }
 
-  /** Returns the answer to the statement when all answers are there. Unusual bytes change nothing. */
+  /**
+   * Returns the statement's response once all responses have arrived. Unexpected input changes no
+   * state.
+   */
   receive(link: NodeLink, bytes: Uint8Array): Uint8Array | "incomplete" | "unusual" {
     if (link === this.other) {
       if (this.#hasOtherBegun || !areEqual(bytes, this.opening.boundary.answer)) return "unusual";
@@ -96,7 +102,7 @@ export class OpeningAnswers {
     return hasAt(bytes, 0, answer) ? bytes.subarray(answer.length) : undefined;
   }
 
-  /** Passes on copies of the answers that have come. */
+  /** Replays copies of the responses received so far. */
   tell(receive: (link: NodeLink, answer: Uint8Array) => void): void {
     const { opening, other } = this;
     if (other !== undefined && this.#hasOtherBegun)

@@ -1,4 +1,4 @@
-/** A request that is sent as a whole, and who sends it. */
+/** Types for requests that are sent as a whole. */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import type { Stage } from "../../../routing/stage.ts";
@@ -9,24 +9,24 @@ import type { ClientNames } from "../../statements/client_names.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { KnownRequest, Unit } from "./known_requests.ts";
 
-/** A request with one plain statement. */
+/** A request with one stateless statement. */
 export type PlainRequest = {
   readonly sql: string;
   readonly facts: StatementFacts;
-  /** One node, or two for a BEGIN or the end of its transaction. The client gets the answer of `link`. */
+  /** One node, or two for transaction start and end. The response from `link` is forwarded. */
   readonly links: readonly NodeLink[];
   readonly link: NodeLink;
   readonly why: RouteReason;
   /** Undefined for a Query. */
   readonly unit: Unit | undefined;
   readonly stage: Stage;
-  /** The stage after it; undefined when only its answer shows that. */
+  /** The next stage; undefined if it depends on the response. */
   readonly next: Stage | undefined;
-  /** In a transaction: what the remembered routes depended on when this request was decided. */
+  /** In a transaction: the route cache dependencies at routing time. */
   readonly grounds: RouteGrounds | undefined;
 };
 
-/** Sends the requests that are not relayed (`PlainRequests`). */
+/** Sends the requests that miss the fast path (`StatelessRequests`). */
 export interface RequestSender {
   readonly session: SessionContext;
   readonly names: ClientNames;
@@ -36,8 +36,11 @@ export interface RequestSender {
   isNamed(statement: Prepared, isDescribed: boolean): boolean;
   /** The client's unnamed statement for this Parse message. `generation` is that of the catalogs when it was sent. */
   statementOf(known: KnownRequest, parse: Uint8Array, generation: number): Prepared;
-  /** The answer to this request is due from one node. */
+  /** Queues the pending response from a single node. */
   expect(request: PlainRequest): void;
-  /** The request in these bytes, if its statement was the last to run and is plain. `stage` is the one in front of it. */
+  /**
+   * The request in these bytes, if its statement is stateless and ran last. `stage` is the stage
+   * before it.
+   */
   lastRun(bytes: Uint8Array, stage: Stage): PlainRequest | undefined;
 }

@@ -1,8 +1,8 @@
 /**
- * Sends plain statements as whole requests while no other answer is expected. Such a statement changes nothing in
- * the session but the state of its transaction. So there is one routing decision for the request, its bytes are
- * sent in one piece, and one `DueResponse` stands for all its messages. `Replies` passes on the usual answer
- * as a whole. After any other answer each message of the request is handled alone, as usual.
+ * Sends stateless statements as whole requests when no response is pending. They change only the
+ * transaction state, so each needs one routing decision, one write and one `PendingResponse`.
+ * `Responses` forwards a success response whole. Any other response falls back to per-message
+ * handling.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
@@ -37,8 +37,8 @@ import {
 } from "./request_notes.ts";
 
 /**
- * The result for a request: it was sent, or the relay will send it; it must wait; a question was sent first, and
- * the request is read again after the answer; or its messages are handled one by one.
+ * `sent`: sent, or queued on the fast path. `waits`: must wait. `asks`: retried after an internal
+ * query. `usual`: handled message by message.
  */
 export type Outcome = "sent" | "waits" | "asks" | "usual";
 
@@ -47,11 +47,11 @@ export class PlainRequests implements RequestSender {
   readonly names: ClientNames;
   readonly #questions: Questions;
   readonly #recent = new RecentParses();
-  /** The last request, unless it was a Query of which the session need not hear. */
+  /** The last request, unless it was a Query with no effect on the session. */
   #sent: PlainRequest | undefined;
   /** The reason of the last decision. */
   #why: RouteReason = "read";
-  /** The position behind the Sync of the last unit. */
+  /** Offset after the last batch's Sync. */
   end = 0;
   readonly repeated: RepeatedRequests;
 
@@ -62,18 +62,18 @@ export class PlainRequests implements RequestSender {
     this.repeated = new RepeatedRequests(session, this);
   }
 
-  /** No observer must see each message, and the query cache need not. */
+  /** False if an observer or the query cache needs each message. */
   get #isPossible(): boolean {
     const { observer, cache } = this.session;
     return observer === undefined && cache?.keepsResults !== true && this.#isAtRest;
   }
 
-  /** Whether no answer is expected, and the session has begun nothing on which a read could depend. */
+  /** Whether no response is pending and nothing is open that could affect a read. */
   get isQuiet(): boolean {
     return !this.session.transaction.isOpen && this.#isAtRest;
   }
 
-  /** The same, except that a transaction may be open in which nothing has failed. */
+  /** Like `isIdle`, but allows an open transaction that has not failed. */
   get #isAtRest(): boolean {
     const { replies, router, segment, copyIn, transaction } = this.session;
     const inTransaction = transaction.isOpen;
@@ -120,7 +120,7 @@ export class PlainRequests implements RequestSender {
     return this.session.nodes.unbegun?.has(link) === true ? "unbegun" : "begun";
   }
 
-  /** Finds the request at [at, end) among those of all clients, if it fills `bytes`. Then its text need not be analysed. */
+  /** Looks up the request in the shared cache if it fills `bytes`. A hit avoids SQL analysis. */
   knownAt(bytes: Uint8Array, at: number, end: number): KnownRequest | undefined {
     const { cache, router } = this.session;
     if (at > 0 || end < bytes.length || cache?.keepsResults === true) return undefined;
@@ -163,7 +163,7 @@ export class PlainRequests implements RequestSender {
     this.end = request.end;
     if (request.parse === undefined && !statement.on.includes(link)) {
       const { nodes } = this.session;
-      // Only the connection that the client gets shows whether it has the statement.
+      // Whether the statement is prepared is known only after acquiring a connection.
       if (statement.shared !== undefined && !nodes.mayFollow(link.alone, link))
         return this.#wait(plain, bytes, at, request.end);
       if (keptVerdict(this.session, statement, link) !== "same") {
@@ -209,7 +209,8 @@ export class PlainRequests implements RequestSender {
   ): PlainRequest {
     const { nodes, primaryLink, router } = this.session;
     const link = nodes.mainOf(links);
-    // The decision may have made new grounds, which must end with what is known of these functions.
+    // Routing may have created new cache dependencies, which must expire with these functions'
+    // metadata.
     router.plain.areHarmless(facts.runs);
     const next = changesNothing(facts, stage) ? OUTSIDE : undefined;
     const grounds =
@@ -224,7 +225,10 @@ export class PlainRequests implements RequestSender {
     return links.length === 1 && this.session.nodes.unbegun?.has(link) !== true;
   }
 
-  /** The messages of this request are handled one by one. The next such request can be relayed all the same. */
+  /**
+   * Uses the general path, but learns the route so that the next such request can use the fast
+   * path.
+   */
   #learnOnly(request: PlainRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     if (at === 0 && end === bytes.length) this.repeated.sent(request, bytes);
     return "usual";
@@ -275,7 +279,7 @@ export class PlainRequests implements RequestSender {
     noteRunning(this, request);
   }
 
-  /** The request that was sent last has had its usual answer. */
+  /** Called when the last request has succeeded. */
   answered(): void {
     const { router, cache } = this.session;
     const request = this.#sent;
@@ -288,13 +292,13 @@ export class PlainRequests implements RequestSender {
     noteAnswered(this, request);
   }
 
-  /** All answers have come. Those to a plain request complete its route, unless more of the request waits. */
+  /** Completes the route of a stateless request, unless more of the request is waiting. */
   drained(): void {
     if (!this.repeated.awaitsAnswer || !this.session.stream.isAtRest || !this.#isAtRest) return;
     if (this.repeated.answered(this.#stage)) this.noteSteady();
   }
 
-  /** The last request has left the session as a plain one does, so the next one may be relayed. */
+  /** The last request was effectively stateless, so the next may use the fast path. */
   noteSteady(): void {
     const { replies } = this.session;
     replies.isSteady = replies.links.every((link) => link?.hasReadAll !== false);
@@ -312,30 +316,32 @@ export class PlainRequests implements RequestSender {
   }
 
   /**
-   * A statement that must be prepared on another node for its next Bind. That Bind is handled as usual,
-   * however often it must wait. With `strict` each decision asks again, and two decisions for one Bind
-   * would never end.
+   * A statement that must be re-prepared on another node. Its Bind stays on the general path across
+   * retries: with `strict`, each routing decision runs a query, so routing one Bind twice would
+   * loop forever.
    */
   #toPrepare: Prepared | undefined;
 
-  /** Frees what is known of earlier requests. No answer may be due. */
+  /** Frees the cached requests. Requires that no response is pending. */
   forget(): void {
     this.#sent = undefined;
     this.#recent.clear();
     this.repeated.forget();
   }
 
-  /** The bytes of an earlier Parse may be another text from now on. */
+  /** Cached Parse messages may now decode differently. */
   encodingChanged(): void {
     this.#recent.clear();
   }
 
-  /** A Bind was handled as usual. */
+  /** Called after a Bind on the general path. */
   bound(): void {
     this.#toPrepare = undefined;
   }
 
-  /** An unnamed Parse was handled as usual. The next one with the same bytes can be sent as a unit. */
+  /**
+   * Caches an unnamed Parse from the general path, so that an identical one can be sent as a batch.
+   */
   parsed(statement: Prepared): void {
     const { facts } = statement;
     if (facts.isPlain || isPlainByText(facts)) this.#recent.add(statement);
@@ -356,7 +362,7 @@ export class PlainRequests implements RequestSender {
     );
   }
 
-  /** The statement of an unnamed Parse that the client has not sent lately, if it is plain. */
+  /** The statement of an uncached unnamed Parse, if it is stateless. */
   #firstParse(
     bytes: Uint8Array,
     at: number,
@@ -366,7 +372,7 @@ export class PlainRequests implements RequestSender {
     const { cache, ports, router } = this.session;
     const sqlEnd = endOfText(bytes, at + 6, end);
     if (sqlEnd < 0 || end - at > KNOWN_SIZE_MAX || cache !== undefined) return undefined;
-    // `ClientParses` may have to ask for the types of the parameters.
+    // `ClientParses` may need to look up the parameter types.
     if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
     const sql = known?.sql ?? router.sqlIn(bytes, at + 6, sqlEnd);
     const facts = known?.facts ?? router.facts(sql);
@@ -397,7 +403,7 @@ export class PlainRequests implements RequestSender {
     return statement;
   }
 
-  /** The statement of this name, if a server has confirmed it and its Bind needs no question. */
+  /** The named statement, if it is confirmed and its Bind needs no internal query. */
   #named(name: string, isDescribed: boolean): Prepared | undefined {
     const statement = this.names.statements.parsed(name);
     if (statement === undefined) return undefined;
@@ -418,7 +424,7 @@ export class PlainRequests implements RequestSender {
     if (facts.runs.length > 0 && mayUseNames(facts, sql)) return "usual";
     const route = router.plain.decide(facts, sql, protocol);
     if (route.kind === "ask") {
-      // A second decision would see that the question was just sent.
+      // Routing again would treat the lookup as already sent.
       this.#questions.first(route, protocol, true);
       return "asks";
     }
@@ -432,16 +438,17 @@ export class PlainRequests implements RequestSender {
     return links;
   }
 
-  /** The answers to the messages of the unit are expected one by one from now on. */
   takenApart(): void {
     if (this.#sent?.unit !== undefined) expectMessages(this, this.#sent);
   }
 }
 
-/** Whether one statement of the extended protocol fills the bytes from `at` on, and they are not too many to be relayed. */
+/**
+ * Whether exactly one extended-protocol statement follows `at`, within the fast path's size limit.
+ */
 const isLastRequest = (bytes: Uint8Array, at: number): boolean =>
   bytes.length <= KNOWN_SIZE_MAX && statementRequestAt(bytes, at)?.end === bytes.length;
 
-/** Whether the session need not hear that the statement has run. */
+/** Whether the session need not record the statement. */
 const changesNothing = ({ isPlainRead }: StatementFacts, stage: Stage): boolean =>
   isPlainRead && stage === OUTSIDE;

@@ -1,6 +1,6 @@
 /**
- * Remembers the last unnamed statements of a client. Drivers repeat the same Parse before each Bind. Its
- * bytes are compared, so that no text must be decoded.
+ * Caches a client's recent unnamed statements. Drivers repeat the same Parse before each Bind, and
+ * comparing bytes avoids decoding it.
  */
 import { hasAt } from "../../../../core/wire/compare.ts";
 import { keyOfBytes } from "../../protocol/request_keys.ts";
@@ -10,9 +10,9 @@ import { KNOWN_SIZE_MAX } from "./known_requests.ts";
 const COUNT_MAX = 16;
 
 export class RecentParses {
-  /** Is created with the first statement. */
+  /** Created lazily. */
   #statements: Prepared[] | undefined;
-  /** A hash of each message. A search compares these first, so it reads only the statement that it finds. */
+  /** Message hashes, compared first so that a lookup loads only the matching statement. */
   #keys: number[] | undefined;
   /** The statement that is replaced next when the list is full. */
   #oldest = 0;

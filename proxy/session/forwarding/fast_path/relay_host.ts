@@ -1,4 +1,4 @@
-/** What a `RequestRelay` asks and tells the rest of the session. */
+/** The interface from `FastPath` to the rest of the session. */
 import type { Stage } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/due_response.ts";
 import type { Boundary } from "./boundary.ts";
@@ -9,47 +9,55 @@ import type { RelayedTransaction } from "./relayed_transaction.ts";
 export interface RelayHost {
   // ---------------------------------------------------------------- before a request is sent
 
-  /** Decides on a read outside of a transaction. Returns undefined when the session must read the request itself. */
+  /** Routes a read outside a transaction. Returns undefined to fall back to the general path. */
   routeRead(known: KnownRequest, request: Uint8Array): RelayedRoute | undefined;
-  /** Whether the session would still send the requests of this route there. `known` is the next one. */
+  /** Whether the session would still choose this route for `cached`. */
   mayTake(known: KnownRequest, route: RelayedRoute): boolean;
   /** Whether the name in this Bind still stands for the same statement. */
   isNamed(known: KnownRequest): boolean;
-  /** Whether the session has a connection to the node. Otherwise it waits for one from now on. */
+  /** Acquires a connection to the node. Returns false if the session must wait for one. */
   hold(route: RelayedRoute): boolean;
-  /** Whether the connection that the session has now has the shared statement, with the same columns. */
+  /** Whether the current connection has the shared statement, with the same columns. */
   hasShared(known: KnownRequest, link: NodeLink): boolean;
-  /** Whether the BEGIN of this route need not go to a server yet. */
   mayBeginLate(route: RelayedRoute): boolean;
-  /** pgpool answers this BEGIN. `isFollowed`: its first statement is sent at once. */
+  /** Records a deferred BEGIN. `isFollowed`: its first statement is sent immediately. */
   noteLateBegin(begin: Boundary, isFollowed: boolean): void;
-  /** The last request of the route is about to be sent. Returns what counts the next ones, unless each must be told here. */
+  /**
+   * Records the route's last request before it is sent. Returns a counter for later requests, or
+   * undefined if each must be recorded.
+   */
   note(
     route: RelayedRoute,
     request: Uint8Array,
     transaction: RelayedTransaction | undefined,
   ): RepetitionCounter | undefined;
-  /** The last request of the route is about to be sent, and may leave something on a shared connection. It is otherwise only counted. */
+  /**
+   * Called before sending a request that is only counted but may leave state on a pooled
+   * connection.
+   */
   noteShared(route: RelayedRoute, request: Uint8Array): void;
-  /** The node or the client accepts bytes more slowly than they come. */
+  /** The node or client is reading too slowly. */
   slowDown(who: "node" | "client"): void;
 
   // ---------------------------------------------------------------- catching up
 
-  /** The transaction has come to this stage, in which some of its nodes may lack the BEGIN. */
+  /** Registers the nodes whose BEGIN is still deferred at this stage. */
   noteUnbegun(transaction: RelayedTransaction, stage: Stage): void;
   /** Such a request has succeeded in the open transaction, on the nodes of this route. */
   ran(known: KnownRequest, route: RelayedRoute): void;
-  /** This request was the last to replace the unnamed statement. `isOver`: its transaction has ended. */
+  /**
+   * This request was the last to replace the unnamed statement. `hasEnded`: its transaction is
+   * over.
+   */
   replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void;
-  /** The last request of the route was sent to its nodes last, and was only counted. */
+  /** Records the route's last request, so far only counted, as its nodes' last statement. */
   noteLast(route: RelayedRoute): void;
-  /** This request waits for a connection, and is to be read again when there is one. */
+  /** Requeues a request that is waiting for a connection. */
   stall(request: Uint8Array): void;
-  /** The last request of the route was sent, and its answer is due. */
+  /** Queues the pending response for the route's last request. */
   expect(route: RelayedRoute): void;
-  /** The same for a request behind the last BEGIN of the route `begin`. */
+  /** Like `expect`, for a request pipelined after the BEGIN of `begin`. */
   expectBehind(begin: RelayedRoute, route: RelayedRoute): void;
-  /** A node has sent a part of these answers. */
+  /** Delivers the part of those responses already received. */
   receive(link: NodeLink, answer: Uint8Array): void;
 }

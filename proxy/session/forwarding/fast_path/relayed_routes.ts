@@ -1,6 +1,6 @@
 /**
- * Where the known requests of one client go, while the grounds of its routes stay the same. A program has hundreds of
- * statements, but they take few routes. So a statement costs the client only an entry in a map.
+ * A client's fast-path routes, valid until their cache dependencies change. An application has
+ * hundreds of statements but few routes, so each statement costs only a map entry.
  */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
@@ -13,19 +13,22 @@ import { type KnownRequest, KnownRequests } from "./known_requests.ts";
 import type { Opening } from "./opening.ts";
 import { LastRequest } from "./request_pattern.ts";
 
-/** The most requests with a route in one stage. */
+/** Maximum routed requests per stage. */
 const COUNT_MAX = 512;
-/** The size of the table of Binds, in bytes. These requests keep their statements in memory, also when the client has closed these. */
+/**
+ * Size limit of the Bind cache, in bytes. Entries retain their statements even after the client
+ * closes them.
+ */
 const BINDS_SIZE_MAX = 512 * 1024;
 
-/** A program begins its transactions in few ways. */
+/** Applications use few distinct BEGIN statements. */
 const OPENINGS_MAX = 4;
 
 export interface RepetitionCounter {
   add(): void;
 }
 
-/** Counts a request of which a node gets two statements, or two nodes one. */
+/** Counts a request that sends two statements to one node, or one statement to two nodes. */
 export class TwoCounters implements RepetitionCounter {
   readonly #one: RepetitionCounter;
   readonly #other: RepetitionCounter;
@@ -41,10 +44,10 @@ export class TwoCounters implements RepetitionCounter {
   }
 }
 
-/** What the session has decided for a request. */
+/** A routing decision. */
 export type Decision = Routed & { readonly why: RouteReason; readonly grounds: RouteGrounds };
 
-/** The requests for which the session has decided the same, and notes the same. It keeps the last one. */
+/** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
 export class RelayedRoute extends LastRequest implements Decision, Delivery {
   known: KnownRequest;
   readonly way: Way;
@@ -58,11 +61,13 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
   readonly grounds: RouteGrounds;
   /** The request for which the route was made. */
   readonly #first: KnownRequest;
-  /** The period of the relay in which this route was last checked. The next two fields hold only in that period. */
+  /**
+   * The fast-path epoch of the last validation. The next two fields are valid only in that epoch.
+   */
   period = -1;
   node: ByteSink = nobody;
   counter: RepetitionCounter | undefined;
-  /** The route that has followed this one last time. Its last request is compared first. */
+  /** Predicts the next route: its last request is compared first. */
   successor: RelayedRoute | undefined;
 
   constructor(known: KnownRequest, decision: Decision, { way, link, role, other }: Delivery) {
@@ -90,8 +95,8 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
 }
 
 /**
- * Whether the session checks and notes the same for both requests, so that it need only hear of the first. They have one
- * counter. And only a statement with tables makes pgpool renew what it knows of the views (`HiddenCode`).
+ * Whether both requests need the same checks and counter, so that only the first must be recorded.
+ * Only statements with tables refresh the view metadata (`HiddenCode`).
  */
 const areAlike = (one: KnownRequest, other: KnownRequest): boolean =>
   one.facts.counter === other.facts.counter &&
@@ -104,10 +109,10 @@ const noOpenings: readonly Opening[] = [];
 export class RelayedRoutes {
   readonly #common: KnownRequests;
   readonly #nodes: Nodes;
-  /** Is created with the first request that begins with a Bind. */
+  /** Created lazily. */
   #binds: KnownRequests | undefined;
   #openings: readonly Opening[] = noOpenings;
-  /** All routes have the same grounds. */
+  /** All routes have the same cache dependencies. */
   #routes: RelayedRoute[] = [];
   #byStage: (Map<KnownRequest, RelayedRoute> | undefined)[] = [];
 
@@ -120,20 +125,20 @@ export class RelayedRoutes {
     return (bytes[0] === FRONTEND.Bind ? this.#binds : this.#common)?.find(bytes);
   }
 
-  /** `known` was made of these bytes, which begin with a Bind. */
+  /** `cached` was built from `bytes`, which start with a Bind. */
   addBind(known: KnownRequest, bytes: Uint8Array): void {
     this.#binds ??= new KnownRequests(BINDS_SIZE_MAX);
     if (!this.#binds.hasRoom(known, bytes)) this.#forgetRoutesOfBinds();
     this.#binds.add(known, bytes);
   }
 
-  /** The known BEGIN in front of other messages in these bytes. */
+  /** The cached BEGIN that these bytes start with, if more messages follow it. */
   openingIn(bytes: Uint8Array): Opening | undefined {
     for (const opening of this.#openings) if (opening.isAt(bytes)) return opening;
     return undefined;
   }
 
-  /** The opening replaces the one that `openingIn` finds in these bytes, or the oldest one. */
+  /** Replaces the entry that matches `bytes`, or evicts the oldest. */
   addOpening(opening: Opening, bytes: Uint8Array): void {
     const others = this.#openings.filter((each) => !each.isAt(bytes));
     const kept = [opening, ...others.slice(0, OPENINGS_MAX - 1)];
@@ -157,9 +162,12 @@ export class RelayedRoutes {
     return this.#routes.some(({ stage, next }) => stage === OUTSIDE && next !== OUTSIDE);
   }
 
-  /** Returns undefined when there is no room, or when the request cannot be relayed. Routes with other grounds are forgotten. */
+  /**
+   * Returns undefined if the cache is full or the request cannot use the fast path. Evicts routes
+   * with different dependencies.
+   */
   keep(known: KnownRequest, decision: Decision): RelayedRoute | undefined {
-    // The last request of another route may have the same bytes, as the client can give a name to another statement.
+    // Another route may match the same bytes, since the client can reuse a statement name.
     for (const route of this.#routes) route.successor = undefined;
     if (this.#routes[0]?.grounds !== decision.grounds) {
       this.#routes = [];

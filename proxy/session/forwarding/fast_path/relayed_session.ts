@@ -1,4 +1,4 @@
-/** Answers the questions of a `RequestRelay`, and records in the session what the relay has done. */
+/** Gives `FastPath` access to the session, and applies fast-path state to it. */
 import type { RouteReason } from "../../../routing/routes.ts";
 import { OUTSIDE, presenceIn, type Stage } from "../../../routing/stage.ts";
 import type { NodeStatementLabel, SessionContext } from "../../handler/ports.ts";
@@ -41,7 +41,7 @@ export class RelayedSession implements RelayHost {
     if (cache !== undefined || !this.#isAtRest || !this.#sender.mayRepeat(facts, OUTSIDE))
       return undefined;
     if (!known.isMeantIn(router.encoding)) return undefined;
-    // `ClientParses` may have to ask for the types of the parameters.
+    // `ClientParses` may need to look up the parameter types.
     if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
     const route = router.plain.decideToRemember(facts, known.messages ? "extended" : "simple");
     const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
@@ -152,7 +152,8 @@ export class RelayedSession implements RelayHost {
   replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void {
     const request = this.#requestOf(known, route);
     replaceUnnamed(this.#sender, request);
-    // A shared connection may be back in its pool, which the session was not told. Then a Bind repeats the Parse.
+    // The connection may have been released without notifying the session, so the next Bind must
+    // re-prepare.
     if (!isOver || !this.#session.nodes.areShared) return;
     for (const link of request.links) request.unit?.statement.moveAway(link);
   }
@@ -196,7 +197,7 @@ export class RelayedSession implements RelayHost {
     else this.#session.replies.pauseForClient();
   }
 
-  /** The request as the session would have made it. */
+  /** Builds the request as the general path would. */
   #requestOf(
     known: KnownRequest,
     { links, why, stage, next, grounds }: RelayedRoute,

@@ -1,4 +1,4 @@
-/** What has happened in a relayed transaction, of which the session has not heard. */
+/** Fast-path transaction state not yet applied to the session. */
 import { areEqualAt } from "../../../../core/wire/compare.ts";
 import { OUTSIDE } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/due_response.ts";
@@ -7,12 +7,15 @@ import type { KnownRequest } from "./known_requests.ts";
 import type { RelayedRoute } from "./relayed_routes.ts";
 
 export class RelayedTransaction {
-  /** The first `#count` entries are the requests that have succeeded, each once for a node. The arrays serve the next transaction too. */
+  /**
+   * The first `#count` entries are the successful requests, once per node. The arrays are reused
+   * across transactions.
+   */
   readonly #requests: KnownRequest[] = [];
   readonly #routes: RelayedRoute[] = [];
   #count = 0;
   #last = 0;
-  /** The last BEGIN that pgpool has answered itself. A node gets it with its first statement. */
+  /** The last deferred BEGIN. Each node receives it with its first statement. */
   lateBegin: Boundary | undefined;
 
   /** The last request of this route has begun, continued or ended the transaction. */
@@ -38,7 +41,10 @@ export class RelayedTransaction {
     return this.#routes[0] as RelayedRoute;
   }
 
-  /** The first statement has taken the snapshot, and the last one leaves its portal. The order of the others does not count. */
+  /**
+   * Order matters only for the first statement, which took the snapshot, and the last, which leaves
+   * its portal.
+   */
   tell(ran: (known: KnownRequest, route: RelayedRoute) => void): void {
     const tell = (at: number) =>
       ran(this.#requests[at] as KnownRequest, this.#routes[at] as RelayedRoute);
@@ -47,17 +53,17 @@ export class RelayedTransaction {
   }
 }
 
-/** The usual answer to BEGIN or COMMIT is shorter. */
+/** Upper bound for a success response to BEGIN or COMMIT. */
 const ANSWER_SIZE_MAX = 64;
 
-/** The answer of one node to a request for two nodes, while the other one has not answered. */
+/** Buffers the first response to a two-node request until the second arrives. */
 export class FirstAnswer {
   /** Undefined when there is none. */
   from: NodeLink | undefined;
   readonly #bytes = new Uint8Array(ANSWER_SIZE_MAX);
   #size = 0;
 
-  /** Returns false when the answer is too long. */
+  /** Returns false if the response is too long. */
   keep(from: NodeLink, answer: Uint8Array): boolean {
     if (answer.length > ANSWER_SIZE_MAX) return false;
     this.from = from;
@@ -66,7 +72,7 @@ export class FirstAnswer {
     return true;
   }
 
-  /** Forgets the first answer if the other node has answered the same. */
+  /** Clears the buffer if the other node's response is identical. */
   isConfirmedBy(from: NodeLink, answer: Uint8Array): boolean {
     if (from === this.from || answer.length !== this.#size) return false;
     if (!areEqualAt(answer, 0, this.#bytes, 0, this.#size)) return false;

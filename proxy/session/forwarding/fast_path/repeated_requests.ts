@@ -1,4 +1,4 @@
-/** Learns where the plain requests of a client go, so that its `RequestRelay` can send the next ones of the same kinds. */
+/** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { OUTSIDE, type Stage, stageBehindBegin } from "../../../routing/stage.ts";
 import type { SessionContext } from "../../handler/ports.ts";
@@ -19,16 +19,16 @@ type Unanswered = {
   readonly chunkCount: number;
 };
 
-/** A BEGIN, which is the first `size` of these bytes, and the request behind it. */
+/** A BEGIN in the first `size` bytes, followed by one request. */
 type UnansweredOpening = Unanswered & { readonly bytes: Uint8Array; readonly size: number };
 
 export class RepeatedRequests {
   readonly #session: SessionContext;
   readonly #sender: RequestSender;
   #relay: RequestRelay | undefined;
-  /** A client gets a relay with its second request, as many send only one. */
+  /** The fast path is created on the second request, since many clients send only one. */
   #hasSent = false;
-  /** The request that was sent last, if its answer completes its route. */
+  /** The last request sent, if its route depends on the response. */
   #unanswered: (Unanswered & { readonly known: KnownRequest }) | undefined;
   #opening: UnansweredOpening | undefined;
 
@@ -37,7 +37,7 @@ export class RepeatedRequests {
     this.#sender = sender;
   }
 
-  /** The session sends this request itself. `bytes` are its messages, as the client sent them. */
+  /** Called for a request sent on the general path. `bytes` are the client's original messages. */
   sent(request: PlainRequest, bytes: Uint8Array): void {
     const session = this.#session;
     const { facts, links, link, why, stage, next } = request;
@@ -46,7 +46,7 @@ export class RepeatedRequests {
     this.#hasSent = true;
     const common = this.#commonOf(request, bytes);
     if (isFirst || seesEachRequest(session)) return;
-    // Only whole transactions are relayed, so their BEGIN must be known.
+    // The fast path handles only whole transactions, so the BEGIN must be cached.
     if (stage !== OUTSIDE && this.#relay?.routes.beginTransactions !== true) return;
     const grounds =
       stage === OUTSIDE ? session.router.plain.groundsOf(facts, link.id) : request.grounds;
@@ -59,7 +59,9 @@ export class RepeatedRequests {
     this.resume();
   }
 
-  /** The first `size` bytes are this BEGIN, and the others are one request. The session sends them itself. */
+  /**
+   * Called when the general path sends a BEGIN (the first `size` bytes) followed by one request.
+   */
   opens(request: PlainRequest, bytes: Uint8Array, size: number): void {
     const { router, stream } = this.#session;
     const grounds = router.plain.groundsOf(request.facts, request.link.id);
@@ -71,12 +73,15 @@ export class RepeatedRequests {
     this.#opening = { request, grounds, chunkCount, bytes: new Uint8Array(bytes), size };
   }
 
-  /** Whether the route of a request needs the stage behind its answer. */
+  /** Whether a route still needs the stage after its response. */
   get awaitsAnswer(): boolean {
     return this.#unanswered !== undefined || this.#opening !== undefined;
   }
 
-  /** That request was answered, and has led to the stage `next`. Returns false when more has happened since it was read. */
+  /**
+   * Completes the pending route with stage `next`. Returns false if anything else happened since
+   * the request was read.
+   */
   answered(next: Stage): boolean {
     const [unanswered, opening] = [this.#unanswered, this.#opening];
     this.#unanswered = this.#opening = undefined;
@@ -89,18 +94,18 @@ export class RepeatedRequests {
     return true;
   }
 
-  /** The relay gets the client's next request. */
+  /** Enables the fast path for the next request. */
   resume(): void {
     if (this.#relay !== undefined) this.#session.relay(this.#relay);
   }
 
-  /** Whether no other request has followed. An error or a change of the session ends the grounds. */
+  /** Whether no other request followed. An error or session change invalidates the dependencies. */
   #isLast({ chunkCount, grounds }: Unanswered): boolean {
     const { router, stream } = this.#session;
     return chunkCount === stream.chunkCount && grounds === router.plain.currentGrounds;
   }
 
-  /** Keeps a route for the BEGIN, and one for the statement behind it. */
+  /** Caches routes for the BEGIN and the statement after it. */
   #learnOpening({ request: begin, bytes, size, grounds }: UnansweredOpening, next: Stage): void {
     if (next === OUTSIDE) return;
     const { nodes, primaryLink, router } = this.#session;
@@ -123,7 +128,7 @@ export class RepeatedRequests {
     });
   }
 
-  /** Finds or makes the opening of the BEGIN in the first `size` bytes. */
+  /** Finds or creates the entry for the BEGIN in the first `size` bytes. */
   #openingOf({ sql, facts, unit }: PlainRequest, bytes: Uint8Array, size: number) {
     const { router } = this.#session;
     const { routes } = this.#ownRelay;
@@ -141,8 +146,8 @@ export class RepeatedRequests {
   }
 
   /**
-   * The request cannot be sent yet. Returns whether the relay keeps it until the session has a connection, which takes
-   * less time than reading it again.
+   * Tries to queue the request on the fast path until a connection is acquired, which is cheaper
+   * than reading it again.
    */
   waits(request: PlainRequest, bytes: Uint8Array): boolean {
     const { cache, nodes, replies, router, stream } = this.#session;
@@ -162,7 +167,7 @@ export class RepeatedRequests {
     return true;
   }
 
-  /** Frees what was learned. The relay must not be in use. */
+  /** Frees the learned routes. The fast path must not be active. */
   forget(): void {
     this.#relay = this.#unanswered = this.#opening = undefined;
     this.#hasSent = false;
@@ -182,7 +187,7 @@ export class RepeatedRequests {
     return this.#relay;
   }
 
-  /** Finds or makes the pattern of a Query, or of a request with a Parse. */
+  /** Finds or creates the pattern of a Query, or of a request with a Parse. */
   #commonOf({ sql, facts, unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
     if (bytes[0] === FRONTEND.Bind || bytes.length > KNOWN_SIZE_MAX) return undefined;
     const { router } = this.#session;
@@ -193,11 +198,11 @@ export class RepeatedRequests {
     if (form === undefined) return undefined;
     const known = new KnownRequest(bytes, facts, form, encoding);
     common.add(known, bytes);
-    // A string with a backslash does not match the placeholder that was made of it.
+    // A literal with a backslash does not match its own placeholder.
     return known.matches(bytes) ? known : undefined;
   }
 
-  /** Finds or makes the pattern of a request that begins with a Bind. */
+  /** Finds or creates the pattern of a request that starts with a Bind. */
   #bindOf({ unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
     if (unit === undefined || unit.request.parse || bytes.length > KNOWN_SIZE_MAX) return undefined;
     const { statement } = unit;
@@ -210,7 +215,10 @@ export class RepeatedRequests {
     return known;
   }
 
-  /** Other relayed requests replace the unnamed statement, and a shared connection keeps only those with a name of pgpool. */
+  /**
+   * Other fast-path requests replace the unnamed statement, and pooled connections retain only
+   * shared statements.
+   */
   #mayBeLost({ name, shared }: Prepared): boolean {
     return shared === undefined && (name === "" || this.#session.nodes.areShared);
   }

@@ -1,4 +1,4 @@
-/** Records in the session what a whole request has done, or which answers to it are due. */
+/** Records a whole request's effects and pending responses in the session. */
 
 import type { SessionContext } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/due_response.ts";
@@ -9,7 +9,7 @@ import type { PlainRequest } from "./plain_request.ts";
 
 export type Noted = { readonly session: SessionContext; readonly names: ClientNames };
 
-/** A Query makes PostgreSQL forget the unnamed statement, and a Parse replaces it. */
+/** A Query destroys the unnamed statement, and a Parse replaces it. */
 export function replaceUnnamed({ names }: Noted, { links, why, unit }: PlainRequest): void {
   if (unit === undefined) names.statements.delete("");
   else if (unit.request.parse !== undefined) {
@@ -18,13 +18,16 @@ export function replaceUnnamed({ names }: Noted, { links, why, unit }: PlainRequ
   }
 }
 
-/** The session has found its shared statement on the connection to this node. Of two nodes one may have no connection. */
+/**
+ * Records that the connection has the shared statement. Skipped for two nodes, since one may have
+ * no connection.
+ */
 export function noteUse({ unit, links, link }: PlainRequest): void {
   const statement = links.length === 1 ? unit?.statement : undefined;
   if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
 }
 
-/** The request was sent, and the session must hear of its answer. */
+/** Records a sent request whose response the session must process. */
 export function noteRunning(noted: Noted, request: PlainRequest): void {
   const { nodes, nodeTransactions, replies } = noted.session;
   const { facts, links, unit } = request;
@@ -41,7 +44,10 @@ function noteSent({ session, names }: Noted, { facts, link, unit }: PlainRequest
   if (unit === undefined) names.portals.delete("");
 }
 
-/** Like `noteSent`. The default isolation level was not too old when the relayed transaction began. */
+/**
+ * Like `recordSent`, but preserves the default isolation level, which was valid when the fast-path
+ * transaction began.
+ */
 function noteRelayed(noted: Noted, request: PlainRequest): void {
   const { session: routing } = noted.session.router;
   const { defaultIsolation } = routing;
@@ -50,7 +56,6 @@ function noteRelayed(noted: Noted, request: PlainRequest): void {
   routing.defaultIsolation = defaultIsolation;
 }
 
-/** The request has had its usual answer. */
 export function noteAnswered({ session, names }: Noted, request: PlainRequest): void {
   const { facts, links, why, unit } = request;
   if (unit !== undefined && session.transaction.isOpen) {
@@ -61,13 +66,13 @@ export function noteAnswered({ session, names }: Noted, request: PlainRequest): 
   session.answers.succeededPlainly(facts, links);
 }
 
-/** The request was relayed, and has had its usual answer. */
+/** Records a request that succeeded on the fast path. */
 export function noteRun(noted: Noted, request: PlainRequest): void {
   noteRelayed(noted, request);
   noteAnswered(noted, request);
 }
 
-/** Expects the answers to a Query, or to each message in front of a Sync. */
+/** Queues pending responses for a Query, or for each message before the Sync. */
 export function expectMessages({ session, names }: Noted, request: PlainRequest): void {
   const { replies } = session;
   const { facts, links, link, why, unit } = request;
@@ -86,7 +91,10 @@ export function expectMessages({ session, names }: Noted, request: PlainRequest)
   replies.expect("Execute", link, links, statement);
 }
 
-/** Expects each answer to a relayed request that concerns two nodes, or follows a BEGIN. `synced` have got its Sync. */
+/**
+ * Queues pending responses for a fast-path request that involves two nodes or follows a BEGIN.
+ * `synced` received its Sync.
+ */
 export function expectRelayed(
   noted: Noted,
   request: PlainRequest,
@@ -99,7 +107,7 @@ export function expectRelayed(
   noteRunning(noted, request);
 }
 
-/** The same for a BEGIN and the request behind it, whose Sync is the only one. */
+/** Like `expectFastPath`, for a BEGIN and a request that share one Sync. */
 export function expectOpening(noted: Noted, begin: PlainRequest, request: PlainRequest): void {
   expectMessages(noted, begin);
   noteRelayed(noted, begin);

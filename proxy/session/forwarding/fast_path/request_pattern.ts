@@ -15,9 +15,9 @@ export class RequestPattern {
   readonly #isQuery: boolean;
   /** The position of the message that has the values: the Bind, or the Query. */
   readonly #messageAt: number = 0;
-  /** The number of bytes in front of the first value or constant. */
+  /** Number of bytes before the first value or constant. */
   readonly #headSize: number;
-  /** These bytes, followed by the rest of the pattern of a Query's text, or by the messages behind the Bind. */
+  /** The head, followed by the rest of the Query pattern or by the messages after the Bind. */
   readonly #bytes: Uint8Array;
 
   constructor(request: Uint8Array, form: RequestForm) {
@@ -54,7 +54,7 @@ export class RequestPattern {
     );
   }
 
-  /** Copies the bytes in which two matching requests may differ. For so few a loop is faster than the runtime. */
+  /** Copies only the bytes that can differ. For so few, a loop is faster than a native call. */
   copyValues(from: Uint8Array, to: Uint8Array): void {
     const messageAt = this.#messageAt;
     for (let at = messageAt + 1; at < messageAt + HEADER_SIZE; at++) to[at] = from[at] as number;
@@ -64,7 +64,7 @@ export class RequestPattern {
 
 const nothing = new Uint8Array(0);
 
-/** A copy of the last one of several requests. */
+/** A copy of the most recent request. */
 export class LastRequest {
   #pattern: RequestPattern | undefined;
   /** Begins with the request, which has `#size` bytes. */
@@ -80,16 +80,16 @@ export class LastRequest {
     this.#size = request.length;
   }
 
-  /** The next `keep` may change these bytes, so servers must have answered by then. */
+  /** The next `store` may overwrite these bytes, so the servers must have responded by then. */
   get request(): Uint8Array {
     const copy = this.#copy;
     return copy.length === this.#size ? copy : copy.slice(0, this.#size);
   }
 }
 
-/** Puts another name of the statement into requests of one pattern that begin with a Bind. */
+/** Rewrites the statement name in Bind requests of one pattern. */
 export class Renaming {
-  /** The last request with the other name. A server has answered it before it is changed. */
+  /** The last rewritten request. Reused only after the server has responded. */
   #sent: Uint8Array;
   /** The position of the values in the client's requests, and how much longer the other name is. */
   readonly #valuesAt: number;

@@ -1,11 +1,11 @@
 /**
- * Passes known requests to their node, and the usual answers to the client, while the rest of the session hears of
- * neither. A plain statement that has run before leaves the session as it was, apart from its unnamed statement.
- * So does a whole transaction of such statements. Before the session does anything else it calls `catchUp`, which
- * records the unnamed statement, the statements of the open transaction, and the request that is under way.
+ * Forwards cached requests and their success responses, bypassing the rest of the session. A
+ * repeated stateless statement, or a transaction of them, changes only the unnamed statement.
+ * Before doing anything else, the session calls `catchUp` to apply the unnamed statement, the open
+ * transaction's statements and the in-flight request.
  *
- * The time of a query is mostly spent waiting for memory, as other programs fill the processor's caches
- * between two queries. A request uses some five objects of its client here, and thirty in the general way.
+ * CPU cache misses dominate the cost of a query, since other processes evict the cache between
+ * queries. This path touches about five per-client objects, the general path thirty.
  */
 import { isOnBoth, isOnNeither, OUTSIDE, type Stage } from "../../../routing/stage.ts";
 import { type ByteSink, IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/due_response.ts";
@@ -24,40 +24,42 @@ type HiddenCode = { readonly mayReadsLeave: boolean };
 type Opened = { readonly begin: RelayedRoute; readonly answers: OpeningAnswers };
 
 type State =
-  /** Something else has happened in the session, which must be asked before the next request. */
+  /** The session may have changed, so the next request must be revalidated. */
   | "unchecked"
   | "idle"
-  /** The request waits for a shared connection. */
+  /** The request is waiting for a pooled connection. */
   | "waiting"
   | "sent";
 
 export class RequestRelay {
   #state: State = "unchecked";
-  /** Numbers the times in which requests bypass the session. Each begins outside of a transaction. */
+  /**
+   * Identifies one run of requests that bypass the session. Each run starts outside a transaction.
+   */
   #period = 0;
-  /** The stage after the last answer. */
+  /** The stage after the last response. */
   #stage: Stage = OUTSIDE;
-  /** The route of the request that has come last. */
+  /** The route of the last request received. */
   #last: RelayedRoute | undefined;
-  /** Copies of some fields of the route that was taken last, so that an answer need not load the route. */
+  /** Copied from the last route to save a memory load per response. */
   #link: NodeLink | undefined;
   #way: Way = "alone";
   #next: Stage = OUTSIDE;
-  /** The route by which a request was sent last in this period, and the last one to another node. */
+  /** The last route used in this epoch, and the last one to a different node. */
   #sent: RelayedRoute | undefined;
   #elsewhere: RelayedRoute | undefined;
-  /** The last request in this period that has replaced the unnamed statement, and its route. */
+  /** The last request in this epoch that replaced the unnamed statement, and its route. */
   #unnamed: KnownRequest | undefined;
   #unnamedRoute: RelayedRoute | undefined;
-  /** These are created when they are first needed. */
+  /** Created lazily. */
   #transaction: RelayedTransaction | undefined;
   #firstAnswer: FirstAnswer | undefined;
-  /** Undefined unless the request has a BEGIN in front of it. */
+  /** Set if the request follows a pipelined BEGIN. */
   #opened: Opened | undefined;
   readonly #client: ByteSink;
-  /** Undefined unless the connections are shared. */
+  /** Set only under transaction pooling. */
   readonly #hiddenCode: HiddenCode | undefined;
-  /** The session knows what its client has read, so it must hear of each read and answer. */
+  /** The session tracks what its client has read, so it must see every read and response. */
   readonly #reportsEachRead: boolean;
   readonly #host: RelayHost;
   readonly routes: RelayedRoutes;
@@ -76,22 +78,22 @@ export class RequestRelay {
     this.#reportsEachRead = options.reportsEachRead;
   }
 
-  /** Whether nothing but such requests has happened since the last check. */
+  /** Whether only fast-path requests have run since the last validation. */
   get bypassesSession(): boolean {
     return this.#state !== "unchecked";
   }
 
-  /** Whether the last request has its answer, and nothing else has happened. */
+  /** Whether the last request has completed and nothing else has happened. */
   get isIdle(): boolean {
     return this.#state === "idle";
   }
 
-  /** Whether a transaction is open of which the session has not heard. */
+  /** Whether a transaction is open that the session has not recorded. */
   get inTransaction(): boolean {
     return this.#stage !== OUTSIDE;
   }
 
-  /** Whether no server has heard of that transaction, and no statement waits for one. */
+  /** Whether the BEGIN is still deferred on all nodes and no statement is waiting. */
   get hasOnlyBegun(): boolean {
     return this.isIdle && isOnNeither(this.#stage);
   }
@@ -106,7 +108,7 @@ export class RequestRelay {
     return this.#way === "both";
   }
 
-  /** Returns false when the session must read these bytes. */
+  /** Returns false to fall back to the general path. */
   fromClient(bytes: Uint8Array): boolean {
     const state = this.#state;
     if (state === "waiting" || state === "sent" || bytes.length > KNOWN_SIZE_MAX) return false;
@@ -122,7 +124,7 @@ export class RequestRelay {
     return true;
   }
 
-  /** Relays a BEGIN together with the first statement of its transaction. */
+  /** Forwards a BEGIN together with the transaction's first statement. */
   #open(bytes: Uint8Array): boolean {
     const { routes } = this;
     const opening = routes.openingIn(bytes);
@@ -191,7 +193,7 @@ export class RequestRelay {
     route.keep(bytes, known);
   }
 
-  /** The session has decided on this read, which waits for a shared connection. */
+  /** Queues a routed read until a pooled connection is acquired. */
   keepWaiting(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): void {
     this.#noteChecked(route);
     this.#keep(known, route, bytes);
@@ -226,13 +228,16 @@ export class RequestRelay {
     route.node = route.link.sink;
   }
 
-  /** The first request of a period ends all waiting for other nodes. So the next ones ask only their node's lease. */
+  /**
+   * The first request of an epoch cancels waits for other nodes, so later ones can use their lease
+   * directly.
+   */
   #hold(route: RelayedRoute): boolean {
     const { node } = route;
     return this.#state === "idle" && node.hold !== undefined ? node.hold() : this.#host.hold(route);
   }
 
-  /** The session has its connection to the node now. Returns whether a request has waited for it, and is sent. */
+  /** Called when the connection is acquired. Returns whether a queued request was sent. */
   sendWaiting(node: ByteSink): boolean {
     const last = this.#last;
     if (this.#state !== "waiting" || last?.node !== node) return false;
@@ -241,7 +246,7 @@ export class RequestRelay {
     return true;
   }
 
-  /** Whether the shared connections have the statements that the request names. */
+  /** Whether the pooled connections have the request's prepared statements. */
   #hasStatements(known: KnownRequest, { link, other }: RelayedRoute): boolean {
     const answers = this.#opened?.answers;
     if (answers?.isLate === false && !this.#has(answers.opening.known, link)) return false;
@@ -265,7 +270,7 @@ export class RequestRelay {
     this.#host.slowDown("node");
   }
 
-  /** Sends the BEGIN in front of the last request of `route`. Returns false when a node accepts it slowly. */
+  /** Sends the BEGIN that precedes the route's last request. Returns false on backpressure. */
   #sendBegin({ begin, answers }: Opened, route: RelayedRoute): boolean {
     const { opening, other } = answers;
     const { known, request } = opening;
@@ -282,7 +287,7 @@ export class RequestRelay {
     if (counter === undefined) route.counter = this.#host.note(route, request, this.#transaction);
     else {
       counter.add();
-      // A trigger or a view that was found since the last request may leave something on a shared connection.
+      // A newly discovered trigger or view may leave state on a pooled connection.
       const hidden = this.#hiddenCode;
       if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route, request);
     }
@@ -301,7 +306,7 @@ export class RequestRelay {
     this.#unnamedRoute = route;
   }
 
-  /** Sends `bytes` for the client's `request`. Returns false when a node accepts them slowly. */
+  /** Sends `bytes` for the client's `request`. Returns false on backpressure. */
   #deliver(route: RelayedRoute, request: Uint8Array, bytes: Uint8Array): boolean {
     const { known, node, other, role, way } = route;
     const begin = way === "behind_begin" ? this.#transaction?.lateBegin : undefined;
@@ -311,7 +316,7 @@ export class RequestRelay {
     return other.sink.send(known.boundaryOf(request)?.forStandby ?? bytes) && isQuick;
   }
 
-  /** Returns false when the session must read these bytes. */
+  /** Returns false to fall back to the general path. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
     if (this.#state !== "sent") return false;
     if (this.#opened !== undefined) return this.#behindBegin(this.#opened, link, bytes);
@@ -325,7 +330,7 @@ export class RequestRelay {
     return true;
   }
 
-  /** The client gets the answer when both nodes have given it. */
+  /** Forwards the response once both nodes have sent it. */
   #fromOneOfBoth(link: NodeLink, answer: Uint8Array): boolean {
     const last = this.#last as RelayedRoute;
     if (link !== last.link && link !== last.other) return false;
@@ -344,12 +349,14 @@ export class RequestRelay {
     this.#opened = undefined;
     if (!answers.isLate) this.#noteTransaction(begin);
     this.#noteTransaction(this.#last as RelayedRoute);
-    this.#client.send(answers.opening.answer); // the next call tells whether the client is slow
+    this.#client.send(answers.opening.answer); // the next send detects backpressure
     this.#answer(answer);
     return true;
   }
 
-  /** The statement behind the BEGIN may take long. Npgsql does not cancel it before it has the answer to the BEGIN. */
+  /**
+   * The statement may run for long, and Npgsql cannot cancel it until it has the BEGIN's response.
+   */
   #answerBeginIfDue(): void {
     const opened = this.#opened;
     if (opened?.answers.isBeginDue !== true) return;
@@ -387,7 +394,7 @@ export class RequestRelay {
     this.#state = "unchecked";
     this.#tellAnswered(state === "sent" ? last.known : undefined);
     this.#tellLast(this.#elsewhere);
-    // The route has kept the waiting request in place of the one that was sent.
+    // The queued request has overwritten the sent one in the route.
     if (state !== "waiting" || this.#sent !== last) this.#tellLast(this.#sent);
     this.#elsewhere = this.#sent = undefined;
     const opened = this.#opened;
@@ -398,7 +405,7 @@ export class RequestRelay {
       this.#host.slowDown("client");
   }
 
-  /** Tells of the request that waits or is under way, and of its answers so far. */
+  /** Applies the queued or in-flight request and its responses so far. */
   #tellRequest(last: RelayedRoute, state: State): void {
     const host = this.#host;
     if (state === "waiting") host.stall(last.request);
@@ -407,7 +414,7 @@ export class RequestRelay {
     if (first?.from !== undefined) host.receive(first.from, first.take());
   }
 
-  /** The same for a request with a BEGIN that servers answer. */
+  /** Like `#replayRequest`, with a BEGIN that is not deferred. */
   #tellOpened({ begin, answers }: Opened, last: RelayedRoute, state: State): void {
     const host = this.#host;
     if (state === "waiting") host.stall(Buffer.concat([answers.opening.messages, last.request]));
@@ -415,7 +422,7 @@ export class RequestRelay {
     answers.tell((link, answer) => host.receive(link, answer));
   }
 
-  /** Tells of the open transaction and of the unnamed statement. `running` has no answer yet. */
+  /** Applies the open transaction and the unnamed statement. `running` is still pending. */
   #tellAnswered(running: KnownRequest | undefined): void {
     const host = this.#host;
     const transaction = this.inTransaction ? this.#transaction : undefined;

@@ -1,8 +1,7 @@
 /**
- * Checks that a statement returns the same columns when it is prepared on another node, as a table may have
- * been altered since the client asked. PostgreSQL refuses such a statement ("cached plan must not change
- * result type"), and drivers then prepare it again. Without the error a driver would read rows of other
- * columns with the old description.
+ * Checks that a re-prepared statement returns the same columns, since a table may have been
+ * altered. PostgreSQL raises "cached plan must not change result type" in that case, and drivers
+ * prepare again. Without the error they would decode rows with a stale description.
  */
 
 import { areEqual } from "../../../../core/wire/compare.ts";
@@ -29,12 +28,12 @@ import type { Prepared } from "../../statements/statements.ts";
 import { askingFor } from "../questions.ts";
 import type { RepeatedParses } from "./repeated_parses.ts";
 
-/** `same`: the statement may be used on the node. `wait`: the session waits, and must ask again. */
+/** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */
 type Verdict = "same" | "wait" | "changed";
 
 /**
- * The result without a question when a client has left the statement on this shared connection. Undefined when
- * none has, or when the columns are not known.
+ * Compares without a Describe if the pooled connection already has the statement. Undefined if it
+ * does not, or its columns are unknown.
  */
 export function keptVerdict(
   { ports, router }: SessionContext,
@@ -47,7 +46,10 @@ export function keptVerdict(
   return areSame(columns, found.columns, router.replaysWal) ? "same" : "changed";
 }
 
-/** Refuses the client's message as PostgreSQL does. `described`: the statement of a Describe, whose parameters come before the error. */
+/**
+ * Rejects the message as PostgreSQL does. `described`: the target of a Describe, whose
+ * ParameterDescription precedes the error.
+ */
 export function refuseColumns(
   { replies, router, segment, transaction }: SessionContext,
   described: string | undefined,
@@ -62,7 +64,7 @@ export function refuseColumns(
 export class ColumnCheck {
   readonly #session: SessionContext;
   readonly #parses: RepeatedParses;
-  /** The answer of the node on which the statement has just been prepared. */
+  /** The columns reported by the node that just prepared the statement. */
   #found: { readonly statement: Prepared; readonly link: NodeLink; columns: Columns } | undefined;
 
   constructor(session: SessionContext, parses: RepeatedParses) {
@@ -70,14 +72,14 @@ export class ColumnCheck {
     this.#parses = parses;
   }
 
-  /** Whether the answer of a node has not been compared yet. */
+  /** Whether a Describe result has yet to be compared. */
   get isAsking(): boolean {
     return this.#found !== undefined;
   }
 
   /**
-   * Prepares the statement on the node of `link` if that does not have it. Undefined when the client's message may go
-   * there. Otherwise the result for that message: true when it was refused, and false when it must wait.
+   * Prepares the statement on `link` if needed. Returns undefined if the message may be sent, true
+   * if it was rejected, and false if it must wait.
    */
   prepareOrRefuse(statement: Prepared, link: NodeLink, isDescribed: boolean): boolean | undefined {
     const verdict = this.#compareOn(statement, link, isDescribed);
@@ -90,8 +92,8 @@ export class ColumnCheck {
   }
 
   /**
-   * For a Describe the statement is prepared in a transaction of its own if possible: PostgreSQL accepts another
-   * isolation level behind a Describe, but not behind a Parse.
+   * For a Describe, prepares in a separate transaction if possible: PostgreSQL allows an isolation
+   * level change after Describe, but not after Parse.
    */
   #compareOn(statement: Prepared, link: NodeLink, isDescribed: boolean): Verdict {
     const found = this.#found;
@@ -105,7 +107,7 @@ export class ColumnCheck {
     const kept = keptVerdict(this.#session, statement, link);
     if (kept === "same") statement.addLink(link);
     if (kept === "changed" && !this.#session.replies.empty) {
-      this.#session.waitDrained(); // the error must come behind the answers that are due
+      this.#session.waitDrained(); // the error must follow the pending responses
       return "wait";
     }
     if (kept !== undefined) return kept;
@@ -114,7 +116,7 @@ export class ColumnCheck {
     const endsAlone = isDescribed && this.#mayEnd(link);
     const isCompared = mayChange(statement.facts) && (isKnown || source !== undefined);
     if (!isCompared && !endsAlone) {
-      link.inSegment = true; // so that its answer comes even if another node must be asked next
+      link.inSegment = true; // so that the response is flushed even if another node is queried next
       this.#parses.prepareOn(link, statement);
       return "same";
     }
@@ -128,15 +130,15 @@ export class ColumnCheck {
     return "wait";
   }
 
-  /** Whether a Sync by pgpool changes nothing for the client there. */
+  /** Whether an internal Sync is invisible to the client. */
   #mayEnd({ status, inSegment }: NodeLink): boolean {
     const { nodes, segment } = this.#session;
     return nodes.areShared && status === IDLE && !(inSegment && segment.mayHaveSnapshot);
   }
 
   /**
-   * Returns a function that reads the node's answer to a Describe of the statement or of its portal, and remembers it.
-   * That for a portal has no parameters.
+   * Returns a callback that caches the Describe response for the statement or its portal. A
+   * portal's has no parameters.
    */
   remembering(statement: Prepared, link: NodeLink, isPortal: boolean): DueResponse["collect"] {
     const remember = (columns: Columns) => {
@@ -156,8 +158,8 @@ export class ColumnCheck {
   }
 
   /**
-   * Asks a node that has the statement for its columns. That server refuses by itself when they have
-   * changed there.
+   * Describes the statement on a node that has it. That server raises the error itself if the
+   * columns changed.
    */
   #askOld(statement: Prepared, link: NodeLink): void {
     const session = this.#session;
@@ -167,7 +169,9 @@ export class ColumnCheck {
     sendFlushOrSync(session, link, asking);
   }
 
-  /** Prepares the statement on the node, which becomes part of the segment. `isCompared`: asks for its columns. */
+  /**
+   * Prepares the statement on the node, which joins the segment. `isCompared`: also describes it.
+   */
   #prepare(statement: Prepared, link: NodeLink, isCompared: boolean, endsAlone: boolean): void {
     link.inSegment = true;
     this.#parses.prepareOn(link, statement);
@@ -183,7 +187,7 @@ export class ColumnCheck {
     const { generation } = this.#session.router.catalog;
     const collect = descriptionFor((answer, columns) => {
       found.columns = columns;
-      // The description holds again, so that the next Describe needs no Parse and takes no snapshot.
+      // Revalidate the description, so that the next Describe needs no Parse and takes no snapshot.
       if (statement.description !== undefined && areEqual(statement.description.answer, answer))
         statement.description = { answer, generation };
       this.#keep(statement, link, columns);

@@ -1,7 +1,6 @@
 /**
- * Remembers what servers answer to a Describe of a shared statement. So pgpool can answer where the client's
- * present connection lacks the statement. To prepare it there could fail, or would take a snapshot, behind which
- * PostgreSQL refuses another isolation level.
+ * Caches Describe responses of shared statements, for connections that lack the statement.
+ * Preparing it there could fail, or take a snapshot and so prevent an isolation level change.
  */
 
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
@@ -23,7 +22,7 @@ import {
 import { infersTypes, parametersOf, typedParse } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 
-/** Marks the answer to pgpool's Describe behind a client's Parse. */
+/** Marks the response to an internal Describe after a client's Parse. */
 export class DescribedParse {
   readonly statement: Prepared;
   description: Description | undefined;
@@ -41,9 +40,9 @@ export class Descriptions {
   }
 
   /**
-   * Returns the messages that prepare a statement on these nodes. They ask one node for its description unless
-   * that of another client holds for this one. Must be called after the answer to the Parse is expected.
-   * `isAlone`: nothing was under way before the Parse.
+   * Returns the messages that prepare the statement. For a single node, adds a Describe unless
+   * another client's description is valid. Call after queuing the Parse response. `isAlone`:
+   * nothing was pending before the Parse.
    */
   messagesFor(statement: Prepared, links: readonly NodeLink[], isAlone: boolean): Uint8Array {
     const { shared, message, nameThere } = statement;
@@ -53,7 +52,7 @@ export class Descriptions {
     const { ports, router, transaction, segment } = this.#session;
     const { generation } = router.catalog;
     const common = shared?.description;
-    // Settings of a transaction and temporary tables may give the text another meaning.
+    // Transaction-local settings and temporary tables can change the query's meaning.
     const isUsual =
       isAlone && !transaction.isOpen && !segment.hasWork && ports.leases?.left !== "state";
     const isKnown = common !== undefined && !router.catalog.mayHaveChanged(common.generation);
@@ -70,7 +69,7 @@ export class Descriptions {
     return Buffer.concat([messages, describeOf(nameThere)]);
   }
 
-  /** The Describe was answered, as was the Parse before it. */
+  /** Called when the Parse and Describe have completed. */
   settled({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
     const { ports, router } = this.#session;
     const { shared } = statement;
@@ -91,14 +90,16 @@ export class Descriptions {
       router.statements.loseShared(link, shared);
       statement.shared = ports.statements?.of(typedParse(statement, router.replaysWal));
     }
-    // Settings, temporary tables or uncommitted changes of this client may have given the text another meaning.
+    // This client's settings, temporary tables or uncommitted DDL may have changed the query's
+    // meaning.
     const isCommon = ports.statements?.find(link, shared) !== undefined;
     if (isCommon && router.catalog.standbyKnows) shared.description = description;
   }
 
-  /** The answer to a Describe of the statement; undefined when a server must give it. */
+  /** The cached Describe response; undefined if a server is required. */
   of(statement: Prepared): Uint8Array | undefined {
-    // PostgreSQL describes a statement without columns in a failed transaction, too, and looks at no table.
+    // PostgreSQL describes a statement without columns even in an aborted transaction, and accesses
+    // no table.
     if (statement.isBare || this.#hasNoColumns(statement)) {
       const parameters = parametersOf(statement);
       return parameters && Buffer.concat([parameters, noData]);
@@ -149,18 +150,18 @@ export class Descriptions {
 }
 
 /**
- * Whether a Describe tells something new, and cannot fail behind the Parse. The columns of EXECUTE and FETCH are
- * those of another statement.
+ * Whether a Describe after the Parse is useful and cannot fail. EXECUTE and FETCH take their
+ * columns from another statement.
  */
 function mayAsk({ facts, isBare }: Prepared): boolean {
   const { kind } = facts.statement;
   return !isBare && kind !== "execute" && kind !== "unparsable" && !fetches(facts);
 }
 
-/** Whether the types of its parameters depend on definitions, which may have been changed without pgpool. */
+/** Whether the parameter types depend on the schema, which may have changed outside pgpool. */
 export const hasLooseTypes = (statement: Prepared): boolean =>
   infersTypes(statement) && (mayChange(statement.facts) || !isKnowable(statement.facts));
 
-/** Whether the facts name all that the columns depend on. */
+/** Whether the analysis lists everything that the columns depend on. */
 const isKnowable = ({ statement: { kind } }: StatementFacts): boolean =>
   kind === "select" || kind === "show" || kind === "write";

@@ -1,7 +1,7 @@
 /**
- * Knows the columns of the statements that SQL's EXECUTE runs. When pgpool prepares one again on another
- * connection, that server cannot know which columns it returned before, and could not refuse it ("cached plan
- * must not change result type"). So pgpool compares. It asks for the columns of those that SQL's PREPARE has made.
+ * Tracks the result columns of statements run by SQL EXECUTE. A server that re-prepares one cannot
+ * raise "cached plan must not change result type", so pgpool compares the columns. Statements from
+ * SQL PREPARE are described for this purpose.
  */
 
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
@@ -20,10 +20,10 @@ import {
 import type { Prepared } from "../../statements/statements.ts";
 import { AWAITED, askingFor } from "../questions.ts";
 
-/** A statement that returns other columns on the node where it was prepared last. */
+/** A statement whose columns differ on the node that last prepared it. */
 type Changed = {
   readonly link: NodeLink;
-  /** Undefined when SQL's PREPARE has made it. */
+  /** Undefined if created by SQL PREPARE. */
   readonly parsed: Prepared | undefined;
 };
 
@@ -31,14 +31,17 @@ export class PreparedColumns {
   readonly #session: SessionContext;
   /** By name. */
   readonly #changed = new Map<string, Changed>();
-  /** The statements whose node could not be asked right behind their PREPARE, by name. */
+  /** Statements that could not be described right after their PREPARE, by name. */
   readonly #unasked = new Map<string, NodeLink>();
 
   constructor(session: SessionContext) {
     this.#session = session;
   }
 
-  /** The client has prepared statements on this node. If they stay there, the node can be asked later. */
+  /**
+   * Describes newly prepared statements. Under session pooling they stay on the node and can be
+   * described on demand.
+   */
   learn(facts: StatementFacts, link: NodeLink | undefined): void {
     const isShared = this.#session.ports.statements !== undefined;
     for (const { name, sql, changedTables } of facts.prepares) {
@@ -50,7 +53,7 @@ export class PreparedColumns {
     }
   }
 
-  /** All answers have come. Outside of a transaction a question may fail without harm. */
+  /** Outside a transaction, a failed Describe is harmless. */
   drained(): void {
     for (const [name, link] of this.#unasked) {
       if (link.status !== IDLE || link.inSegment) continue;
@@ -66,7 +69,7 @@ export class PreparedColumns {
     sendFlushOrSync(this.#session, link);
   }
 
-  /** Reads the answer to a Describe. */
+  /** Stores a Describe response. */
   #remembering(name: string, sql: string): DueResponse["collect"] {
     return descriptionFor((description, columns) => {
       const statement = this.#session.router.statements.bySql(name);
@@ -75,8 +78,8 @@ export class PreparedColumns {
   }
 
   /**
-   * The statement will be prepared on the node `to`. A node that has it is asked for its columns, and
-   * refuses by itself if they have changed there. Returns whether the answer must be waited for.
+   * Before re-preparing on `to`, describes the statement on a node that has it, which raises an
+   * error if the columns changed. Returns whether to wait for the response.
    */
   askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
     const { router, replies } = this.#session;
@@ -88,7 +91,7 @@ export class PreparedColumns {
     return this.#askOld(holders, to, name, protocol, this.#remembering(name, sql));
   }
 
-  /** The same for a statement of Parse. Its columns matter only when definitions have changed since. */
+  /** The same for a statement from Parse. Needed only after DDL. */
   askHolderOf(statement: Prepared, to: NodeLink, protocol: Protocol): boolean {
     if (!this.#mayDiffer(statement) || toldOf(statement) !== undefined) return false;
     const collect = columnsFor((columns) => {
@@ -117,7 +120,7 @@ export class PreparedColumns {
     return true;
   }
 
-  /** The statement was prepared again on this node. Returns whether the answer must be waited for. */
+  /** Compares columns after re-preparing on this node. Returns whether to wait for the response. */
   compare(link: NodeLink, name: string): boolean {
     this.#changed.delete(name);
     const told = this.#session.router.statements.bySql(name)?.told;
@@ -179,15 +182,15 @@ export class PreparedColumns {
   }
 }
 
-/** The columns that a statement of Parse had; undefined when they are not known. */
+/** The original columns of a statement from Parse, if known. */
 function toldOf({ columns, description, isDescriptionRight }: Prepared): Columns {
   if (columns !== undefined || isDescriptionRight !== true) return columns;
   return description && columnsIn(description.answer);
 }
 
 /**
- * Whether the question cannot fail, as an error would undo the client's transaction. The client may have
- * removed the statement behind the PREPARE, in the same text or in a message on its way.
+ * Whether a Describe cannot fail, since an error would abort the client's transaction. The same
+ * query string or an in-flight message may have deallocated the statement.
  */
 function mayAsk(
   { multiStatement }: StatementFacts,

@@ -1,7 +1,6 @@
 /**
- * Prepares a statement on a node that does not have it, by repeating the client's Parse message. The client
- * sees only an error of that. Where clients share connections, another client may have prepared the same
- * statement there.
+ * Re-prepares a statement on a node by replaying the client's Parse. The client sees only errors.
+ * Under transaction pooling, another client may already have prepared it there.
  */
 
 import type { SessionContext } from "../../handler/ports.ts";
@@ -14,9 +13,9 @@ import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 
-/** Marks pgpool's Parse under a name of the client, by which SQL finds the statement. */
+/** Marks an internal Parse under the client's statement name, which SQL can refer to. */
 export class OwnName {
-  /** `hasFailed`: the Parse has failed, or was discarded behind an error. */
+  /** `hasFailed`: the Parse failed or was skipped after an error. */
   readonly settled: (hasFailed: boolean) => void;
 
   constructor(settled: OwnName["settled"]) {
@@ -28,7 +27,7 @@ export class RepeatedParses {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
   readonly #reserved: ReservedNames;
-  /** For each shared statement with an unanswered Parse, the client's statement for which the last one was sent. */
+  /** For each shared statement with a pending Parse, the client statement that last sent one. */
   #renewing: Map<SharedStatement, Prepared> | undefined;
 
   constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
@@ -71,8 +70,8 @@ export class RepeatedParses {
   }
 
   /**
-   * Makes a statement of SQL's PREPARE on a shared connection with the types that its first server has inferred.
-   * Returns false when the PREPARE itself must be repeated.
+   * Recreates a SQL PREPARE statement on a pooled connection with the originally inferred types.
+   * Returns false if the PREPARE itself must be replayed.
    */
   parseTyped(link: NodeLink, statement: SqlStatement): boolean {
     const { nodes, router } = this.#session;
@@ -97,7 +96,7 @@ export class RepeatedParses {
     out.send(link, message);
   }
 
-  /** A shared statement will be parsed there for `statement`, behind a Close of its name. */
+  /** Call before sending the Close and Parse of a shared statement. May evict the oldest one. */
   makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
     const { ports, replies } = this.#session;
     this.#renewing ??= new Map();
@@ -110,12 +109,15 @@ export class RepeatedParses {
     replies.expectOwn("Close", link);
   }
 
-  /** The statement whose Parse decides whether the server has this one. Statements of one text have one name there. */
+  /**
+   * The statement whose Parse determines whether the server has this one. Identical queries share a
+   * server-side name.
+   */
   lastParsedOf(statement: Prepared): Prepared {
     return (statement.shared && this.#renewing?.get(statement.shared)) ?? statement;
   }
 
-  /** The Parse message of this statement has been answered. */
+  /** Called when the statement's Parse completes. */
   settled(statement: Prepared, { links, failed, outcome }: DueResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
@@ -126,7 +128,7 @@ export class RepeatedParses {
     for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
     statement.isDescriptionRight ??= isCommon;
     if (outcome !== "failed") return;
-    // The Close in front of the refused Parse has also removed the client's other statements of this text.
+    // The Close before the failed Parse also removed the client's other statements with this query.
     for (const link of links) this.#names.statements.loseShared(link, shared, statement);
   }
 }

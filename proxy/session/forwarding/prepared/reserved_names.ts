@@ -1,6 +1,6 @@
 /**
- * The names of the client's statements that pgpool has reserved on a node. The node lacks the statement itself,
- * but must refuse the name to another one, or accept a DEALLOCATE of it.
+ * Reserves statement names on nodes that lack the statement itself, so that they reject a duplicate
+ * and accept a DEALLOCATE.
  */
 import { type NodeLink, noLinks } from "../../protocol/due_response.ts";
 import {
@@ -52,8 +52,8 @@ export class ReservedNames {
   }
 
   /**
-   * Must be called before a statement of this name is prepared on the node. Returns whether the name was reserved. The
-   * entry stays until the connection is given back, as the server may discard the Close.
+   * Call before preparing this name on the node. Returns whether it was reserved. The entry stays
+   * until release, since the server may skip the Close.
    */
   free(link: NodeLink, name: string): boolean {
     const isReserved = this.linksOf(name).includes(link);
@@ -67,7 +67,7 @@ export class ReservedNames {
     this.#reserved = this.#reserved.filter((each) => each.link !== link || each.name !== name);
   }
 
-  /** The connection to this node is given back. Returns whether names are reserved there. */
+  /** Called on connection release. Returns whether it has reserved names. */
   take(link: NodeLink): boolean {
     const { length } = this.#reserved;
     if (length > 0) this.#reserved = this.#reserved.filter((each) => each.link !== link);

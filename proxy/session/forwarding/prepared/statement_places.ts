@@ -36,7 +36,7 @@ export class StatementPlaces {
   get #statements(): StatementRegistry {
     return this.#names.statements;
   }
-  /** Is created when it is first needed, as few sessions use PREPARE. */
+  /** Created lazily, since few sessions use PREPARE. */
   get #columns(): PreparedColumns {
     this.#knownColumns ??= new PreparedColumns(this.#session);
     return this.#knownColumns;
@@ -57,24 +57,25 @@ export class StatementPlaces {
     this.#reserved = reserved;
   }
 
-  /** The client has executed this statement. Remembers what that has prepared. */
+  /** Records the statements that a successful query prepared. */
   noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
     if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
   }
 
-  /** The text has failed. Remembers what it had prepared by then. */
+  /** Records the statements that a query prepared before it failed. */
   noteFailed(facts: StatementFacts, { completed, main }: DueResponse): void {
     if (facts.prepares.length === 0 || completed === 0 || main === undefined) return;
     const { ports, router } = this.#session;
     this.#statements.prepared(facts, leftPrepared(facts, completed), [main.id], router.catalog);
     this.noteDone(facts, main.alone);
-    // A PREPARE at the end of the text is not answered when the commit fails. The next client must not find it.
+    // A final PREPARE gets no CommandComplete if the commit fails. It must not leak to the next
+    // client.
     ports.leases?.ranUnknown(main.id);
   }
 
   /**
-   * The name of the statement that this one executes, if its columns have changed since it was prepared. Of a
-   * text with several statements only the first one counts, as PostgreSQL runs those before a refused one.
+   * The name of the executed statement, if its columns have changed. Only the first statement of a
+   * query string counts, since PostgreSQL runs those before a rejected one.
    */
   changedFor(facts: StatementFacts): string | undefined {
     if (this.#knownColumns?.anyChanged !== true) return undefined;
@@ -98,8 +99,8 @@ export class StatementPlaces {
   }
 
   /**
-   * Refuses a message of the extended protocol that uses the statement of this name, which returns other columns where
-   * SQL finds it. `described`: the statement of a Describe.
+   * Rejects an extended-protocol message that uses a statement whose columns have changed.
+   * `described`: the target of a Describe.
    */
   refuseChanged(name: string, described?: string): boolean {
     if (!this.#session.replies.empty) return this.#session.waitDrained();
@@ -136,7 +137,7 @@ export class StatementPlaces {
     return !this.#columns.compare(primaryLink, name);
   }
 
-  /** Whether SQL's PREPARE has made the statement only on connections that are lost, or serve other clients now. */
+  /** Whether a SQL PREPARE statement exists only on lost or released connections. */
   isNowhere(name: string): boolean {
     const nodes = this.#statements.bySql(name)?.nodes;
     return nodes?.every((id) => this.#session.replies.links[id] === undefined) === true;
@@ -149,8 +150,7 @@ export class StatementPlaces {
   }
 
   /**
-   * Prepares on these nodes the statements that this one executes. Returns false when answers must be
-   * waited for first.
+   * Prepares the statements that this one executes. Returns false if it must wait for responses.
    */
   prepareUsed(
     facts: StatementFacts,
@@ -187,7 +187,7 @@ export class StatementPlaces {
       const inSegment = protocol === "extended" || to.inSegment;
       const compared = executed.filter((name) => this.#prepareHere(to, name));
       if (!inSegment) sendSync(this.#session, to, AWAITED);
-      // Behind an error in the segment the server would skip the Query, and send no ReadyForQuery.
+      // After an error in the segment, the server would skip the Query and send no ReadyForQuery.
       else if (protocol === "simple") sendClose(this.#session, to, OWN_NAME, BEFORE_QUERY);
       to.inSegment = inSegment;
       if (protocol === "simple" || compared.length > 0) return false;
@@ -208,7 +208,9 @@ export class StatementPlaces {
     | { readonly link: NodeLink; readonly names: readonly string[]; readonly protocol: Protocol }
     | undefined;
 
-  /** Must be called when nothing can make the message wait any more, as it would reserve the names again. */
+  /**
+   * Call only once the message can no longer stall, since a retry would reserve the names again.
+   */
   reserveNames(): void {
     if (this.#toReserve === undefined) return;
     const { link, names, protocol } = this.#toReserve;
@@ -220,8 +222,8 @@ export class StatementPlaces {
   }
 
   /**
-   * The statement is sent to run on these nodes next. Reserves the names that it needs of statements that pgpool
-   * answers itself, so that the server refuses a PREPARE and accepts a DEALLOCATE.
+   * Reserves the internal statement names that the next statement uses, so that the server rejects
+   * a PREPARE and accepts a DEALLOCATE.
    */
   reserveOwnNames(facts: StatementFacts, links: readonly NodeLink[]): void {
     const names = this.#statements.ownNamesIn(facts);
@@ -236,8 +238,8 @@ export class StatementPlaces {
   #ownNames: Set<string> | undefined;
 
   /**
-   * All answers have come. Those names are freed now, as the client's Close of such a statement reaches no server.
-   * A name that is not pgpool's any more was deallocated by the server.
+   * Frees the reserved internal names, since a client's Close of one reaches no server. A name that
+   * is no longer internal was deallocated by the server.
    */
   drained(): void {
     this.#knownColumns?.drained();
@@ -253,7 +255,9 @@ export class StatementPlaces {
     }
   }
 
-  /** Asks a node that has the statement for its columns if they are needed. Returns whether it was asked. */
+  /**
+   * Describes the statement on a node that has it, if needed. Returns whether a Describe was sent.
+   */
   #askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
     const statement = this.#statements.parsed(name);
     return statement === undefined
@@ -261,7 +265,7 @@ export class StatementPlaces {
       : this.#columns.askHolderOf(statement, to, protocol);
   }
 
-  /** Returns whether the answer must be waited for, as the columns may have changed. */
+  /** Returns whether to wait for the column comparison. */
   #prepareHere(link: NodeLink, name: string): boolean {
     const statement = this.#statements.parsed(name);
     if (statement !== undefined) {
@@ -297,7 +301,7 @@ export class StatementPlaces {
     }
   }
 
-  /** The text failed before its DEALLOCATE ran. */
+  /** The query failed before its DEALLOCATE ran. */
   #leavePlace(name: string): void {
     const { primaryLink } = this.#session;
     const on = this.#linksKnowing(name);
@@ -325,7 +329,8 @@ export class StatementPlaces {
 
   #forgetOn(link: NodeLink, name: string): void {
     sendClose(this.#session, link, name);
-    // The client's next message may wait for the answer, which the server would keep in its buffer.
+    // The client's next message may wait for this response, which the server would otherwise
+    // buffer.
     sendFlushOrSync(this.#session, link);
   }
 }

@@ -1,8 +1,8 @@
 /**
- * In native replication, gathers messages of the extended protocol and sends them to the nodes together. So
- * Parse, Bind, Describe, Execute and Sync of a driver need one exchange with each node, and so do statements
- * that may follow each other (batch_rules.ts). A change of the client's names by a message applies to the
- * following messages at once, and is undone when the message is not executed.
+ * Native replication: batches extended protocol messages, so that Parse, Bind, Describe, Execute
+ * and Sync take one round trip per node, as do statements that can be pipelined (batch_rules.ts).
+ * Changes to statement and portal names apply immediately, and are undone if the message is not
+ * executed.
  */
 
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
@@ -36,9 +36,9 @@ import {
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
-/** The most bytes that are gathered for several executions, so that the client gets its answers in time. */
+/** Limits batches with several executions, to bound response latency. */
 const GATHERED_BYTES_MAX = 16 * 1024;
-/** The most requests that are sent before the first is answered. Each needs memory until then. */
+/** Limits pipelined requests, since each uses memory until its response. */
 const AHEAD_MAX = 256;
 
 export class Batch {
@@ -47,23 +47,29 @@ export class Batch {
   readonly #binds: RepeatedBinds;
   #pending: Pending[] = [];
   #bytes = 0;
-  /** The statements of the gathered Execute messages. The next message shows whether the segment has ended. */
+  /**
+   * The statements of the batched Execute messages. The next message shows whether the segment has
+   * ended.
+   */
   #executed: ReplicatedStatement[] = [];
   /**
-   * When statements that `areLeading` are gathered together with a later one: the number of messages up to their last
-   * Execute. Otherwise 0. The later statement is routed as if they had succeeded.
+   * If statements that `areLeading` are batched with a later one, the number of messages through
+   * their last Execute; otherwise 0. The later statement is routed as if they had succeeded.
    */
   #beginCount = 0;
-  /** Runs that BEGIN by itself, if it has its own ReadyForQuery: it came as a Query, or with a Sync. */
+  /**
+   * Runs the leading BEGIN alone. Set if it needs a separate ReadyForQuery because it came as a
+   * Query or with a Sync.
+   */
   #alone: Script | undefined;
-  /** The suspended scripts of requests that were sent and are not answered yet, and their node. */
+  /** The suspended scripts of in-flight requests, and their node. */
   #ahead: Script<unknown>[] = [];
   #aheadOn: Replica | undefined;
   /** Whether the only suspended script is the one that waits for the `LastCommit`. */
   #followsCommit = false;
-  /** The nodes for the gathered messages. A BEGIN in front of them goes to all nodes. */
+  /** The target nodes of the batch. A leading BEGIN goes to all nodes. */
   replicas: readonly Replica[] = [];
-  /** The facts about the statement that was run last. */
+  /** The analysis of the last statement run. */
   lastFacts: StatementFacts | undefined;
 
   constructor(session: SegmentsHost, copies: StatementCopies) {
@@ -76,28 +82,28 @@ export class Batch {
     return this.#pending.length === 0 && this.#ahead.length === 0;
   }
 
-  /** Whether nothing is gathered, and nothing but the `LastCommit` is due. */
+  /** Whether the batch is empty and at most the `LastCommit` is pending. */
   get isAtStart(): boolean {
     return this.#pending.length === 0 && (this.#ahead.length === 0 || this.#followsCommit);
   }
 
-  /** Whether the nodes take the snapshots that they lack behind the leading statements of this batch. */
+  /** Whether the nodes take their missing snapshots after this batch's leading statements. */
   get takesSnapshots(): boolean {
     const { isSnapshotMode, hasSnapshot } = this.#session.group;
     return this.#beginCount > 0 && isSnapshotMode && !hasSnapshot;
   }
 
-  /** Whether earlier segments were sent and are not answered yet. */
+  /** Whether responses to earlier segments are pending. */
   get isBehindOthers(): boolean {
     return this.#ahead.length > 0;
   }
 
-  /** The Parse message of this statement if it has been gathered. */
+  /** The statement's Parse message, if it is in the batch. */
   parseOf(statement: ReplicatedStatement): Pending | undefined {
     return this.#pending.find((each) => each.label === "Parse" && each.statement === statement);
   }
 
-  /** The nodes that will get this gathered message. */
+  /** The nodes that will get this batched message. */
   replicasOf(pending: Pending): readonly Replica[] {
     const isLeading = this.#pending.indexOf(pending) < this.#beginCount;
     return isLeading ? this.#session.group.members : this.replicas;
@@ -108,8 +114,8 @@ export class Batch {
   }
 
   /**
-   * Runs the gathered messages if they execute something, unless the statement of the next message may follow
-   * them. Returns true when they have failed, and the next message is discarded.
+   * Runs the batch if it has an Execute and `next` cannot be appended. Returns true if the batch
+   * failed, so the next message must be discarded.
    */
   *isCutOff(next?: StatementText): Script<boolean> {
     const executed = this.#executed.at(-1);
@@ -119,14 +125,15 @@ export class Batch {
     return this.#session.discarding;
   }
 
-  /** Whether `next` joins the batch behind `executed`. */
+  /** Whether `next` joins the batch after `executed`. */
   #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
     const { group } = this.#session;
     if (this.#bytes >= GATHERED_BYTES_MAX) return false;
-    // Such a statement may need a query in front of it (`ReplicaGroup.showReads`).
+    // Such a statement may need an internal query first (`ReplicaGroup.propagateReads`).
     if (this.#beginCount > 0 && group.inTransaction && mindsReads(next.facts)) return false;
     const follows = mayFollow(executed, next, this.replicas, group);
-    // A SET that has the nodes of the next statement need not lead, unless the snapshots are taken between them.
+    // A SET with the same nodes as the next statement need not lead, unless snapshots are taken in
+    // between.
     const lacksSnapshot = group.isSnapshotMode && !group.hasSnapshot;
     if (follows && !(lacksSnapshot && kindOf(next) === "write"))
       return this.#beginCount === 0 || !awaitsSnapshot(next, group);
@@ -134,12 +141,16 @@ export class Batch {
     return (mayLead && this.#lead(next)) || follows;
   }
 
-  /** Lets all nodes get the gathered statements at once, if possible. The router takes them as done. */
+  /**
+   * Marks the batched statements to be sent to all nodes in parallel, if possible. The router
+   * assumes they succeed.
+   */
   #lead(next: StatementText): boolean {
     const { group, router } = this.#session;
     const count = this.#pending.findLastIndex(({ executes }) => executes) + 1;
     if (isSavepoint(next.facts) || (count > this.#beginCount && this.#executed.length > 1)) {
-      // The Parse of a query takes locks. The segment behind a BEGIN with its own ReadyForQuery may have to run without it.
+      // Parsing a query takes locks. The segment after a standalone BEGIN may have to run without
+      // it.
       if (this.#alone !== undefined || this.#pending.some(needsSnapshot)) return false;
     }
     if (count === this.#beginCount) return true;
@@ -167,12 +178,13 @@ export class Batch {
     if (change !== undefined) pending.change = change();
   }
 
-  /** Whether the gathered messages must be answered before this one is sent. */
+  /** Whether the batch must complete before this message is sent. */
   #isApart(pending: Pending, replicas: readonly Replica[]): boolean {
     const [first] = this.#executed;
     if (first !== undefined && needsPreparation(pending, replicas, first)) return true;
     if (this.#pending.length > this.#beginCount && !sameNodes(replicas, this.replicas)) return true;
-    // pgpool's own transaction may have to end before this message, but not before the gathered ones.
+    // The internal transaction may have to end before this message, but not before the batched
+    // ones.
     const { statement } = pending;
     return (
       statement?.facts.inBlock === "refused" &&
@@ -182,8 +194,8 @@ export class Batch {
   }
 
   /**
-   * Gathers a BEGIN that the client has sent as a Query. The nodes get it in the extended protocol, so that they
-   * discard the following messages when it fails. `alone` runs it when no message joins it.
+   * Batches a BEGIN that came as a Query. It is sent in the extended protocol so that nodes discard
+   * the following messages if it fails. `standaloneBegin` runs it if nothing is appended.
    */
   *addBegin(begin: StatementText, alone: Script): Script {
     for (const each of extendedForm(begin)) yield* this.add(each, this.#session.group.members);
@@ -191,8 +203,8 @@ export class Batch {
   }
 
   /**
-   * Keeps a gathered BEGIN for the segment behind its Sync, as `addBegin` does. A Flush takes the place of the Sync.
-   * Returns false when anything else is gathered.
+   * Defers a batched BEGIN to the next segment, like `addBegin`, replacing its Sync with a Flush.
+   * Returns false if the batch has anything else.
    */
   keepBegin(alone: Script): boolean {
     const { group, hasNews } = this.#session;
@@ -206,8 +218,8 @@ export class Batch {
   }
 
   /**
-   * Whether the statement must wait for the segments that were sent ahead. Only one that `needsNoOrder` may, and nothing
-   * that depends on a Parse among them, which may still fail.
+   * Whether the statement must wait for in-flight segments. It can be pipelined only if it
+   * `isOrderIndependent` and does not depend on a pending Parse, which may still fail.
    */
   #mustHear(next: StatementText | undefined): boolean {
     if (this.#ahead.length === 0) return false;
@@ -220,8 +232,8 @@ export class Batch {
   }
 
   /**
-   * Whether a request that `needsNoOrder` may be sent before the earlier ones are answered, and later ones before it is. It
-   * must go to the same node as those, and need neither a snapshot nor a transaction of pgpool.
+   * Whether an order-independent request can be pipelined. It must go to the same node as the
+   * in-flight ones, and need neither a snapshot nor an internal transaction.
    */
   mayReadAhead(replicas: readonly Replica[]): boolean {
     const { group } = this.#session;
@@ -231,13 +243,15 @@ export class Batch {
     return this.#ahead.length === 0 || replicas[0] === this.#aheadOn;
   }
 
-  /** Sends such a request. It waits for the answers unless the client's next request has been received. */
+  /** Sends the request, and waits for responses unless the client's next request has arrived. */
   *readAhead(script: Script<unknown>, replica = this.replicas[0]): Script {
     this.#sendAhead(script, replica);
     if (!this.#session.isFollowed || this.#ahead.length >= AHEAD_MAX) yield* this.hearAhead();
   }
 
-  /** Whether the gathered segment is such a request. The node must have all its statements. */
+  /**
+   * Whether the batched segment can be pipelined. All its statements must be prepared on the node.
+   */
   get mayGoAhead(): boolean {
     const { replicas } = this;
     if (this.#executed.length === 0 || !this.mayReadAhead(replicas)) return false;
@@ -252,7 +266,7 @@ export class Batch {
     });
   }
 
-  /** Runs a script until it has sent its messages. `hearAhead` runs the rest of it. */
+  /** Runs a script until it has sent its messages. `drain` runs the rest. */
   #sendAhead(script: Script<unknown>, replica: Replica | undefined): void {
     const ahead = this.#ahead;
     this.#ahead = [];
@@ -263,15 +277,15 @@ export class Batch {
     this.#ahead = ahead;
   }
 
-  /** The next messages are gathered while the main node has not answered the `LastCommit`. */
+  /** Lets the next messages be batched while the `LastCommit` is pending on the main node. */
   followCommit(): void {
     this.#sendAhead(this.#session.lastCommit.hear(), this.#session.group.main);
     this.#followsCommit = true;
   }
 
   /**
-   * Runs a script when the earlier segments are answered. Behind a commit it begins at once if `first`, the node that
-   * runs its messages first, is the main node.
+   * Runs a script after the in-flight segments complete. After a commit it starts immediately if
+   * `first`, the first node to run it, is the main node.
    */
   *behindOthers(
     script: Script<unknown>,
@@ -283,7 +297,7 @@ export class Batch {
     if (!isNow) yield* script;
   }
 
-  /** Waits for the answers to the segments that were sent ahead. */
+  /** Waits for the responses to in-flight segments. */
   *hearAhead(): Script {
     if (this.#ahead.length === 0) return;
     this.#followsCommit = false;
@@ -291,7 +305,9 @@ export class Batch {
     for (const script of this.#ahead.splice(0)) yield* script;
   }
 
-  /** Runs the gathered messages when more follow in their segment. A commit may still be due if `next` can follow it. */
+  /**
+   * Runs the batch in the middle of a segment. A commit may stay pending if `next` can follow it.
+   */
   *runPending(next?: StatementText): Script {
     if (this.#pending.length > 0) yield* this.behindOthers(this.run(false));
     if (this.#mustHear(next)) yield* this.hearAhead();
@@ -302,7 +318,7 @@ export class Batch {
     const { group } = this.#session;
     yield* this.runPending();
     if (next === undefined || !group.isSnapshotMode || this.#session.discarding) return;
-    // The caller cannot fail its message, so the wait begins again after a cancel request.
+    // The caller cannot fail its message, so retry after a cancel request.
     while (!(yield* group.takeSnapshot({ facts: next.facts, protocol: "extended" })));
   }
 
@@ -316,7 +332,7 @@ export class Batch {
     const alone = this.#alone;
     this.#alone = undefined;
     if (alone !== undefined && count === 0) {
-      if (this.#pending.at(-1)?.label === "") this.#take(); // the Query is sent as it came
+      if (this.#pending.at(-1)?.label === "") this.#take(); // the Query is sent unchanged
       yield* alone;
       return false;
     }
@@ -329,9 +345,11 @@ export class Batch {
     this.lastFacts = unit.facts;
     const outcome = yield* session.runs.run(unit, replicas);
     const { failed, completed, untold, readyTold, lostAfter } = outcome;
-    // When the client has left, pgpool's own cancel request may have ended the BEGIN, and nothing may be committed.
+    // After a client disconnect, an internal cancel request may have failed the BEGIN, and nothing
+    // may be committed.
     if (failed && completed < readyAfter && !session.isClientGone) {
-      // The server has discarded the segment behind the BEGIN, which PostgreSQL runs as a transaction of its own.
+      // The server discarded the segment after BEGIN, which PostgreSQL would have run as a separate
+      // transaction.
       this.#settle(pending.slice(0, count), completed, requests, replicas);
       session.noteDone(unit.facts, true, replicas);
       session.ready();
@@ -340,8 +358,8 @@ export class Batch {
     }
     this.#settle(pending, failed ? completed : pending.length, requests, replicas);
     if (lostAfter) this.#copies.doneBeforeError(unit, lostAfter, []);
-    // After a failure the last statement does not count as done, even if the main node has completed it: another
-    // node may have refused it.
+    // After a failure the last statement does not count as done even if the main node completed it:
+    // another node may have rejected it.
     const executions = pending.filter(({ executes }) => executes).length;
     const done = pending
       .slice(0, failed ? completed : undefined)
@@ -351,7 +369,7 @@ export class Batch {
     }
     const read = failed ? undefined : gathered.find(needsSnapshot)?.statement;
     if (read !== undefined) session.group.noteRead(read.facts, replicas);
-    if (looks) session.group.turn.tellRouter(); // `noteDone` of the BEGIN has reset it
+    if (looks) session.group.turn.tellRouter(); // `onDone` for the BEGIN reset it
     if (untold !== undefined) session.toClient(untold);
     if (!failed) return readyTold;
     session.discarding = !last;

@@ -1,6 +1,6 @@
 /**
- * Turns the messages of a batch into requests for the nodes. A batch that begins with a BEGIN or its like has three:
- * that alone, the messages behind it, and both together (opening_begin.ts).
+ * Converts a batch into node requests. A batch with leading statements such as BEGIN yields three:
+ * the leading part, the rest, and the whole (pipelined_begin.ts).
  */
 import { withPlace } from "../../protocol/messages.ts";
 import { syncMessage } from "../../protocol/own_messages.ts";
@@ -18,7 +18,7 @@ import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
 const binds = ({ label }: Pending): boolean => label === "Bind";
-/** Whether the message makes a portal that a transaction of pgpool can keep open. */
+/** Whether the message creates a portal that an internal transaction can keep open. */
 const bindsInBlock = (each: Pending): boolean =>
   binds(each) && each.statement?.facts.inBlock !== "refused";
 /** A portal that was bound in an earlier batch exists only on the nodes that bound it. */
@@ -53,8 +53,8 @@ export class BatchRequests {
   }
 
   /**
-   * The request for the batch. Its first `count` messages are those of a BEGIN, behind which others follow. See
-   * `Opening` for `snapshotAfter`.
+   * Builds the batch's request. The first `count` messages belong to a leading BEGIN. See `Opening`
+   * for `snapshotAfter`.
    */
   request(count: number, snapshotAfter: number): NodeRequest {
     const end = this.#pending.length;
@@ -105,8 +105,8 @@ export class BatchRequests {
   #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {
     const all = this.#pending;
     this.#asked.push({ replica, exchange, from });
-    // This node may have got the BEGIN in an earlier exchange. It is counted here too, so that the answers of all
-    // nodes can be compared.
+    // This node may have received BEGIN in an earlier exchange. Count it here so that responses are
+    // comparable across nodes.
     exchange.completed = from;
     for (const { executes } of all.slice(0, from)) if (executes) exchange.rowCounts.push(0);
     if (pending.some(({ placeOf }) => placeOf !== undefined)) {

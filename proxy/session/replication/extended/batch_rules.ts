@@ -1,4 +1,4 @@
-/** In native replication, which statements may be sent to a node before the one in front of them is answered. */
+/** Rules for which statements can be pipelined in native replication. */
 
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { IN_TRANSACTION } from "../../protocol/due_response.ts";
@@ -13,8 +13,8 @@ export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boole
   plainKind === "begin" && !group.internal && !group.inTransaction;
 
 /**
- * Whether the route depends on the answer with the transaction's snapshot. In snapshot isolation a single node may run
- * a read with any function, but only when the transaction is read-only.
+ * Whether the route depends on the snapshot query's result. In snapshot isolation a read may call
+ * any function on a single node, but only in a read-only transaction.
  */
 export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): boolean =>
   group.isSnapshotMode &&
@@ -22,7 +22,7 @@ export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): b
   kindOf(statement) === "read" &&
   statement.facts.calledFunctions.length > 0;
 
-/** An empty name is that of RESET ALL. */
+/** The empty name stands for RESET ALL. */
 const parsingSettings: readonly string[] = ["", "client_encoding", "standard_conforming_strings"];
 
 /** Whether this is a SET that changes neither how pgpool parses the next statement nor the modes of the transaction. */
@@ -32,11 +32,17 @@ function isQuietSetting(text: StatementText): boolean {
   return !mindsReads(text.facts) && !parsingSettings.includes(statement.name);
 }
 
-/** Whether the other nodes may run the statement of the client's block while one node goes on to the next statement. */
+/**
+ * Whether, inside the client's block, one node may proceed to the next statement while the others
+ * run this one.
+ */
 export const leadsInBlock = (text: StatementText): boolean =>
   (isSavepoint(text.facts) && !text.facts.multiStatement) || isQuietSetting(text);
 
-/** Whether all these statements lead. The first one may be a BEGIN, and a SET TRANSACTION may follow that. */
+/**
+ * Whether all of these can lead a batch. The first may be BEGIN, optionally followed by SET
+ * TRANSACTION.
+ */
 export function areLeading(executed: readonly StatementText[], group: ReplicaGroup): boolean {
   const [first] = executed;
   if (first === undefined || !opens(first.facts, group))
@@ -49,7 +55,9 @@ function setsModes(text: StatementText): boolean {
   return statement.kind === "set" && statement.name === "transaction" && kindOf(text) === "set";
 }
 
-/** Whether `next` can be routed and sent before statements that `areLeading`, up to `last`, are answered. */
+/**
+ * Whether `next` can be routed and sent while the leading statements, through `last`, are pending.
+ */
 export function mayFollowLeading(
   last: StatementText,
   next: StatementText,
@@ -60,7 +68,7 @@ export function mayFollowLeading(
   return leadsInBlock(next) || (kind === "set" && opens(last.facts, group));
 }
 
-/** Whether `next` can be routed and sent before `executed`, which goes to `replicas`, is answered. */
+/** Whether `next` can be routed and sent while `executed` is pending on `replicas`. */
 export function mayFollow(
   executed: StatementText,
   next: StatementText,
@@ -72,9 +80,9 @@ export function mayFollow(
   if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
   const kind = kindOf(next);
   if (isQuietSetting(executed) && (kind === "set" || kind === "write")) return true;
-  // No other statement follows a write. It might wait for a lock on the main node, and the other nodes would run
-  // the write only after that wait. Even the triggers of an INSERT would then see other rows and sequence values.
-  // Or it might fail there, which releases the locks of the write before the other nodes have taken them.
+  // Nothing else is pipelined after a write. It might block on a lock on the main node and delay
+  // the write on the others, where even INSERT triggers would then see different rows and sequence
+  // values. Or it might fail, releasing the write's locks before the other nodes acquire them.
   return replicas.length === 1 && needsNoOrder(executed, group) && needsNoOrder(next, group);
 }
 
@@ -85,8 +93,8 @@ export function needsNoOrder(text: StatementText, { members }: ReplicaGroup): bo
 }
 
 /**
- * Whether the main node may get the statement before it has answered the `LastCommit`. If it refuses that, the
- * session ends, and a rollback must undo the statement.
+ * Whether the statement can be sent while the `LastCommit` is pending. If that commit fails the
+ * session is terminated, so the statement must be one that a rollback undoes.
  */
 export const mayFollowCommit = (facts: StatementFacts, group: ReplicaGroup): boolean =>
   facts.inBlock !== "refused" || opens(facts, group);
@@ -101,8 +109,9 @@ export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" 
 }
 
 /**
- * Whether pgpool must first ask for values, take a lock that `first` has not taken, or prepare the statement on a
- * node. That must happen after the gathered statements have run, of which `first` is the earliest.
+ * Whether pgpool must first query values, acquire a lock that `first` lacks, or prepare the
+ * statement on a node. That must happen after the batched statements, starting with `first`, have
+ * run.
  */
 export function needsPreparation(
   pending: Pending,

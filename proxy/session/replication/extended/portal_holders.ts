@@ -1,6 +1,7 @@
 /**
- * Finds the nodes for a FETCH, MOVE, CLOSE or DECLARE that names the portal of a read. Only the node of its Bind has such a portal,
- * whereas all nodes have the cursors of DECLARE and of functions. Code may have given the portal's name to a cursor, so a node is asked.
+ * Finds the nodes for a FETCH, MOVE, CLOSE or DECLARE that names the portal of a read. Such a
+ * portal exists only where it was bound, whereas cursors from DECLARE or functions exist on all
+ * nodes. A function may have reused the name for a cursor, so a node is queried.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { literal } from "../../../../core/sql/syntax/quoting.ts";
@@ -23,7 +24,7 @@ export class PortalHolders {
     this.#portals = portals;
   }
 
-  /** The nodes that may have a portal of the statement's name; none unless others lack it. */
+  /** The nodes that may have the named portal; empty unless some node lacks it. */
   possible({ cursor, multiStatement }: StatementFacts): readonly Replica[] {
     if (cursor === undefined || multiStatement || this.#group.failed) return none;
     const portal = this.#portals.getNamed(cursor);
@@ -32,7 +33,9 @@ export class PortalHolders {
     return holders.length < this.#group.members.length ? holders : none;
   }
 
-  /** The nodes that must run the statement alone; none when all must run it. Returns an error when the question fails. */
+  /**
+   * Returns the only nodes that should run the statement (empty for all), or the lookup's error.
+   */
   *find(facts: StatementFacts): Script<readonly Replica[] | Uint8Array> {
     const group = this.#group;
     const sql = `SELECT EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(facts.cursor ?? "")})`;

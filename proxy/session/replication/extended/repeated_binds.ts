@@ -1,8 +1,8 @@
 /**
- * In native replication, binds a portal again that the nodes have closed too early. pgpool ends each batch of
- * messages with a Sync, and keeps portals open by a transaction of its own. A statement such as COMMIT, VACUUM or
- * CALL is not bound in that transaction, so its portal does not outlast the batch. It has no state before its
- * first Execute, and another portal with the same values can take its place.
+ * Native replication: rebinds portals that the nodes closed too early. pgpool ends each batch with
+ * a Sync and keeps portals open with an internal transaction. Statements such as COMMIT, VACUUM or
+ * CALL are bound outside it, so their portals do not survive the batch. A portal has no state
+ * before its first Execute, so an identical one can replace it.
  */
 import { frameOf } from "../../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../../core/wire/frontend.ts";
@@ -26,8 +26,8 @@ export class RepeatedBinds {
   }
 
   /**
-   * Returns the messages of a batch that runs now, with pgpool's own before the first one that needs such a
-   * portal, or binds its name again. Remembers the portals that the batch binds and does not execute.
+   * Returns the batch with internal rebind messages before the first message that uses such a
+   * portal or reuses its name. Records the portals that the batch binds without executing.
    */
   complete(batch: readonly Pending[]): readonly Pending[] {
     const all = this.#binds === undefined ? batch : this.#repeat(batch, this.#binds);
@@ -49,7 +49,7 @@ export class RepeatedBinds {
       const { portal, label } = each;
       const known = portal && binds.get(portal);
       if (portal === undefined || known === undefined) return [each];
-      // A Bind is refused only when the name is certainly taken.
+      // Reject a Bind only if the name is certainly in use.
       if (label === "Bind" && known.commits !== this.#commits) return [each];
       if (label === "Execute") binds.delete(portal);
       const isFirst = batch.findIndex((other) => other.portal === portal) === index;
@@ -59,7 +59,7 @@ export class RepeatedBinds {
   }
 }
 
-/** The statement is parsed under pgpool's name, as the client may have closed or replaced its own. */
+/** Parses under the internal name, since the client may have closed or replaced its statement. */
 function bindAnew({ bytes, statement }: Pending): readonly Uint8Array[] {
   const parse = statement?.parse && decodeFrontend(frameOf(statement.parse));
   const bind = decodeFrontend(frameOf(bytes));

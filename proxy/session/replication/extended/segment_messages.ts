@@ -34,20 +34,21 @@ import { looksAtData } from "../node_requests.ts";
 import type { Replica } from "../replica.ts";
 import type { Values } from "../scripts.ts";
 
-/** A prepared statement in native replication. Its text may be changed for the nodes. */
+/** A prepared statement in native replication. Its SQL may be rewritten for the nodes. */
 export class ReplicatedStatement extends Prepared {
-  /**
-   * The Parse message for the nodes; undefined for a statement of SQL's PREPARE, of which pgpool has none.
-   */
+  /** The Parse message for the nodes; undefined for SQL-level PREPARE. */
   parse: Uint8Array | undefined;
-  /** Makes that Parse where the grammar allows no parameters for the main node's values, as in EXECUTE. */
+  /**
+   * Builds the Parse with the main node's values as literals, where the grammar allows no
+   * parameters (as in EXECUTE).
+   */
   constants: PendingQuestion | undefined;
-  /** The result of `NodeTexts.basisOf` when it was last rewritten. */
+  /** The result of `StatementRewriter.dependenciesOf` at the last rewrite. */
   basis: readonly unknown[] = none;
   /** The locks that its INSERT needs. */
   locks: readonly InsertLock[] = none;
 
-  /** Sets `parse`, `added` and `constants`. The result converts positions in errors. */
+  /** Sets `parse`, `added` and `constants`. Returns a mapper for error positions. */
   rewrite(rewriting: Rewriting | undefined): Pending["placeOf"] {
     const { message, sql } = this;
     this.parse = message;
@@ -80,12 +81,12 @@ export type PendingQuestion = {
   apply(values: Values): Uint8Array;
 };
 
-/** A message that waits for others, to be sent together with them. */
+/** A message queued in a `Batch`. */
 export type Pending = {
-  /** The message for the nodes. It is complete when its questions are answered. */
+  /** The message for the nodes. Final once `lookup` has been applied. */
   bytes: Uint8Array;
   readonly question?: PendingQuestion | undefined;
-  /** Converts a position in the changed text, as in an error, to one in the client's text. */
+  /** Maps an error position in the rewritten SQL to the client's SQL. */
   readonly placeOf?: ((place: number) => number) | undefined;
   /** For a Describe of a statement with added parameters: the number of the first one. */
   readonly hides?: number | undefined;
@@ -95,7 +96,7 @@ export type Pending = {
   readonly portal?: Portal<ReplicatedStatement, Replica> | undefined;
   /** The statement that the message executes. */
   readonly executes?: ReplicatedStatement;
-  /** pgpool has added the message, and the client sees only an error of it. */
+  /** Added by pgpool; only errors are forwarded. */
   readonly isOwn?: boolean;
   readonly why: RouteReason;
   /**
@@ -131,7 +132,9 @@ export const needsSnapshot = ({ label, statement }: Pending): boolean =>
   statement !== undefined &&
   looksAtData(statement.facts);
 
-/** Makes a server take its snapshot within a segment, as the Parse of a query does, and say so at once. */
+/**
+ * Makes a server take its snapshot mid-segment by parsing a query, and flushes the confirmation.
+ */
 export const snapshotInSegment: readonly Pending[] = [
   closeOf(OWN_NAME),
   parseOf(OWN_NAME, "SELECT 1"),
@@ -152,7 +155,7 @@ export function extendedForm({ facts, sql }: Pick<Prepared, "facts" | "sql">): r
   ];
 }
 
-/** Asks for the columns of a statement, and leaves nothing on the node. */
+/** Describes a statement under the internal name, so the client's statements are unaffected. */
 export function describeAnew(parse: Uint8Array): Uint8Array {
   const message = decodeFrontend(frameOf(parse));
   if (message.kind !== "Parse") throw new Error(`${message.kind} prepares nothing`);
@@ -179,7 +182,10 @@ export function describedAs(frame: Uint8Array, first: number | undefined): Uint8
   return encodeBackend(describedWithout(description, first));
 }
 
-/** The type of the first message from `at` on that is none of `types`; undefined when it has not been received whole. */
+/**
+ * The first message type from `at` on that is not in `types`; undefined if that message is
+ * incomplete.
+ */
 function typeBehind(types: readonly number[], bytes: Uint8Array, at: number): number | undefined {
   for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
     const type = bytes[next] as number;
@@ -194,7 +200,7 @@ const { Parse, Bind, Describe, Execute, Close, Flush, Query, Sync } = FRONTEND;
 const executing: readonly number[] = [Parse, Bind, Describe, Execute];
 const gathered: readonly number[] = [...executing, Close];
 
-/** Whether a Sync has been received behind `at`, with only Parse, Bind, Describe and Execute before it. */
+/** Whether a Sync follows `at`, preceded only by Parse, Bind, Describe and Execute. */
 export const hasSegmentAt = (bytes: Uint8Array, at: number): boolean =>
   bytes[at] !== Sync && typeBehind(executing, bytes, at) === Sync;
 

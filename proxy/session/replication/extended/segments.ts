@@ -1,8 +1,8 @@
 /**
- * The extended query protocol in native replication (manual: "Extended Query"). PostgreSQL must answer
- * nothing before a Sync, a Flush or an Execute, so pgpool gathers the messages up to one of these and runs
- * them together. When the segment continues, they run in a transaction of pgpool, which ends with the
- * segment's Sync. So pgpool can end each group of messages with its own Sync.
+ * The extended query protocol in native replication (manual: "Extended Query"). No response is
+ * required before a Sync, Flush or Execute, so pgpool batches messages up to one of these. If the
+ * segment continues, the batch runs in an internal transaction that ends at the client's Sync. This
+ * lets pgpool end every batch with an internal Sync.
  */
 import { isAnsweredByPgpool } from "../../../../core/admin/in_text.ts";
 import type { RouteReason } from "../../../../core/routing/reasons.ts";
@@ -79,7 +79,7 @@ export class Segments {
     const { standardStrings, encoding } = router;
     const isNew = !isLong && !names.statements.isTaken(name);
     if (yield* this.batch.isCutOff(isNew ? { facts, sql } : undefined)) return;
-    // The gathered statements may have changed how the text is read.
+    // The batched statements may have changed how SQL is decoded.
     if (router.standardStrings !== standardStrings || router.encoding !== encoding)
       return yield* this.parse(raw);
     if (isAnsweredByPgpool(facts) || names.ownDeallocated(facts) !== undefined) {
@@ -89,7 +89,8 @@ export class Segments {
     if (!isLong && facts.reason === "unparsable") session.ports.notes.unparsable(sql);
     const known = names.statements.parsedNamed(name) ?? this.copies.madeBySql(name);
     if (known !== undefined) {
-      // A failed transaction parses such a statement, but no node could prepare the old one if that is missing.
+      // Such a statement is parsed even in a failed transaction, where a node that lacks the old
+      // one could not prepare it.
       const isParsed = mayFollowFailure(facts) || facts.statement.kind === "empty";
       if (isParsed && session.group.failed && !known.isOnAll(this.copies.knowing(known)))
         return yield* this.#refuse(alreadyPrepared(name));
@@ -120,9 +121,9 @@ export class Segments {
     yield* this.batch.add(pending, links, () => names.parse(statement));
   }
 
-  /** The catalogs are asked behind the gathered statements. Undefined when these have failed. */
+  /** Catalog lookups run after the batched statements. Undefined if those failed. */
   *#decide(facts: StatementFacts, sql: string): Script<Destination | undefined> {
-    // A node is asked whether it has the portal of that name, whose Bind may be among them.
+    // The portal lookup must see a Bind that is still in the batch.
     if (this.#session.destinations.mayNamePortal(facts)) yield* this.runPending();
     if (!this.batch.isAtStart) yield* this.batch.isCutOff();
     if (this.#session.discarding) return undefined;
@@ -163,7 +164,7 @@ export class Segments {
     );
   }
 
-  /** The text has values of the main node as constants, so each execution needs a Parse with new ones. */
+  /** The SQL embeds values from the main node as literals, so each execution needs a new Parse. */
   *#renewConstants(statement: ReplicatedStatement, replicas: readonly Replica[]): Script {
     if (this.batch.parseOf(statement) !== undefined || this.#session.group.failed) return;
     const { name, message, constants: question } = statement;
@@ -172,8 +173,8 @@ export class Segments {
   }
 
   /**
-   * A portal of this name may still be open, and only its own nodes would refuse the Bind. So one of them gets the
-   * Bind first. If it accepts, the new portal is closed again, and the client sees nothing of that.
+   * A portal of this name may still be open, and only the nodes that have it would reject the Bind.
+   * Try the Bind on one of them; if it succeeds, close the new portal without the client noticing.
    */
   *#isRefusedName(name: string, bind: Pending): Script<boolean> {
     const session = this.#session;
@@ -188,8 +189,8 @@ export class Segments {
   }
 
   /**
-   * Returns an error when a node without the statement would return other columns than those that the
-   * client knows (see ColumnCheck).
+   * Returns an error if preparing the statement on another node would change its result columns
+   * (see `ColumnCheck`).
    */
   *#changedColumns(
     statement: ReplicatedStatement,
@@ -236,7 +237,7 @@ export class Segments {
     this.copies.renewExecuted(facts);
     if (statement.parse === undefined) statement.added = this.copies.addedBySql(statement.name);
     if (this.copies.isOutdated(statement)) {
-      // The gathered messages have bound the older form of the statement.
+      // The batched messages use the previous version of the statement.
       if (this.batch.concerns(statement)) yield* this.runPending();
       this.copies.renew(statement, way.replicas);
     }
@@ -248,14 +249,14 @@ export class Segments {
     const earlier = session.names.named(raw, 0, raw.length);
     if (earlier === undefined) return session.violation(noEndOfText);
     if (yield* this.batch.isCutOff(earlier.portal?.statement ?? earlier.statement)) return;
-    // The answers that have come meanwhile may have removed the name.
+    // Responses received meanwhile may have removed the name.
     const target = session.names.named(raw, 0, raw.length) ?? earlier;
     const { portal, kind, name } = target;
     if (session.names.owns(kind, name)) return yield* this.#toOwn(raw);
     const statement = target.statement ?? this.#bySql(kind, name);
     const replicas = statement ? this.copies.knowing(statement) : (portal?.links ?? this.#main());
-    // A Describe joins the gathered messages if it needs the same nodes. Otherwise it goes to the node
-    // whose answer the client receives.
+    // A Describe joins the batch if it needs the same nodes. Otherwise it goes to the node whose
+    // response is forwarded.
     const isJoined = this.isPending && sameNodes(replicas, this.batch.replicas);
     const isKnown = statement !== undefined || portal !== undefined;
     yield* this.batch.add(
@@ -277,12 +278,13 @@ export class Segments {
     if (yield* this.batch.isCutOff(names.portals.get(name)?.statement)) return;
     if (names.owns("P", name)) return yield* this.#toOwn(raw);
     const portal = names.portals.get(name);
-    // pgpool commits its own transaction before such an Execute, so the portal must be known to exist by then.
+    // The internal transaction is committed before such an Execute, so the portal must be confirmed
+    // first.
     const commits = portal !== undefined && group.internal && commitsOwn(portal.statement.facts);
     if (commits) yield* this.runPending();
     if (session.discarding) return;
     if (portal === undefined || (commits && portal.isOpen === "no")) {
-      // SQL's DECLARE may have made the cursor, and has done so on all nodes.
+      // It may be a cursor from DECLARE, which exists on all nodes.
       const replicas = name === "" ? this.#main() : group.members;
       const executes = this.copies.foreign(name);
       return yield* this.batch.add({ ...unknown(raw, "Execute", "P", name), executes }, replicas);
@@ -299,7 +301,10 @@ export class Segments {
     if (readsCopyData(statement.facts)) yield* this.runPending();
   }
 
-  /** The nodes for a statement that names a cursor. Since its own Bind, the portal of a read may have got that name. */
+  /**
+   * The nodes for a statement that names a cursor. The portal of a read may have taken that name
+   * since the Bind.
+   */
   *#holdersFor({
     statement: { facts, sql },
     links,
@@ -333,7 +338,7 @@ export class Segments {
     } else yield* this.batch.add(pending, group.members);
   }
 
-  /** `isFollowed`: the next segment has been received up to its Sync. */
+  /** `hasNextRequest`: the next segment has arrived, including its Sync. */
   *sync(isFollowed: boolean): Script {
     const { group, names } = this.#session;
     const batch = this.batch;
@@ -370,7 +375,7 @@ export class Segments {
     return kind === "S" ? this.copies.madeBySql(name) : undefined;
   }
 
-  // ---------------------------------------------------------------- what pgpool answers itself
+  // ---------------------------------------------------------------- internal statements
 
   *#parseOwn(name: string, facts: StatementFacts, sql: string): Script {
     const session = this.#session;
@@ -401,8 +406,8 @@ export class Segments {
   }
 
   /**
-   * Answers with an error by pgpool. The work of the segment on the nodes is undone, as it is in the same
-   * transaction.
+   * Sends a pgpool error. The segment's earlier work is in the same transaction, so it is rolled
+   * back.
    */
   *#refuse(error: Uint8Array): Script<undefined> {
     const session = this.#session;

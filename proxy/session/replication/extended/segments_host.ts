@@ -23,7 +23,7 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly destinations: Destinations;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding: boolean;
-  /** The client has left, and the session only finishes what some nodes have begun. */
+  /** The client has disconnected; the session only finishes work that some nodes have started. */
   readonly isClientGone: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
   readonly isFollowed: boolean;
@@ -33,14 +33,14 @@ export interface SegmentsHost extends ReplicaGroupHost {
   readonly hasNews: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
   forgetNextRequest(): void;
-  /** `isParsed`: pgpool has tried to parse the text. */
+  /** `isParsed`: pgpool tried to parse the SQL. */
   noteSent(facts: StatementFacts, sql: string, isParsed?: boolean): void;
-  /** A statement has been answered. */
+  /** Called when a statement's response is complete. */
   noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
-  /** The client has the answer to a Query. */
+  /** Called when the response to a Query has been sent to the client. */
   queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
   /** Sends ReadyForQuery to the client. `last` is the message that has completed the statement. */
   ready(last?: Uint8Array): void;
-  /** The client has broken the protocol. It gets an error, and the session ends. */
+  /** Reports a protocol violation to the client and terminates the session. */
   violation(message: string): void;
 }

@@ -29,8 +29,8 @@ const none: readonly never[] = [];
 export class StatementCopies {
   readonly #session: SegmentsHost;
   /**
-   * Nodes that have a name to close: they did not receive the client's Close, they have executed a Parse that failed
-   * for the client, or the name was reserved there for one statement.
+   * Names to close, with their nodes: the node missed the client's Close, ran a Parse that failed
+   * for the client, or had the name reserved for one statement.
    */
   readonly #leftovers = new Map<string, readonly Replica[]>();
 
@@ -49,7 +49,7 @@ export class StatementCopies {
     return this.knowing(statement).map(({ id }) => id);
   }
 
-  /** The statement of SQL's PREPARE with this name. A Bind of it has the effects of SQL's EXECUTE. */
+  /** Wraps the SQL-level prepared statement of this name. Binding it acts like EXECUTE. */
   madeBySql(name: string): ReplicatedStatement | undefined {
     const { names, group, router } = this.#session;
     const known = names.statements.bySql(name);
@@ -72,14 +72,13 @@ export class StatementCopies {
     return unseen({ name, sql: "", facts: this.#session.router.facts(anyWriteSql), links: [] });
   }
 
-  /** Whether a node has a name to close. */
   get hasLeftovers(): boolean {
     return this.#leftovers.size > 0;
   }
 
-  // ---------------------------------------------------------------- tables that have changed
+  // ---------------------------------------------------------------- schema changes
 
-  /** Renews the statements that this text executes, if their tables have changed. */
+  /** Re-prepares the statements that this query executes if their tables have changed. */
   renewExecuted({ executed }: StatementFacts): void {
     const { group, router, names } = this.#session;
     if (executed.length === 0 || group.failed) return;
@@ -90,14 +89,14 @@ export class StatementCopies {
     }
   }
 
-  /** Whether the statement may need another rewriting than the one that it has. */
+  /** Whether the statement's rewrite may be stale. */
   isOutdated({ facts, parse, basis }: ReplicatedStatement): boolean {
     const { group, router } = this.#session;
     if (!mayUseDefaults(facts) || parse === undefined || group.failed) return false;
     return needsRenewal(basis, router.texts.basisOf(facts));
   }
 
-  /** A default with the time may have changed since the Parse. Then the statement is prepared again. */
+  /** Re-prepares the statement if a timestamp default has changed since its Parse. */
   renew(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
     const { router, destinations, discarding } = this.#session;
     if (discarding) return;
@@ -109,7 +108,7 @@ export class StatementCopies {
     for (const link of [...statement.on]) statement.moveAway(link);
   }
 
-  // ---------------------------------------------------------------- what a node lacks
+  // ---------------------------------------------------------------- missing statements
 
   /** The statements that these messages bind and that this node lacks. */
   lacking(pending: readonly Pending[], replica: Replica): MissingStatements {
@@ -121,7 +120,7 @@ export class StatementCopies {
         this.#reserveIfMissing(statement.name, replica, missing);
         continue;
       }
-      // A node describes a statement of SQL's PREPARE only if it has that statement.
+      // A node can describe an SQL-level prepared statement only if it has it.
       if (label === "Bind" || (bytes[0] === FRONTEND.Describe && statement.hasNoParse))
         this.#carry(statement.facts, statement.sql, replica, missing);
       if (label === "Execute") this.#reserveNames(statement.facts, statement.sql, replica, missing);
@@ -132,7 +131,7 @@ export class StatementCopies {
     return missing;
   }
 
-  /** The statements that a text may execute and that this node lacks. They are prepared there. */
+  /** Messages that prepare the statements that a query may execute and this node lacks. */
   carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
     const missing = this.#closingLeftovers(replica);
     this.#carry(facts, sql, replica, missing);
@@ -141,8 +140,8 @@ export class StatementCopies {
   }
 
   /**
-   * Prepares an empty statement for each name that the text needs without its statement, which pgpool may answer itself.
-   * So the server refuses a PREPARE and accepts a DEALLOCATE.
+   * Prepares an empty placeholder where the query needs only a name to exist, including names of
+   * internal statements. The server then rejects PREPARE and accepts DEALLOCATE.
    */
   #reserveNames(
     facts: StatementFacts,
@@ -163,7 +162,7 @@ export class StatementCopies {
     return [...uses.keys()].filter((name) => uses.get(name) === use);
   }
 
-  /** The statement of this name is not prepared on a node that lacks it, as its text may no longer be valid. */
+  /** Uses a placeholder, since the real statement's SQL may no longer be valid. */
   #reserveIfMissing(name: string, replica: Replica, missing: MissingStatements): void {
     const { statements } = this.#session.names;
     const isOn =
@@ -178,7 +177,7 @@ export class StatementCopies {
 
   #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
     const { names } = this.#session;
-    // The main node runs a text first, so the transaction may have failed there and not yet here.
+    // The main node runs a query first, so the transaction may have failed there but not yet here.
     if (replica.status === FAILED) return;
     for (const name of this.#namesUsed(facts, sql, "statement")) {
       const statement = names.statements.parsedNamed(name);
@@ -202,16 +201,17 @@ export class StatementCopies {
   }
 
   /**
-   * Closes left statements before anything else is sent to this node, as SQL's DEALLOCATE would find them.
+   * Stale statements must be closed before anything else is sent, or DEALLOCATE would find them.
    */
   #closingLeftovers(replica: Replica): MissingStatements {
     const missing: MissingStatements = { messages: [], undo: [] };
     for (const [name, on] of this.#leftovers) {
       if (!on.includes(replica)) continue;
-      // One text may have deallocated a reserved name and prepared another statement under it.
+      // A query string may have deallocated a reserved name and prepared another statement under
+      // it.
       const isPrepared = this.#session.names.statements.bySql(name)?.isOn(replica) === true;
       if (!isPrepared) missing.messages.push(closeOf(name));
-      // Behind a BEGIN of pgpool that has failed, the server discards the Close too.
+      // After a failed internal BEGIN the server discards the Close too.
       missing.undo.push(({ end, completed }) => {
         if (end.kind === "flush" && completed === 0) this.#leaveAlso(name, [replica]);
       });
@@ -250,7 +250,9 @@ export class StatementCopies {
     );
   }
 
-  /** The client's Parse has failed or was skipped. These nodes have executed it all the same, and must close its name. */
+  /**
+   * The client's Parse failed or was skipped, but these nodes executed it and must close the name.
+   */
   refused(statement: ReplicatedStatement, by: readonly Replica[]): void {
     const { name } = statement;
     statement.setLinks([]);
@@ -258,8 +260,8 @@ export class StatementCopies {
   }
 
   /**
-   * The text or its commit has failed when its first `count` statements were complete. No error undoes a PREPARE or
-   * a DEALLOCATE among them, so nodes that have not run it catch up when they are next used.
+   * The query or its commit failed after `count` statements. PREPARE and DEALLOCATE are not
+   * transactional, so nodes that missed them catch up on next use.
    */
   doneBeforeError({ facts, sql }: StatementText, count: number, asked: readonly Asked[]): void {
     if (facts.prepares.length === 0 && facts.deallocates.length === 0 && !removesNames(facts))

@@ -1,6 +1,6 @@
 /**
- * Recognizes the Queries of a client's plain transactions by their bytes. One that has been routed before needs no
- * decoding, no facts and no decision, as long as the session has done nothing else (`PlainNotes.period`).
+ * Matches the Queries of stateless transactions by their bytes. A hit skips decoding, analysis and
+ * routing, as long as the session has done nothing else (`DeferredState.epoch`).
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import type { Rewriting } from "../../../../core/sql/rewrite/rewrite.ts";
@@ -14,8 +14,8 @@ import type { SegmentsHost } from "../extended/segments_host.ts";
 import type { NodeQuery } from "../replicated_queries.ts";
 
 /**
- * A miss is a statement that matches no known pattern. Statements are learned from a client's 16th to its 48th miss, so
- * that short sessions pay nothing. After 256 misses learning begins anew.
+ * Patterns are cached from a client's 16th to its 48th miss, so short sessions pay nothing. The
+ * cache is cleared after 256 misses.
  */
 const MISSES_MIN = 16;
 const MISSES_LEARNED_MAX = 48;
@@ -29,16 +29,16 @@ export class KnownStatement extends LastRequest implements NodeQuery {
   readonly form: RequestPattern;
   readonly facts: StatementFacts;
   readonly locks = none;
-  /** Undefined when no template could be made of it, which is not tried again. */
+  /** Undefined once building a template has failed; it is not retried. */
   #pattern: Uint8Array | undefined;
-  /** The period of the last decision. The fields below are its result. */
+  /** The epoch of the last routing decision, whose result is in the fields below. */
   period = NEVER;
   why: NodeQuery["why"];
   replicas: NodeQuery["replicas"];
-  /** The generation of the catalogs that has decided on the defaults and locks, if the statement has any. */
+  /** The catalog generation used for defaults and locks, if the statement has any. */
   generation: number | undefined;
   template: RewritingTemplate | undefined;
-  /** One for each of `replicas`; undefined when each statement must be told. */
+  /** One per replica; undefined if each statement must be reported individually. */
   counters: readonly RepetitionCounter[] | undefined;
 
   constructor({ raw, facts, why, replicas }: NodeQuery, pattern: Uint8Array) {
@@ -63,7 +63,7 @@ export class KnownStatement extends LastRequest implements NodeQuery {
     return this.template?.rewritingOf(this.sql);
   }
 
-  /** Returns false, now and for all later decisions, when other texts of the pattern may need other edits. */
+  /** Returns false, permanently, if other queries of this pattern may need a different rewrite. */
   keepDecision({ sql, why, replicas, rewriting }: NodeQuery): boolean {
     if (this.#pattern === undefined) return false;
     this.why = why;
@@ -79,7 +79,7 @@ export class KnownStatement extends LastRequest implements NodeQuery {
 export class KnownStatements {
   readonly #session: SegmentsHost;
   #known: KnownStatement[] = [];
-  /** The `requestKey` of each known statement. */
+  /** The `requestKey` of each entry. */
   #keys: number[] = [];
   #misses = 0;
 
@@ -87,7 +87,7 @@ export class KnownStatements {
     this.#session = session;
   }
 
-  /** The statement in these bytes, if the last decision on it still holds. */
+  /** The entry that matches these bytes, if its route is still valid. */
   find(bytes: Uint8Array, period: number): KnownStatement | undefined {
     const known = this.#matching(bytes);
     if (known?.period !== period) return undefined;
@@ -111,10 +111,10 @@ export class KnownStatements {
     return undefined;
   }
 
-  /** The session has routed this statement of a transaction that is not recorded. */
+  /** Called after routing a statement while state updates are deferred. */
   decided(query: NodeQuery, period: number): void {
     const { raw, facts } = query;
-    // The strings among the arguments of a function may name prepared statements.
+    // String arguments of a function may name prepared statements.
     if (facts.calledFunctions.length > 0 || raw.length > KNOWN_SIZE_MAX) return;
     const known = this.#matching(raw) ?? this.#learn(query);
     if (known === undefined || !known.keepDecision(query)) return;
@@ -130,7 +130,7 @@ export class KnownStatements {
     const pattern = this.#session.router.patternOf(query.sql);
     if (pattern === undefined) return undefined;
     const known = new KnownStatement(query, pattern);
-    // A string with a backslash does not match the placeholder that was made of it.
+    // A string with a backslash does not match the placeholder derived from it.
     if (!known.form.matches(query.raw)) return undefined;
     this.#known.push(known);
     this.#keys.push(requestKey(query.raw));
@@ -144,12 +144,11 @@ export class KnownStatements {
     return replicas.map((replica, at) => counterOf(replica, facts, why, at > 0));
   }
 
-  /** A second has passed, in which the facts from the catalogs may have expired. */
+  /** Called once per second, since catalog entries may have expired. */
   tick(): void {
     for (const known of this.#known) if (known.generation !== undefined) known.period = NEVER;
   }
 
-  /** Frees what was learned. */
   forget(): void {
     if (this.#misses === 0) return;
     this.#known = [];

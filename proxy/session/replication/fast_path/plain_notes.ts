@@ -1,6 +1,7 @@
 /**
- * Records plain statements in the session's state. A transaction of them leaves that state as it was, so nothing is
- * recorded of it unless something else happens before its COMMIT. Then `catchUp` records what has run.
+ * Defers session state updates on the fast path. A transaction of stateless statements leaves the
+ * state unchanged, so nothing is recorded unless something else happens before COMMIT. Then `apply`
+ * records what has run.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import type { Destination } from "../destinations.ts";
@@ -12,21 +13,21 @@ const isMereRead = ({ plainKind, calledFunctions }: StatementFacts): boolean =>
 
 export class PlainNotes {
   readonly #session: SegmentsHost;
-  /** Grows whenever something happens in the session that may change the route of a plain statement. */
+  /** Incremented by any session event that may change the route of a stateless statement. */
   period = 0;
-  /** The BEGIN of the transaction that is not recorded, and its first write. Further writes would change nothing. */
+  /** The BEGIN and first write of the unrecorded transaction. Later writes change no state. */
   #begin: StatementFacts | undefined;
   #write: StatementFacts | undefined;
-  /** The statement of that transaction that is not answered yet. */
+  /** That transaction's pending statement. */
   #running: StatementFacts | undefined;
-  /** Where routing has sent a read behind a write, since the last `catchUp`. */
+  /** The destination of reads after a write, cached until the next `apply`. */
   #wayOfReads: Extract<Destination, { kind: "replicas" }> | undefined;
 
   constructor(session: SegmentsHost) {
     this.#session = session;
   }
 
-  /** Whether a transaction is open since whose BEGIN nothing but plain statements has happened. */
+  /** Whether a transaction is open and has run only stateless statements. */
   get areLeftOut(): boolean {
     return this.#begin !== undefined;
   }
@@ -36,7 +37,7 @@ export class PlainNotes {
     return this.#write !== undefined;
   }
 
-  /** Whether a statement of this kind leaves the transaction unrecorded, or may begin such a one. */
+  /** Whether a statement of this kind can continue or begin an unrecorded transaction. */
   allows(plainKind: StatementFacts["plainKind"]): boolean {
     if (plainKind === "read") return this.#write !== undefined;
     return plainKind === "begin" ? !this.areLeftOut : this.areLeftOut;
@@ -67,7 +68,7 @@ export class PlainNotes {
     if (this.#begin !== undefined) this.#running = facts;
   }
 
-  /** All nodes have given the usual answer. */
+  /** Called when all nodes have sent a success response. */
   done(query: NodeQuery): void {
     const { facts, replicas } = query;
     if (this.#begin === undefined) {

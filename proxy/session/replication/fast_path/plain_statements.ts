@@ -1,9 +1,9 @@
 /**
- * Runs the most frequent simple queries of native replication without a script: BEGIN and COMMIT, reads on
- * one node, and writes in a transaction. Each node gets the statement when the nodes before it have given the
- * usual answer, in the same order as from a script. At anything else (an error, a notice, another number of
- * rows, a lost node) a script takes over, which finds all that was sent and answered as if it had done so
- * itself. Scripts call many more functions, which are slow when the processor has to load their code.
+ * Fast path for the most frequent simple queries in native replication: BEGIN, COMMIT, single-node
+ * reads, and writes in a transaction. Nodes get the statement in the same order as on the general
+ * path, each after the previous ones succeed. On anything else (error, notice, row count mismatch,
+ * lost node) a script takes over as if it had run from the start. Scripts call many more functions,
+ * which is slow with a cold CPU instruction cache.
  */
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { type Rewriting, withLiterals } from "../../../../core/sql/rewrite/rewrite.ts";
@@ -24,9 +24,9 @@ import { PlainNotes } from "./plain_notes.ts";
 const none: readonly never[] = [];
 
 interface Session extends SegmentsHost {
-  /** Whether a statement can be sent, and its answer passed on, without a look at anything else. */
+  /** Whether a statement can be sent and its response forwarded with no other checks. */
   readonly isSteady: boolean;
-  /** A script continues the query, which these nodes were sent so many seconds ago. */
+  /** Hands the query to a script. It went to the nodes in `sent` `seconds` ago. */
   takeOver(query: NodeQuery, sent: readonly Replica[], seconds: number): void;
   fromNode(link: Replica, chunk: Uint8Array): void;
 }
@@ -37,12 +37,12 @@ export class PlainStatements {
   readonly known: KnownStatements;
   #running: NodeQuery | undefined;
   #seconds = 0;
-  /** How many nodes were sent the statement, and how many have answered. */
+  /** How many nodes were sent the statement, and how many have responded. */
   #sent = 0;
   #answered = 0;
-  /** The first answer of several nodes. The client gets it when the others have said the same. */
+  /** The client gets this response once all other nodes have sent the same. */
   #answer: Uint8Array | undefined;
-  /** What the main node has told for the other nodes. */
+  /** The main node's timestamp, used to rewrite the query for the other nodes. */
   #told: Uint8Array | undefined;
 
   constructor(session: Session) {
@@ -55,7 +55,7 @@ export class PlainStatements {
     return this.#running !== undefined;
   }
 
-  /** Sends a chunk if it is a single Query that is known. */
+  /** Sends the chunk if it is a single Query with a cached pattern. */
   repeats(chunk: Uint8Array): boolean {
     const { notes } = this;
     if (this.#running !== undefined || chunk[0] !== FRONTEND.Query) return false;
@@ -69,7 +69,7 @@ export class PlainStatements {
     return true;
   }
 
-  /** Sends a Query if it is such a statement. `isFollowed`: the next request has been received. */
+  /** Sends a Query if it qualifies for the fast path. */
   start(raw: Uint8Array, isFollowed: boolean): boolean {
     const session = this.#session;
     const status = this.#status;
@@ -80,7 +80,7 @@ export class PlainStatements {
     const sql = session.router.sqlIn(raw, 5, raw.length - 1);
     const facts = session.router.facts(sql);
     const { plainKind } = facts;
-    // Only a script lets the next request follow at once. It never follows a write for several nodes.
+    // Only a script can pipeline the next request, and never after a multi-node write.
     const mayLead = plainKind !== "write" || session.group.members.length === 1;
     if (plainKind === "other" || (mayLead && isFollowed)) return false;
     if (this.#needsChecks(facts)) return false;
@@ -106,7 +106,10 @@ export class PlainStatements {
     return true;
   }
 
-  /** Only a script lets the main node check deferred keys before a COMMIT (`GroupEnds`). */
+  /**
+   * Only a script can check deferred constraints on the main node before COMMIT
+   * (`CommitCoordinator`).
+   */
   #needsChecks({ plainKind }: StatementFacts): boolean {
     const { router, group } = this.#session;
     if (plainKind !== "commit" || router.catalog.hasDeferredKeys === false) return false;
@@ -169,7 +172,7 @@ export class PlainStatements {
     else this.#session.ports.notes.sent(replica, "", query.sql, query.facts, query.why);
   }
 
-  /** Returns false when a script must read this answer. */
+  /** Returns false if a script must handle this response. */
   hears(replica: Replica, chunk: Uint8Array): boolean {
     const running = this.#running;
     if (running === undefined) return false;
@@ -189,7 +192,7 @@ export class PlainStatements {
     return true;
   }
 
-  /** Reads the time that the main node tells, and possibly its answer to the statement. */
+  /** Reads the main node's timestamp, and the statement's response if it follows. */
   #hearsTwo(replica: Replica, chunk: Uint8Array): boolean {
     if (!beginsWithTime(chunk)) {
       this.stop();
@@ -197,7 +200,7 @@ export class PlainStatements {
     }
     replica.answered++;
     this.#told = chunk.slice(0, TIME_ANSWER_SIZE);
-    // The rest is read like a chunk of its own, by this class or by a script.
+    // Handle the rest as a separate chunk, here or in a script.
     if (chunk.length > TIME_ANSWER_SIZE)
       this.#session.fromNode(replica, chunk.subarray(TIME_ANSWER_SIZE));
     return true;
@@ -221,13 +224,13 @@ export class PlainStatements {
     this.notes.done(query);
   }
 
-  /** A second has passed. */
+  /** Called once per second. */
   tick(): void {
     this.#seconds++;
     this.known.tick();
   }
 
-  /** Lets a script continue the present statement, if there is one. */
+  /** Hands the current statement, if any, to a script. */
   stop(): void {
     this.notes.catchUp();
     const running = this.#running;
@@ -251,7 +254,10 @@ export class PlainStatements {
 const isRewritten = (query: NodeQuery): boolean =>
   (query instanceof KnownStatement ? query.template : query.rewriting) !== undefined;
 
-/** The Query for the nodes behind the first one. `told` is its answer to the question for the time, if there was one. */
+/**
+ * The Query for the nodes after the first, rewritten with the first node's timestamp if one was
+ * requested.
+ */
 function queryForOthers(query: NodeQuery, told: Uint8Array | undefined): Uint8Array {
   if (told === undefined) return query.raw;
   const time = timeIn(told);
@@ -260,7 +266,7 @@ function queryForOthers(query: NodeQuery, told: Uint8Array | undefined): Uint8Ar
   return queryMessage(withLiterals(query.sql, query.rewriting as Rewriting, [time]));
 }
 
-/** Answers without rows, by their length. Nearly all are the same again and again, such as `UPDATE 1`. */
+/** Responses without rows, cached by length. Most repeat, such as `UPDATE 1`. */
 const shortAnswers = new Array<Uint8Array | undefined>(32).fill(undefined);
 
 function copyOfAnswer(answer: Uint8Array): Uint8Array {
@@ -273,6 +279,6 @@ function copyOfAnswer(answer: Uint8Array): Uint8Array {
   return copy;
 }
 
-/** The main node commits last, as other sessions wait for its locks (`GroupEnds`). */
+/** The main node commits last, since other sessions wait for its locks (`CommitCoordinator`). */
 const inOrder = (plainKind: StatementFacts["plainKind"], count: number, index: number): number =>
   plainKind === "commit" ? (index + 1) % count : index;

@@ -1,4 +1,4 @@
-/** The files that decide who gets in, as the server and the check of them read them from the disk. */
+/** Loading of authentication files by the server and by `pgpool check`. */
 import { afterAll, beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { execFileSync } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
@@ -62,7 +62,7 @@ describe("pool_hba.conf", () => {
   const options = { tlsEnabled: true };
   const client = { user: "u", database: "d", address: undefined };
 
-  test("is refused with every mistake and its line", () => {
+  test("is rejected with every error and its line", () => {
     const path = put("hba", "local all all trust\nlocal all all md6\nfoo\nhost all all 0/0 md5\n");
     const context = (line: number) => `line ${line} of configuration file "${path}"`;
     expect(refusalOf(() => readHbaFile(path, options))).toEqual({
@@ -75,7 +75,7 @@ describe("pool_hba.conf", () => {
     );
   });
 
-  test("is read whatever marks an editor on Windows leaves in it and in what it includes", () => {
+  test("accepts a BOM and CRLF, also in included files", () => {
     put("users", "\ufeffu\r\n");
     const text = "\ufeff# mine\r\nlocal all @users trust\r\n";
     const wide = new Uint16Array(Array.from(text, (character) => character.charCodeAt(0)));
@@ -86,7 +86,7 @@ describe("pool_hba.conf", () => {
     }
   });
 
-  test("of the last good reading is recalled with what it included, for its own path alone", () => {
+  test("falls back to the last valid copy and its includes, only for the same path", () => {
     const copy = join(dir, "copy");
     put("users", "u v\n");
     const path = put("hba", "local all @users trust\n");
@@ -97,7 +97,7 @@ describe("pool_hba.conf", () => {
     expect(recallHba(copy, join(dir, "other"), options)).toBeUndefined();
   });
 
-  test("is not recalled from a copy that others could have laid there", () => {
+  test("is not restored from a copy that other users could have written", () => {
     const path = put("hba", "local all all trust\n");
     const copy = join(dir, "copy");
     keepHba(copy, path, readHbaFile(path, options));
@@ -113,7 +113,7 @@ describe("pool_hba.conf", () => {
 describe("pool_passwd", () => {
   const clear = (password: string) => ({ kind: "clear", password: encodeText(password) }) as const;
 
-  test("is read again when it has changed, and its odd lines are told once", () => {
+  test("is reloaded on change, and invalid lines are reported once", () => {
     const path = put("pool_passwd", "u:TEXTa:b\n");
     const file = new PasswordFile(() => path);
     file.open(log, undefined);
@@ -127,7 +127,7 @@ describe("pool_passwd", () => {
     expect(file.credentialOf("u")).toBeUndefined();
   });
 
-  test("that was read by another process too is told of when it has changed", () => {
+  test("that another process also read is reported when it changes", () => {
     const path = put("pool_passwd", "u:TEXTa:b\n");
     const file = new PasswordFile(() => path);
     const silent: Log = { enabled: () => false, write() {}, as: () => silent };
@@ -138,7 +138,7 @@ describe("pool_passwd", () => {
     expect(said).toHaveLength(1);
   });
 
-  test("that cannot be read is told, and so is every refusal for it", () => {
+  test("that is unreadable is reported, as is each resulting rejection", () => {
     const path = join(dir, "pool_passwd");
     mkdirSync(path);
     const file = new PasswordFile(() => path);
@@ -148,7 +148,7 @@ describe("pool_passwd", () => {
     expect(said).toEqual([`WARNING|${problem}||`]);
   });
 
-  test("with AES entries names the key file that is missing, or does not fit", () => {
+  test("with AES entries reports a missing or wrong key file", () => {
     const aes = encryptPassword(encodeText("secret"), derivePoolKey(encodeText("right")));
     const path = put("pool_passwd", `u:AES${aes}\n`);
     const cases: [string, string | undefined][] = [
@@ -174,13 +174,13 @@ describe("pool_passwd", () => {
     }
   });
 
-  test("a key file that is empty is no key", () => {
+  test("an empty key file has no key", () => {
     const path = put("key", "");
     expect(readPoolKey(path)).toMatchObject({ missing: `pool key file "${path}" is empty` });
   });
 });
 
-test("a file without permission names its owner, the reader and the cure", () => {
+test("a permission error names the owner, the reader and the fix", () => {
   const path = put("secret", "x", 0o600);
   const denied = Object.assign(new Error("EACCES: permission denied"), { code: "EACCES" });
   const { reason, hint } = fileProblem(path, denied);
@@ -228,7 +228,7 @@ describe("TLS", () => {
     [{ backend_sslrootcert: "cert", backend_sslcrl: "key" }, 'backend_sslcrl "key"'],
     [{ backend_sslcert: "cert" }, "backend_sslkey is not set"],
     [{ backend_sslcert: "cert", backend_sslkey: "other" }, "does not match backend_sslcert"],
-  ])("to servers with %j is refused", (changes, expected) => {
+  ])("to servers with %j is rejected", (changes, expected) => {
     putPair();
     put("other", certificates.client.key);
     const { message, detail } = refusalOf(() => read({ backend_sslmode: "require", ...changes }));
@@ -243,7 +243,7 @@ describe("TLS", () => {
     expect(read({ backend_sslmode: "disable" })).toMatchObject({ withServers: undefined });
   });
 
-  test("that is not possible is refused with parameter, file and cause", () => {
+  test("that is misconfigured is rejected with parameter, file and cause", () => {
     put("cert", certificates.server.cert);
     const missing = `ssl_key "key": could not read "${join(dir, "key")}": No such file or directory`;
     expect(refusalOf(() => read({})).detail).toBe(missing);
@@ -273,7 +273,7 @@ describe("TLS", () => {
     expect(reload()?.passphrase).toBe("another");
   });
 
-  test("tells of a passphrase that is wrong, and of a failed command without quoting it", () => {
+  test("reports a wrong passphrase, and a failed command without quoting it", () => {
     put("cert", certificates.server.cert);
     put("key", certificates.encryptedKey);
     const detailOf = (ssl_passphrase_command: string) =>
@@ -284,7 +284,7 @@ describe("TLS", () => {
     );
   });
 
-  test("uses the whole authorities of a file that is cut off, and warns", () => {
+  test("uses the complete CA certificates of a truncated file, and warns", () => {
     put("ca", certificates.ca + certificates.otherCa.slice(0, 200));
     const tls = read({ ssl_cert: "", ssl_key: "", ssl_ca_cert: "ca" });
     expect(tls?.withServers?.ca).toBe(certificates.ca);
@@ -294,7 +294,7 @@ describe("TLS", () => {
     });
   });
 
-  test("uses the directory of authorities when the file has none, and warns", () => {
+  test("uses the directory of CAs when the file has none, and warns", () => {
     putPair();
     mkdirSync(join(dir, "authorities"));
     put("authorities/ca", certificates.ca);
@@ -326,7 +326,7 @@ describe("TLS", () => {
     expect(detail).toBe(`ssl_ca_cert "ca": ${blankIn(2)}`);
   });
 
-  test("passes over an authority that does not begin its line, also the only one, and warns", () => {
+  test("skips a CA certificate that starts mid-line, even the only one, and warns", () => {
     putPair();
     mkdirSync(join(dir, "authorities"));
     const inDirectory = put("authorities/ca", `\t${certificates.ca}`);
@@ -355,7 +355,7 @@ describe("TLS", () => {
     expect(refusalOf(() => read({ ssl_ca_cert: "ca" })).detail).toEndWith("no certificate in it");
   });
 
-  test("warns of the end of a certificate without a subject, also in a check", () => {
+  test("warns of the expiry of a certificate without a subject, also in a check", () => {
     const request = ["req", "-new", "-key", put("key", certificates.server.key), "-subj", "/"];
     const signing = ["x509", "-req", "-signkey", "key", "-days", "-1", "-out", "cert"];
     const options = { cwd: dir, stdio: "pipe" } as const;
@@ -377,7 +377,7 @@ describe("TLS", () => {
     expect(read({ ssl: false })).toBeUndefined();
   });
 
-  test("reads authorities from a directory that has other files and broken links too", () => {
+  test("reads CAs from a directory that has other files and broken links too", () => {
     putPair();
     mkdirSync(join(dir, "ca", "old"), { recursive: true });
     writeFileSync(join(dir, "ca", "root.crt"), certificates.ca);

@@ -94,7 +94,7 @@ describe("without log files", () => {
 });
 
 describe("log files", () => {
-  test("begin where standard error says so", async () => {
+  test("are announced on stderr", async () => {
     const { destination, log, stderr } = opened();
     log.write("LOG", "before");
     destination.announce(log);
@@ -113,7 +113,7 @@ describe("log files", () => {
     expect(statSync(join(directory, "logs")).mode & 0o777).toBe(0o700);
   });
 
-  test("change by age", async () => {
+  test("rotate by age", async () => {
     const { destination, log, passHours } = opened();
     destination.announce(log);
     log.write("LOG", "a");
@@ -125,7 +125,7 @@ describe("log files", () => {
     expect(files()).toEqual({ "p-17.log": "LOG:  a\nLOG:  b\n", "p-18.log": "LOG:  c\n" });
   });
 
-  test("are named by the time when they were due, however late their first message is", async () => {
+  test("are named by their scheduled rotation time, not their first message", async () => {
     const { destination, log, passHours } = opened({ log_filename: "p-%H%M.log" });
     destination.announce(log);
     for (const hours of [0.75, 3.5]) {
@@ -136,7 +136,7 @@ describe("log files", () => {
     expect(Object.keys(files())).toEqual(["p-1730.log", "p-1800.log", "p-2100.log"]);
   });
 
-  test("change by size", async () => {
+  test("rotate by size", async () => {
     const { destination, log, passHours } = opened({ log_rotation_age: 0, log_rotation_size: 1 });
     destination.announce(log);
     log.write("LOG", "x".repeat(1100));
@@ -146,7 +146,7 @@ describe("log files", () => {
     expect(Object.keys(files())).toEqual(["p-17.log", "p-18.log"]);
   });
 
-  test("go on when a full one has no other name", async () => {
+  test("continue when a full one has no other name", async () => {
     const { destination, log } = opened({ log_rotation_size: 1 });
     destination.announce(log);
     for (let line = 0; line < 3; line++) log.write("LOG", "x".repeat(1100));
@@ -154,7 +154,7 @@ describe("log files", () => {
     expect(files()["p-17.log"]).toHaveLength(3 * 1107);
   });
 
-  test("of an old name are continued, or overwritten if that is wanted", async () => {
+  test("that exist are appended to, or truncated if configured", async () => {
     for (const truncate of [false, true]) {
       const { destination, log, passHours } = opened({ log_truncate_on_rotation: truncate });
       destination.announce(log);
@@ -166,7 +166,7 @@ describe("log files", () => {
     }
   });
 
-  test("begin a line of their own behind one that was never ended", async () => {
+  test("start a new line after an unterminated one", async () => {
     writeFileSync(join(directory, "p.log"), "LOG:  half a l");
     const { destination, log, stderr } = opened({ log_directory: ".", log_filename: "p.log" });
     destination.announce(log);
@@ -186,7 +186,7 @@ describe("log files", () => {
     expect(files("other")).toEqual({ "p-17.log": "LOG:  b\n" });
   });
 
-  test("change on request", async () => {
+  test("rotate on request", async () => {
     const { destination, log, passHours } = opened({ log_rotation_age: 0 });
     destination.announce(log);
     passHours(1);
@@ -268,7 +268,7 @@ describe("syslog", () => {
     await eventually(() => heard("other").includes("LOG:  b"));
   });
 
-  test("goes on when there are file descriptors for logger again", async () => {
+  test("continues when there are file descriptors for logger again", async () => {
     const heard = join(directory, "heard");
     writeFileSync(join(directory, "logger"), `#!/bin/sh\nexec cat > ${heard}\n`, { mode: 0o755 });
     setPath(`${directory}:${path}`);
@@ -292,7 +292,7 @@ describe("syslog", () => {
     await eventually(() => /before this line: 2\n.* c\n$/.test(readFileSync(heard, "utf8")));
   });
 
-  test("that is far behind loses messages, and is told how many", async () => {
+  test("drops messages when backlogged and logs their count", async () => {
     const heard = join(directory, "heard");
     const script = `#!/bin/sh\nuntil [ -e ${heard} ]; do sleep 0.02; done\nexec cat >> ${heard}\n`;
     writeFileSync(join(directory, "logger"), script, { mode: 0o755 });

@@ -11,7 +11,7 @@ const config = load(
   "num_init_children = 100 max_pool = 4 backend_port0 = 5432 backend_port1 = 5433",
 ).config;
 
-test("a limit of open files that all places together exceed is warned of", () => {
+test("warns if the slots need more than the open file limit", () => {
   expect(openFilesOf(config)).toBe(100 + 800 + 64);
   expect(remarksOnOpenFiles(config, limits("963")).map(({ message }) => message)).toEqual([
     "the open file limit is 963, but pgpool needs 964 at full load",

@@ -1,4 +1,4 @@
-/** Stops in harder and harder modes, and a reload that fails. */
+/** Escalating shutdown modes and failed reloads. */
 import { describe, expect, test } from "bun:test";
 import { ServerControl } from "../../../../cmd/server/process/process_control.ts";
 import type { Log, StopMode } from "../../../../core/base/ports.ts";
@@ -70,7 +70,7 @@ describe("a stop", () => {
     expect(await settle()).toBe(true);
   });
 
-  test("logs its signal, and that of each harder mode", () => {
+  test("logs its signal and each escalation", () => {
     const { control, said } = stage();
     control.stop("smart");
     control.stop("smart");
@@ -100,7 +100,7 @@ describe("a stop", () => {
   });
 });
 
-test("a reload that fails is a warning, and told to who asked for it", () => {
+test("a failed reload logs a warning and is reported to the requester", () => {
   const { control, said } = stage();
   expect(control.reload()?.message).toBe("no such file");
   expect(said).toEqual(["WARNING reload failed (no such file)"]);

@@ -12,7 +12,7 @@ import { StatementParser } from "../../../../proxy/parser/parser.ts";
 const parser = await StatementParser.load();
 const of = (sql: string) => parser.facts(sql).cache;
 
-describe("may be kept, as far as the text tells", () => {
+describe("cacheable according to the SQL", () => {
   test.each([
     "SELECT * FROM t WHERE a = 1",
     "select a, count(*) from s.t group by a having count(*) > 1 order by 1 limit 5",
@@ -28,7 +28,7 @@ describe("may be kept, as far as the text tells", () => {
   });
 });
 
-describe("may not be kept", () => {
+describe("not cacheable", () => {
   test.each([
     ["SELECT a FROM t FOR UPDATE", false],
     ["SELECT a FROM (SELECT a FROM t FOR SHARE) s", false],
@@ -61,7 +61,7 @@ describe("may not be kept", () => {
   });
 });
 
-describe("what success makes untrue", () => {
+describe("invalidation on success", () => {
   const rows: [sql: string, changes: string[] | Changes["kind"] | "definitions"][] = [
     ["SELECT a FROM t", "nothing"],
     ["SELECT f(a) FROM t", "nothing"], // the catalog is asked what f does
@@ -135,7 +135,7 @@ describe("what success makes untrue", () => {
     expect(told).toEqual(expected);
   });
 
-  test("EXECUTE and FETCH do what was prepared and declared", () => {
+  test("EXECUTE and FETCH inherit the effects of their statement or cursor", () => {
     const facts = parser.facts("PREPARE p AS INSERT INTO t VALUES (1)");
     expect(facts.prepares[0]?.changes).toEqual({ kind: "tables", names: ["t"] });
     expect(of("DECLARE c CURSOR FOR SELECT f()").declared.kind).toBe("database");
@@ -154,11 +154,11 @@ test.each([
   ["INSERT INTO t VALUES (1)", false],
   ["BEGIN", false],
   ["SELECT f()", false], // the catalog is asked
-])("%s unsettles the session: %p", (sql, unsettles) => {
+])("%s invalidates the session's settings: %p", (sql, unsettles) => {
   expect(of(sql).unsettles).toBe(unsettles);
 });
 
-describe("words of the clock", () => {
+describe("time keywords", () => {
   test.each([
     ["SELECT 'TODAY'", false],
     ["SELECT 'yesterday noon'", false],
@@ -173,7 +173,7 @@ describe("words of the clock", () => {
     ["SELECT 'nowhere', 'a' , 'b'", true],
     ["SELECT $1, $a$today$a$", false],
     ['SELECT today, "now" FROM tomorrow WHERE yesterday = $1', true],
-  ])("%s is steady: %p", (sql, steady) => {
+  ])("%s is stable: %p", (sql, steady) => {
     expect(isSteadyText(sql)).toBe(steady);
   });
   test.each([
@@ -195,7 +195,7 @@ test.each([
   expect(cacheHintOf(sql)).toBe(hint);
 });
 
-test("changes together are at least each of them", () => {
+test("merged changes include each input", () => {
   const t: Changes = { kind: "tables", names: ["t"] };
   const u: Changes = { kind: "tables", names: ["u", "t"] };
   const database: Changes = { kind: "database", definitions: false };

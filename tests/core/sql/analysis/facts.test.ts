@@ -1,4 +1,4 @@
-/** What is read off a statement. Destinations have their own table: tests/proxy/routing. */
+/** Statement analysis. Routing is tested in tests/proxy/routing. */
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import { noChanges } from "../../../../core/sql/analysis/cache_facts.ts";
@@ -119,7 +119,7 @@ describe("the statement", () => {
   });
 });
 
-describe("names below a statement", () => {
+describe("names referenced by a statement", () => {
   const namesOf = (names: StatementFacts["readTables"]) =>
     names.map(({ schema, name }) => (schema === undefined ? name : `${schema}.${name}`)).sort();
 
@@ -158,7 +158,7 @@ describe("names below a statement", () => {
 
 describe("several statements", () => {
   test.each(["INSERT INTO t VALUES (1)", "SET a.b TO 1", "BEGIN", "SELEC", "SELECT 1; COMMIT"])(
-    "semicolons in front of %s change nothing",
+    "semicolons before %s change nothing",
     (sql) => {
       expect(parser.facts(`;; ${sql}`)).toEqual(parser.facts(sql));
     },
@@ -177,7 +177,7 @@ describe("several statements", () => {
     ["SET a.b TO 1; SHOW transaction_isolation", true],
     ["ROLLBACK; SHOW transaction_isolation", false],
     ["SELECT set_config('a.b', '1', false); SHOW transaction_isolation", false],
-  ])("%s is settings alone: %s", (sql, only) => {
+  ])("%s only changes settings: %s", (sql, only) => {
     expect(parser.facts(sql).onlySettings).toBe(only);
   });
 
@@ -234,7 +234,7 @@ describe("several statements", () => {
   });
 });
 
-describe("what success makes void", () => {
+describe("invalidation on success", () => {
   const cases: [sql: string, redefines: Redefines][] = [
     ["SELECT 1", "nothing"],
     ["INSERT INTO t VALUES (1)", "nothing"],
@@ -312,7 +312,7 @@ test("a DO block runs whatever its code may call", () => {
   expect(runs(`DO LANGUAGE plpgsql '${code}'; SELECT i()`)).toEqual(["f", "G h", "i"]);
 });
 
-describe("what a statement leaves in its session", () => {
+describe("session effects of a statement", () => {
   test.each([
     "COPY (SELECT set_config('a.b', 'c', false)) TO STDOUT",
     "EXPLAIN ANALYZE SELECT pg_advisory_lock(1)",
@@ -323,7 +323,7 @@ describe("what a statement leaves in its session", () => {
   });
 });
 
-describe("what only the server that runs it hears is set", () => {
+describe("settings changed only on the executing server", () => {
   test.each([
     ["SELECT set_config('a.b', 'c', false)", "session"],
     ["SELECT set_config('a.b', $1, $2)", "session"],
@@ -383,7 +383,7 @@ describe("what only the server that runs it hears is set", () => {
   });
 });
 
-describe("what is left behind in the server's session", () => {
+describe("session state left on the server", () => {
   const cases: [sql: string, leaves: Leaves][] = [
     ["SELECT 1", "nothing"],
     ["INSERT INTO t VALUES (1)", "nothing"],

@@ -6,7 +6,7 @@ beforeAll(async () => {
   parser = await StatementParser.load();
 });
 
-describe("the database that others must leave first", () => {
+describe("the database that must have no other connections", () => {
   const rows: readonly [sql: string, database: string | undefined][] = [
     ["DROP DATABASE x", "x"],
     ['drop database if exists "X y" with (force)', "X y"],

@@ -76,7 +76,7 @@ test.each([
   ["T", "SET TRANSACTION SNAPSHOT '1-1';LOCK t;W"],
   // A server would read the later parts otherwise.
   ["I", "SET NAMES 'LATIN1';LOCK t;W"],
-] as const)("in front of the snapshot, with the status %s: %s", (status, marked) => {
+] as const)("before the snapshot, with the status %s: %s", (status, marked) => {
   const expected = marked.replaceAll(/\bW\b/g, "INSERT INTO t VALUES (';')").split("|");
   const sql = expected.join(";");
   const context = { status, factsOf: (part: string) => parser.facts(part) };

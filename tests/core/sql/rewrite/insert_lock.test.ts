@@ -33,7 +33,7 @@ describe("insertLockOf", () => {
     );
   });
 
-  test("with leading blanks that are not ignored the comment is none", () => {
+  test("the comment has no effect after leading spaces that are not ignored", () => {
     const text = " /*NO INSERT LOCK*/INSERT INTO t VALUES (1)";
     const lock = insertLockOf({ text, trimmed: false, enabled: true, table: serial });
     expect(lock?.kind).toBe("table");
@@ -59,17 +59,17 @@ describe("takeInsertLock", () => {
     expect(steps(lock, [])).toEqual(['m LOCK TABLE "public"."t"', 'o LOCK TABLE "public"."t"']);
   });
 
-  test("a row that is there is locked, on the main node first", () => {
+  test("an existing row is locked, on the main node first", () => {
     expect(steps({ kind: "row", table: "t" }, [1, 1])).toEqual(["m SELECT", "o SELECT"]);
   });
 
-  test("a row that is missing is made, on the main node first", () => {
+  test("a missing row is inserted, on the main node first", () => {
     expect(steps({ kind: "row", table: "t" }, [0, 1, 1, 0, 1, 1])).toEqual([
       ...["m SELECT", "m INSERT", "m SELECT", "o SELECT", "o INSERT", "o SELECT"],
     ]);
   });
 
-  test("where no row can be made the table is locked", () => {
+  test("the table is locked if no row can be inserted", () => {
     expect(steps({ kind: "row", table: "t" }, [0, 0, 0])).toEqual([
       ...["m SELECT", "m INSERT", "m SELECT", "m LOCK TABLE t", "o LOCK TABLE t"],
     ]);
@@ -126,7 +126,7 @@ describe("readColumns", () => {
     expect(readColumns(qualifiedName(undefined, "t"), null).table).toBe(noTable);
   });
 
-  test("a temporary table takes no turns", () => {
+  test("a temporary table needs no lock", () => {
     const rows = [["pg_temp_3", "t", true, true, [column("x", null, "", "a")], false]];
     const answer = readColumns(qualifiedName(undefined, "t"), JSON.stringify(rows));
     expect(answer).toMatchObject({ ownOnly: true, table: { serial: false } });

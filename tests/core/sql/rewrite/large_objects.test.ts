@@ -24,6 +24,6 @@ test.each([
   });
 });
 
-test.each([null, "0", "-1", "4294967296", "x"])("%p is no number for an object", (answer) => {
+test.each([null, "0", "-1", "4294967296", "x"])("%p is not a valid OID", (answer) => {
   expect(createWithNumber(call, 715, answer)).toBeUndefined();
 });

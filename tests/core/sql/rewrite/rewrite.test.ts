@@ -1,7 +1,7 @@
 /**
- * Rewriting for native replication. The table shows, for each text, what the nodes get when the main
- * node's answers are `v0`, `v1` and so on. The properties hold of any text: what comes out is SQL
- * again, and nothing but the places changes.
+ * Rewriting for native replication. The table shows the SQL sent to the nodes when the main node
+ * returns `v0`, `v1` and so on. For any input, the output is valid SQL and only the rewritten
+ * ranges change.
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
@@ -74,7 +74,7 @@ function parameters(sql: string, declared = 0): string {
   return rewriting === undefined ? sql : withParameters(sql, rewriting, declared).sql;
 }
 
-test("the place of an error in the nodes' text is told as that in the client's", () => {
+test("error positions are mapped back to the client's SQL", () => {
   for (const sql of [
     "INSERT INTO t (a) VALUES ('wrong')",
     'INSERT INTO t (a, "b") VALUES (now(), /* é😀 */ wrong)',
@@ -102,7 +102,7 @@ const moment = (type: string, value = "'v0'"): string =>
   `CAST(${value}::pg_catalog.text AS pg_catalog.${type})`;
 const now = moment("timestamptz");
 
-describe("the time", () => {
+describe("the current time", () => {
   test.each([
     ["INSERT INTO u VALUES (now())", `INSERT INTO u VALUES (${now})`],
     ["INSERT INTO u VALUES (pg_catalog . now ( ) )", `INSERT INTO u VALUES (${now} )`],
@@ -195,7 +195,7 @@ describe("the time", () => {
     );
   });
 
-  test("is asked once, in a form that any DateStyle reads, and each other thing by itself", () => {
+  test("is queried once, independent of DateStyle, and other values separately", () => {
     const rewriting = rewrite(
       "INSERT INTO u VALUES (now(), CURRENT_DATE, clock_timestamp(), 'now'::date)",
     );
@@ -383,7 +383,7 @@ describe("parameters", () => {
   });
 });
 
-describe("of any text", () => {
+describe("for any SQL", () => {
   const seed = 20261129;
   const spots = [
     "now()",
@@ -438,7 +438,7 @@ describe("of any text", () => {
     sqlFromTokens,
   );
 
-  test("what is rewritten parses again, and asks for nothing more", () => {
+  test("the output parses and needs no more rewriting", () => {
     fc.assert(
       fc.property(texts, (sql) => {
         const rewriting = rewrite(sql);
@@ -455,7 +455,7 @@ describe("of any text", () => {
     );
   });
 
-  test("the text outside of the places stays as it is", () => {
+  test("SQL outside the rewritten ranges is unchanged", () => {
     fc.assert(
       fc.property(texts, (sql) => {
         const rewriting = rewrite(sql);
@@ -491,7 +491,7 @@ describe("of any text", () => {
       .replace(/\b[12]\b/g, "123")
       .replaceAll(" ", "  ");
 
-  test("what was found for other constants is right for these", () => {
+  test("a cached rewrite is correct for other constants", () => {
     fc.assert(
       fc.property(texts, (sql) => {
         const renumbered = [7, 65432, 3].map((n) => sql.replace(/\b[12]\b/g, String(n)));
@@ -519,7 +519,7 @@ describe("of any text", () => {
     }
   });
 
-  test("texts that differ in constants are parsed once", () => {
+  test("queries that differ in constants are parsed once", () => {
     const [one, other] = [1, 2].map((n) => rewrite(`INSERT INTO u VALUES (${n}, now())`));
     expect(other?.asked).toBe(one?.asked as never);
     expect(other).toEqual(one as never);
@@ -533,13 +533,13 @@ describe("of any text", () => {
     }
   });
 
-  test("what is remembered is counted by what it takes", () => {
+  test("cache entries are weighted by size", () => {
     const before = parser.remembered.bytes;
     rewrite(`INSERT INTO u (v) VALUES ${Array.from({ length: 500 }, () => "(now())").join(", ")}`);
     expect(parser.remembered.bytes - before).toBeGreaterThan(500 * 100);
   });
 
-  test("tables of one name in two databases do not push each other out", () => {
+  test("tables of one name in two databases do not evict each other", () => {
     const sql = "INSERT INTO t (b) VALUES (5)";
     const elsewhere: TableColumns = { ...t };
     const other: RewriteContext = { ...context, columnsOf: () => elsewhere };
@@ -559,11 +559,11 @@ describe("of any text", () => {
     ["INSERT INTO t (a) VALUES (now())", false], // defaults are filled as well
     ["SET TimeZone = 'UTC'; INSERT INTO u VALUES (now())", false],
     ["COPY u FROM STDIN WHERE v < now()", false],
-  ])("%s is steady: %p", (sql, steady) => {
+  ])("%s is stable: %p", (sql, steady) => {
     expect(rewrite(sql)?.steady).toBe(steady);
   });
 
-  test("a table that has changed is looked at again", () => {
+  test("a changed table is analyzed again", () => {
     const sql = "INSERT INTO t (a) VALUES (5)";
     expect(rewrite(sql)?.asked).toHaveLength(2);
     const plain: RewriteContext = { ...context, columnsOf: () => noTable };
@@ -571,7 +571,7 @@ describe("of any text", () => {
     expect(rewrite(sql)?.asked).toHaveLength(2);
   });
 
-  test("the facts of a text say whether there is something to rewrite", () => {
+  test("the analysis shows whether a rewrite is needed", () => {
     fc.assert(
       fc.property(texts, (sql) => {
         if (rewrite(sql) !== undefined)
@@ -582,7 +582,7 @@ describe("of any text", () => {
   });
 });
 
-test("the relation's name is what the catalogs are asked for", () => {
+test("the catalog lookup uses the relation's name", () => {
   const sql = "WITH x AS (INSERT INTO a DEFAULT VALUES) INSERT INTO s.b SELECT 1";
   const facts = parser.facts(sql);
   const names = [qualifiedName("s", "b"), qualifiedName(undefined, "a")];

@@ -1,4 +1,4 @@
-/** A template that was made of one text rewrites each text of its pattern as the parser does. */
+/** A template built from one query rewrites every query of its pattern as the parser does. */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import {

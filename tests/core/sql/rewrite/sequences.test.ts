@@ -1,4 +1,4 @@
-/** What the sequences of tables have given, as it is asked and told; what becomes of it is tested live. */
+/** Queries that read and set sequence values. Their effects are covered by cluster tests. */
 import { expect, test } from "bun:test";
 import {
   catchUpSql,
@@ -6,7 +6,7 @@ import {
   sequenceLevelsSql,
 } from "../../../../core/sql/rewrite/sequences.ts";
 
-test("levels are those that have given a number, named as SQL needs them", () => {
+test("only used sequences are returned, with quoted names", () => {
   const told =
     '[["public", "t_id_seq", 1, true, "7"], ["A\\"b", "s", 1, true, "-9223372036854775808"], ["x", "y", 1, true, null], ["x", "z", 20, true, "40"], ["x", "w", 1, false, null]]';
   expect(readSequenceLevels(told)).toEqual({

@@ -42,7 +42,7 @@ test.each([
   expect(matches(first, other)).toBe(expected);
 });
 
-test("texts that match a pattern have the same shape", () => {
+test("queries that match a pattern normalize identically", () => {
   const piece = fc.constantFrom(
     ..."' ' ' \" -- /* */ $$ $a$ \n ; E U& \\ 1 a ( ) , float".split(" "),
     " ",

@@ -44,7 +44,7 @@ describe("pgpoolCommandOf", () => {
     "PGPOOL EXPLAIN ROUTES SELECT 1",
     "PGPOOL EXPLAIN SELECT 1",
     "SELECT 1; PGPOOL SHOW port",
-  ])("%j is none", (sql) => expect(pgpoolCommandOf(sql)).toBeUndefined());
+  ])("%j is not a pgpool command", (sql) => expect(pgpoolCommandOf(sql)).toBeUndefined());
 
   // To read tens of megabytes so would keep all other clients waiting for seconds.
   const blanks = " ".repeat(16_384);

@@ -1,6 +1,6 @@
 /**
- * Shapes against PostgreSQL's own parser: sharing facts by shape is right when a text and its shape
- * have the same facts, for whatever texts there are.
+ * Checks normalization against PostgreSQL's parser. Sharing an analysis is correct only if every
+ * query has the same analysis as its normalized form.
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
@@ -14,7 +14,7 @@ beforeAll(async () => {
   afresh = await loadAfresh();
 });
 
-describe("shapeOf", () => {
+describe("query normalization", () => {
   const cases: [text: string, shape: string][] = [
     ["SELECT 1", "SELECT 1"],
     ["SELECT 77, 'it''s', 2.5e3, .5, 12345678901", "SELECT 1, '', 1.5, .5, 1.5"],
@@ -73,13 +73,13 @@ describe("shapeOf", () => {
     expect(shapeOf(text).shareable).toBe(false);
   });
 
-  test("a list of 100,000 constants has the shape of one of three", () => {
+  test("a list of 100,000 constants normalizes like a list of three", () => {
     const list = Array.from({ length: 100_000 }, (_, i) => i * 3).join(", ");
     const { text } = shapeOf(`SELECT 1 FROM t WHERE id IN (${list})`);
     expect(text).toBe("SELECT 1 FROM t WHERE id IN (1,1,1)");
   });
 
-  test("has the facts of the text, for statements with any constants in any place", () => {
+  test("preserves the analysis for any constants in any position", () => {
     fc.assert(
       fc.property(sqlWithConstants, (sql) => {
         const shape = shapeOf(sql);
@@ -89,7 +89,7 @@ describe("shapeOf", () => {
     );
   });
 
-  test("has the facts of the text, for tokens thrown together", () => {
+  test("preserves the analysis for random token sequences", () => {
     fc.assert(
       fc.property(sqlFromTokens, (sql) => {
         const shape = shapeOf(sql);
@@ -99,7 +99,7 @@ describe("shapeOf", () => {
     );
   });
 
-  test("is its own shape", () => {
+  test("is idempotent", () => {
     fc.assert(
       fc.property(sqlWithConstants, (sql) => {
         const { text, shareable } = shapeOf(sql);

@@ -34,11 +34,11 @@ describe("a pattern", () => {
   ])("does not match %j", (text) => expect(pattern?.matches(text)).toBe(false));
 
   test.each(["SELECT a FROM t", 'SELECT "a 1" FROM t', "SELECT x::float(5)", "SET a TO 1"])(
-    "is not made where no number may differ: %s",
+    "is not created where no number may differ: %s",
     (text) => expect(TextPattern.of(text, sameAs(text))).toBeUndefined(),
   );
 
-  test("matches nothing of another shape, whatever the numbers", () => {
+  test("never matches a different normalized query", () => {
     let matched = 0;
     fc.assert(
       fc.property(
@@ -61,7 +61,7 @@ describe("a pattern", () => {
   });
 });
 
-test("a memory of patterns knows what it has learned, and learns a newcomer to the same place", () => {
+test("the pattern cache finds its entries and accepts a new one in the same bucket", () => {
   const memory = new PatternMemory<string>();
   const texts = (id: number) => [
     `SELECT abalance FROM t1 WHERE a = ${id}`,
@@ -75,7 +75,7 @@ test("a memory of patterns knows what it has learned, and learns a newcomer to t
   expect(memory.get(texts(3)[1] ?? "")).toBe("second");
 });
 
-test("a memory of patterns knows a statement with positive and with negative numbers", () => {
+test("the pattern cache matches positive and negative numbers", () => {
   const memory = new PatternMemory<string>();
   const text = (id: number) => `UPDATE accounts SET balance = balance + ${id}`;
   for (let i = 1; i <= 17; i++) {

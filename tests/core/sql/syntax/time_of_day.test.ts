@@ -18,7 +18,7 @@ test.each([
   expect(momentText(microseconds)).toBe(text);
 });
 
-test("the model server answers the question for the time with its own time", () => {
+test("the model server returns its own time for the timestamp query", () => {
   const server = new ModelPostgres({ store: new ModelStore() });
   server.feed(timeQuestion);
   expect(timeIn(Buffer.concat(server.run()))).toBe(MODEL_TIME);
@@ -38,7 +38,7 @@ test("the text has every microsecond of the binary value", () => {
   );
 });
 
-test("the bytes of each word for the time may be one", () => {
+test("the byte prefilter matches every time keyword", () => {
   const spaces = fc
     .array(fc.constantFrom(" ", "\t", "\n", "\u00a0", "\u3000"), { maxLength: 7 })
     .map((each) => each.join(""));

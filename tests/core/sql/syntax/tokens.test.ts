@@ -20,7 +20,7 @@ describe("tokensOf", () => {
     expect(texts(sql)).toEqual(expected);
   });
 
-  test("of any text they follow each other, and none is empty", () => {
+  test("tokens of any input are consecutive and non-empty", () => {
     fc.assert(
       fc.property(
         fc.oneof(sqlFromTokens, sqlWithConstants, fc.string({ unit: "binary" })),
@@ -39,7 +39,7 @@ describe("tokensOf", () => {
   });
 });
 
-test("a place in bytes is found in text of any width", () => {
+test("byte offsets are mapped in multibyte text", () => {
   const sql = "é '𝄞\udc80' now";
   const bytes = Buffer.from(sql).indexOf("now");
   const text = new TokenText(sql);

@@ -1,4 +1,4 @@
-/** The processes that speak to PAM, with a shell in their place. */
+/** PAM helper processes, mocked by a shell script. */
 import { expect, test } from "bun:test";
 import type { PamQuestion } from "../../../../core/auth/pam.ts";
 import { PamHelpers } from "../../../../proxy/auth/pam/helpers.ts";
@@ -22,7 +22,7 @@ const reasonOf = (asking: Promise<void>): Promise<string> =>
     (error: Error) => error.message,
   );
 
-test("a process serves one client after the other, and several have one each", async () => {
+test("a process is reused for sequential clients, and concurrent ones get one each", async () => {
   const pam = helpers(tellPid);
   const first = await reasonOf(pam.ask(questionOf("alice"), 10_000));
   expect(await reasonOf(pam.ask(questionOf("bob"), 10_000))).toBe(first);
@@ -31,7 +31,7 @@ test("a process serves one client after the other, and several have one each", a
   pam.close();
 });
 
-test("who is let in, who takes too long, and what ends by itself", async () => {
+test("success, timeout and process exit", async () => {
   const pam = helpers(
     `case "$question" in *alice*) echo '{"ok":true}' >&3;; *bob*) exit 7;; *) read -r never;; esac`,
   );

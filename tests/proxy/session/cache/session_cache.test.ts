@@ -1,4 +1,4 @@
-/** What a session makes of `read_consistency`, message by message. */
+/** `read_consistency` in a session, message by message. */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
@@ -45,7 +45,7 @@ const unit = (sql: string): readonly FrontendMessage[] => [
   { kind: "Sync" },
 ];
 
-test("a writer whose connection is lost is awaited by its process, though nobody has it any more", () => {
+test("a disconnected writer is tracked by its PID after the connection is gone", () => {
   let pid = 42;
   const { cache, stage, say } = sceneOf({ pidOf: () => pid });
   say({ kind: "Query", sql: "UPDATE t SET a = 1" });
@@ -55,7 +55,7 @@ test("a writer whose connection is lost is awaited by its process, though nobody
   expect(cache.orphans()).toEqual([42]);
 });
 
-test("what was parsed before another client's commit is not read from before it", () => {
+test("a statement parsed before another client's commit still sees it", () => {
   const { cache, database, stage, say, sent } = sceneOf();
   const sql = "SELECT n FROM t";
   say({ kind: "Parse", statement: "", sql, parameterTypes: [] }, { kind: "Flush" });
@@ -68,14 +68,14 @@ test("what was parsed before another client's commit is not read from before it"
   expect(sent).toEqual(["1", "0"]);
 });
 
-test("a standby is asked how far it has come where results are kept, too", () => {
+test("the replay LSN is also queried with the query cache on", () => {
   const { stage, say, sent } = sceneOf({}, true);
   say(...unit("SELECT n FROM t"));
   stage.settle();
   expect(sent).toEqual(["1"]);
 });
 
-test("session: what was answered from memory, or told by NOTIFY, has been seen", () => {
+test("session: cache hits and notifications count as seen", () => {
   const learns = {
     kept: ({ stage, say }: ReturnType<typeof sceneOf>) => {
       say({ kind: "Query", sql: "SELECT n FROM t" });
@@ -113,7 +113,7 @@ test("session: what was answered from memory, or told by NOTIFY, has been seen",
   }
 });
 
-test("strict: nothing is answered from memory", () => {
+test("strict: nothing is answered from the cache", () => {
   const { stage, say, sent } = sceneOf({ readConsistency: "strict" }, true);
   for (let i = 0; i < 3; i++) {
     say({ kind: "Query", sql: "SELECT n FROM t" });
@@ -122,7 +122,7 @@ test("strict: nothing is answered from memory", () => {
   expect(sent).toHaveLength(3);
 });
 
-test("strict: a statement that another node has parsed is taken along, and no question asked without end", () => {
+test("strict: a statement parsed on another node is prepared again, without a lookup loop", () => {
   const { stage, say, sent } = sceneOf({ readConsistency: "strict", nodes: 3 });
   const [parse, ...run] = unit("SELECT n FROM t");
   const { session } = stage.router;
@@ -136,7 +136,7 @@ test("strict: a statement that another node has parsed is taken along, and no qu
   expect(stage.session.busy).toBe(false);
 });
 
-test("no standby is asked of its catalogs by a transaction whose snapshot that would be", () => {
+test("no catalog lookup runs on a standby if it would take the transaction's snapshot", () => {
   const asked: number[] = [];
   const { stage, say } = sceneOf({
     settings: { relcache_query_target: "load_balance_node", check_temp_table: "none" },
@@ -162,7 +162,7 @@ test("no standby is asked of its catalogs by a transaction whose snapshot that w
   expect(asked).not.toContain(1);
 });
 
-test("a read does not fail of a question that the lost primary did not answer", () => {
+test("a read survives an internal query lost with the primary", () => {
   const { stage, say, sent } = sceneOf();
   say({ kind: "Query", sql: "SELECT n FROM t" });
   stage.session.nodeLost(stage.session.primaryLink, "lost");
@@ -171,7 +171,7 @@ test("a read does not fail of a question that the lost primary did not answer", 
   expect(Buffer.from(stage.seen).toString("latin1")).toBe("");
 });
 
-test("the query cache finds definitions that have changed unseen, when a minute has passed", () => {
+test("the query cache detects external DDL after a minute", () => {
   const { cache, database, stage, say, sent } = sceneOf(
     { nodes: 1, readConsistency: "eventual" },
     true,

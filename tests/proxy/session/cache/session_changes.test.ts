@@ -47,7 +47,7 @@ function play(steps: readonly Step[]): string {
 
 const write = "UPDATE t SET a = 1";
 
-describe("what reads a table that a session writes to is", () => {
+describe("a read of a table that a session writes to is", () => {
   test.each<[string, readonly Step[]]>([
     ["kept, clean", ["SELECT a FROM t", "I"]],
     ["in flux, changed", [write]],
@@ -113,7 +113,7 @@ describe("with memcached", () => {
   }
 
   test.each(["SELECT f()", "DROP TABLE u", "DROP ROLE r"])(
-    "a write goes on after %s, which an error has skipped",
+    "a write continues after %s, which an error has skipped",
     async (skipped) => {
       const { mayGo } = scene();
       await mayGo(skipped);

@@ -27,7 +27,7 @@ const quiet: ReplyEvents = {
   answeredPlainly() {},
 };
 
-test("a message of our own never stands inside of a server's", () => {
+test("an internal message is never inserted inside a server message", () => {
   const seen: Uint8Array[] = [];
   const sink = (send: (bytes: Uint8Array) => void) => ({
     send(bytes: Uint8Array) {

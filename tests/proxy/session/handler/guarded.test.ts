@@ -1,4 +1,4 @@
-/** What a mistake of pgpool's own does: here something throws that should not. */
+/** Isolation of unexpected internal exceptions. */
 import { expect, jest, spyOn, test } from "bun:test";
 import { decodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
 import type { Frame } from "../../../../core/wire/frame.ts";
@@ -63,7 +63,7 @@ const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => 
 ];
 
 test.each(callbacks)(
-  "a mistake in %s ends that client with XX000, and nobody else",
+  "an exception in %s terminates only that client, with XX000",
   async (_, make) => {
     const stage = engineStage();
     const [unlucky, other] = [await stage.enter(), await stage.enter()];
@@ -94,7 +94,7 @@ test.each([
     "clusterChanged",
     ({ engine }: EngineStage) => engine.publish(engine.state),
   ],
-] as const)("a mistake in %s does not cut the round short", async (_, method, round) => {
+] as const)("an exception in %s does not abort the round", async (_, method, round) => {
   jest.useFakeTimers();
   try {
     const stage = engineStage();

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { SnapshotGate } from "../../../../proxy/session/handler/snapshots.ts";
 
-test("commits and snapshots exclude each other, in the order in which they came", () => {
+test("commits and snapshots are mutually exclusive, in FIFO order", () => {
   const gate = new SnapshotGate();
   const [first, snapshot, second] = [
     gate.enter("commit"),
@@ -16,7 +16,7 @@ test("commits and snapshots exclude each other, in the order in which they came"
   expect(states()).toEqual(["over", "over", "inside"]);
 });
 
-test("a commit that waits for the locks of another one is not waited for by that", () => {
+test("a commit does not wait for another that is blocked on its locks", () => {
   const gate = new SnapshotGate();
   const [first, snapshot, second] = [
     gate.enter("commit"),

@@ -1,4 +1,7 @@
-/** Known requests are found by a key, so that a search compares only the one that is likely to match. */
+/**
+ * Cached requests are found by a key, so that a search compares only the one that is likely to
+ * match.
+ */
 import { expect, test } from "bun:test";
 import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";

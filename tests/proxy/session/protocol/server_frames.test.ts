@@ -10,7 +10,7 @@ import {
 
 const shutdown = errorResponse({ severity: "FATAL", code: "57P01", message: "going down" });
 
-test("an error tells its severity and its code", () => {
+test("reads an error's severity and code", () => {
   expect([isFatal(shutdown), isFarewell(shutdown), fieldOf(shutdown, "M")]).toEqual([
     true,
     true,
@@ -33,7 +33,7 @@ test.each([
   expect(endOfSeries(bytes, row.length, 0x44)).toBe(3 * row.length);
 });
 
-test("an error whose last field has no end has no more fields than that", () => {
+test("parsing stops at an unterminated error field", () => {
   const cut = shutdown.subarray(0, -3);
   expect([fieldOf(cut, "M"), fieldOf(cut, "D"), isFatal(cut)]).toEqual([
     undefined,

@@ -43,7 +43,7 @@ test.each([0, 1, 256, 2 ** 24])("knows whether an Execute of %d rows has a limit
   expect(statementRequestAt(bytes, 0)?.isLimited).toBe(rowsMax > 0);
 });
 
-describe("is none", () => {
+describe("is not one statement", () => {
   const rows: [string, Uint8Array[]][] = [
     ["a Parse with a name", [parse("s"), bind("s"), execute(), sync]],
     ["a portal with a name", [bind("", "p"), execute(0, "p"), sync]],

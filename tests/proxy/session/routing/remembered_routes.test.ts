@@ -19,7 +19,7 @@ test.each([
   ["the configuration", { ...grounds, rules: rulesOf({}) }, 0],
   ["the definitions of tables", { ...grounds, generation: 1 }, 0],
   ["the hour", grounds, 1000],
-])("a route is remembered until %s has changed", (_, changed, now) => {
+])("a route is cached until %s has changed", (_, changed, now) => {
   const routes = new RememberedRoutes();
   expect(routes.find(facts, grounds, 0)).toBeUndefined();
   routes.keep(facts, route, grounds, 1000);
@@ -33,6 +33,6 @@ test.each([
   ["the cluster", { engine: { ...engine, state: clusterOf([{}, {}]) } }, false],
   ["the definitions of tables", { database: { generation: 1 } }, false],
   ["the hour", { engine: { ...engine, coarseNow: 1000 } }, false],
-])("when %s has changed, a relayed read knows it without the session", (_, changed, isCurrent) => {
+])("a fast-path read detects a change of %s without the session", (_, changed, isCurrent) => {
   expect(areCurrent({ ...grounds, ...changed, until: 1000 })).toBe(isCurrent);
 });

@@ -1,4 +1,4 @@
-/** Routing as sessions use it: what it costs in questions to the catalogs. */
+/** Catalog lookups caused by routing. */
 
 import { expect, test } from "bun:test";
 import type { Log } from "../../../../core/base/ports.ts";
@@ -56,7 +56,7 @@ class Asking {
   }
 }
 
-test("a table or function is asked for once, whichever session reads it and how often", () => {
+test("a table or function is looked up once across sessions", () => {
   const asking = new Asking();
   for (let client = 0; client < 20; client++) {
     const router = asking.session();
@@ -69,7 +69,7 @@ test("a table or function is asked for once, whichever session reads it and how 
   expect(asking.asked).toBe(2);
 });
 
-test("what a function may have created for its session alone, each session asks for once", () => {
+test("temporary objects that a function may have created are looked up once per session", () => {
   const asking = new Asking();
   for (let client = 0; client < 20; client++) {
     const router = asking.session();
@@ -103,14 +103,14 @@ test("new sessions share the routes of simple reads until their state changes", 
   expect(route(third)).toBe(known);
 });
 
-test("one question serves a statement, whatever it reads", () => {
+test("a statement needs only one lookup", () => {
   const asking = new Asking();
   const tables = Array.from({ length: 100 }, (_, i) => `t${i}`).join(", ");
   asking.run(asking.session(), `SELECT f(1), g(2), h(3) FROM ${tables}`);
   expect(asking.asked).toBe(1);
 });
 
-test("at debug1 it says which node was chosen, what others know from now on, and why a read is not balanced", () => {
+test("debug1 logs the chosen node, newly shared metadata, and why a read is not balanced", () => {
   const said: string[] = [];
   const log: Log = {
     enabled: (severity) => severity === "DEBUG1",
@@ -131,7 +131,7 @@ test("at debug1 it says which node was chosen, what others know from now on, and
   expect(said).toEqual([chosen, refused]);
 });
 
-test("behind a view whose function may have created a table, a remembered read is decided anew", () => {
+test("after a view whose function may have created a table, a cached route is recomputed", () => {
   const router = new Asking().session();
   const decided = (sql: string, answer: string): string => {
     const facts = router.facts(sql);
@@ -193,7 +193,7 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   expect(found).toEqual([shown, shown, shown, "not_replayed", shown]);
 });
 
-test("a route ends when a fact from the catalogs expires on which it was decided", () => {
+test("a route expires with the catalog entries it used", () => {
   let now = 0;
   const relcache = new RelationCache({ sizeMax: 256, expireMs: 2000, clock: () => now });
   const asking = new Asking(undefined, relcache);

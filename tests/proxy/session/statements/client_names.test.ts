@@ -32,7 +32,7 @@ test("a Close that was discarded leaves the portal, whatever was bound by its na
   expect(names.portals.get("p")).toBe(open);
 });
 
-test("the end of a transaction takes the portals that were bound before it, not those bound behind it", () => {
+test("the end of a transaction drops the portals that were bound before it, not those bound after it", () => {
   const names = new ClientNames(new StatementRegistry());
   for (const name of ["p", "q"]) names.settled(names.bind(portal(name)), [link], "good");
   const [later, other] = [names.bind(portal("p")), names.bind(portal("r"))];
@@ -53,7 +53,7 @@ test("a query removes the unnamed statement and portal, though an earlier Close 
   expect(names.portals.get("")).toBeUndefined();
 });
 
-test("a Close that was discarded leaves what SQL has prepared", () => {
+test("a discarded Close keeps a statement from PREPARE", () => {
   const names = new ClientNames(new StatementRegistry());
   succeed(names, "PREPARE s AS SELECT 1");
   const made = names.statements.bySql("s");
@@ -81,7 +81,7 @@ test.each([
   },
 );
 
-test("DEALLOCATE among several statements undoes what Parse and what SQL has made", () => {
+test("a multi-statement DEALLOCATE removes statements from Parse and PREPARE", () => {
   const names = new ClientNames(new StatementRegistry());
   succeed(names, "PREPARE b AS SELECT 1");
   for (const name of ["a", "c", ""]) names.parse(statement(name));

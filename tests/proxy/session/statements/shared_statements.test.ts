@@ -1,17 +1,17 @@
-/** A statement is known by its whole text: no client can make one that is taken for another's. */
+/** Statements are keyed by their full SQL, so a client cannot forge a collision. */
 import { expect, test } from "bun:test";
 import { SharedStatements } from "../../../../proxy/session/statements/shared_statements.ts";
 import { parse } from "../../../cluster/harness/messages.ts";
 import { collisions } from "../../../collisions.ts";
 
-test.each(collisions)("texts of the same %s are two statements", (_, one, other) => {
+test.each(collisions)("queries with the same %s are distinct statements", (_, one, other) => {
   const statements = new SharedStatements();
   const named = (sql: string) => statements.of(parse("s", sql), "").name;
   expect(named(one)).not.toBe(named(other));
   expect(named(one)).toBe(named(one));
 });
 
-test("a text under other settings, or with other types of parameters, is another statement", () => {
+test("a query string under other settings, or with other types of parameters, is another statement", () => {
   const statements = new SharedStatements();
   const typed = Buffer.from(parse("s", "SELECT $1"));
   const untyped = statements.of(typed, "").name;

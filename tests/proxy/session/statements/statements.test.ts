@@ -23,7 +23,7 @@ function statement(serial: number): Prepared {
   });
 }
 
-test("a Close that was discarded leaves what was answered from memory", () => {
+test("a discarded Close keeps a statement served from the cache", () => {
   const names = new StatementRegistry();
   const kept = statement(1);
   kept.origin = "cache";
@@ -33,7 +33,7 @@ test("a Close that was discarded leaves what was answered from memory", () => {
   expect(names.get("")).toBe(kept);
 });
 
-test("so does a Parse that was to take it to a node", () => {
+test("so does a discarded Parse that would have prepared it on a node", () => {
   const names = new StatementRegistry();
   const kept = statement(1);
   kept.origin = "cache";
@@ -42,7 +42,7 @@ test("so does a Parse that was to take it to a node", () => {
   expect(names.get("")).toBe(kept);
 });
 
-test("a Close that was discarded brings back nothing whose Parse had failed", () => {
+test("a discarded Close does not restore a statement whose Parse failed", () => {
   const names = new StatementRegistry();
   const failed = statement(1);
   names.set("", failed);
@@ -51,7 +51,7 @@ test("a Close that was discarded brings back nothing whose Parse had failed", ()
   expect(names.get("")).toBeUndefined();
 });
 
-test("a Parse that is sent again after it had failed is what a discarded one leaves", () => {
+test("a discarded Parse restores the statement of a retried one", () => {
   const names = new StatementRegistry();
   const again = statement(1);
   names.set("", again);
@@ -70,7 +70,7 @@ function named(name: string, link: NodeLink): Prepared {
   return new Prepared({ name, sql, facts, message, why, links: [link] });
 }
 
-test("a connection that is given back concerns only the statements that were used on it", () => {
+test("releasing a connection affects only the statements used on it", () => {
   const names = new StatementRegistry();
   const link = linkTo(0);
   const all = Array.from({ length: 100 }, (_, at) => named(`s${at}`, link));

@@ -27,7 +27,7 @@ function database() {
   return { time, asks, learn };
 }
 
-test("any node tells of a view that sets something, and only the primary that it is gone", async () => {
+test("any node can report a view that changes settings, but only the primary its removal", async () => {
   const { asks, learn } = database();
   await learn(noCode);
   await learn(withView, standby);
@@ -37,7 +37,7 @@ test("any node tells of a view that sets something, and only the primary that it
   expect(asks()).toBe(false);
 });
 
-test("a reading that a newer version has replaced tells nothing", async () => {
+test("a load superseded by a newer version is ignored", async () => {
   const { asks, learn } = database();
   await learn(withView, standby);
   const older = learn(withView);
@@ -46,7 +46,7 @@ test("a reading that a newer version has replaced tells nothing", async () => {
   expect(asks()).toBe(true);
 });
 
-test("one read on each node causes the question, and none while the summary is read or believed", async () => {
+test("one read per node triggers the lookup, and none while the summary is loading or valid", async () => {
   const { time, asks, learn } = database();
   expect([asks(), asks()]).toEqual([true, false]);
   const reading = learn(noCode);

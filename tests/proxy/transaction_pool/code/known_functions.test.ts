@@ -16,7 +16,7 @@ const telling = (
     names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
 });
 
-test("clients that see a new version at the same time share one reading of the functions", async () => {
+test("clients that see a new version at the same time share one load of the functions", async () => {
   const known = new KnownFunctions(() => 0);
   const { promise, resolve } = Promise.withResolvers<string[]>();
   const readers = [telling(promise), telling(["app.second"]), telling(["app.third"])];
@@ -29,7 +29,7 @@ test("clients that see a new version at the same time share one reading of the f
   expect(known.needsVersion).toBe(false);
 });
 
-test("a reading that fails keeps the old settings, and is tried again", async () => {
+test("a failed load keeps the old settings and is retried", async () => {
   const known = new KnownFunctions(() => 0);
   await known.learnVersion("a", 0, telling(["app.old"]));
   await known.learnVersion("b", 0, telling());
@@ -44,7 +44,7 @@ test("a reading that fails keeps the old settings, and is tried again", async ()
   expect(known.effectOf(["f"])).toBe("nothing");
 });
 
-test("a version from before a definition is not believed, and its settings do not replace newer ones", async () => {
+test("a version from before DDL is invalid, and its settings do not replace newer ones", async () => {
   const known = new KnownFunctions(() => 0);
   const { promise, resolve } = Promise.withResolvers<string[]>();
   const old = known.learnVersion("a", 0, telling(promise));
@@ -55,7 +55,7 @@ test("a version from before a definition is not believed, and its settings do no
   expect([known.settings, known.needsVersion]).toEqual([["app.new"], true]);
 });
 
-test("a function is trusted until a definition, another version, or a minute without a version", async () => {
+test("a function is trusted until DDL, another version, or a minute without a version", async () => {
   let now = 0;
   const known = new KnownFunctions(() => now);
   const reader = telling([], "nothing");

@@ -1,4 +1,4 @@
-/** Sockets that are ready in the same turn of epoll, with and without io_submit. */
+/** Sockets that are ready in the same epoll batch, with and without io_submit. */
 import { afterEach, beforeEach, describe, expect, mock, spyOn, test } from "bun:test";
 import { readSync, writeSync } from "node:fs";
 import { KernelConn } from "../../../../proxy/transport/kernel/conn.ts";
@@ -52,7 +52,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     poller = new EpollPoller(runtime, processor ?? "x64");
   });
 
-  test("each of many peers gets its own answers in their order, turn after turn", () => {
+  test("each of many peers gets its own responses in order across batches", () => {
     const peers = Array.from({ length: 75 }, (_, index) => {
       const peer = open((chunk) => {
         peer.socket.send(chunk);
@@ -83,7 +83,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     expect(listeners.map(({ heard }) => heard())).toEqual(listeners.map(() => "to all"));
   });
 
-  test("a slow peer gets everything, and the sender is told to stop and to go on", () => {
+  test("a slow peer gets everything, and the sender is paused and resumed", () => {
     const slow = open();
     let isFull = false;
     const source = open((chunk) => {
@@ -135,7 +135,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     expect([second.heard(), second.events]).toEqual(["S", []]);
   });
 
-  test("a peer that has left breaks its own connection alone", () => {
+  test("a peer's disconnect affects only its connection", () => {
     const [gone, there] = [open(), open()];
     open((chunk) => {
       gone.leave();
@@ -172,7 +172,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     expect(peers.map(({ heard, events }) => heard() + events)).toEqual(["0", "out of memory", "2"]);
   });
 
-  test("a connection that ends behind a last message does not wait for the peer to read", () => {
+  test("a connection that ends after a last message does not wait for the peer to read", () => {
     const [ours, theirs] = socketPair();
     const conn = new KernelConn(poller, ours, { kind: "unix" });
     cleanUps.push(
@@ -195,7 +195,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     expect([mayGoOn, shutdown.mock.calls.length]).toEqual([[true, true], 1]);
   });
 
-  test("the end of gathered data is told to whoever waits for it", () => {
+  test("a waiter is notified when buffered data has drained", () => {
     const peer = open((chunk) => {
       peer.socket.send(chunk);
       peer.events.push(`${peer.socket.unsent} unsent`);

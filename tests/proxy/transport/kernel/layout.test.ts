@@ -1,6 +1,7 @@
 /**
- * The numbers and structures of the system calls are those of the C headers, on both processors. The
- * compiler only checks assertions, so no program for another processor has to run.
+ * The constants and structures of the system calls are those of the C headers, on both
+ * architectures. The compiler only checks assertions, so no program for another architecture has to
+ * run.
  */
 import { describe, expect, test } from "bun:test";
 import { spawnSync } from "node:child_process";
@@ -103,16 +104,16 @@ function complaints(equals: readonly string[], options: readonly string[]): stri
   return stderr;
 }
 
-describe.skipIf(!hasCompiler)("numbers and structures are those of the C headers", () => {
+describe.skipIf(!hasCompiler)("constants and structs match the C headers", () => {
   const native = process.arch === "arm64" ? "arm64" : "x64";
 
-  test("of this processor", () => {
+  test("of this architecture", () => {
     const equals = assertionsOf(native);
     expect(equals.length).toBeGreaterThan(60);
     expect(complaints(equals, [])).toBe("");
   });
 
-  test("and a wrong one would be told", () => {
+  test("and a mismatch is detected", () => {
     expect(complaints(["AF_INET == 3"], [])).toContain("AF_INET == 3");
   });
 

@@ -27,7 +27,7 @@ function stage(busyUntil: number, runtimeReadyAt = -1) {
   return poller;
 }
 
-test("under full load the runtime has its turn every 20 ms, and at once when it has an event", async () => {
+test("under full load the runtime runs every 20 ms, and immediately when it has an event", async () => {
   stage(70, 45);
   const turnsAt: number[] = [];
   while (now <= 70) {

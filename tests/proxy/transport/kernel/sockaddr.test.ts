@@ -12,7 +12,7 @@ test.each([
   ["fe80::", "fe80::"],
   ["::ffff:10.0.0.1", "10.0.0.1"],
   ["64:ff9b::192.0.2.33", "64:ff9b::c000:221"],
-])("%s comes back as %s", (host, shown) => {
+])("%s round-trips as %s", (host, shown) => {
   expect(decodePeer(encodeSockaddr({ kind: "tcp", host, port: 5432 }))).toEqual({
     kind: "tcp",
     host: shown,
@@ -20,23 +20,23 @@ test.each([
   });
 });
 
-test("ports and addresses lie in the order of the network", () => {
+test("ports and addresses use network byte order", () => {
   const address = encodeSockaddr({ kind: "tcp", host: "192.0.2.1", port: 0x1234 });
   expect(hex(address)).toBe("02001234c00002010000000000000000");
 });
 
-test("an address of one link has the number of its interface", () => {
+test("a link-local address has its interface index", () => {
   const address = { kind: "tcp", host: "fe80::1%eth0", port: 1 } as const;
   const bytes = encodeSockaddr(address, (name) => (name === "eth0" ? 7 : 0));
   expect(hex(bytes.subarray(24))).toBe("07000000");
 });
 
-test("a path ends with a zero", () => {
+test("a path is NUL-terminated", () => {
   const bytes = encodeSockaddr({ kind: "unix", path: "/tmp/é" });
   expect(hex(bytes)).toBe(`0100${Buffer.from("/tmp/é").toString("hex")}00`);
   expect(decodePeer(bytes)).toEqual({ kind: "unix" });
 });
 
-test("of another family nothing is said", () => {
+test("an unknown family yields no address", () => {
   expect(decodePeer(new Uint8Array(16).fill(9))).toBeUndefined();
 });

@@ -1,4 +1,4 @@
-/** Requests that come again with the same bytes, and their answers from the query cache. */
+/** Query cache hits for byte-identical requests. */
 import { expect, test } from "bun:test";
 import { QueryCache } from "../../../../../proxy/cache/query_cache.ts";
 import { messageOf } from "../../../../golden/conversation.ts";
@@ -34,7 +34,7 @@ test.each([
   ["a Query", simple, "TDCZ"],
   ["an unnamed statement", parsed, "12TDCZ"],
   ["a named statement", run("s"), "2TDCZ"],
-])("%s is answered from memory until its table is written", (_, request, types) => {
+])("%s is answered from the cache until its table is written", (_, request, types) => {
   const cache = newCache();
   const [one, other] = [clientOf(cache), clientOf(cache)];
   for (const client of [one, other]) {
@@ -64,14 +64,14 @@ test("a name stands for each client's own statement", () => {
   for (let i = 0; i < 4; i++) expect(types()).toEqual(["2TDDDDDCZ", "2TDDDDDCZ"]);
 });
 
-test("a Query takes away the unnamed statement, whoever answers it", () => {
+test("a Query drops the unnamed statement, even on a cache hit", () => {
   const { say } = clientOf(newCache());
   for (let i = 0; i < 3; i++) for (const request of [simple, parsed, parsed]) say(...request);
   expect(say(...simple).from).toBe("memory");
   expect(say(...run("")).types).toBe("EZ");
 });
 
-test("in a transaction the answer has its status", () => {
+test("in a transaction the response has its status", () => {
   const { say } = clientOf(newCache());
   for (let i = 0; i < 3; i++) say(...simple);
   say("Q BEGIN");
@@ -80,14 +80,14 @@ test("in a transaction the answer has its status", () => {
   for (let i = 0; i < 3; i++) expect(say(...simple).said.at(-1)).toBe("I");
 });
 
-test("the rest of what came together is read, too", () => {
+test("the rest of the chunk is also processed", () => {
   const { say } = clientOf(newCache());
   for (let i = 0; i < 3; i++) say(...simple);
   expect(say(...simple, "Q BEGIN", ...simple).types).toBe("TDCZCZTDCZ");
   expect(say(...simple).said.at(-1)).toBe("T");
 });
 
-test("what was stored after other clients have made thousands of settings is removed, too", () => {
+test("an entry stored after thousands of setting changes by other clients is still removed", () => {
   const cache = newCache();
   const { say } = clientOf(cache);
   for (let i = 0; i < 3; i++) say(...simple);
@@ -99,7 +99,7 @@ test("what was stored after other clients have made thousands of settings is rem
   expect(say(...simple).from).toBe("server");
 });
 
-test("an Execute with a row limit is neither kept nor answered from memory", () => {
+test("an Execute with a row limit is neither cached nor answered from the cache", () => {
   const { say } = clientOf(newCache());
   say('P "s" SELECT generate_series(1, 3)', "S");
   const limited = ['B "" "s"', "D P", 'E "" 1', "S"];

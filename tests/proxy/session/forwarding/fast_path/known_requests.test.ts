@@ -1,4 +1,4 @@
-/** A request is known again by its bytes when it differs from an earlier one only in its constants or values. */
+/** A request matches a cached one if their bytes differ only in constants or parameter values. */
 import { describe, expect, test } from "bun:test";
 import { StatementParser } from "../../../../../proxy/parser/parser.ts";
 import {
@@ -43,7 +43,7 @@ function unitOf(bytes: Uint8Array, sql: string, encoding = "UTF8") {
   return new KnownRequest(bytes, facts, { request, statement }, encoding);
 }
 
-describe("a Query like an earlier one is known", () => {
+describe("a similar Query matches", () => {
   test.each([
     [`${byId}1`, `${byId}1`, true],
     [`${byId}1`, `${byId}23456`, true],
@@ -71,7 +71,7 @@ describe("a Query like an earlier one is known", () => {
   });
 });
 
-describe("a request of the extended protocol like an earlier one is known", () => {
+describe("a similar extended protocol request matches", () => {
   const sql = `${byId}$1`;
   const of = (...messages: readonly Uint8Array[]) => Buffer.concat(messages);
   const parsed = (value: string) => of(parse("", sql), bind("", "", [value]), execute(""), sync);
@@ -119,7 +119,7 @@ describe("a request of the extended protocol like an earlier one is known", () =
   });
 });
 
-test("a full table forgets its requests", () => {
+test("a full cache is cleared", () => {
   const table = new KnownRequests(10_000);
   const texts = Array.from({ length: 100 }, (_, at) => `SELECT a${at}`);
   for (const sql of texts) withQuery(sql, table);
@@ -128,15 +128,15 @@ test("a full table forgets its requests", () => {
   expect(known.length).toBeLessThan(20);
 });
 
-describe("the table of all clients", () => {
+describe("the shared cache", () => {
   const wants = (table: CommonRequests, sql: string) => table.wants(query(sql), sql);
 
-  test.each(["SELECT 1234567890123", "SELECT 0.25"])("wants %s only when it comes often", (sql) => {
+  test.each(["SELECT 1234567890123", "SELECT 0.25"])("admits %s only if frequent", (sql) => {
     const table = new CommonRequests();
     expect(Array.from({ length: 100 }, () => wants(table, sql)).indexOf(true)).toBe(63);
   });
 
-  test("wants no text that comes once, and seldom one of which no pattern was made", () => {
+  test("admits no one-off query, and rarely one without a pattern", () => {
     const table = new CommonRequests();
     const times = Array.from({ length: 100 }, (_, at) => at + 1);
     expect(times.filter((time) => wants(table, `SELECT a${time}`))).toEqual([]);
@@ -155,11 +155,11 @@ describe("the table of all clients", () => {
   const hundred = (textOf: (at: number) => string) =>
     Array.from({ length: 100 }, (_, at) => textOf(at));
 
-  test("takes only a few texts that differ in the strings of their comments", () => {
+  test("admits only a few queries that differ in the strings of their comments", () => {
     expect(knownOf(hundred((at) => `SELECT 1 /* id='a${at}' */`))).toHaveLength(4);
   });
 
-  test("long numbers leave room for the same text with an integer", () => {
+  test("long numbers leave room for the same query with an integer", () => {
     const texts = [...hundred((at) => `SELECT ${1e12 + at}`), "SELECT 1", "SELECT 23"];
     expect(knownOf(texts)).toEqual(["SELECT 1", "SELECT 23"]);
   });

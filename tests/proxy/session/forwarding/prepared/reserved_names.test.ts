@@ -7,7 +7,7 @@ import { traceFrontend } from "../../../../core/wire/trace.ts";
 
 const sink = { send: () => true, pause() {}, resume() {} };
 
-test("a connection that was given back has no reserved name", () => {
+test("a released connection has no reserved name", () => {
   const sent: string[] = [];
   const names = new ReservedNames({
     replies: { expectOwn: () => new DueResponse() },
