@@ -59,7 +59,7 @@ const embeddedDashboard: Bun.BunPlugin = {
 
 const startedMs = performance.now();
 mkdirSync(dirname(values.outfile), { recursive: true });
-const unfinished = `${values.outfile}.new.${process.pid}`; // the old binary may be running
+const tempFile = `${values.outfile}.new.${process.pid}`; // the old binary may be running
 const result = await Bun.build({
   entrypoints: [join(import.meta.dir, "cmd", "main.ts")],
   // bytecode starts faster; with the default format it would bake in the build machine's paths
@@ -71,7 +71,7 @@ const result = await Bun.build({
   target: "bun",
   plugins: [embeddedParser, embeddedScripts, embeddedDashboard],
   compile: {
-    outfile: unfinished,
+    outfile: tempFile,
     // the current directory may hold an application's .env and bunfig.toml
     autoloadDotenv: false,
     autoloadBunfig: false,
@@ -82,10 +82,10 @@ const result = await Bun.build({
 });
 for (const log of result.logs) console.error(String(log));
 if (!result.success) process.exit(1);
-renameSync(unfinished, values.outfile);
+renameSync(tempFile, values.outfile);
 const sizeMb = statSync(values.outfile).size / 1_000_000;
-const tookS = (performance.now() - startedMs) / 1000;
-console.log(`${values.outfile}: ${sizeMb.toFixed(1)} MB in ${tookS.toFixed(1)} s`);
+const elapsedSeconds = (performance.now() - startedMs) / 1000;
+console.log(`${values.outfile}: ${sizeMb.toFixed(1)} MB in ${elapsedSeconds.toFixed(1)} s`);
 
 function isTarget(name: string): name is Bun.Build.CompileTarget {
   return name.startsWith("bun-");

@@ -4,11 +4,11 @@
  * loaded lazily, so that `--version` is fast.
  */
 import { basename } from "node:path";
-import { nearest } from "../core/base/nearest.ts";
+import { closestMatch } from "../core/base/nearest.ts";
 import { versionLine } from "../core/base/version.ts";
 import { type ClassicName, consoleNames, pcpNames } from "./cli/classic_names.ts";
 import { describeFailure } from "./cli/failure.ts";
-import { completionCommand, type Described, type DescribedCommand } from "./cli/option_texts.ts";
+import { type CommandEntry, type CommandSpec, completionCommand } from "./cli/option_texts.ts";
 import {
   type Command,
   type Flags,
@@ -17,7 +17,7 @@ import {
   runCommand,
   unknownCommand,
 } from "./cli/options.ts";
-import { isCompiled, pamHelperWord, workerWord } from "./cli/self.ts";
+import { isCompiled, pamHelperSubcommand, workerSubcommand } from "./cli/self.ts";
 import type { WorkerFiles } from "./server/worker.ts";
 
 type Call = Omit<Invocation, "program"> & {
@@ -33,10 +33,10 @@ type Program = {
   readonly words: readonly string[];
   readonly run: (args: readonly string[], call: Invocation) => Promise<number>;
   /** For completions and the manual page. */
-  readonly options?: () => Promise<Described>;
+  readonly options?: () => Promise<CommandSpec>;
 };
 
-const runs = <F extends Flags>(
+const lazyCommand = <F extends Flags>(
   load: () => Promise<Command<F>>,
 ): Required<Pick<Program, "run" | "options">> => ({
   run: async (args, call) => await runCommand(await load(), args, call),
@@ -46,37 +46,37 @@ const runs = <F extends Flags>(
 const pcpPrograms: readonly Program[] = pcpNames.map((name) => ({
   classic: `pcp_${name}`,
   words: ["pcp", name],
-  ...runs(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
+  ...lazyCommand(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
 }));
 
 const programs: readonly Program[] = [
   {
     classic: "pg_md5",
     words: ["md5"],
-    ...runs(async () => (await import("./commands/password.ts")).md5Command),
+    ...lazyCommand(async () => (await import("./commands/password.ts")).md5Command),
   },
   {
     classic: "pg_enc",
     words: ["enc"],
-    ...runs(async () => (await import("./commands/password.ts")).encCommand),
+    ...lazyCommand(async () => (await import("./commands/password.ts")).encCommand),
   },
   {
     classic: "pgpool_setup",
     words: ["setup"],
-    ...runs(async () => (await import("./setup/setup.ts")).setupCommand),
+    ...lazyCommand(async () => (await import("./setup/setup.ts")).setupCommand),
   },
   {
     classic: "wd_cli",
     words: ["watchdog", "cli"],
-    ...runs(async () => (await import("./commands/watchdog_cli.ts")).wdCliCommand),
+    ...lazyCommand(async () => (await import("./commands/watchdog_cli.ts")).wdCliCommand),
   },
   {
     words: ["watchdog", "info"],
-    ...runs(async () => (await import("./commands/watchdog_cli.ts")).infoCommand),
+    ...lazyCommand(async () => (await import("./commands/watchdog_cli.ts")).infoCommand),
   },
   {
     words: ["watchdog", "inform"],
-    ...runs(async () => (await import("./commands/watchdog_cli.ts")).informCommand),
+    ...lazyCommand(async () => (await import("./commands/watchdog_cli.ts")).informCommand),
   },
   {
     classic: "watchdog_setup",
@@ -88,40 +88,40 @@ const programs: readonly Program[] = [
   },
   {
     words: ["upgrade"],
-    ...runs(async () => (await import("./commands/upgrade.ts")).upgradeCommand),
+    ...lazyCommand(async () => (await import("./commands/upgrade.ts")).upgradeCommand),
   },
   {
     words: ["doctor"],
-    ...runs(async () => (await import("./commands/doctor.ts")).doctorCommand),
+    ...lazyCommand(async () => (await import("./commands/doctor.ts")).doctorCommand),
   },
   {
     words: ["import"],
-    ...runs(async () => (await import("./commands/import.ts")).importCommand),
+    ...lazyCommand(async () => (await import("./commands/import.ts")).importCommand),
   },
   {
     words: ["init"],
-    ...runs(async () => (await import("./commands/init.ts")).initCommand),
+    ...lazyCommand(async () => (await import("./commands/init.ts")).initCommand),
   },
   ...pcpPrograms,
   ...consoleNames.map((name) => ({
     words: ["pcp", name],
-    ...runs(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
+    ...lazyCommand(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
   })),
   {
     words: ["pcp", "status"],
-    ...runs(async () => (await import("./pcp/pcp_status.ts")).statusCommand),
+    ...lazyCommand(async () => (await import("./pcp/pcp_status.ts")).statusCommand),
   },
 ];
 
-const serveProgram = runs(async () => (await import("./commands/pgpool.ts")).serveCommand);
-const installProgram = runs(async () => (await import("./setup/install.ts")).installCommand);
-const installFunctionsProgram = runs(
+const serveProgram = lazyCommand(async () => (await import("./commands/pgpool.ts")).serveCommand);
+const installProgram = lazyCommand(async () => (await import("./setup/install.ts")).installCommand);
+const installFunctionsProgram = lazyCommand(
   async () => (await import("./setup/install_functions.ts")).installFunctionsCommand,
 );
-const pgpoolProgram = runs(async () => (await import("./commands/pgpool.ts")).pgpoolCommand);
+const pgpoolProgram = lazyCommand(async () => (await import("./commands/pgpool.ts")).pgpoolCommand);
 
 /** Every command with its options, for completions and the manual page. */
-const described = async (): Promise<readonly DescribedCommand[]> => {
+const describeCommands = async (): Promise<readonly CommandEntry[]> => {
   const all: readonly Pick<Program, "words" | "classic" | "options">[] = [
     { words: [], ...pgpoolProgram },
     { words: ["serve"], ...serveProgram },
@@ -135,25 +135,25 @@ const described = async (): Promise<readonly DescribedCommand[]> => {
   return (await Promise.all(found)).flat();
 };
 
-const completion = runs(async () => completionCommand(described));
+const completion = lazyCommand(async () => completionCommand(describeCommands));
 
 const invalidPcp: Program["run"] = async (_, call) => {
   call.err(`${call.program} is a invalid PCP utility\n`);
-  const meant = nearest(call.program.slice("pcp_".length), wordsAfter("pcp"));
-  if (meant !== undefined) call.err(`Perhaps "pgpool pcp ${meant}" is meant.\n`);
+  const suggestion = closestMatch(call.program.slice("pcp_".length), subcommandsOf("pcp"));
+  if (suggestion !== undefined) call.err(`Perhaps "pgpool pcp ${suggestion}" is meant.\n`);
   return 1;
 };
 
 type Group = "pcp" | "watchdog";
 
-const wordsAfter = (group: Group): readonly string[] =>
+const subcommandsOf = (group: Group): readonly string[] =>
   programs.flatMap(({ words: [first, second = ""] }) => (first === group ? [second] : []));
 
 /** `pgpool pcp` without a command, or with --help, lists the commands. */
 const groupList =
   (group: Group): Program["run"] =>
   async (args, call) => {
-    const list = wordsAfter(group).map((name) => `  pgpool ${group} ${name}\n`);
+    const list = subcommandsOf(group).map((name) => `  pgpool ${group} ${name}\n`);
     call.err(
       `Programs that talk to a running server; each tells more with --help:\n${list.join("")}`,
     );
@@ -162,7 +162,7 @@ const groupList =
 
 /** Handles an unknown subcommand of `pgpool watchdog`. */
 const invalidWatchdog: Program["run"] = async ([word = ""], call) => {
-  call.err(unknownCommand("pgpool watchdog", word, wordsAfter("watchdog")));
+  call.err(unknownCommand("pgpool watchdog", word, subcommandsOf("watchdog")));
   return 1;
 };
 
@@ -180,20 +180,20 @@ const help: Program["run"] = async (args, call) => {
 
 /** The server starts this process, which calls PAM. */
 const pamHelper: Program["run"] = async () => {
-  const { answerForPam } = await import("../proxy/auth/pam/helper.ts");
-  await answerForPam();
+  const { runPamHelper } = await import("../proxy/auth/pam/helper.ts");
+  await runPamHelper();
   return 0;
 };
 
 /** The server starts these processes, which serve clients (`workers`). */
 const worker: Program["run"] = async ([files = ""]) => {
-  const { work } = await import("./server/worker.ts");
-  await work(JSON.parse(files) as WorkerFiles);
+  const { runWorker } = await import("./server/worker.ts");
+  await runWorker(JSON.parse(files) as WorkerFiles);
   return 0;
 };
 
 /** The selected program, its name in messages, and its arguments. */
-type Choice = {
+type ResolvedProgram = {
   readonly program: string;
   readonly run: Program["run"];
   readonly args: readonly string[];
@@ -202,13 +202,15 @@ type Choice = {
 };
 
 /** Dispatches on the executable name, then on the leading arguments. */
-export function choose(argv0: string, args: readonly string[]): Choice {
+export function resolveProgram(argv0: string, args: readonly string[]): ResolvedProgram {
   const name = basename(argv0);
   const classic = programs.find((program) => program.classic === name);
   if (classic !== undefined) return { program: name, run: classic.run, args, style: "plain" };
   if (name.startsWith("pcp_")) return { program: name, run: invalidPcp, args, style: "plain" };
 
-  const named = programs.find(({ words }) => words.every((word, at) => spelled(args, at) === word));
+  const named = programs.find(({ words }) =>
+    words.every((word, at) => normalizedArg(args, at) === word),
+  );
   if (named !== undefined) {
     const program = `pgpool ${named.words.join(" ")}`;
     return { program, run: named.run, args: args.slice(named.words.length), style: "plain" };
@@ -242,9 +244,9 @@ export function choose(argv0: string, args: readonly string[]): Choice {
       return { program: "pgpool help", run: help, args: rest, style: "plain" };
     case "version":
       return { program: "pgpool version", run: version, args: rest, style: "plain" };
-    case pamHelperWord:
+    case pamHelperSubcommand:
       return { program: "pgpool pam-helper", run: pamHelper, args: rest, style: "plain" };
-    case workerWord:
+    case workerSubcommand:
       return { program: "pgpool worker", run: worker, args: rest, style: "log" };
     default:
       return { program: name, run: pgpoolProgram.run, args, style: "log" };
@@ -252,13 +254,13 @@ export function choose(argv0: string, args: readonly string[]): Choice {
 }
 
 /** `pgpool pcp` accepts `node-info` for `node_info`. */
-function spelled(args: readonly string[], at: number): string | undefined {
+function normalizedArg(args: readonly string[], at: number): string | undefined {
   return args[0] === "pcp" && at === 1 ? args[at]?.replaceAll("-", "_") : args[at];
 }
 
 /** Runs the chosen program and resolves to its exit code. An error becomes a message on stderr. */
 export async function main(call: Call): Promise<number> {
-  const { program, run, args, style } = choose(call.argv0, call.args);
+  const { program, run, args, style } = resolveProgram(call.argv0, call.args);
   try {
     return await run(args, { program, out: call.out, err: call.err });
   } catch (error) {
@@ -278,7 +280,7 @@ export async function main(call: Call): Promise<number> {
 }
 
 /** Exiting at once would truncate output to a slow pipe. */
-async function endProcess(exitCode: number): Promise<never> {
+async function flushAndExit(exitCode: number): Promise<never> {
   for (const stream of [process.stdout, process.stderr]) {
     await new Promise<void>((resolve) => {
       stream.once("error", () => resolve()); // the reader has closed the pipe
@@ -295,5 +297,5 @@ if (import.meta.main) {
     out: (text) => process.stdout.write(text),
     err: (text) => process.stderr.write(text),
   });
-  await endProcess(exitCode);
+  await flushAndExit(exitCode);
 }

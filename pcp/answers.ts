@@ -8,10 +8,10 @@ import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
 import { productVersion } from "../core/base/version.ts";
 import { PcpError } from "../core/pcp/frame.ts";
-import { CACHE_MARK, type OverviewShared, SHARED_MARK } from "../core/pcp/overview.ts";
+import { CACHE_TAG, type OverviewShared, SHARED_TAG } from "../core/pcp/overview.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
-import { numberIn } from "../core/pcp/request.ts";
+import { requireInteger } from "../core/pcp/request.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
 /** The frames of a response. */
@@ -28,7 +28,7 @@ export function processList(view: AdminView): Frames {
 
 /** `-1` means all nodes. Probes each server for its role first. */
 export async function nodeInfo(services: PcpServices, argument: string): Promise<Frames> {
-  const id = numberIn(argument);
+  const id = requireInteger(argument);
   const { nodes } = services.view().cluster;
   const wanted = id === -1 ? nodes : nodes.filter((node) => node.id === id);
   if (id !== -1 && wanted.length === 0) {
@@ -40,7 +40,7 @@ export async function nodeInfo(services: PcpServices, argument: string): Promise
   const layout = view.config.pcp_node_info_layout;
   const records = wanted.flatMap(({ id: wantedId }, at) => {
     const node = view.cluster.nodes[wantedId];
-    return node === undefined ? [] : [nodeRecord(view, node, probes[at] ?? unasked)];
+    return node === undefined ? [] : [nodeRecord(view, node, probes[at] ?? notProbed)];
   });
   return encodeArray(
     "node_info",
@@ -48,13 +48,13 @@ export async function nodeInfo(services: PcpServices, argument: string): Promise
   );
 }
 
-const unasked: NodeProbe = { pgStatus: "unknown", serverRole: "unknown" };
+const notProbed: NodeProbe = { pgStatus: "unknown", serverRole: "unknown" };
 
 async function probe(services: PcpServices, node: BackendNode): Promise<NodeProbe> {
-  return node.status === "unused" ? unasked : await services.probe(node.id);
+  return node.status === "unused" ? notProbed : await services.probe(node.id);
 }
 
-function nodeRecord(view: AdminView, node: BackendNode, asked: NodeProbe): NodeRecord {
+function nodeRecord(view: AdminView, node: BackendNode, probed: NodeProbe): NodeRecord {
   const { cluster } = view;
   const role = roleOf(cluster, node.id);
   return {
@@ -62,11 +62,11 @@ function nodeRecord(view: AdminView, node: BackendNode, asked: NodeProbe): NodeR
     port: node.port,
     status: STATUS_NUMBERS[node.status],
     quarantine: node.status === "quarantine",
-    pgStatus: asked.pgStatus,
+    pgStatus: probed.pgStatus,
     weight: node.weight,
     role: roleNames.indexOf(role),
     // Only in streaming replication does the server know its role.
-    pgRole: cluster.mode === "streaming_replication" ? asked.serverRole : role,
+    pgRole: cluster.mode === "streaming_replication" ? probed.serverRole : role,
     delayByTime: node.delayByTime,
     delay: node.delay,
     replicationState: node.replicationState,
@@ -76,7 +76,7 @@ function nodeRecord(view: AdminView, node: BackendNode, asked: NodeProbe): NodeR
 }
 
 export function healthCheckStats(view: AdminView, argument: string): Frames {
-  const id = numberIn(argument);
+  const id = requireInteger(argument);
   const { rows } = healthCheckStatsById(view);
   const row = rows[id];
   if (row !== undefined) return [encodeTexts("h", texts(row))];
@@ -87,7 +87,7 @@ export function healthCheckStats(view: AdminView, argument: string): Frames {
 
 /** `0` means all processes. */
 export function processInfo(view: AdminView, argument: string): Frames {
-  const pid = numberIn(argument);
+  const pid = requireInteger(argument);
   const processes = view.processes().filter((process) => pid === 0 || process.pid === pid);
   if (processes.length === 0) {
     const detail = `invalid process ID : ${argument}`;
@@ -118,15 +118,15 @@ export function status(services: PcpServices): Frames {
   const events = services
     .events()
     .flatMap(({ at, node, text }) => [seconds(at), node === undefined ? "" : String(node), text]);
-  const numbers = [...marked(CACHE_MARK, cache), ...marked(SHARED_MARK, sharedNumbers(view))];
-  const words = [productVersion, seconds(startedAt), cluster.mode, ...events, ...numbers];
-  return [encodeTexts("s", words)];
+  const stats = [...taggedJson(CACHE_TAG, cache), ...taggedJson(SHARED_TAG, poolingStats(view))];
+  const fields = [productVersion, seconds(startedAt), cluster.mode, ...events, ...stats];
+  return [encodeTexts("s", fields)];
 }
 
-const marked = (mark: string, numbers: object | undefined): readonly string[] =>
-  numbers === undefined ? [] : ["", mark, JSON.stringify(numbers)];
+const taggedJson = (mark: string, stats: object | undefined): readonly string[] =>
+  stats === undefined ? [] : ["", mark, JSON.stringify(stats)];
 
-function sharedNumbers(view: AdminView): OverviewShared | undefined {
+function poolingStats(view: AdminView): OverviewShared | undefined {
   const pools = view.serverPools();
   if (pools.length === 0) return undefined;
   const sum = (key: "inUse" | "idle" | "waiting", id?: number) =>
@@ -135,5 +135,5 @@ function sharedNumbers(view: AdminView): OverviewShared | undefined {
     inUse: sum("inUse", id),
     idle: sum("idle", id),
   }));
-  return { clients: view.sharingClients().length, waiting: sum("waiting"), nodes };
+  return { clients: view.pooledClients().length, waiting: sum("waiting"), nodes };
 }

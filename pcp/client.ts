@@ -4,9 +4,14 @@ import { connect as connectSocket, type Socket } from "node:net";
 import { pcpMd5 } from "../core/auth/password.ts";
 import { PgpoolError } from "../core/base/errors.ts";
 import { PCP_NAME_SIZE_MAX, pcpResponse } from "../core/pcp/auth.ts";
-import { frameOf, type PcpFrame, replyCutter } from "../core/pcp/frame.ts";
+import { frameOf, type PcpFrame, replySplitter } from "../core/pcp/frame.ts";
 import { decodeReport, type PcpReply, type PcpReport, ReplyReader } from "../core/pcp/reply.ts";
-import { encodeRequest, type PcpRequest, replyLetter, requestLetter } from "../core/pcp/request.ts";
+import {
+  encodeRequest,
+  type PcpRequest,
+  replyTypeCode,
+  requestTypeCode,
+} from "../core/pcp/request.ts";
 import { encodeText } from "../core/wire/text.ts";
 
 /** The server has refused the request, or could not be reached. */
@@ -45,7 +50,7 @@ type PcpClientOptions = {
 export class PcpClient {
   readonly #socket: Socket;
   readonly #trace: (line: string) => void;
-  readonly #cutter = replyCutter();
+  readonly #splitter = replySplitter();
   /** Set while a frame is awaited. */
   #wake: (() => void) | undefined;
   #ended = false;
@@ -54,7 +59,7 @@ export class PcpClient {
     this.#socket = socket;
     this.#trace = options.trace ?? (() => {});
     socket.on("data", (chunk: Buffer) => {
-      this.#cutter.push(chunk);
+      this.#splitter.push(chunk);
       this.#wake?.();
     });
     socket.on("error", () => socket.destroy()); // the pending read reports the failure
@@ -81,7 +86,7 @@ export class PcpClient {
   }
 
   /** @throws PcpFailure if authentication fails */
-  async logIn(user: string, password: Uint8Array): Promise<void> {
+  async login(user: string, password: Uint8Array): Promise<void> {
     if (encodeText(user).length >= PCP_NAME_SIZE_MAX) {
       throw new PcpFailure("PCP authorization failed. username too long.");
     }
@@ -91,13 +96,13 @@ export class PcpClient {
   }
 
   /** @throws PcpFailure, with the server's error if it rejected the request */
-  async ask(request: PcpRequest): Promise<PcpReply> {
+  async request(request: PcpRequest): Promise<PcpReply> {
     this.#send(request, true);
     const reader = new ReplyReader();
     for (;;) {
-      const frame = await this.#receive(replyLetter(request));
-      const reply = understood(() => reader.add(frame));
-      if (reply !== undefined) return reply;
+      const frame = await this.#receive(replyTypeCode(request));
+      const response = decodeOrFail(() => reader.add(frame));
+      if (response !== undefined) return response;
     }
   }
 
@@ -110,30 +115,30 @@ export class PcpClient {
   }
 
   /** Closes the connection without a message. */
-  abandon(): void {
+  destroy(): void {
     this.#socket.destroy();
   }
 
   async #exchange(request: PcpRequest): Promise<PcpFrame> {
     this.#send(request, false);
-    return await this.#receive(replyLetter(request));
+    return await this.#receive(replyTypeCode(request));
   }
 
   #send(request: PcpRequest, traced: boolean): void {
     const bytes = encodeRequest(request);
     this.#socket.write(bytes);
     if (traced)
-      this.#trace(`DEBUG: send: tos="${requestLetter(request)}", len=${bytes.length - 1}`);
+      this.#trace(`DEBUG: send: tos="${requestTypeCode(request)}", len=${bytes.length - 1}`);
   }
 
   /** The next response frame. Notices are skipped. */
   async #receive(letter: string): Promise<PcpFrame> {
     for (;;) {
       const frame = await this.#frame();
-      this.#trace(`DEBUG: recv: tos="${frame.letter}", len=${frame.body.length + 4}`);
-      if (frame.letter === letter) return frame;
-      if (frame.letter === "N") continue;
-      if (frame.letter !== "E") throw new PcpFailure(UNKNOWN);
+      this.#trace(`DEBUG: recv: tos="${frame.typeCode}", len=${frame.body.length + 4}`);
+      if (frame.typeCode === letter) return frame;
+      if (frame.typeCode === "N") continue;
+      if (frame.typeCode !== "E") throw new PcpFailure(UNKNOWN);
       const report = decodeReport(frame);
       throw new PcpFailure(report.message, report);
     }
@@ -141,7 +146,7 @@ export class PcpClient {
 
   async #frame(): Promise<PcpFrame> {
     for (;;) {
-      const piece = understood(() => this.#cutter.next());
+      const piece = decodeOrFail(() => this.#splitter.next());
       if (piece !== undefined) return frameOf(piece);
       if (this.#ended) throw new PcpFailure("unable to read data from socket.");
       await new Promise<void>((resolve) => {
@@ -153,7 +158,7 @@ export class PcpClient {
 }
 
 /** Converts an invalid message to a `PcpFailure`. */
-function understood<T>(read: () => T): T {
+function decodeOrFail<T>(read: () => T): T {
   try {
     return read();
   } catch (error) {
@@ -164,7 +169,7 @@ function understood<T>(read: () => T): T {
 }
 
 /** The texts of strerror(3) for frequent errors. */
-const systemTexts: { readonly [code: string]: string } = {
+const errnoMessages: { readonly [code: string]: string } = {
   ECONNREFUSED: "Connection refused",
   ECONNRESET: "Connection reset by peer",
   EACCES: "Permission denied",
@@ -182,12 +187,12 @@ function connectFailure(target: PcpTarget, error: Error): PcpFailure {
   const first = error instanceof AggregateError ? (error.errors[0] as Error) : error;
   const { code = "" } = first as { readonly code?: string };
   if (target.kind === "unix") {
-    const reason = systemTexts[code] ?? first.message;
+    const reason = errnoMessages[code] ?? first.message;
     return new PcpFailure(`connection to socket "${target.path}" failed with error "${reason}"`);
   }
   if (["ENOTFOUND", "EAI_AGAIN", "EAI_NONAME", "DNS_ENOTFOUND"].includes(code)) {
     return new PcpFailure('getaddrinfo failed "Name or service not known"');
   }
-  const reason = systemTexts[code] ?? first.message;
+  const reason = errnoMessages[code] ?? first.message;
   return new PcpFailure(`connection to host "${target.host}" failed with error "${reason}"`);
 }

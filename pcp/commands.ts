@@ -3,13 +3,13 @@
  * Pgpool-II.
  */
 
-import { consoleCommandOf } from "../core/admin/console_command.ts";
+import { parseConsoleCommand } from "../core/admin/console_command.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/base/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeTexts } from "../core/pcp/reply.ts";
-import { numberIn, type PcpRequest, replyLetter } from "../core/pcp/request.ts";
+import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
 import {
   type Frames,
   healthCheckStats,
@@ -20,27 +20,27 @@ import {
   processList,
   status,
 } from "./answers.ts";
-import { carryOut } from "./console.ts";
+import { executeConsoleCommand } from "./console.ts";
 import type { PcpServices } from "./services.ts";
 
 /** Requests that the connection itself handles. */
-type OfConnection = "salt" | "authenticate" | "set" | "disconnect";
-export type PcpCommand = Exclude<PcpRequest, { readonly kind: OfConnection }>;
+type ConnectionRequestKind = "salt" | "authenticate" | "set" | "disconnect";
+export type PcpCommand = Exclude<PcpRequest, { readonly kind: ConnectionRequestKind }>;
 
-type PcpAnswer = {
+type PcpResult = {
   readonly frames: Frames;
-  readonly afterwards?: () => void;
+  readonly afterSend?: () => void;
 };
 
 /**
  * `signal` is aborted when the client has disconnected, which cancels only commands of the console.
  * @throws PgpoolError, which is sent to the client
  */
-export async function perform(
+export async function executePcpCommand(
   command: PcpCommand,
   services: PcpServices,
   signal = new AbortController().signal,
-): Promise<PcpAnswer> {
+): Promise<PcpResult> {
   await services.refresh();
   switch (command.kind) {
     case "node_count":
@@ -58,7 +58,7 @@ export async function perform(
     case "status":
       return { frames: status(services) };
     case "watchdog_info": {
-      const json = await services.watchdogInfo(numberIn(command.argument));
+      const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };
     }
     case "stop_recovery":
@@ -66,8 +66,8 @@ export async function perform(
     case "stop":
       return stop(command, services);
     default:
-      await act(command, services, signal);
-      return { frames: [encodeTexts(replyLetter(command))] };
+      await executeAction(command, services, signal);
+      return { frames: [encodeTexts(replyTypeCode(command))] };
   }
 }
 
@@ -87,22 +87,28 @@ type Action = Extract<
   }
 >;
 
-async function act(action: Action, services: PcpServices, signal: AbortSignal): Promise<void> {
+async function executeAction(
+  action: Action,
+  services: PcpServices,
+  signal: AbortSignal,
+): Promise<void> {
   switch (action.kind) {
     case "attach_node":
-      return await services.attachNode(attachable(services.view(), numberIn(action.argument)));
+      return await services.attachNode(
+        attachable(services.view(), requireInteger(action.argument)),
+      );
     case "detach_node":
-      return await services.detachNode(nodeId(numberIn(action.argument)), action);
+      return await services.detachNode(nodeId(requireInteger(action.argument)), action);
     case "promote_node":
       return await services.promoteNode(
-        promotable(services.view(), numberIn(action.argument)),
+        promotable(services.view(), requireInteger(action.argument)),
         action,
       );
     case "recovery_node":
-      refuseWhileBusy(services);
-      return await services.recoverNode(nodeId(numberIn(action.argument)));
+      rejectIfBusy(services);
+      return await services.recoverNode(nodeId(requireInteger(action.argument)));
     case "console":
-      return await console(action.argument, services, signal);
+      return await runConsole(action.argument, services, signal);
     case "reload":
       return await services.reload(action.scope);
     case "rotate_log":
@@ -116,10 +122,10 @@ async function act(action: Action, services: PcpServices, signal: AbortSignal): 
 }
 
 /** Responds after the command completes. */
-async function console(text: string, services: PcpServices, signal: AbortSignal): Promise<void> {
-  const command = consoleCommandOf(text);
+async function runConsole(text: string, services: PcpServices, signal: AbortSignal): Promise<void> {
+  const command = parseConsoleCommand(text);
   if (command.kind === "show") throw new PcpError("SHOW is for the console itself");
-  await carryOut(command, services, signal);
+  await executeConsoleCommand(command, services, signal);
 }
 
 const stopModes: { readonly [letter: string]: StopMode } = {
@@ -131,8 +137,8 @@ const stopModes: { readonly [letter: string]: StopMode } = {
 function stop(
   { mode, scope }: Extract<PcpCommand, { kind: "stop" }>,
   services: PcpServices,
-): PcpAnswer {
-  refuseWhileBusy(services);
+): PcpResult {
+  rejectIfBusy(services);
   const stopMode = stopModes[mode];
   if (stopMode === undefined) {
     const detail = `invalid shutdown mode "${mode}"`;
@@ -141,12 +147,12 @@ function stop(
   const letter = scope === "cluster" ? "t" : "T";
   return {
     frames: [encodeTexts(letter.toLowerCase())],
-    afterwards: () => services.stop(stopMode, scope),
+    afterSend: () => services.stop(stopMode, scope),
   };
 }
 
-function refuseWhileBusy(services: PcpServices): void {
-  const detail = services.busyWith();
+function rejectIfBusy(services: PcpServices): void {
+  const detail = services.busyReason();
   if (detail === undefined) return;
   throw new PcpError("failed to process PCP request at the moment", { detail });
 }

@@ -4,7 +4,7 @@ import {
   CONSOLE_HELP,
   type ConsoleCommand,
   ConsoleError,
-  consoleCommandOf,
+  parseConsoleCommand,
 } from "../core/admin/console_command.ts";
 import { consoleTable } from "../core/admin/console_show.ts";
 import { encodeTypedTable } from "../core/admin/table.ts";
@@ -12,17 +12,17 @@ import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 
 /** Returns the response messages, without ReadyForQuery. Rejects with a PgpoolError. */
-export async function consoleAnswer(
+export async function handleConsoleQuery(
   text: string,
   operator: { readonly looksOnly: boolean; readonly signal: AbortSignal },
   services: PcpServices,
 ): Promise<Uint8Array> {
-  const command = consoleCommandOf(text);
+  const command = parseConsoleCommand(text);
   if (command.kind === "show") return await show(command.what, services);
   if (operator.looksOnly) throw new ConsoleError("admin access needed");
-  await carryOut(command, services, operator.signal);
-  const word = command.kind === "database" ? command.action : command.kind;
-  return commandComplete(word.toUpperCase());
+  await executeConsoleCommand(command, services, operator.signal);
+  const tag = command.kind === "database" ? command.action : command.kind;
+  return commandComplete(tag.toUpperCase());
 }
 
 async function show(
@@ -31,8 +31,8 @@ async function show(
 ): Promise<Uint8Array> {
   if (what !== "help") {
     await services.refresh();
-    const facts = await services.consoleFacts({ withHosts: what === "dns_hosts" });
-    return encodeTypedTable(consoleTable(what, services.view(), facts));
+    const info = await services.consoleInfo({ withHosts: what === "dns_hosts" });
+    return encodeTypedTable(consoleTable(what, services.view(), info));
   }
   const usage = {
     severity: "NOTICE" as const,
@@ -44,7 +44,7 @@ async function show(
 }
 
 /** Resolves when the command completes. */
-export async function carryOut(
+export async function executeConsoleCommand(
   command: Exclude<ConsoleCommand, { kind: "show" }>,
   services: PcpServices,
   signal: AbortSignal,

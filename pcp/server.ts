@@ -6,39 +6,39 @@
 import type { Log } from "../core/base/ports.ts";
 import type { Config } from "../core/config/schema.ts";
 import type { PcpConn } from "./services.ts";
-import { PcpSession, type PcpWorld } from "./session.ts";
+import { type PcpDeps, PcpSession } from "./session.ts";
 
 const SESSIONS_MAX = 128;
 
 export class PcpServer {
-  readonly #world: PcpWorld;
+  readonly #deps: PcpDeps;
   readonly #log: Log;
   readonly #logsSessions: () => boolean;
   /** Oldest first. */
   readonly #sessions = new Set<PcpSession>();
-  #lastNumber = 0;
+  #lastId = 0;
 
   constructor(
-    world: PcpWorld,
+    deps: PcpDeps,
     options: {
       readonly log: Log;
       /** log_pcp_processes */
       readonly logsSessions: () => boolean;
     },
   ) {
-    this.#world = world;
+    this.#deps = deps;
     this.#log = options.log;
     this.#logsSessions = options.logsSessions;
   }
 
   accept(conn: PcpConn): void {
-    const number = ++this.#lastNumber;
+    const number = ++this.#lastId;
     const log = this.#log.as({
       processName: "PCP WORKER",
       applicationName: "pcp_child",
       pid: number,
     });
-    const session = new PcpSession(conn, this.#world, {
+    const session = new PcpSession(conn, this.#deps, {
       log,
       onClose: () => {
         this.#sessions.delete(session);
@@ -51,11 +51,11 @@ export class PcpServer {
     if (this.#logsSessions()) {
       this.#log.write("LOG", `forked new pcp worker, pid=${number} socket=${number}`);
     }
-    if (this.#sessions.size > SESSIONS_MAX) this.#makeRoom(session);
+    if (this.#sessions.size > SESSIONS_MAX) this.#evict(session);
   }
 
   /** Closes the oldest unauthenticated connection, which may be the new one. */
-  #makeRoom(latest: PcpSession): void {
+  #evict(latest: PcpSession): void {
     const oldest = [...this.#sessions].find((session) => !session.loggedIn) ?? latest;
     oldest.refuse("too many PCP connections");
     this.#sessions.delete(oldest);

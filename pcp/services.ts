@@ -1,7 +1,7 @@
 /** The interface between PCP and the rest of the program: data to show, and actions. cmd/ implements it. */
 
 import type { DatabaseAction } from "../core/admin/console_command.ts";
-import type { ConsoleFacts } from "../core/admin/console_show.ts";
+import type { ConsoleInfo } from "../core/admin/console_show.ts";
 import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
@@ -29,7 +29,7 @@ export interface PcpServices {
   /** Queries a server's role. Never rejects, and times out after a few seconds. */
   probe(node: NodeId): Promise<NodeProbe>;
   /** Why neither recovery nor a stop is possible now, such as `failover is in progress`. */
-  busyWith(): string | undefined;
+  busyReason(): string | undefined;
   attachNode(node: NodeId): Promise<void>;
   detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<void>;
   promoteNode(
@@ -54,7 +54,7 @@ export interface PcpServices {
    * Console data that is not in `view`. `withHosts` resolves the servers' host names, which may be
    * slow.
    */
-  consoleFacts(options: { readonly withHosts: boolean }): Promise<ConsoleFacts>;
+  consoleInfo(options: { readonly withHosts: boolean }): Promise<ConsoleInfo>;
   /** The JSON of one watchdog node, or of all with -1. */
   watchdogInfo(id: number): Promise<string>;
 }

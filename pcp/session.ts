@@ -5,9 +5,9 @@
 
 import { ConfigError, PgpoolError } from "../core/base/errors.ts";
 import type { Log, LogSeverity } from "../core/base/ports.ts";
-import { isToldToClient, LEVEL_NUMBER, type MessageLevel } from "../core/log/log.ts";
-import { PCP_NAME_SIZE_MAX, provesPassword } from "../core/pcp/auth.ts";
-import { frameOf, PcpError, type PcpFrame, requestCutter } from "../core/pcp/frame.ts";
+import { isSentToClient, LEVEL_NUMBER, type MessageLevel } from "../core/log/log.ts";
+import { PCP_NAME_SIZE_MAX, verifyPcpResponse } from "../core/pcp/auth.ts";
+import { frameOf, PcpError, type PcpFrame, requestSplitter } from "../core/pcp/frame.ts";
 import {
   encodeAuthenticated,
   encodeError,
@@ -17,37 +17,37 @@ import {
 } from "../core/pcp/reply.ts";
 import { decodeRequest, type PcpRequest } from "../core/pcp/request.ts";
 import { encodeText } from "../core/wire/text.ts";
-import { type PcpCommand, perform } from "./commands.ts";
+import { executePcpCommand, type PcpCommand } from "./commands.ts";
 import type { PcpConn, PcpConnHandler, PcpServices } from "./services.ts";
 
-export type PcpWorld = {
+export type PcpDeps = {
   readonly services: PcpServices;
   /** Reads pcp.conf at each login. Rejects with a PcpError. */
   readonly passwords: () => Promise<Uint8Array>;
   /** Slows down password guessing. */
-  readonly pause: () => Promise<void>;
+  readonly authFailureDelay: () => Promise<void>;
   /** Returns four random bytes. */
   readonly salt: () => Uint8Array;
   /** Calls `callback` once after the delay. The returned function cancels that. */
-  readonly after: (delayMs: number, callback: () => void) => () => void;
+  readonly setTimer: (delayMs: number, callback: () => void) => () => void;
   /** 0 disables the timeout. */
-  readonly loginLimitMs: () => number;
+  readonly loginTimeoutMs: () => number;
 };
 
 /** How long a client may take to read the last message after the connection was closed. */
-const GOODBYE_MS = 5_000;
+const CLOSE_TIMEOUT_MS = 5_000;
 
 export class PcpSession implements PcpConnHandler {
   readonly #conn: PcpConn;
-  readonly #world: PcpWorld;
+  readonly #deps: PcpDeps;
   readonly #log: Log;
   readonly #onClose: (session: PcpSession) => void;
-  readonly #cutter = requestCutter();
+  readonly #splitter = requestSplitter();
   readonly #disconnection = new AbortController();
   #salt: Uint8Array | undefined;
   #user: string | undefined;
   #clientMinMessages: MessageLevel = "notice";
-  #working = false;
+  #busy = false;
   #closed = false;
   #cancelTimer: () => void;
   /** Called when the client reads again; undefined while nothing is buffered. */
@@ -55,16 +55,18 @@ export class PcpSession implements PcpConnHandler {
 
   constructor(
     conn: PcpConn,
-    world: PcpWorld,
+    deps: PcpDeps,
     options: { readonly log: Log; readonly onClose: (session: PcpSession) => void },
   ) {
     this.#conn = conn;
-    this.#world = world;
+    this.#deps = deps;
     this.#log = options.log;
     this.#onClose = options.onClose;
-    const limitMs = world.loginLimitMs();
+    const timeoutMs = deps.loginTimeoutMs();
     this.#cancelTimer =
-      limitMs === 0 ? () => {} : world.after(limitMs, () => this.refuse("log-in took too long"));
+      timeoutMs === 0
+        ? () => {}
+        : deps.setTimer(timeoutMs, () => this.refuse("log-in took too long"));
     conn.handler = this;
   }
 
@@ -81,15 +83,15 @@ export class PcpSession implements PcpConnHandler {
     if (this.#closed) return;
     this.#closed = true;
     this.#cancelTimer();
-    this.#cancelTimer = this.#world.after(GOODBYE_MS, () => this.#conn.destroy());
+    this.#cancelTimer = this.#deps.setTimer(CLOSE_TIMEOUT_MS, () => this.#conn.destroy());
     this.#conn.end();
   }
 
   onData(chunk: Uint8Array): void {
     if (this.#closed) return;
-    this.#cutter.push(chunk.slice());
-    if (this.#working) this.#conn.pause();
-    else void this.#work();
+    this.#splitter.push(chunk.slice());
+    if (this.#busy) this.#conn.pause();
+    else void this.#processRequests();
   }
 
   onDrain(): void {
@@ -106,61 +108,63 @@ export class PcpSession implements PcpConnHandler {
   }
 
   /** Handles buffered requests in order, with the socket paused. */
-  async #work(): Promise<void> {
-    this.#working = true;
+  async #processRequests(): Promise<void> {
+    this.#busy = true;
     this.#conn.pause();
     try {
       for (;;) {
-        const piece = this.#closed ? undefined : this.#cutter.next();
+        const piece = this.#closed ? undefined : this.#splitter.next();
         if (piece === undefined) break;
         await this.#serve(frameOf(piece));
       }
     } catch (error) {
       this.#fail(error); // further messages cannot be trusted
     } finally {
-      this.#working = false;
+      this.#busy = false;
       if (!this.#closed) this.#conn.resume();
     }
   }
 
   async #serve(frame: PcpFrame): Promise<void> {
-    if (!this.loggedIn && frame.letter !== "M" && frame.letter !== "R") {
-      throw frame.letter === "X" ? new Goodbye() : notAuthenticated("connection not authorized");
+    if (!this.loggedIn && frame.typeCode !== "M" && frame.typeCode !== "R") {
+      throw frame.typeCode === "X"
+        ? new ClientDisconnect()
+        : notAuthenticated("connection not authorized");
     }
-    this.#say("DEBUG1", "received PCP packet", `PCP packet type of service '${frame.letter}'`);
+    this.#notify("DEBUG1", "received PCP packet", `PCP packet type of service '${frame.typeCode}'`);
     const request = decodeRequest(frame);
     try {
-      await this.#answer(request);
+      await this.#dispatch(request);
     } catch (error) {
-      if (!isRefusal(error)) throw error;
-      this.#tell(error);
+      if (!isRecoverable(error)) throw error;
+      this.#sendError(error);
     }
   }
 
-  async #answer(request: PcpRequest): Promise<void> {
+  async #dispatch(request: PcpRequest): Promise<void> {
     switch (request.kind) {
       case "salt":
-        this.#salt = this.#world.salt();
+        this.#salt = this.#deps.salt();
         return await this.#send([encodeSalt(this.#salt)]);
       case "authenticate":
         return await this.#authenticate(request.user, request.response);
       case "set":
         return await this.#set(request.name, request.value);
       case "disconnect":
-        throw new Goodbye();
+        throw new ClientDisconnect();
       default:
-        return await this.#perform(request);
+        return await this.#execute(request);
     }
   }
 
-  async #perform(command: PcpCommand): Promise<void> {
+  async #execute(command: PcpCommand): Promise<void> {
     const { signal } = this.#disconnection;
     // Keep reading to detect a disconnect, which cancels a PAUSE.
-    const mayBeCancelled = command.kind === "console" && this.#cutter.buffered === 0;
+    const mayBeCancelled = command.kind === "console" && this.#splitter.buffered === 0;
     if (mayBeCancelled) this.#conn.resume();
-    const { frames, afterwards } = await perform(command, this.#world.services, signal);
+    const { frames, afterSend } = await executePcpCommand(command, this.#deps.services, signal);
     await this.#send(frames);
-    afterwards?.();
+    afterSend?.();
   }
 
   /** Each salt is valid for one attempt. */
@@ -169,10 +173,10 @@ export class PcpSession implements PcpConnHandler {
     this.#salt = undefined;
     this.#user = undefined;
     if (salt === undefined) throw new PcpError("authentication failed", { severity: "FATAL" });
-    const file = await this.#world.passwords();
+    const file = await this.#deps.passwords();
     const tooLong = [user, response].some((text) => encodeText(text).length > PCP_NAME_SIZE_MAX);
-    if (tooLong || !provesPassword(file, { user, response, salt })) {
-      await this.#world.pause();
+    if (tooLong || !verifyPcpResponse(file, { user, response, salt })) {
+      await this.#deps.authFailureDelay();
       throw new PcpError(`authentication failed for user "${user}"`, {
         severity: "FATAL",
         detail: "username and/or password does not match",
@@ -185,14 +189,14 @@ export class PcpSession implements PcpConnHandler {
 
   /** Sets client_min_messages, the only setting of a client. */
   async #set(name: string, value: string): Promise<void> {
-    this.#say("LOG", `set configuration parameter, "${name} TO ${value}"`);
+    this.#notify("LOG", `set configuration parameter, "${name} TO ${value}"`);
     const refused = (detail: string) =>
       new PcpError("PCP: set configuration parameter failed", { detail });
     if (name !== "client_min_messages") throw refused(`invalid parameter "${name}"`);
-    const level = levelNamed(value);
+    const level = parseLevel(value);
     if (level === undefined) throw refused(`invalid value "${value}" for parameter "${name}"`);
     this.#clientMinMessages = level;
-    this.#say("DEBUG1", `PCP setting parameter "${name}" to "${value}"`);
+    this.#notify("DEBUG1", `PCP setting parameter "${name}" to "${value}"`);
     await this.#send([encodeTexts("a")]);
   }
 
@@ -204,14 +208,14 @@ export class PcpSession implements PcpConnHandler {
       batch.push(frame);
       size += frame.length;
       if (size < SEND_SIZE) continue;
-      await this.#put(batch);
+      await this.#write(batch);
       batch = [];
       size = 0;
     }
-    await this.#put(batch);
+    await this.#write(batch);
   }
 
-  async #put(batch: readonly Uint8Array[]): Promise<void> {
+  async #write(batch: readonly Uint8Array[]): Promise<void> {
     if (batch.length === 0 || this.#closed) return;
     if (this.#conn.send(Buffer.concat(batch))) return;
     await new Promise<void>((resolve) => {
@@ -220,16 +224,16 @@ export class PcpSession implements PcpConnHandler {
   }
 
   /** Logs a message, and sends it to the client if its client_min_messages allows that. */
-  #say(severity: LogSeverity, message: string, detail?: string): void {
+  #notify(severity: LogSeverity, message: string, detail?: string): void {
     this.#log.write(severity, message, { detail });
-    if (this.#closed || !this.loggedIn || !isToldToClient(severity, this.#clientMinMessages))
+    if (this.#closed || !this.loggedIn || !isSentToClient(severity, this.#clientMinMessages))
       return;
     const name = severity.startsWith("DEBUG") ? "DEBUG" : severity;
     this.#conn.send(encodeNotice({ severity: name, sqlstate: "XX000", message, detail }));
   }
 
   /** The connection stays open. */
-  #tell(error: PgpoolError): void {
+  #sendError(error: PgpoolError): void {
     const { message, detail, hint, sqlstate } = error;
     this.#log.write("ERROR", message, { detail, hint });
     if (this.#closed) return;
@@ -239,7 +243,7 @@ export class PcpSession implements PcpConnHandler {
   /** Sends a FATAL error and closes the connection. */
   #fail(error: unknown): void {
     if (this.#closed) return;
-    if (!(error instanceof Goodbye)) {
+    if (!(error instanceof ClientDisconnect)) {
       const { message, detail, hint } =
         error instanceof PgpoolError ? error : new PcpError("internal error of the PCP server");
       const cause = error instanceof PgpoolError ? detail : String(error);
@@ -255,7 +259,7 @@ export class PcpSession implements PcpConnHandler {
 const SEND_SIZE = 32 * 1024;
 
 /** Thrown on the client's disconnect message. */
-class Goodbye extends Error {}
+class ClientDisconnect extends Error {}
 
 const notAuthenticated = (detail: string): PcpError =>
   new PcpError("authentication failed for new PCP connection", { severity: "FATAL", detail });
@@ -264,17 +268,17 @@ const notAuthenticated = (detail: string): PcpError =>
  * Whether the connection survives the error. Internal errors close it. A ConfigError is FATAL at
  * startup, but not for a client that requests a reload.
  */
-function isRefusal(error: unknown): error is PgpoolError {
+function isRecoverable(error: unknown): error is PgpoolError {
   if (error instanceof ConfigError) return true;
   return error instanceof PgpoolError && error.severity === "ERROR";
 }
 
-const UNNAMED: readonly MessageLevel[] = ["fatal", "panic"];
+const DISALLOWED_LEVELS: readonly MessageLevel[] = ["fatal", "panic"];
 
 /** Case-insensitive. Pgpool-II also accepts `commerror`, between LOG and INFO. */
-function levelNamed(value: string): MessageLevel | undefined {
+function parseLevel(value: string): MessageLevel | undefined {
   const name = value.toLowerCase();
   if (name === "commerror") return "info";
   const levels = Object.keys(LEVEL_NUMBER) as MessageLevel[];
-  return levels.find((level) => level === name && !UNNAMED.includes(level));
+  return levels.find((level) => level === name && !DISALLOWED_LEVELS.includes(level));
 }

@@ -33,13 +33,13 @@ import {
 import { tmpdir, totalmem } from "node:os";
 import { delimiter, join } from "node:path";
 import {
-  afterSecondRun,
+  afterRetry,
   failure,
   readReport,
+  retryableFiles,
   type StepResult,
-  sums,
   type Tally,
-  unsteady,
+  totals,
 } from "./report.ts";
 
 type Step = {
@@ -50,7 +50,7 @@ type Step = {
 };
 
 /** One step, or several sequences of steps that run at the same time. */
-type Stage = Step | readonly (readonly Step[])[];
+type Fixture = Step | readonly (readonly Step[])[];
 
 const root = join(import.meta.dirname, "..");
 const bin = join(root, "node_modules/.bin");
@@ -186,7 +186,7 @@ function installMissing(): void {
   execFileSync("npm", argv, { cwd: root, stdio: "inherit" });
 }
 
-function stepsOf(name: string): Stage[] | undefined {
+function stepsOf(name: string): Fixture[] | undefined {
   const checks = [
     [
       tool("format and lint", ["biome", "check", "."]),
@@ -243,7 +243,7 @@ async function runInTurn(steps: readonly Step[]): Promise<Done[]> {
   return done;
 }
 
-async function runAll(todo: readonly Stage[]): Promise<number> {
+async function runAll(todo: readonly Fixture[]): Promise<number> {
   const sum = { passed: 0, failed: 0, skipped: 0 };
   const lines: string[] = [];
   const conclude = async ({ step, result: first, ms }: Done): Promise<void> => {
@@ -251,7 +251,7 @@ async function runAll(todo: readonly Stage[]): Promise<number> {
     const result = await steadied(step, first);
     const seconds = ((ms + performance.now() - start) / 1000).toFixed(1);
     const mark = result.failed > 0 ? "✗" : "✓";
-    const line = `${mark} ${step.name}: ${sums(result)} (${seconds} s)`;
+    const line = `${mark} ${step.name}: ${totals(result)} (${seconds} s)`;
     const notes = result.notes.map((note) => `    ${note}`);
     for (const text of [line, ...notes]) console.log(text);
     lines.push(line, ...notes);
@@ -259,8 +259,8 @@ async function runAll(todo: readonly Stage[]): Promise<number> {
     sum.failed += result.failed;
     sum.skipped += result.skipped;
   };
-  for (const stage of todo) {
-    const sequences = "run" in stage ? [[stage]] : stage;
+  for (const fixture of todo) {
+    const sequences = "run" in fixture ? [[fixture]] : fixture;
     const done = (await Promise.all(sequences.map(runInTurn))).flat();
     for (const each of done) await conclude(each);
     // Tests of an old binary would show nothing about the current source.
@@ -280,7 +280,7 @@ async function runAll(todo: readonly Stage[]): Promise<number> {
       "left out: tests with the newest and the oldest PostgreSQL, as nothing can get them from conda-forge",
     );
   }
-  console.log(sums(sum));
+  console.log(totals(sum));
   return sum.failed > 0 || refused ? 1 : 0;
 }
 
@@ -344,9 +344,9 @@ function tests(
 async function steadied({ again }: Step, first: StepResult): Promise<StepResult> {
   if (again === undefined) return first;
   let result = first;
-  for (const file of unsteady(first, textOf)) {
+  for (const file of retryableFiles(first, textOf)) {
     console.log(`… ${file} once more, alone`);
-    result = afterSecondRun(result, file, await again([file]));
+    result = afterRetry(result, file, await again([file]));
   }
   return result;
 }

@@ -12,9 +12,9 @@ export function randomOf(seed: number): () => number {
 }
 
 /** Returns a whole number from 0 to `below` - 1. */
-export type Dice = (below: number) => number;
+export type Rng = (below: number) => number;
 
-export function diceOf(seed: number): Dice {
+export function rngOf(seed: number): Rng {
   const random = randomOf(seed);
   return (below) => Math.floor(random() * below);
 }

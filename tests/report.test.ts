@@ -1,7 +1,14 @@
 import { describe, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { afterSecondRun, failure, readReport, type StepResult, sums, unsteady } from "./report.ts";
+import {
+  afterRetry,
+  failure,
+  readReport,
+  retryableFiles,
+  type StepResult,
+  totals,
+} from "./report.ts";
 
 const suite = (file: string, cases: string) =>
   `<testsuite name="${file}" file="${file}" tests="1">${cases}</testsuite>`;
@@ -61,7 +68,7 @@ test("failover and replication tests are not retried", () => {
   for (const file of marked) {
     const first = { ...failure(""), failing: new Map([[file, 1]]) };
     const textOf = (path: string) => readFileSync(join(import.meta.dirname, "..", path), "utf8");
-    expect(unsteady(first, textOf)).toEqual([]);
+    expect(retryableFiles(first, textOf)).toEqual([]);
   }
 });
 
@@ -77,14 +84,14 @@ describe("a retry", () => {
   test("is given to few files, and to none where rows were lost", () => {
     const textOf = (file: string) =>
       file === "marked" ? "/** Rows. */\n// No second run: rows may be lost.\n" : "test();\n";
-    expect(unsteady(result(9, {}), textOf)).toEqual([]);
-    expect(unsteady(result(9, { a: 5, b: 1, c: 1 }), textOf)).toEqual(["a", "b", "c"]);
-    expect(unsteady(result(9, { a: 1, b: 1, c: 1, d: 1 }), textOf)).toEqual([]);
-    expect(unsteady(result(9, { a: 1, marked: 1 }), textOf)).toEqual([]);
+    expect(retryableFiles(result(9, {}), textOf)).toEqual([]);
+    expect(retryableFiles(result(9, { a: 5, b: 1, c: 1 }), textOf)).toEqual(["a", "b", "c"]);
+    expect(retryableFiles(result(9, { a: 1, b: 1, c: 1, d: 1 }), textOf)).toEqual([]);
+    expect(retryableFiles(result(9, { a: 1, marked: 1 }), textOf)).toEqual([]);
   });
 
   test("that passes counts, and is reported", () => {
-    expect(afterSecondRun(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual({
+    expect(afterRetry(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual({
       ...result(11, { b: 1 }),
       notes: ["unsteady: a failed 2 and passed in a second run, alone"],
     });
@@ -92,12 +99,12 @@ describe("a retry", () => {
 
   test("that fails again, skips or runs nothing changes nothing", () => {
     const first = result(9, { a: 2 });
-    expect(afterSecondRun(first, "a", result(4, { a: 1 }))).toBe(first);
-    expect(afterSecondRun(first, "a", { ...result(4, {}), skipped: 1 })).toBe(first);
-    expect(afterSecondRun(first, "a", result(0, {}))).toBe(first);
+    expect(afterRetry(first, "a", result(4, { a: 1 }))).toBe(first);
+    expect(afterRetry(first, "a", { ...result(4, {}), skipped: 1 })).toBe(first);
+    expect(afterRetry(first, "a", result(0, {}))).toBe(first);
   });
 });
 
 test("totals() is the last line of the gate", () => {
-  expect(sums({ passed: 1, failed: 2, skipped: 3 })).toBe("1 passed, 2 failed, 3 skipped");
+  expect(totals({ passed: 1, failed: 2, skipped: 3 })).toBe("1 passed, 2 failed, 3 skipped");
 });

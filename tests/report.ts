@@ -27,7 +27,10 @@ const mostUnsteady = 3;
 const noSecondRun = /^\/\/ No second run: \S/m;
 
 /** The files that are repeated alone: only a few, and none with the mark in its `textOf`. */
-export function unsteady(first: StepResult, textOf: (file: string) => string): readonly string[] {
+export function retryableFiles(
+  first: StepResult,
+  textOf: (file: string) => string,
+): readonly string[] {
   const files = [...first.failing.keys()];
   const chance =
     files.length <= mostUnsteady && !files.some((file) => noSecondRun.test(textOf(file)));
@@ -35,7 +38,7 @@ export function unsteady(first: StepResult, textOf: (file: string) => string): r
 }
 
 /** The result of `first` after `file` was repeated. Its failures count as passed if `again` has none. */
-export function afterSecondRun(first: StepResult, file: string, again: StepResult): StepResult {
+export function afterRetry(first: StepResult, file: string, again: StepResult): StepResult {
   const mended = first.failing.get(file) ?? 0;
   if (mended === 0 || again.failed > 0 || again.skipped > 0 || again.passed === 0) return first;
   return {
@@ -47,7 +50,7 @@ export function afterSecondRun(first: StepResult, file: string, again: StepResul
   };
 }
 
-export function sums(tally: Tally): string {
+export function totals(tally: Tally): string {
   return `${tally.passed} passed, ${tally.failed} failed, ${tally.skipped} skipped`;
 }
 

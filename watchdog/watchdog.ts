@@ -5,36 +5,36 @@
 
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../core/base/timer.ts";
-import { uninformedNodes } from "./election/detachment.ts";
+import { unconfirmedNodes } from "./election/detachment.ts";
 import { stepWatchdog } from "./election/election.ts";
 import {
   checkIdentity,
   clockShiftMs,
-  leaving,
-  type MovedNode,
-  movedIn,
-  reasonToStay,
+  createHandover,
+  handoverBlocker,
+  type NodeHandover,
+  restoreFromHandover,
 } from "./election/moving.ts";
 import {
-  type Answer,
   type BackendView,
   initialWatchdog,
   type Watchdog,
   type WatchdogEffect,
   type WatchdogEvent,
+  type WatchdogResponse,
   type WatchdogRules,
 } from "./election/node.ts";
-import type { Adopt } from "./election/observation.ts";
+import type { ApplyStatus } from "./election/observation.ts";
 import { memberOf } from "./election/peers.ts";
-import { recoveryDoubt } from "./election/recovery.ts";
+import { unquiescedNode } from "./election/recovery.ts";
 import { beaconOf } from "./election/service.ts";
-import { Turn } from "./election/turn.ts";
+import { ElectionStep } from "./election/turn.ts";
 import {
   type ClusterService,
   type ClusterView,
   HostSide,
   type HostSideOptions,
-  type MovedPlace,
+  type WatchdogHandover,
 } from "./host/host_side.ts";
 import { type NetworkView, viewNetwork, viewNetworkIfPossible } from "./host/interfaces.ts";
 import { Links, type LinksOptions, type WatchdogTls } from "./network/links.ts";
@@ -55,8 +55,8 @@ export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
 
 const TICK_MS = 1000;
 /** How long to wait for peers to reconnect after a handover. */
-const CALL_LIMIT_MS = 3000;
-const LOOK_MS = 10;
+const RECONNECT_TIMEOUT_MS = 3000;
+const POLL_MS = 10;
 
 export class WatchdogService implements ClusterService {
   readonly #options: WatchdogOptions;
@@ -66,13 +66,13 @@ export class WatchdogService implements ClusterService {
   readonly #events: WatchdogEvent[] = [];
   #node: Watchdog;
   #network: NetworkView;
-  #isDigesting = false;
+  #isDispatching = false;
   #ticker: ReturnType<typeof setInterval> | undefined;
-  #waker: ReturnType<typeof setTimeout> | undefined;
+  #deadlineTimer: ReturnType<typeof setTimeout> | undefined;
   #wakeAt: number | undefined;
-  #isOver = false;
+  #isStopped = false;
   /** Set once the node is handed over to another process. */
-  #moved: MovedNode | undefined;
+  #handover: NodeHandover | undefined;
   /** The difference between the clock of the old process and that of this one. */
   #clockShiftMs = 0;
   /** Wall-clock origin of the node's clock, as measured by its first process. */
@@ -89,9 +89,9 @@ export class WatchdogService implements ClusterService {
       ...options.listen,
       remotes: rules.remotes,
       tls: options.tls,
-      happen: (event) => this.happen(event),
-      observedBy: (socket, info, address) => {
-        if (memberOf(this.#turn(), info, address) !== undefined) {
+      dispatch: (event) => this.dispatch(event),
+      onObserver: (socket, info, address) => {
+        if (memberOf(this.#readOnlyStep(), info, address) !== undefined) {
           this.#observers.add(socket, info);
           return;
         }
@@ -101,14 +101,14 @@ export class WatchdogService implements ClusterService {
       },
       provesAbsence: options.provesAbsence,
       addressesOf: options.addressesOf,
-      complain: (message, detail) => options.log.write("WARNING", message, { detail }),
+      warn: (message, detail) => options.log.write("WARNING", message, { detail }),
     });
     this.#host = new HostSide(
       { ...options, authKey: () => options.rules().authKey },
       {
-        ask: (client, command) => this.happen({ kind: "ask", client, command }),
-        clientGone: (client) => this.happen({ kind: "client_gone", client }),
-        countClients: (count) => this.happen({ kind: "client_count", count }),
+        request: (client, command) => this.dispatch({ kind: "ask", client, command }),
+        clientGone: (client) => this.dispatch({ kind: "client_gone", client }),
+        countClients: (count) => this.dispatch({ kind: "client_count", count }),
       },
     );
   }
@@ -122,7 +122,7 @@ export class WatchdogService implements ClusterService {
     await this.#host.ipc.listen();
     await this.#host.delegateIp.releaseStale();
     process.on("exit", this.#host.releaseNow);
-    this.happen({ kind: "start" });
+    this.dispatch({ kind: "start" });
     this.#ticker = setInterval(() => this.#tick(), TICK_MS);
   }
 
@@ -132,71 +132,71 @@ export class WatchdogService implements ClusterService {
    *
    * @throws ConfigError if the node's identity changed
    */
-  async goOn(moved: MovedPlace): Promise<void> {
+  async resume(moved: WatchdogHandover): Promise<void> {
     const { rules, now, pgpool } = this.#options;
     checkIdentity<Watchdog>(rules(), moved);
     await this.#links.listen();
     await this.#host.ipc.listen();
-    this.#moved = undefined;
+    this.#handover = undefined;
     this.#clockShiftMs = clockShiftMs(moved, now());
     this.#origin = moved.origin ?? Date.now() - this.#now();
-    this.#node = movedIn(rules(), moved);
+    this.#node = restoreFromHandover(rules(), moved);
     if (this.#node.escalated) this.#host.delegateIp.adopt();
     process.on("exit", this.#host.releaseNow);
-    this.happen({ kind: "moved" });
+    this.dispatch({ kind: "moved" });
     this.#ticker = setInterval(() => this.#tick(), TICK_MS);
-    const haveAnswered = () => this.#node.remotes.every(({ outbound }) => outbound !== "dialling");
-    await within(haveAnswered, CALL_LIMIT_MS);
+    const dialsFinished = () => this.#node.remotes.every(({ outbound }) => outbound !== "dialling");
+    await waitUntil(dialsFinished, RECONNECT_TIMEOUT_MS);
     this.#host.joined("joined");
     pgpool.notify("state_changed");
   }
 
   /** Why a handover is not possible now; undefined if it is. */
-  get reasonToStay(): string | undefined {
+  get handoverBlocker(): string | undefined {
     if (!this.#host.delegateIp.isSettled) return "the delegate IP is about to come or to go";
-    return reasonToStay(this.#options.rules(), this.#node);
+    return handoverBlocker(this.#options.rules(), this.#node);
   }
 
   /**
    * Hands the node over to another process. The other nodes stay connected to this process until they are
    * connected to that one, but their messages are ignored here.
    */
-  handOver(): MovedNode {
+  handOver(): NodeHandover {
     clearInterval(this.#ticker);
-    clearTimeout(this.#waker);
+    clearTimeout(this.#deadlineTimer);
     this.#wakeAt = undefined;
     process.off("exit", this.#host.releaseNow);
     const times = { now: this.#now(), movedAt: Date.now(), origin: this.#origin };
-    const moved = leaving(this.#options.rules(), this.#node, times);
-    this.#moved = moved;
-    this.#host.answerAll({ kind: "in_transition" });
-    this.#links.shut();
+    const moved = createHandover(this.#options.rules(), this.#node, times);
+    this.#handover = moved;
+    this.#host.respondToAll({ kind: "in_transition" });
+    this.#links.stopListening();
     this.#observers.close();
     this.#host.ipc.close();
     return moved;
   }
 
   /** Takes the node back because the other process has failed. Rejects with the system's error. */
-  async takeBack(): Promise<void> {
-    if (this.#moved !== undefined) await this.goOn(this.#moved);
+  async cancelHandover(): Promise<void> {
+    if (this.#handover !== undefined) await this.resume(this.#handover);
   }
 
   /**
    * Returns the node and the delegate IP to the old process, which `notify` signals to resume.
    * Resolves once peers have reconnected to it.
    */
-  async giveBack(tell: () => void): Promise<void> {
-    if (this.#moved === undefined) this.handOver();
-    tell();
-    const areLeft = () => !this.#links.areOpen;
-    await within(areLeft, CALL_LIMIT_MS);
-    await this.#leave();
+  async handBack(notify: () => void): Promise<void> {
+    if (this.#handover === undefined) this.handOver();
+    notify();
+    const allClosed = () => !this.#links.areOpen;
+    await waitUntil(allClosed, RECONNECT_TIMEOUT_MS);
+    await this.#relinquish();
   }
 
   /** Another process now owns the node and the delegate IP. */
-  async #leave(): Promise<void> {
-    this.#isOver = true;
-    this.#host.delegateIp.leave();
+  async #relinquish(): Promise<void> {
+    this.#isStopped = true;
+    this.#host.delegateIp.disown();
     await this.#links.close();
   }
 
@@ -210,8 +210,8 @@ export class WatchdogService implements ClusterService {
   }
 
   /** Resolves when this node is the leader or a standby, or when it cannot become one. */
-  async untilJoined(): Promise<"joined" | "over"> {
-    return await this.#host.untilJoined();
+  async waitUntilJoined(): Promise<"joined" | "over"> {
+    return await this.#host.waitUntilJoined();
   }
 
   get node(): Watchdog {
@@ -224,35 +224,35 @@ export class WatchdogService implements ClusterService {
       quorum,
       quarantined: backends.quarantined,
       isFollowing: followLock.holder === "leader",
-      recoveryDoubt: recoveryDoubt(this.#node),
-      uninformed: [...uninformedNodes(this.#node), ...this.#observers.uninformed],
+      unquiescedNode: unquiescedNode(this.#node),
+      unconfirmed: [...unconfirmedNodes(this.#node), ...this.#observers.unconfirmed],
     };
   }
 
-  get isTrueLeader(): boolean {
+  get isConfirmedLeader(): boolean {
     const { state, leader } = this.#node;
     return state === "LEADER" && leader === this.#options.rules().self.id;
   }
 
   get leaderSince(): number | undefined {
-    return this.isTrueLeader ? this.#node.since : undefined;
+    return this.isConfirmedLeader ? this.#node.since : undefined;
   }
 
   /** Leaves the cluster and takes down the delegate IP. */
   async stop(): Promise<void> {
-    if (this.#isOver) return;
-    if (this.#moved !== undefined) {
-      await this.#leave();
+    if (this.#isStopped) return;
+    if (this.#handover !== undefined) {
+      await this.#relinquish();
       return;
     }
-    this.#isOver = true;
+    this.#isStopped = true;
     clearInterval(this.#ticker);
-    clearTimeout(this.#waker);
+    clearTimeout(this.#deadlineTimer);
     // This may be called from an effect, so let the remaining effects run first.
     await Promise.resolve();
     this.#options.log.write("LOG", "Watchdog is shutting down");
-    this.happen({ kind: "stop" });
-    this.#host.answerAll({ kind: "bad" });
+    this.dispatch({ kind: "stop" });
+    this.#host.respondToAll({ kind: "bad" });
     this.#host.ipc.close();
     this.#host.joined("over");
     this.#observers.close();
@@ -260,86 +260,86 @@ export class WatchdogService implements ClusterService {
     process.off("exit", this.#host.releaseNow);
   }
 
-  async observe(adopt: Adopt, signal: AbortSignal): Promise<void> {
+  async observe(adopt: ApplyStatus, signal: AbortSignal): Promise<void> {
     const { rules, tls, now } = this.#options;
-    const info = this.#turn().info();
+    const info = this.#readOnlyStep().info();
     await observeNodes({ remotes: rules().remotes, tls, info, adopt, now, signal });
   }
 
   #report(): Report {
     const { nodeName } = this.#options.rules().self;
-    const status = this.isTrueLeader ? { ...this.#node.backends.status, nodeName } : undefined;
-    return { beacon: beaconOf(this.#turn()), status };
+    const status = this.isConfirmedLeader ? { ...this.#node.backends.status, nodeName } : undefined;
+    return { beacon: beaconOf(this.#readOnlyStep()), status };
   }
 
   /** Lets state machine helpers read the current state. Its effects are discarded. */
-  #turn(): Turn {
-    return new Turn(this.#options.rules(), this.#node, this.#now());
+  #readOnlyStep(): ElectionStep {
+    return new ElectionStep(this.#options.rules(), this.#node, this.#now());
   }
 
   /** Sends a request as an IPC client would. */
-  async ask(command: IpcCommand): Promise<Answer> {
-    return await this.#host.ask(command);
+  async request(command: IpcCommand): Promise<WatchdogResponse> {
+    return await this.#host.request(command);
   }
 
   /** Acquires or releases the follow_primary_command lock. Resolves to whether it was granted. */
   async followLock(wanted: boolean): Promise<boolean> {
-    const { promise, resolve } = Promise.withResolvers<Answer>();
+    const { promise, resolve } = Promise.withResolvers<WatchdogResponse>();
     const client = this.#host.newClient(resolve);
-    this.happen({ kind: "follow_lock", wanted, client });
+    this.dispatch({ kind: "follow_lock", wanted, client });
     const answer = await promise;
     return answer.kind === "follow_lock" && answer.granted;
   }
 
-  showBackends(view: BackendView): void {
-    this.happen({ kind: "backends", view });
+  updateBackends(view: BackendView): void {
+    this.dispatch({ kind: "backends", view });
   }
 
-  happen(event: WatchdogEvent): void {
-    if (this.#moved !== undefined) {
-      if ("client" in event) this.#turnAway(event.client);
+  dispatch(event: WatchdogEvent): void {
+    if (this.#handover !== undefined) {
+      if ("client" in event) this.#rejectRequest(event.client);
       return;
     }
     this.#events.push(event);
-    if (this.#isDigesting) return;
-    this.#isDigesting = true;
+    if (this.#isDispatching) return;
+    this.#isDispatching = true;
     try {
       for (let next = this.#events.shift(); next !== undefined; next = this.#events.shift()) {
-        this.#digest(next);
+        this.#handleEvent(next);
       }
     } finally {
-      this.#isDigesting = false;
+      this.#isDispatching = false;
     }
   }
 
-  #digest(event: WatchdogEvent): void {
+  #handleEvent(event: WatchdogEvent): void {
     const { rules } = this.#options;
     const [node, effects] = stepWatchdog(rules(), this.#node, event, this.#now());
     this.#node = node;
-    for (const effect of effects) this.#act(effect);
-    this.#observers.tellChange();
-    this.#wakeInTime();
+    for (const effect of effects) this.#applyEffect(effect);
+    this.#observers.broadcastChange();
+    this.#scheduleDeadline();
   }
 
   /** Sets a timer for the next deadline of an election, which may come before the next tick. */
-  #wakeInTime(): void {
+  #scheduleDeadline(): void {
     const { timerAt, commands } = this.#node;
     const deadlines = commands.flatMap(({ deadline }) =>
       deadline === undefined ? [] : [deadline],
     );
     const at = Math.min(timerAt ?? Number.POSITIVE_INFINITY, ...deadlines);
-    if (at === this.#wakeAt || this.#isOver) return;
+    if (at === this.#wakeAt || this.#isStopped) return;
     this.#wakeAt = at;
-    clearTimeout(this.#waker);
+    clearTimeout(this.#deadlineTimer);
     if (!Number.isFinite(at)) return;
     const delayMs = clampDelay(Math.ceil(at - this.#now()));
-    this.#waker = setTimeout(() => {
+    this.#deadlineTimer = setTimeout(() => {
       this.#wakeAt = undefined;
-      this.happen({ kind: "tick" });
+      this.dispatch({ kind: "tick" });
     }, delayMs);
   }
 
-  #act(effect: WatchdogEffect): void {
+  #applyEffect(effect: WatchdogEffect): void {
     switch (effect.kind) {
       case "send":
       case "dial":
@@ -348,23 +348,23 @@ export class WatchdogService implements ClusterService {
       case "attach":
       case "refuse":
       case "hang_up":
-        this.#links.perform(effect);
+        this.#links.applyEffect(effect);
         return;
       default:
-        this.#host.act(effect);
+        this.#host.applyEffect(effect);
     }
   }
 
   /** Another process owns the node. A client that retries will reach it. */
-  #turnAway(client: number): void {
+  #rejectRequest(client: number): void {
     this.#host.answer(client, { kind: "in_transition" });
   }
 
   #tick(): void {
     this.#watchNetwork();
     this.#host.countClients();
-    this.#observers.dropSilent();
-    this.happen({ kind: "tick" });
+    this.#observers.dropIdle();
+    this.dispatch({ kind: "tick" });
   }
 
   #watchNetwork(): void {
@@ -377,11 +377,12 @@ export class WatchdogService implements ClusterService {
     const isMissing =
       address !== "" && this.#host.delegateIp.isSettledUp && !view.addresses.includes(address);
     if (view.signature === before.signature && !isMissing) return;
-    this.happen({ kind: "network", up: view.up, hasDelegateIp: !isMissing });
+    this.dispatch({ kind: "network", up: view.up, hasDelegateIp: !isMissing });
   }
 }
 
 /** Polls until `condition` holds or the timeout expires. */
-async function within(isSo: () => boolean, limitMs: number): Promise<void> {
-  for (let waitedMs = 0; !isSo() && waitedMs < limitMs; waitedMs += LOOK_MS) await delay(LOOK_MS);
+async function waitUntil(condition: () => boolean, timeoutMs: number): Promise<void> {
+  for (let waitedMs = 0; !condition() && waitedMs < timeoutMs; waitedMs += POLL_MS)
+    await delay(POLL_MS);
 }

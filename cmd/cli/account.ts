@@ -8,23 +8,23 @@ import { readFileSync } from "node:fs";
 export type Account = { readonly name: string; readonly home: string };
 
 /** Looks up a uid, by default the effective one. Undefined if it has no entry. */
-export function ownAccount(uid: number = process.geteuid?.() ?? -1): Account | undefined {
-  return accountIn(readText("/etc/passwd"), uid) ?? accountIn(getentPasswd(uid), uid);
+export function findAccountSync(uid: number = process.geteuid?.() ?? -1): Account | undefined {
+  return parseAccount(readText("/etc/passwd"), uid) ?? parseAccount(getentPasswd(uid), uid);
 }
 
 /** Asynchronous variant for the server, which must not block on a slow directory service. */
-export async function findAccount(uid: number, limitMs: number): Promise<Account | undefined> {
-  const local = accountIn(readText("/etc/passwd"), uid);
+export async function findAccount(uid: number, timeoutMs: number): Promise<Account | undefined> {
+  const local = parseAccount(readText("/etc/passwd"), uid);
   if (local !== undefined) return local;
   return await new Promise((resolve) => {
-    execFile("getent", ["passwd", String(uid)], { timeout: limitMs }, (_, entry) =>
-      resolve(accountIn(entry, uid)),
+    execFile("getent", ["passwd", String(uid)], { timeout: timeoutMs }, (_, entry) =>
+      resolve(parseAccount(entry, uid)),
     );
   });
 }
 
 /** Finds `uid` in text in /etc/passwd format. */
-export function accountIn(passwd: string, uid: number): Account | undefined {
+export function parseAccount(passwd: string, uid: number): Account | undefined {
   for (const line of passwd.split("\n")) {
     const [name, , id, , , home] = line.split(":");
     if (name !== undefined && home !== undefined && id === String(uid)) return { name, home };
@@ -43,12 +43,13 @@ function readText(path: string): string {
 /** The id of a group given by its name or number; undefined when there is none. */
 export function groupId(group: string): number | undefined {
   if (/^\d+$/.test(group)) return Number(group);
-  const asked = () => spawnSync("getent", ["group", group], { encoding: "utf8" }).stdout ?? "";
-  return groupIn(readText("/etc/group"), group) ?? groupIn(asked(), group);
+  const getentGroup = () =>
+    spawnSync("getent", ["group", group], { encoding: "utf8" }).stdout ?? "";
+  return parseGroupId(readText("/etc/group"), group) ?? parseGroupId(getentGroup(), group);
 }
 
 /** Finds a group's gid in text in /etc/group format. */
-export function groupIn(text: string, name: string): number | undefined {
+export function parseGroupId(text: string, name: string): number | undefined {
   const entry = text.split("\n").find((line) => line.startsWith(`${name}:`));
   const id = entry?.split(":")[2];
   return id === undefined || !/^\d+$/.test(id) ? undefined : Number(id);

@@ -15,16 +15,16 @@ export function defaultConfigDir(
   exists: (path: string) => boolean = existsSync,
 ): string {
   const binDir = dirname(executable);
-  const beside = join(dirname(binDir), "etc");
+  const preferred = join(dirname(binDir), "etc");
   const systemWide = binDir === "/usr/bin" || binDir === "/bin";
-  if (basename(binDir) === "bin" && !systemWide && exists(beside)) return beside;
+  if (basename(binDir) === "bin" && !systemWide && exists(preferred)) return preferred;
   return exists(debianConfigDir) ? debianConfigDir : sourceConfigDir;
 }
 
 /** The key file for AES entries of pool_passwd: `$PGPOOLKEYFILE`, else `~/.pgpoolkey`. */
 export function defaultKeyFile(env: NodeJS.ProcessEnv = process.env): string {
-  const { PGPOOLKEYFILE: named } = env;
-  return named === undefined || named === "" ? join(homedir(), ".pgpoolkey") : resolve(named);
+  const { PGPOOLKEYFILE: envPath } = env;
+  return envPath === undefined || envPath === "" ? join(homedir(), ".pgpoolkey") : resolve(envPath);
 }
 
 /**
@@ -32,8 +32,8 @@ export function defaultKeyFile(env: NodeJS.ProcessEnv = process.env): string {
  * paths in that file do. Pgpool-II takes the current directory, which is used when only it has `work_dir`.
  */
 export function workDirectory(configDir: string, workDir: string, currentDir = "."): string {
-  const beside = resolve(configDir, workDir);
-  if (isAbsolute(workDir) || existsSync(beside)) return beside;
-  const here = resolve(currentDir, workDir);
-  return existsSync(here) ? here : beside;
+  const preferred = resolve(configDir, workDir);
+  if (isAbsolute(workDir) || existsSync(preferred)) return preferred;
+  const fallback = resolve(currentDir, workDir);
+  return existsSync(fallback) ? fallback : preferred;
 }

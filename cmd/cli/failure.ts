@@ -14,7 +14,7 @@ export class CommandFailure extends PgpoolError {
   }
 }
 
-type FailureView = {
+type FailureFormat = {
   /** `log` has the form of the server's log lines, `plain` that of `program: message`. */
   readonly style: "log" | "plain";
   readonly program: string;
@@ -27,23 +27,23 @@ type FailureView = {
 /** The text on stderr and the exit code for an error that ends a program. */
 export function describeFailure(
   error: unknown,
-  view: FailureView,
+  format: FailureFormat,
 ): { readonly text: string; readonly exitCode: number } {
   const message = error instanceof Error ? error.message : String(error);
-  const ours = error instanceof PgpoolError;
-  const lines = [ours || isSystemError(error) ? message : `internal error: ${message}`];
-  if (ours && error.detail !== undefined) lines.push(`DETAIL:  ${error.detail}`);
-  if (ours && error.hint !== undefined) lines.push(`HINT:  ${error.hint}`);
+  const isPgpoolError = error instanceof PgpoolError;
+  const lines = [isPgpoolError || isSystemError(error) ? message : `internal error: ${message}`];
+  if (isPgpoolError && error.detail !== undefined) lines.push(`DETAIL:  ${error.detail}`);
+  if (isPgpoolError && error.hint !== undefined) lines.push(`HINT:  ${error.hint}`);
   if (error instanceof ConfigFileError) lines.push(`CONTEXT:  ${contextOf(error)}`);
   const [first = "", ...rest] = lines.map((line) => line.replaceAll("\n", " "));
-  const said =
-    view.style === "log"
-      ? [`FATAL:  ${first}`, ...rest].map((line) => logLine(line, view))
-      : [`${view.program}: ${first}`, ...rest];
-  if (view.debug && error instanceof Error && error.stack !== undefined) said.push(error.stack);
-  const fallback = view.style === "log" ? 3 : 1;
+  const output =
+    format.style === "log"
+      ? [`FATAL:  ${first}`, ...rest].map((line) => logLine(line, format))
+      : [`${format.program}: ${first}`, ...rest];
+  if (format.debug && error instanceof Error && error.stack !== undefined) output.push(error.stack);
+  const fallback = format.style === "log" ? 3 : 1;
   return {
-    text: `${said.join("\n")}\n`,
+    text: `${output.join("\n")}\n`,
     exitCode: error instanceof CommandFailure ? error.exitCode : fallback,
   };
 }
@@ -54,14 +54,14 @@ function isSystemError(error: unknown): boolean {
 }
 
 /** A line with the default log_line_prefix, for messages before the server has opened its log. */
-export function logLine(line: string, view: Pick<FailureView, "now" | "pid">): string {
-  return `${logTime(view.now)}: main pid ${view.pid}: ${line}`;
+export function logLine(line: string, format: Pick<FailureFormat, "now" | "pid">): string {
+  return `${logTime(format.now)}: main pid ${format.pid}: ${line}`;
 }
 
 /** `%m` of log_line_prefix, in local time. */
 function logTime(now: Date): string {
-  const two = (n: number): string => String(n).padStart(2, "0");
-  const date = `${now.getFullYear()}-${two(now.getMonth() + 1)}-${two(now.getDate())}`;
-  const time = `${two(now.getHours())}:${two(now.getMinutes())}:${two(now.getSeconds())}`;
+  const pad2 = (n: number): string => String(n).padStart(2, "0");
+  const date = `${now.getFullYear()}-${pad2(now.getMonth() + 1)}-${pad2(now.getDate())}`;
+  const time = `${pad2(now.getHours())}:${pad2(now.getMinutes())}:${pad2(now.getSeconds())}`;
   return `${date} ${time}.${String(now.getMilliseconds()).padStart(3, "0")}`;
 }

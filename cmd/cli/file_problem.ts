@@ -1,6 +1,6 @@
 /** Why a file cannot be read, and what the operator can do about it. */
 import { statSync } from "node:fs";
-import { ownAccount } from "./account.ts";
+import { findAccountSync } from "./account.ts";
 
 type FileProblem = { readonly reason: string; readonly hint?: string | undefined };
 
@@ -13,13 +13,13 @@ export function fileProblem(path: string, error: unknown): FileProblem {
       return { reason: "Is a directory" };
     case "EACCES":
     case "EPERM":
-      return { reason: "Permission denied", hint: cureOfPermission(path) };
+      return { reason: "Permission denied", hint: permissionHint(path) };
     default:
       return { reason: error instanceof Error ? error.message : String(error) };
   }
 }
 
-function cureOfPermission(path: string): string {
+function permissionHint(path: string): string {
   const reader = accountName(process.geteuid?.() ?? -1);
   try {
     const { uid, mode } = statSync(path);
@@ -31,4 +31,4 @@ function cureOfPermission(path: string): string {
 }
 
 /** The name of an account, or its number where it has no name. */
-export const accountName = (uid: number): string => ownAccount(uid)?.name ?? String(uid);
+export const accountName = (uid: number): string => findAccountSync(uid)?.name ?? String(uid);

@@ -38,11 +38,11 @@ export type ConfigLocation = { readonly configFile: string; readonly input: Conf
 
 /** The default pgpool.conf may be missing if parameters are set in another way. */
 export function locateConfig(options: ConfigOptions, urlSetup?: UrlSetup): ConfigLocation {
-  const { "config-file": named, set = [] } = options;
-  rejectUrl(named);
+  const { "config-file": explicitFile, set = [] } = options;
+  rejectUrl(explicitFile);
   const overrides = parseOverrides(process.env, set);
-  const configFile = resolve(named ?? `${defaultConfigDir()}/pgpool.conf`);
-  const usesFile = named !== undefined || overrides.length === 0 || !isMissing(configFile);
+  const configFile = resolve(explicitFile ?? `${defaultConfigDir()}/pgpool.conf`);
+  const usesFile = explicitFile !== undefined || overrides.length === 0 || !isMissing(configFile);
   if (urlSetup === undefined && usesFile) return { configFile, input: { overrides } };
   return { configFile: resolve("pgpool.conf"), input: filelessInput(overrides, urlSetup) };
 }
@@ -81,7 +81,7 @@ export const filelessInput = (overrides: readonly Setting[], urlSetup?: UrlSetup
 /** The input of `loadConfig` and `reloadConfig`. */
 export const configSource = (file: string, input?: ConfigInput): ConfigSource => ({
   file,
-  readFile: readIfPossible,
+  readFile: tryRead,
   osHostname: hostname(),
   builtIn: input?.builtIn,
   overrides: input?.overrides ?? parseOverrides(process.env, []),
@@ -93,7 +93,7 @@ export function configuredHbaFile({ configFile, input }: ConfigLocation): string
   return hba_file === "" ? undefined : resolvePath(directoryOf(configFile), hba_file);
 }
 
-function readIfPossible(path: string): string | undefined {
+function tryRead(path: string): string | undefined {
   try {
     return decodeConfText(readFileSync(path));
   } catch {
@@ -114,27 +114,27 @@ export function pidFileOf(
   readonly pidFile: string;
   readonly messages: readonly ConfigMessage[];
 } {
-  const { config, messages, mistakes } = examineConfig(configSource(file, input));
-  for (const error of mistakes) {
+  const { config, messages, configErrors } = examineConfig(configSource(file, input));
+  for (const error of configErrors) {
     if (error instanceof ConfigFileError && error.parameter === "pid_file_name") throw error;
   }
   return {
     pidFile: pidFilePath(file, config),
     messages: [
       ...messages.filter(({ message }) => message.startsWith("could not open configuration")),
-      ...mistakes.map((error) => toMessage("WARNING", error)),
+      ...configErrors.map((error) => toMessage("WARNING", error)),
     ],
   };
 }
 
 /** @throws ConfigError if the configuration is invalid, unreadable or has no PostgreSQL server */
-export function startingConfig(file: string, input: ConfigInput): Config {
+export function loadStartupConfig(file: string, input: ConfigInput): Config {
   const unreadable = unreadableFile(file, input);
   if (unreadable !== undefined) throw unreadable;
   const { config } = loadConfig(configSource(file, input));
-  const idle = serverRule(config, file);
-  if (idle === undefined) return config;
-  if (input.builtIn === undefined) throw idle;
+  const noServerError = serverRule(config, file);
+  if (noServerError === undefined) return config;
+  if (input.builtIn === undefined) throw noServerError;
   throw new ConfigError("no PostgreSQL server is configured", {
     hint: 'Run "pgpool serve URL", set backend_hostname0, or name a configuration file with -f.',
   });

@@ -2,24 +2,24 @@
 import type { ClassicName } from "./classic_names.ts";
 import { type Command, defineCommand, type Flags, helpText } from "./options.ts";
 
-export type Described = Pick<Command<Flags>, "name" | "brief" | "usage" | "flags"> & {
+export type CommandSpec = Pick<Command<Flags>, "name" | "brief" | "usage" | "flags"> & {
   readonly notes?: string;
 };
-export type DescribedCommand = {
+export type CommandEntry = {
   /** The subcommand path after `pgpool`. */
   readonly words: readonly string[];
   /** The equivalent Pgpool-II program name. */
   readonly classic?: ClassicName | undefined;
-  readonly command: Described;
+  readonly command: CommandSpec;
 };
 
-type Writer = (commands: readonly DescribedCommand[]) => string;
+type Writer = (commands: readonly CommandEntry[]) => string;
 
-const optionsOf = ({ flags }: Described): readonly string[] =>
+const optionsOf = ({ flags }: CommandSpec): readonly string[] =>
   Object.keys(flags).map((name) => `--${name}`);
 
 /** Subcommands by parent command. The key "" is the top level. */
-function nextWords(commands: readonly DescribedCommand[]): ReadonlyMap<string, readonly string[]> {
+function nextWords(commands: readonly CommandEntry[]): ReadonlyMap<string, readonly string[]> {
   const found = new Map<string, Set<string>>([["", new Set(["help", "version", "check", "stop"])]]);
   for (const { words } of commands) {
     for (const [at, word] of words.entries()) {
@@ -31,7 +31,7 @@ function nextWords(commands: readonly DescribedCommand[]): ReadonlyMap<string, r
 }
 
 /** Completion candidates (subcommands and options) by parent command. */
-function choices(commands: readonly DescribedCommand[]): ReadonlyMap<string, readonly string[]> {
+function choices(commands: readonly CommandEntry[]): ReadonlyMap<string, readonly string[]> {
   const all = new Map(nextWords(commands));
   for (const { words, command } of commands) {
     const key = words.join(" ");
@@ -40,7 +40,7 @@ function choices(commands: readonly DescribedCommand[]): ReadonlyMap<string, rea
   return all;
 }
 
-const ownNames = (commands: readonly DescribedCommand[]) =>
+const classicPrograms = (commands: readonly CommandEntry[]) =>
   commands.flatMap(({ classic, command }) => (classic === undefined ? [] : [{ classic, command }]));
 
 const bash: Writer = (commands) => {
@@ -59,7 +59,7 @@ ${cases.join("\n")}
   COMPREPLY=($(compgen -W "$words" -- "$current"))
 }
 complete -o default -F _pgpool pgpool
-${ownNames(commands)
+${classicPrograms(commands)
   .map(
     ({ classic, command }) =>
       `complete -o default -W "${optionsOf(command).join(" ")}" ${classic}\n`,
@@ -74,13 +74,13 @@ const zsh: Writer = (commands) => {
       ([before, next]) =>
         `  ${before === "" ? "" : `"${before}"`}*) compadd -- ${next.join(" ")} ;;`,
     );
-  const own = ownNames(commands);
-  const ownCases = own.map(
+  const classics = classicPrograms(commands);
+  const classicCases = classics.map(
     ({ classic, command }) => `  ${classic}) compadd -- ${optionsOf(command).join(" ")} ;;`,
   );
-  return `#compdef ${["pgpool", ...own.map(({ classic }) => classic)].join(" ")}
+  return `#compdef ${["pgpool", ...classics.map(({ classic }) => classic)].join(" ")}
 case "$service" in
-${ownCases.join("\n")}
+${classicCases.join("\n")}
   *)
 case "\${words[2,CURRENT-1]}" in
 ${cases.join("\n")}
@@ -93,11 +93,11 @@ _files
 const quoted = (text: string): string => `'${text.replaceAll("'", "\\'")}'`;
 
 const fish: Writer = (commands) => {
-  const optionLines = ({ flags }: Described): readonly string[] =>
+  const optionLines = ({ flags }: CommandSpec): readonly string[] =>
     Object.entries(flags).map(([name, { short, brief, arg }]) => {
-      const letter = short === undefined ? "" : ` -s ${quoted(short)}`;
-      const needs = arg === undefined ? "" : " -r";
-      return `-l ${name}${letter}${needs} -d ${quoted(brief)}`;
+      const shortOption = short === undefined ? "" : ` -s ${quoted(short)}`;
+      const requiresArg = arg === undefined ? "" : " -r";
+      return `-l ${name}${shortOption}${requiresArg} -d ${quoted(brief)}`;
     });
   const lines = commands.flatMap(({ words, classic, command }) => {
     const before = words.slice(0, -1);
@@ -106,14 +106,18 @@ const fish: Writer = (commands) => {
         ? "__fish_use_subcommand"
         : all.map((word) => `__fish_seen_subcommand_from ${word}`).join("; and ");
     const word = words.at(-1);
-    const itself =
+    const subcommand =
       word === undefined
         ? []
         : [`-n ${quoted(seen(before))} -a ${word} -d ${quoted(command.brief)}`];
     const all = optionLines(command);
     const options = all.map((line) => `-n ${quoted(seen(words))} ${line}`);
-    const own = classic === undefined ? [] : all.map((line) => `complete -c ${classic} ${line}\n`);
-    return [...[...itself, ...options].map((line) => `complete -c pgpool ${line}\n`), ...own];
+    const classics =
+      classic === undefined ? [] : all.map((line) => `complete -c ${classic} ${line}\n`);
+    return [
+      ...[...subcommand, ...options].map((line) => `complete -c pgpool ${line}\n`),
+      ...classics,
+    ];
   });
   return `# completion of pgpool for fish\n${lines.join("")}`;
 };
@@ -144,7 +148,7 @@ const writers = { bash, zsh, fish, man } as const satisfies {
 const flags = { help: { short: "?", brief: "print this help" } } as const;
 
 export const completionCommand = (
-  described: () => Promise<readonly DescribedCommand[]>,
+  loadCommands: () => Promise<readonly CommandEntry[]>,
 ): Command<typeof flags> =>
   defineCommand({
     name: "pgpool completion",
@@ -153,15 +157,15 @@ export const completionCommand = (
     flags,
     help: { to: "stdout", exitCode: 0 },
     misuse: { show: "hint", to: "stderr", exitCode: 2 },
-    async run(_values, [what = ""], call) {
-      const write = Object.hasOwn(writers, what)
-        ? writers[what as keyof typeof writers]
+    async run(_values, [format = ""], call) {
+      const write = Object.hasOwn(writers, format)
+        ? writers[format as keyof typeof writers]
         : undefined;
       if (write === undefined) {
         call.err(`${call.program}: one of ${Object.keys(writers).join(", ")} is wanted\n`);
         return 2;
       }
-      call.out(write(await described()));
+      call.out(write(await loadCommands()));
       return 0;
     },
   });

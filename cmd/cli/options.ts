@@ -4,7 +4,7 @@
  * option table drives parsing, error messages and `--help`.
  */
 import { parseArgs } from "node:util";
-import { nearest } from "../../core/base/nearest.ts";
+import { closestMatch } from "../../core/base/nearest.ts";
 
 type Flag = {
   /** One character. Only an option named `help` prints help, and `-h` may be another one. */
@@ -30,7 +30,7 @@ export type Values<F extends Flags> = {
       : true;
 };
 
-type Reply = { readonly to: "stdout" | "stderr"; readonly exitCode: number };
+type OutputSpec = { readonly to: "stdout" | "stderr"; readonly exitCode: number };
 
 /** The program name and output streams of one invocation. */
 export type Invocation = {
@@ -50,14 +50,14 @@ export type Command<F extends Flags> = {
   readonly notes?: string;
   /** Output of the `version` option, without the newline. */
   readonly version?: string;
-  readonly help: Reply;
+  readonly help: OutputSpec;
   /** What to print after an option error (itself always on stderr): the usage or a hint. */
-  readonly misuse: Reply & {
+  readonly misuse: OutputSpec & {
     /** "hint and a line" adds an empty line, as Pgpool-II's pcp programs do. */
     readonly show: "usage" | "hint" | "hint and a line";
   };
   /** Whether option errors follow glibc's getopt (the default) or BSD's. */
-  readonly wording?: "gnu" | "bsd";
+  readonly errorStyle?: "gnu" | "bsd";
   /** Resolves to the exit code. `operands` are the positional arguments. */
   run(values: Values<F>, operands: readonly string[], call: Invocation): Promise<number>;
 };
@@ -81,24 +81,24 @@ export async function runCommand<F extends Flags>(
     case "run":
       return await command.run(parsed.values, parsed.operands, call);
     case "help":
-      say(call, command.help, helpText(command, call.program));
+      print(call, command.help, helpText(command, call.program));
       return command.help.exitCode;
     case "version":
-      say(call, command.help, `${command.version ?? command.name}\n`);
+      print(call, command.help, `${command.version ?? command.name}\n`);
       return command.help.exitCode;
     case "misuse":
-      return refuse(command, call, parsed.message);
+      return usageError(command, call, parsed.message);
   }
 }
 
 /** Reports an invalid command line according to `misuse`, and returns the exit code. */
-export function refuse<F extends Flags>(
+export function usageError<F extends Flags>(
   command: Command<F>,
   call: Invocation,
   message: string | undefined,
 ): number {
   if (message !== undefined) call.err(`${call.program}: ${message}\n`);
-  say(
+  print(
     call,
     command.misuse,
     command.misuse.show === "usage"
@@ -110,26 +110,26 @@ export function refuse<F extends Flags>(
 
 /** The message for an unknown command of `program`. */
 export function unknownCommand(program: string, word: string, known: readonly string[]): string {
-  const meant = nearest(word, known);
+  const suggestion = closestMatch(word, known);
   return [
     `${program}: unknown command "${word}"`,
-    ...(meant === undefined ? [] : [`Perhaps "${program} ${meant}" is meant.`]),
+    ...(suggestion === undefined ? [] : [`Perhaps "${program} ${suggestion}" is meant.`]),
     `Try "${program} --help" for more information.\n`,
   ].join("\n");
 }
 
-function say(call: Invocation, reply: Reply, text: string): void {
-  if (reply.to === "stdout") call.out(text);
+function print(call: Invocation, output: OutputSpec, text: string): void {
+  if (output.to === "stdout") call.out(text);
   else call.err(text);
 }
 
 /** Like getopt, stops at the first error. */
 export function parseOptions<F extends Flags>(
-  command: Pick<Command<F>, "flags" | "wording">,
+  command: Pick<Command<F>, "flags" | "errorStyle">,
   args: readonly string[],
 ): Parsed<F> {
   const { flags } = command;
-  const bsd = command.wording === "bsd";
+  const bsd = command.errorStyle === "bsd";
   const read = readTokens(flags, args);
   const values: Record<string, string | true> = {};
   const lists: Record<string, string[]> = {};
@@ -137,8 +137,8 @@ export function parseOptions<F extends Flags>(
   for (const token of read) {
     if (token.kind === "positional") operands.push(token.value);
     if (token.kind !== "option") continue;
-    const wrong = bsd ? faultBsd(flags, token) : faultGnu(flags, token);
-    if (wrong !== undefined) return { kind: "misuse", message: wrong };
+    const error = bsd ? bsdOptionError(flags, token) : gnuOptionError(flags, token);
+    if (error !== undefined) return { kind: "misuse", message: error };
     if (token.name === "help") return { kind: "help" };
     if (token.name === "version") return { kind: "version" };
     if (flags[token.name]?.multiple) {
@@ -164,8 +164,8 @@ type OptionToken = {
  * `parseArgs` cannot tell whether an abbreviated option takes an argument, so expand one
  * abbreviation at a time and parse again.
  */
-function readTokens(flags: Flags, given: readonly string[]): readonly Token[] {
-  const args = given.map((arg) => wholeWord(flags, arg));
+function readTokens(flags: Flags, rawArgs: readonly string[]): readonly Token[] {
+  const args = rawArgs.map((arg) => expandAlias(flags, arg));
   const options = Object.fromEntries(
     Object.entries(flags).map(([name, flag]) => [
       name,
@@ -186,7 +186,7 @@ function readTokens(flags: Flags, given: readonly string[]): readonly Token[] {
   }
 }
 
-function wholeWord(flags: Flags, arg: string): string {
+function expandAlias(flags: Flags, arg: string): string {
   const row = Object.entries(flags).find(([, flag]) => flag.word === arg);
   return row === undefined ? arg : `--${row[0]}`;
 }
@@ -207,33 +207,33 @@ function candidates(flags: Flags, token: OptionToken): readonly string[] {
 }
 
 /** The error message of glibc's getopt_long, or undefined for a valid option. */
-function faultGnu(flags: Flags, token: OptionToken): string | undefined {
+function gnuOptionError(flags: Flags, token: OptionToken): string | undefined {
   const flag = flagOf(flags, token);
-  const spelled = `option '${token.rawName}'`;
+  const label = `option '${token.rawName}'`;
   if (flag === undefined) {
     if (!isLong(token)) return `invalid option -- '${token.name}'`;
     const names = candidates(flags, token);
-    if (names.length === 0) return `unrecognized ${spelled}`;
-    return `${spelled} is ambiguous; possibilities: ${names.map((n) => `'--${n}'`).join(" ")}`;
+    if (names.length === 0) return `unrecognized ${label}`;
+    return `${label} is ambiguous; possibilities: ${names.map((n) => `'--${n}'`).join(" ")}`;
   }
   if (flag.arg !== undefined && token.value === undefined) {
     return isLong(token)
-      ? `${spelled} requires an argument`
+      ? `${label} requires an argument`
       : `option requires an argument -- '${flag.short}'`;
   }
   if (flag.arg === undefined && token.value !== undefined) {
-    return `${spelled} doesn't allow an argument`;
+    return `${label} doesn't allow an argument`;
   }
   return undefined;
 }
 
 /** The message of BSD's getopt, which the program `pgpool` uses in Pgpool-II. */
-function faultBsd(flags: Flags, token: OptionToken): string | undefined {
+function bsdOptionError(flags: Flags, token: OptionToken): string | undefined {
   const flag = flagOf(flags, token);
   const bare = token.rawName.slice(isLong(token) ? 2 : 1);
   if (flag === undefined) {
-    const several = isLong(token) && candidates(flags, token).length > 1;
-    return several ? `ambiguous option -- ${bare}` : `illegal option -- ${bare}`;
+    const isAmbiguous = isLong(token) && candidates(flags, token).length > 1;
+    return isAmbiguous ? `ambiguous option -- ${bare}` : `illegal option -- ${bare}`;
   }
   if (flag.arg !== undefined && token.value === undefined) {
     return `option requires an argument -- ${bare}`;

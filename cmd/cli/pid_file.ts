@@ -15,14 +15,14 @@ type PidFile =
 
 /** @throws CommandFailure with exit code 3 for a file that is empty or cannot be read */
 export function readPidFile(path: string): PidFile {
-  const text = readIfThere(path);
+  const text = readIfExists(path);
   if (text === undefined) return { kind: "missing" };
   if (text === "") {
     throw new CommandFailure(`EOF detected while reading pid file "${path}"`, { exitCode: 3 });
   }
   const pid = parsePid(text);
-  const runs = pid !== undefined && isAlive(pid) && mayBePgpool(pid);
-  return runs ? { kind: "running", pid } : { kind: "stale", pid };
+  const isRunning = pid !== undefined && isAlive(pid) && mayBePgpool(pid);
+  return isRunning ? { kind: "running", pid } : { kind: "stale", pid };
 }
 
 /** Ignores the NUL and anything after it. */
@@ -51,8 +51,8 @@ export function isAlive(pid: number): boolean {
  */
 function mayBePgpool(pid: number): boolean {
   if (pid === process.pid) return true;
-  const words = readIfThere(`/proc/${pid}/cmdline`);
-  return words === undefined || words === "" || words.includes("pgpool");
+  const argv = readIfExists(`/proc/${pid}/cmdline`);
+  return argv === undefined || argv === "" || argv.includes("pgpool");
 }
 
 type CommandLine = {
@@ -67,32 +67,32 @@ export function commandLineOf(pid: number): CommandLine | undefined {
   const list = (name: string) =>
     readFileSync(`/proc/${pid}/${name}`, "utf8").split("\0").slice(0, -1);
   try {
-    const words = list("cmdline");
-    const first = words.findIndex((word) => word.startsWith("-") || looksLikeUrl(word));
+    const argv = list("cmdline");
+    const first = argv.findIndex((word) => word.startsWith("-") || looksLikeUrl(word));
     const env = Object.fromEntries(list("environ").map((entry) => entry.split(/=(.*)/s)));
     const directory = readlinkSync(`/proc/${pid}/cwd`);
-    return { args: first < 0 ? [] : words.slice(first), env, directory };
+    return { args: first < 0 ? [] : argv.slice(first), env, directory };
   } catch {
     return undefined; // no /proc, or the process has exited
   }
 }
 
 function isZombie(pid: number): boolean {
-  const stat = readIfThere(`/proc/${pid}/stat`);
+  const stat = readIfExists(`/proc/${pid}/stat`);
   if (stat === undefined) return false; // no /proc, or the process has exited
   return stat.slice(stat.lastIndexOf(")") + 2).startsWith("Z"); // after the name in parentheses
 }
 
-type StartRefusal = { readonly text: string; readonly exitCode: number };
+type StartError = { readonly text: string; readonly exitCode: number };
 
 /**
  * Undefined when a server may start, else the error. Calls `notice` with a line for stderr when there is a
  * stale pid file.
  */
-export function refuseSecondStart(
+export function checkNotRunning(
   path: string,
   notice: (line: string) => void,
-): StartRefusal | undefined {
+): StartError | undefined {
   const found = readPidFile(path);
   switch (found.kind) {
     case "missing":
@@ -134,12 +134,12 @@ export function writePidFile(path: string): void {
 
 /** Removes the file, unless another server has written its pid into it. */
 export function removePidFile(path: string, pid: number = process.pid): void {
-  const text = readIfThere(path);
+  const text = readIfExists(path);
   if (text === undefined || (parsePid(text) ?? pid) !== pid) return;
   rmSync(path, { force: true });
 }
 
-function readIfThere(path: string): string | undefined {
+function readIfExists(path: string): string | undefined {
   try {
     return readFileSync(path, "latin1");
   } catch (error) {

@@ -19,10 +19,10 @@ export class Progress {
   }
 
   /** `fraction` is from 0 to 1, or undefined if unknown. */
-  show(step: string, share: number | undefined): void {
+  show(step: string, fraction: number | undefined): void {
     const { write, isTerminal, width } = this.#screen;
     const columns = width || 80; // some terminals report 0
-    if (isTerminal) write(`${CLEAR_LINE}${barText(step, share).slice(0, columns - 1)}`);
+    if (isTerminal) write(`${CLEAR_LINE}${barText(step, fraction).slice(0, columns - 1)}`);
     else if (step !== this.#step) write(`${step}\n`);
     this.#step = step;
   }
@@ -34,9 +34,9 @@ export class Progress {
   }
 }
 
-export function barText(step: string, share: number | undefined): string {
-  if (share === undefined) return `[${"·".repeat(BAR_WIDTH)}]       ${step}`;
-  const filled = Math.round(Math.min(1, Math.max(0, share)) * BAR_WIDTH);
+export function barText(step: string, fraction: number | undefined): string {
+  if (fraction === undefined) return `[${"·".repeat(BAR_WIDTH)}]       ${step}`;
+  const filled = Math.round(Math.min(1, Math.max(0, fraction)) * BAR_WIDTH);
   const bar = "#".repeat(filled) + "-".repeat(BAR_WIDTH - filled);
-  return `[${bar}] ${`${Math.floor(share * 100)}`.padStart(3)} %  ${step}`;
+  return `[${bar}] ${`${Math.floor(fraction * 100)}`.padStart(3)} %  ${step}`;
 }

@@ -2,10 +2,10 @@
 import process from "node:process";
 
 /** The executable and its leading arguments. */
-export type Self = { readonly file: string; readonly args: readonly string[] };
+export type SelfCommand = { readonly file: string; readonly args: readonly string[] };
 
 /** Runs the helper process that calls PAM for the server. */
-export const pamHelperWord = "pam-helper";
+export const pamHelperSubcommand = "pam-helper";
 
 /** True in the compiled binary, which has no sources and no node_modules. */
 export const isCompiled: boolean = "Bun" in globalThis && Bun.isStandaloneExecutable;
@@ -14,12 +14,12 @@ export const isCompiled: boolean = "Bun" in globalThis && Bun.isStandaloneExecut
  * Linux appends " (deleted)" when the executable was replaced, as by a package upgrade. The
  * original is still available through /proc.
  */
-export function ownFile(path: string = process.execPath): string {
+export function executablePath(path: string = process.execPath): string {
   return path.endsWith(" (deleted)") ? "/proc/self/exe" : path;
 }
 
-export function selfCommand(): Self {
-  if (isCompiled) return { file: ownFile(), args: [] };
+export function selfCommand(): SelfCommand {
+  if (isCompiled) return { file: executablePath(), args: [] };
   const main = process.argv[1];
   const script = main === undefined ? [] : [main];
   const options = "Deno" in globalThis ? ["run", "-A"] : ["--no-env-file", "--config=/dev/null"];
@@ -27,19 +27,19 @@ export function selfCommand(): Self {
 }
 
 /** Child processes must run the server's version, even if another has been installed since. */
-function companionCommand(): Self {
+function childCommand(): SelfCommand {
   const { file, args } = selfCommand();
   return { file: isCompiled && process.platform === "linux" ? "/proc/self/exe" : file, args };
 }
 
-export function pamHelperProgram(): Self {
-  const { file, args } = companionCommand();
-  return { file, args: [...args, pamHelperWord] };
+export function pamHelperProgram(): SelfCommand {
+  const { file, args } = childCommand();
+  return { file, args: [...args, pamHelperSubcommand] };
 }
 
-export const workerWord = "worker";
+export const workerSubcommand = "worker";
 
-export function workerProgram(files: object): Self {
-  const { file, args } = companionCommand();
-  return { file, args: [...args, workerWord, JSON.stringify(files)] };
+export function workerProgram(files: object): SelfCommand {
+  const { file, args } = childCommand();
+  return { file, args: [...args, workerSubcommand, JSON.stringify(files)] };
 }

@@ -1,7 +1,7 @@
 /** Formats rows as a psql-style table. */
 
 /** No trailing newline. */
-export function tableText(table: {
+export function formatTable(table: {
   readonly columns: readonly string[];
   readonly rows: readonly (readonly (string | null)[])[];
 }): string {
@@ -9,7 +9,7 @@ export function tableText(table: {
   const widths = columns.map((name, at) =>
     Math.max(name.length, ...rows.map((row) => (row[at] ?? "").length)),
   );
-  const head = columns.map((name, at) => centre(name, widths[at] ?? 0));
+  const head = columns.map((name, at) => center(name, widths[at] ?? 0));
   const line = (cells: readonly string[]): string => ` ${cells.join(" | ")}`.trimEnd();
   return [
     line(head),
@@ -18,6 +18,6 @@ export function tableText(table: {
   ].join("\n");
 }
 
-function centre(text: string, width: number): string {
+function center(text: string, width: number): string {
   return text.padStart(Math.floor((width + text.length) / 2)).padEnd(width);
 }

@@ -21,9 +21,9 @@ const key = { interrupt: 0x03, end: 0x04, backspace: 0x08, newline: 0x0a, enter:
 const keyClear = 0x15;
 const keyDelete = 0x7f;
 
-export class HiddenPrompt {
+export class PasswordPrompt {
   readonly #terminal: Terminal;
-  #ahead: number[] = [];
+  #typeahead: number[] = [];
   #interrupted = false;
 
   constructor(terminal: Terminal = processTerminal) {
@@ -39,10 +39,10 @@ export class HiddenPrompt {
    * Returns the entered line without its newline. Invalid UTF-8 is preserved (core/wire/text.ts).
    * EOF ends the line.
    */
-  async ask(question: string): Promise<string> {
+  async ask(prompt: string): Promise<string> {
     const { input, write, interrupt } = this.#terminal;
     this.#interrupted = false;
-    write(question);
+    write(prompt);
     input.setRawMode?.(true);
     try {
       return decodeText(Uint8Array.from(await this.#readLine()));
@@ -59,16 +59,16 @@ export class HiddenPrompt {
     const line: number[] = [];
     return new Promise((resolve) => {
       const finish = () => {
-        input.off("data", take);
+        input.off("data", onData);
         input.off("end", finish);
         resolve(line);
       };
-      const take = (chunk: Uint8Array) => {
-        this.#ahead.push(...chunk);
+      const onData = (chunk: Uint8Array) => {
+        this.#typeahead.push(...chunk);
         if (this.#edit(line)) finish();
       };
       if (this.#edit(line)) return finish();
-      input.on("data", take);
+      input.on("data", onData);
       input.on("end", finish);
       input.resume();
     });
@@ -76,7 +76,7 @@ export class HiddenPrompt {
 
   /** Applies the typed bytes to the line. Returns true at its end. */
   #edit(line: number[]): boolean {
-    for (let byte = this.#ahead.shift(); byte !== undefined; byte = this.#ahead.shift()) {
+    for (let byte = this.#typeahead.shift(); byte !== undefined; byte = this.#typeahead.shift()) {
       switch (byte) {
         case key.newline:
         case key.enter:

@@ -5,15 +5,15 @@
 import { existsSync, readFileSync } from "node:fs";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { Harm } from "../../core/cluster/diagnosis.ts";
+import type { Impact } from "../../core/cluster/diagnosis.ts";
 import { hasAuthUser } from "../../core/config/auth_query.ts";
-import { remarksOnEnd } from "../../core/config/certificate_end.ts";
+import { expiryWarnings } from "../../core/config/certificate_end.ts";
 import { serverRule } from "../../core/config/checks.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import { examineConfig, type Loaded, toMessage } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { remarksOnPcpConf } from "../../core/pcp/conf_remarks.ts";
+import { pcpConfWarnings } from "../../core/pcp/conf_remarks.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import { type ConfigInput, configSource, unreadableFile } from "../cli/load_config.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
@@ -32,33 +32,33 @@ export type ServerFiles = {
 };
 
 /** `harm` is the category under which `doctor` lists it, if the severity does not imply that. */
-export type Finding = ConfigMessage & { readonly harm?: Harm };
+export type Finding = ConfigMessage & { readonly harm?: Impact };
 
-type Checked = {
+type CheckResult = {
   /** An ERROR would make startup or a reload fail. */
   readonly findings: readonly Finding[];
   /** The part of pgpool.conf that could be parsed. */
   readonly loaded: Pick<Loaded, "config" | "settings"> | undefined;
 };
 
-export function checkFiles(files: ServerFiles): Checked {
+export function checkFiles(files: ServerFiles): CheckResult {
   const { configFile } = files;
   const unreadable = unreadableFile(configFile, files.input);
   if (unreadable !== undefined) {
     return { findings: [toMessage("ERROR", unreadable)], loaded: undefined };
   }
-  const { config, settings, mistakes, messages } = examineConfig(
+  const { config, settings, configErrors, messages } = examineConfig(
     configSource(configFile, files.input),
   );
-  const errors: ConfigError[] = [...mistakes];
-  const idle = serverRule(config, configFile);
+  const errors: ConfigError[] = [...configErrors];
+  const noServerError = serverRule(config, configFile);
   // After a parse error, the server may be defined on the invalid line.
-  if (idle !== undefined && mistakes.length === 0) errors.push(idle);
+  if (noServerError !== undefined && configErrors.length === 0) errors.push(noServerError);
   return {
     findings: [
       ...errors.map((error) => toMessage("ERROR", error)),
       ...messages,
-      ...checksOf(config, files).flatMap(messagesOf),
+      ...checksOf(config, files).flatMap(runCheck),
     ],
     loaded: { config, settings },
   };
@@ -77,7 +77,7 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
     () => {
       const tls = readTlsFiles(config, pathOf);
       return tls
-        ? [...tls.messages, ...remarksOnEnd(tls.validities, Date.now())].map(asSecurity)
+        ? [...tls.messages, ...expiryWarnings(tls.validities, Date.now())].map(asSecurity)
         : [];
     },
     () => {
@@ -88,24 +88,24 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
   if (keyFile !== undefined) {
     checks.push(() => {
       const log = new MessageList();
-      passwordsOf(config, files, log);
+      openPasswordFile(config, files, log);
       return log.messages.map(asSecurity);
     });
   }
   if (config.enable_pool_hba && hbaFile !== undefined) {
-    const machine = { tlsEnabled: config.ssl, knowsRoles: hasAuthUser(config) };
+    const machine = { tlsEnabled: config.ssl, canLookUpRoles: hasAuthUser(config) };
     checks.push(() => readHbaFile(hbaFile, machine).messages);
   }
   const usesPcpFile =
     config.pcp_listen_addresses.length + config.pcp_socket_dir.length > 0 || config.http_port !== 0;
-  if (pcpFile !== undefined && usesPcpFile) checks.push(() => remarksOnPcpUsers(pcpFile));
+  if (pcpFile !== undefined && usesPcpFile) checks.push(() => pcpUserWarnings(pcpFile));
   if (config.use_watchdog && config.pgpoolNodeId !== undefined) {
-    checks.push(() => remarksOnWatchdog(config, pathOf));
+    checks.push(() => watchdogWarnings(config, pathOf));
   }
   return checks;
 }
 
-function messagesOf(check: Check): readonly Finding[] {
+function runCheck(check: Check): readonly Finding[] {
   try {
     return check();
   } catch (error) {
@@ -115,21 +115,18 @@ function messagesOf(check: Check): readonly Finding[] {
 }
 
 /** pool_passwd and its key. A missing pool_passwd counts as empty; a start would create it. */
-export function passwordsOf(config: Config, files: ServerFiles, log: Log): PasswordFile {
+export function openPasswordFile(config: Config, files: ServerFiles, log: Log): PasswordFile {
   const { configFile, keyFile } = files;
   const path = resolvePath(directoryOf(configFile), config.pool_passwd);
-  const isThere = config.pool_passwd !== "" && existsSync(path);
-  const passwords = new PasswordFile(
-    () => (isThere ? path : ""),
-    files.input?.urlSetup?.poolPasswd,
-  );
+  const exists = config.pool_passwd !== "" && existsSync(path);
+  const passwords = new PasswordFile(() => (exists ? path : ""), files.input?.urlSetup?.poolPasswd);
   passwords.open(log, keyFile);
   return passwords;
 }
 
-function remarksOnPcpUsers(path: string): readonly ConfigMessage[] {
+function pcpUserWarnings(path: string): readonly ConfigMessage[] {
   try {
-    return remarksOnPcpConf(path, readFileSync(path));
+    return pcpConfWarnings(path, readFileSync(path));
   } catch (error) {
     const { reason, hint = "Create it with a line user:hash, or specify another file with -F." } =
       fileProblem(path, error);
@@ -139,7 +136,7 @@ function remarksOnPcpUsers(path: string): readonly ConfigMessage[] {
 }
 
 /** The watchdog checks its settings in its constructor, and does nothing else before `open`. */
-function remarksOnWatchdog(
+function watchdogWarnings(
   config: Config,
   pathOf: (name: string) => string,
 ): readonly ConfigMessage[] {

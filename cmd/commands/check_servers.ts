@@ -1,73 +1,73 @@
 /** `pgpool check --connect` logs in to every server as the running pgpool's own checks do. */
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
-import { loginObstacle } from "../../core/auth/login_obstacle.ts";
+import { findLoginBlocker } from "../../core/auth/login_obstacle.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import { type AuthQuestion, authQuestionOf, hasAuthUser } from "../../core/config/auth_query.ts";
+import { type AuthQuerySpec, authQuerySpecOf, hasAuthUser } from "../../core/config/auth_query.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import type { Loaded } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
-import type { BackendWorld, SetDemand } from "../../proxy/backend/backend.ts";
+import type { BackendAuthMethod, BackendDeps } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { BackendTlsFailed } from "../../proxy/backend/backend_tls.ts";
 import {
-  type Asker,
-  failingOf,
-  type ProbeWorld,
+  classifyFailure,
+  type InternalLogin,
+  type ProbeDeps,
   reasonOf,
   withBackend,
 } from "../../proxy/backend/connection.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
 import { readTlsFiles } from "../server/auth/tls_files.ts";
-import { withServersNow } from "../server/member_source.ts";
-import { askEtcd, etcdOf } from "../server/watchdog/watchdog_links.ts";
-import { type Finding, MessageList, passwordsOf, type ServerFiles } from "./check.ts";
+import { discoverServers } from "../server/member_source.ts";
+import { checkEtcd, etcdOf } from "../server/watchdog/watchdog_links.ts";
+import { type Finding, MessageList, openPasswordFile, type ServerFiles } from "./check.ts";
 
 /** Applies even if connect_timeout is longer or 0. */
-const LOGIN_MS_MAX = 10_000;
+const MAX_LOGIN_TIMEOUT_MS = 10_000;
 
 /** For each server: whether pgpool can log in, and whether it is a primary. A failed login is an ERROR. */
 export async function checkServers(
   loaded: Pick<Loaded, "config" | "settings">,
   files: ServerFiles,
 ): Promise<readonly ConfigMessage[]> {
-  const { config, mistake } = await withServers(loaded, files);
-  if (mistake !== undefined) return [mistake];
-  return await checkLogins(worldOf(config, files), files);
+  const { config, error } = await tryDiscoverServers(loaded, files);
+  if (error !== undefined) return [error];
+  return await checkLogins(createProbeDeps(config, files), files);
 }
 
 /** Tests every internal login, and checks that clients can authenticate. */
 export async function checkLogins(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   files: ServerFiles,
 ): Promise<readonly Finding[]> {
-  const config = world.config();
+  const config = deps.config();
   const backends = config.backends.filter(isUsed);
-  const serverMethods: SetDemand[] = [];
+  const serverMethods: BackendAuthMethod[] = [];
   const checks = backends.flatMap((backend) => [
-    ...askersOf(config, backend).map((asker) => checkLogin(world, backend, asker, serverMethods)),
-    ...authQuestionsOf(config).map((question) => checkAuthQuery(world, backend, question)),
+    ...loginsOf(config, backend).map((login) => checkLogin(deps, backend, login, serverMethods)),
+    ...authQueriesOf(config).map((authQuery) => checkAuthQuery(deps, backend, authQuery)),
   ]);
   const found = [...(await Promise.all(checks)), ...checkClientLogin(config, files, serverMethods)];
   if (!config.use_watchdog || config.wd_store !== "etcd") return found;
   const pathOf = (name: string) => resolvePath(directoryOf(files.configFile), name);
-  const etcd = await askEtcd(etcdOf(config, pathOf));
+  const etcd = await checkEtcd(etcdOf(config, pathOf));
   return [...found, ...etcd.map((message): Finding => ({ ...message, harm: "failover" }))];
 }
 
 function checkClientLogin(
   config: Config,
   files: ServerFiles,
-  serverMethods: readonly SetDemand[],
+  serverMethods: readonly BackendAuthMethod[],
 ): readonly ConfigMessage[] {
-  const machine = { tlsEnabled: config.ssl, knowsRoles: hasAuthUser(config) };
+  const machine = { tlsEnabled: config.ssl, canLookUpRoles: hasAuthUser(config) };
   const hbaFile = config.enable_pool_hba ? files.hbaFile : undefined;
-  const obstacle = loginObstacle(config, {
+  const obstacle = findLoginBlocker(config, {
     rules: hbaFile === undefined ? undefined : readHbaFile(hbaFile, machine).rules.rules,
-    hasPasswords: passwordsOf(config, files, new MessageList()).hasUsableEntry,
+    hasPasswords: openPasswordFile(config, files, new MessageList()).hasUsableEntry,
     serverMethods,
   });
   return obstacle === undefined ? [] : [obstacle];
@@ -80,23 +80,23 @@ export const backendName = (backend: {
 }): string => `backend ${backend.id} (${backend.hostname}:${backend.port})`;
 
 /** Adds the discovered servers. On failure, returns the original configuration and the error. */
-export async function withServers(
+export async function tryDiscoverServers(
   loaded: Pick<Loaded, "config" | "settings">,
   { configFile }: ServerFiles,
-): Promise<{ readonly config: Config; readonly mistake?: ConfigMessage }> {
+): Promise<{ readonly config: Config; readonly error?: ConfigMessage }> {
   const { config } = loaded;
   const pathOf = (name: string) => resolvePath(directoryOf(configFile), name);
   try {
-    return { config: await withServersNow(loaded, pathOf) };
+    return { config: await discoverServers(loaded, pathOf) };
   } catch (error) {
     const message = `could not discover the servers (cluster_source = ${config.cluster_source})`;
     const hint = `Check ${config.cluster_source === "dns" ? "dns_name" : "patroni_endpoints"}.`;
-    return { config, mistake: { severity: "ERROR", message, detail: reasonOf(error), hint } };
+    return { config, error: { severity: "ERROR", message, detail: reasonOf(error), hint } };
   }
 }
 
 /** The distinct password queries: `auth_query` and its per-database overrides. */
-function authQuestionsOf(config: Config): readonly AuthQuestion[] {
+function authQueriesOf(config: Config): readonly AuthQuerySpec[] {
   const { user, query, dbname } = config.databaseAuth;
   // sr_check_database represents all databases without overrides.
   const databases = new Set([
@@ -105,24 +105,24 @@ function authQuestionsOf(config: Config): readonly AuthQuestion[] {
     ...query.keys(),
     ...dbname.keys(),
   ]);
-  const all = [...databases].flatMap((database) => authQuestionOf(config, database) ?? []);
-  return [...new Map(all.map((question) => [JSON.stringify(question), question])).values()];
+  const all = [...databases].flatMap((database) => authQuerySpecOf(config, database) ?? []);
+  return [...new Map(all.map((authQuery) => [JSON.stringify(authQuery), authQuery])).values()];
 }
 
 /** Runs auth_query for the password of auth_user itself, which every server must return. */
 async function checkAuthQuery(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   backend: BackendConfig,
-  question: AuthQuestion,
+  authQuery: AuthQuerySpec,
 ): Promise<Finding> {
-  const { user, sql, database } = question;
+  const { user, sql, database } = authQuery;
   const where = `${backendName(backend)} for auth_user "${user}" in database "${database}"`;
-  const asker: Asker = {
+  const login: InternalLogin = {
     ...{ user, database, applicationName: "pgpool", parameter: "auth_user" },
-    password: world.config().auth_password,
+    password: deps.config().auth_password,
   };
   try {
-    const rows = await withBackend(world, backend.id, asker, limitOf(backend), (open) =>
+    const rows = await withBackend(deps, backend.id, login, timeoutOf(backend), (open) =>
       queryRows(open, sql, undefined, [user]),
     );
     if (rows[0]?.[0] === user && rows[0].length > 1)
@@ -135,9 +135,9 @@ async function checkAuthQuery(
       hint: "The query must return the name and the password of the user in $1.",
     };
   } catch (error) {
-    if (isConnectionFailure(error)) return loginFailure(backend, asker, error);
+    if (isConnectionFailure(error)) return loginFailure(backend, login, error);
     const fix =
-      hintFor(error, question) ?? "Check auth_user, auth_password, auth_dbname and auth_query";
+      hintFor(error, authQuery) ?? "Check auth_user, auth_password, auth_dbname and auth_query";
     return {
       severity: "ERROR",
       message: `auth_query failed on ${where}`,
@@ -147,25 +147,25 @@ async function checkAuthQuery(
   }
 }
 
-const limitOf = ({ connect_timeout }: BackendConfig) => ({
-  limitMs: Math.min(connect_timeout || LOGIN_MS_MAX, LOGIN_MS_MAX),
+const timeoutOf = ({ connect_timeout }: BackendConfig) => ({
+  timeoutMs: Math.min(connect_timeout || MAX_LOGIN_TIMEOUT_MS, MAX_LOGIN_TIMEOUT_MS),
   signal: new AbortController().signal,
 });
 
-export function worldOf(config: Config, files: ServerFiles): ProbeWorld {
+export function createProbeDeps(config: Config, files: ServerFiles): ProbeDeps {
   const pathOf = (name: string) =>
     name === "" ? "" : resolvePath(directoryOf(files.configFile), name);
   const log = new MessageList(); // `checkFiles` has reported these messages
-  const passwords = passwordsOf(config, files, log);
-  const backendWorld: BackendWorld = {
+  const passwords = openPasswordFile(config, files, log);
+  const backendDeps: BackendDeps = {
     transport: nodeTransport,
-    tls: readTlsFiles(config, pathOf)?.withServers,
+    tls: readTlsFiles(config, pathOf)?.backendTls,
     scramKeys: new ScramKeyCache({ blindingKey: randomBytes(32) }),
     defaultSocketDir: "/tmp",
   };
   return {
     config: () => config,
-    backendWorld: () => backendWorld,
+    backendDeps: () => backendDeps,
     addressOf: (id) => {
       const { hostname = "", port = 0, connect_timeout = 0 } = config.backends[id] ?? {};
       return { id, hostname, port, connectTimeoutMs: connect_timeout };
@@ -176,7 +176,7 @@ export function worldOf(config: Config, files: ServerFiles): ProbeWorld {
   };
 }
 
-export const replicationAsker = (config: Config): Asker => ({
+export const srCheckLogin = (config: Config): InternalLogin => ({
   user: config.sr_check_user,
   password: config.sr_check_password,
   database: config.sr_check_database,
@@ -185,45 +185,49 @@ export const replicationAsker = (config: Config): Asker => ({
 });
 
 /** The configured logins of the streaming replication check and the health check. */
-function askersOf(config: Config, backend: BackendConfig): readonly Asker[] {
-  const replication = replicationAsker(config);
-  const health: Asker = {
+function loginsOf(config: Config, backend: BackendConfig): readonly InternalLogin[] {
+  const replication = srCheckLogin(config);
+  const health: InternalLogin = {
     user: backend.health_check_user,
     password: backend.health_check_password,
     database: backend.health_check_database,
     applicationName: "pgpool",
     parameter: "health_check_user",
   };
-  const askers = [replication, health].filter(({ user }) => user !== "");
-  return askers.length === 0 ? [replication] : askers;
+  const logins = [replication, health].filter(({ user }) => user !== "");
+  return logins.length === 0 ? [replication] : logins;
 }
 
 /** Appends the authentication method that the server required to `serverMethods`. */
 async function checkLogin(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   backend: BackendConfig,
-  asker: Asker,
-  serverMethods: SetDemand[],
+  login: InternalLogin,
+  serverMethods: BackendAuthMethod[],
 ): Promise<Finding> {
   try {
-    const [row] = await withBackend(world, backend.id, asker, limitOf(backend), (open) => {
+    const [row] = await withBackend(deps, backend.id, login, timeoutOf(backend), (open) => {
       serverMethods.push(open.demand);
       return queryRows(open, "SELECT pg_catalog.pg_is_in_recovery()");
     });
     const role = row?.[0] === "t" ? "standby" : "primary";
-    const message = `${backendName(backend)} is a ${role}; login of ${asker.parameter} "${asker.user}" succeeded`;
+    const message = `${backendName(backend)} is a ${role}; login of ${login.parameter} "${login.user}" succeeded`;
     return { severity: "LOG", message };
   } catch (error) {
-    const failure = loginFailure(backend, asker, error);
-    if (asker.parameter !== "health_check_user") return failure;
+    const failure = loginFailure(backend, login, error);
+    if (login.parameter !== "health_check_user") return failure;
     return { ...failure, harm: backend.health_check_period > 0 ? "failover" : "configuration" };
   }
 }
 
 const isConnectionFailure = (error: unknown): boolean =>
-  failingOf(error) !== "alive" || error instanceof BackendTlsFailed;
+  classifyFailure(error) !== "alive" || error instanceof BackendTlsFailed;
 
-export function loginFailure(backend: BackendConfig, asker: Asker, error: unknown): ConfigMessage {
+export function loginFailure(
+  backend: BackendConfig,
+  login: InternalLogin,
+  error: unknown,
+): ConfigMessage {
   const server = backendName(backend);
   if (isConnectionFailure(error)) {
     return {
@@ -235,7 +239,7 @@ export function loginFailure(backend: BackendConfig, asker: Asker, error: unknow
         "Check that the server is running, and check its host name and port.",
     };
   }
-  if (asker.user === "") {
+  if (login.user === "") {
     return {
       severity: "WARNING",
       message: `${server} is reachable, but sr_check_user is not set`,
@@ -244,8 +248,8 @@ export function loginFailure(backend: BackendConfig, asker: Asker, error: unknow
   }
   return {
     severity: "ERROR",
-    message: `login of ${asker.parameter} "${asker.user}" failed on ${server}`,
+    message: `login of ${login.parameter} "${login.user}" failed on ${server}`,
     detail: reasonOf(error),
-    hint: `Check the password, the server's pg_hba.conf, and access to database "${asker.database}".`,
+    hint: `Check the password, the server's pg_hba.conf, and access to database "${login.database}".`,
   };
 }

@@ -17,7 +17,7 @@ import type { ListenAddress, Listener, UnixListenAddress } from "../../proxy/tra
 import { openListeners } from "../../proxy/transport/listener.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { codeOf, systemError } from "../../proxy/transport/refusal.ts";
-import { heartbeatPlaces } from "../../watchdog/election/settings.ts";
+import { heartbeatListenAddresses } from "../../watchdog/election/settings.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { accountName, fileProblem } from "../cli/file_problem.ts";
 import { readPidFile } from "../cli/pid_file.ts";
@@ -25,7 +25,7 @@ import { bindHttp } from "../server/http_service.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
 import { logFilePath } from "../server/process/log_destination.ts";
 import { readRuntimeState } from "../server/process/runtime_state.ts";
-import { listening } from "../server/watchdog/watchdog_life.ts";
+import { bindPort } from "../server/watchdog/watchdog_life.ts";
 import { tlsOf } from "../server/watchdog/watchdog_links.ts";
 import { MessageList } from "./check.ts";
 
@@ -144,15 +144,15 @@ async function probeWatchdog(
 ): Promise<void> {
   const usesEtcd = config.wd_store === "etcd";
   const port = watchdogPort(config);
-  await listening(port, "wd_port", async () => {
+  await bindPort(port, "wd_port", async () => {
     if (!usesEtcd && config.wd_ssl) createSecureContext(tlsOf(config, pathOf));
     await sockets.bind(config.wd_listen_address || "*", port);
   });
   requireDirectory("wd_ipc_socket_dir", config.wd_ipc_socket_dir);
   // A second UDP socket would take heartbeats away from the running pgpool.
   if (usesEtcd || config.wd_lifecheck_method !== "heartbeat" || sockets.ownPorts.length > 0) return;
-  const heartbeat = heartbeatPlaces(config);
-  await listening(heartbeat.port, "heartbeat_port", async () => {
+  const heartbeat = heartbeatListenAddresses(config);
+  await bindPort(heartbeat.port, "heartbeat_port", async () => {
     for (const host of heartbeat.hosts) {
       const socket = createSocket({ type: host?.includes(":") ? "udp6" : "udp4", reuseAddr: true });
       const bound = once(socket, "listening");

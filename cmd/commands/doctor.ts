@@ -2,27 +2,32 @@
 import { accessSync, constants, rmSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { replicates } from "../../core/base/state.ts";
-import { type Advice, diagnose, type Harm, inOrder } from "../../core/cluster/diagnosis.ts";
+import {
+  type Advice,
+  diagnose,
+  type Impact,
+  sortBySeverity,
+} from "../../core/cluster/diagnosis.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
-import { type Asker, type ProbeWorld, withBackend } from "../../proxy/backend/connection.ts";
+import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
 import { defaultKeyFile, workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { configuredHbaFile, locateConfig, rejectUrl, setFlag } from "../cli/load_config.ts";
 import { defineCommand, type Values } from "../cli/options.ts";
-import { remarksOnOpenFiles } from "../server/process/open_files.ts";
+import { openFileWarnings } from "../server/process/open_files.ts";
 import { staleMarkers, uncleanStopWarning } from "../server/process/unclean_stop.ts";
 import { checkFiles, type Finding, type ServerFiles } from "./check.ts";
 import {
   backendName,
   checkLogins,
+  createProbeDeps,
   loginFailure,
-  replicationAsker,
-  withServers,
-  worldOf,
+  srCheckLogin,
+  tryDiscoverServers,
 } from "./check_servers.ts";
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
-import { readServerFacts } from "./doctor_facts.ts";
+import { readServerInfo } from "./doctor_facts.ts";
 import { findInstance, type Instance, instanceAdvice, testLogin } from "./doctor_running.ts";
 
 const flags = {
@@ -55,30 +60,30 @@ Data integrity or Failover.
   async run(values, operands, call) {
     for (const argument of [...operands, values.dbname]) rejectUrl(argument);
     const location = locateConfig(values);
-    const beside = (name: string) => join(dirname(location.configFile), name);
+    const siblingPath = (name: string) => join(dirname(location.configFile), name);
     const instance = findInstance(location);
     const running = instance.kind === "running" ? instance.state?.files : undefined;
     const files = {
       ...location,
-      hbaFile: running?.hbaFile ?? configuredHbaFile(location) ?? beside("pool_hba.conf"),
-      pcpFile: running?.pcpFile ?? beside("pcp.conf"),
+      hbaFile: running?.hbaFile ?? configuredHbaFile(location) ?? siblingPath("pool_hba.conf"),
+      pcpFile: running?.pcpFile ?? siblingPath("pcp.conf"),
       keyFile: running?.keyFile ?? defaultKeyFile(),
     };
     const found = [
-      ...(await examine(files, instance, values)),
+      ...(await runChecks(files, instance, values)),
       ...instanceAdvice(instance, location),
     ];
     // Several checks report an unreachable server.
-    const advice = inOrder([...new Map(found.map((each) => [each.message, each])).values()]);
+    const advice = sortBySeverity([...new Map(found.map((each) => [each.message, each])).values()]);
     if (values.json) call.out(`${JSON.stringify(advice)}\n`);
-    else call.out(textOf(advice));
+    else call.out(formatAdvice(advice));
     return advice.some(({ harm }) => isSerious(harm)) ? 1 : 0;
   },
 });
 
-const isSerious = (harm: Harm): boolean => ["outage", "data", "failover"].includes(harm);
+const isSerious = (harm: Impact): boolean => ["outage", "data", "failover"].includes(harm);
 
-const titles: { readonly [H in Harm]: string } = {
+const titles: { readonly [H in Impact]: string } = {
   outage: "Outage",
   data: "Data integrity",
   failover: "Failover",
@@ -89,7 +94,7 @@ const titles: { readonly [H in Harm]: string } = {
   note: "Notes",
 };
 
-function textOf(advice: readonly Advice[]): string {
+function formatAdvice(advice: readonly Advice[]): string {
   if (advice.length === 0) return "No problems found.\n";
   return advice
     .map(({ harm, message, cure }, at) => {
@@ -101,7 +106,7 @@ function textOf(advice: readonly Advice[]): string {
     .join("");
 }
 
-async function examine(
+async function runChecks(
   files: ServerFiles,
   instance: Instance,
   options: Options,
@@ -119,24 +124,24 @@ async function examine(
   // Otherwise the ports and files of a running pgpool would look like obstacles.
   if (instance.kind !== "unknown")
     advice.push(...(await checkStart(loaded.config, files.configFile)).flatMap(adviceOf));
-  const { config, mistake } = await withServers(loaded, files);
-  if (mistake !== undefined) return [...advice, ...adviceOf(mistake)];
-  const world = worldOf(config, files);
-  const [logins, servers] = await Promise.all([checkLogins(world, files), serverAdvice(world)]);
+  const { config, error } = await tryDiscoverServers(loaded, files);
+  if (error !== undefined) return [...advice, ...adviceOf(error)];
+  const deps = createProbeDeps(config, files);
+  const [logins, servers] = await Promise.all([checkLogins(deps, files), serverAdvice(deps)]);
   advice.push(...logins.flatMap(adviceOf), ...servers, ...missingScripts(config));
-  advice.push(...remarksOnOpenFiles(config).flatMap((each) => adviceOf({ ...each, harm: "load" })));
+  advice.push(...openFileWarnings(config).flatMap((each) => adviceOf({ ...each, harm: "load" })));
   if (instance.kind === "running") {
     const client: Options = options.compare ? {} : options;
     const mustAuthenticate = client.username !== undefined;
     const listen = instance.state?.listen ?? config;
-    advice.push(...(await testLogin(world, listen, loginOf(config, client), { mustAuthenticate })));
+    advice.push(...(await testLogin(deps, listen, loginOf(config, client), { mustAuthenticate })));
   }
-  if (isReplicated) advice.push(...(await consistencyAdvice(world, files, options)));
+  if (isReplicated) advice.push(...(await consistencyAdvice(deps, files, options)));
   return advice;
 }
 
-function loginOf(config: Config, { username, dbname }: Options): Asker {
-  const login = { ...replicationAsker(config), database: dbname ?? config.sr_check_database };
+function loginOf(config: Config, { username, dbname }: Options): InternalLogin {
+  const login = { ...srCheckLogin(config), database: dbname ?? config.sr_check_database };
   if (username === undefined) return login;
   const { PGPASSWORD } = process.env;
   const password = PGPASSWORD ? `TEXT${PGPASSWORD}` : "";
@@ -145,24 +150,24 @@ function loginOf(config: Config, { username, dbname }: Options): Asker {
 
 const QUERY_TIMEOUT_MS = 10_000;
 
-async function serverAdvice(world: ProbeWorld): Promise<readonly Advice[]> {
-  const config = world.config();
-  const limit = { limitMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
+async function serverAdvice(deps: ProbeDeps): Promise<readonly Advice[]> {
+  const config = deps.config();
+  const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
   const failures: Advice[] = [];
-  const facts = config.backends.filter(isUsed).map((backend) =>
-    withBackend(world, backend.id, replicationAsker(config), limit, (server) =>
-      readServerFacts(server, backendName(backend)),
+  const infos = config.backends.filter(isUsed).map((backend) =>
+    withBackend(deps, backend.id, srCheckLogin(config), limit, (server) =>
+      readServerInfo(server, backendName(backend)),
     ).catch((error: unknown) => {
       failures.push(...failureAdvice(config, backend, error));
       return [];
     }),
   );
-  const servers = (await Promise.all(facts)).flat();
+  const servers = (await Promise.all(infos)).flat();
   return [...failures, ...diagnose(config, servers)];
 }
 
 function failureAdvice(config: Config, backend: BackendConfig, error: unknown): readonly Advice[] {
-  const failure = loginFailure(backend, replicationAsker(config), error);
+  const failure = loginFailure(backend, srCheckLogin(config), error);
   const needsPrimary =
     config.backend_clustering_mode === "streaming_replication" &&
     config.backends.filter(isUsed).length > 1;
@@ -171,11 +176,11 @@ function failureAdvice(config: Config, backend: BackendConfig, error: unknown): 
 }
 
 async function consistencyAdvice(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   { configFile }: ServerFiles,
   options: Options,
 ): Promise<readonly Advice[]> {
-  const config = world.config();
+  const config = deps.config();
   let markers: readonly string[] = [];
   try {
     markers = staleMarkers(workDirectory(dirname(configFile), config.work_dir));
@@ -185,7 +190,7 @@ async function consistencyAdvice(
   const warning = uncleanStopWarning(config, markers);
   const unresolved = warning === undefined ? [] : adviceOf({ ...warning, harm: "data" });
   if (!options.compare) return unresolved;
-  const differences = await compareNodes(world, loginOf(config, options));
+  const differences = await compareNodes(deps, loginOf(config, options));
   if (differences.length > 0) return [...differences, ...unresolved];
   for (const marker of markers) rmSync(marker, { force: true });
   const cure = warning === undefined ? "" : "The warning about the unclean stop is cleared.";
@@ -213,9 +218,9 @@ function missingScripts(config: Config): readonly Advice[] {
   return scripts.flatMap((name): readonly Advice[] => {
     const [program = ""] = config[name].trim().split(/\s+/);
     if (!program.startsWith("/")) return [];
-    const wrong = problemOf(program);
-    if (wrong === undefined) return [];
-    const message = `${name} cannot run: ${program} ${wrong}`;
+    const problem = problemOf(program);
+    if (problem === undefined) return [];
+    const message = `${name} cannot run: ${program} ${problem}`;
     return [{ harm: "failover", message, cure: `Fix the path, or run chmod +x ${program}.` }];
   });
 }

@@ -12,8 +12,8 @@ import { isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import {
-  type Asker,
-  type ProbeWorld,
+  type InternalLogin,
+  type ProbeDeps,
   reasonOf,
   withBackend,
 } from "../../proxy/backend/connection.ts";
@@ -50,7 +50,10 @@ const sequenceQuery = (name: string) =>
 const RECHECK_DELAY_MS = 1000;
 
 /** The result is empty only if everything was compared and matches. */
-export async function compareNodes(world: ProbeWorld, login: Asker): Promise<readonly Advice[]> {
+export async function compareNodes(
+  deps: ProbeDeps,
+  login: InternalLogin,
+): Promise<readonly Advice[]> {
   const advice: Advice[] = [];
   const attempt = async (what: string, compare: () => Promise<void>) => {
     try {
@@ -64,35 +67,35 @@ export async function compareNodes(world: ProbeWorld, login: Asker): Promise<rea
     }
   };
   await attempt("the nodes", async () => {
-    const lists = await onEachNode(world, login, (backend) => queryRows(backend, DATABASES_QUERY));
+    const lists = await onEachNode(deps, login, (backend) => queryRows(backend, DATABASES_QUERY));
     for (const database of new Set([...lists.values()].flat().map(([name = ""]) => name))) {
       await attempt(`database "${database}"`, async () => {
-        advice.push(...(await compareDatabase(world, { ...login, database })));
+        advice.push(...(await compareDatabase(deps, { ...login, database })));
       });
     }
   });
   return advice;
 }
 
-async function compareDatabase(world: ProbeWorld, login: Asker): Promise<readonly Advice[]> {
-  const first = await onEachNode(world, login, (backend) => readContents(backend));
+async function compareDatabase(deps: ProbeDeps, login: InternalLogin): Promise<readonly Advice[]> {
+  const first = await onEachNode(deps, login, (backend) => readContents(backend));
   const suspects = differingObjects(first);
   if (suspects.size === 0) return [];
   await delay(RECHECK_DELAY_MS);
-  const second = await onEachNode(world, login, (backend) => readContents(backend, suspects));
+  const second = await onEachNode(deps, login, (backend) => readContents(backend, suspects));
   return describeDifferences(login.database, first, second);
 }
 
 async function onEachNode<T>(
-  world: ProbeWorld,
-  login: Asker,
+  deps: ProbeDeps,
+  login: InternalLogin,
   read: (backend: Backend) => Promise<T>,
 ): Promise<ReadonlyMap<number, T>> {
   const abort = new AbortController();
-  const limit = { limitMs: 0, signal: abort.signal };
-  const nodes = world.config().backends.filter(isUsed);
+  const limit = { timeoutMs: 0, signal: abort.signal };
+  const nodes = deps.config().backends.filter(isUsed);
   const results = nodes.map(({ id }) =>
-    withBackend(world, id, login, limit, async (backend) => {
+    withBackend(deps, id, login, limit, async (backend) => {
       await queryRows(backend, SETTINGS);
       return [id, await read(backend)] as const;
     }).catch((error: unknown) => {

@@ -1,10 +1,10 @@
 /** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { ServerFacts } from "../../core/cluster/diagnosis.ts";
+import type { ServerInfo } from "../../core/cluster/diagnosis.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 
-const FACTS_QUERY = `
+const SERVER_INFO_QUERY = `
   SELECT current_setting('server_version_num'),
          pg_is_in_recovery(),
          current_setting('max_connections'),
@@ -22,9 +22,9 @@ const REPLAY_LAG_QUERY = `
   SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())
   WHERE pg_last_wal_receive_lsn() <> pg_last_wal_replay_lsn()`;
 
-export async function readServerFacts(server: Backend, name: string): Promise<ServerFacts> {
+export async function readServerInfo(server: Backend, name: string): Promise<ServerInfo> {
   const sentAt = Date.now();
-  const [row = []] = await queryRows(server, FACTS_QUERY);
+  const [row = []] = await queryRows(server, SERVER_INFO_QUERY);
   const now = (sentAt + Date.now()) / 2;
   const number = (at: number) => Number(row[at] ?? 0);
   const inRecovery = row[1] === "t";
@@ -34,13 +34,13 @@ export async function readServerFacts(server: Backend, name: string): Promise<Se
     inRecovery,
     maxConnections: number(2),
     reservedConnections: number(3),
-    readsStatistics: row[4] === "t",
+    canReadStats: row[4] === "t",
     startedAt: row[5] ?? "",
     clockAheadMs: number(6) - now,
     idleSessionTimeout: number(7),
     walLevel: row[8] ?? "",
     systemId: await optionalValue(server, SYSTEM_ID_QUERY),
-    receives: inRecovery && (await optionalValue(server, WAL_RECEIVER_QUERY)) !== "f",
+    isReceivingWal: inRecovery && (await optionalValue(server, WAL_RECEIVER_QUERY)) !== "f",
     delaySeconds: inRecovery ? Number((await optionalValue(server, REPLAY_LAG_QUERY)) ?? 0) : 0,
   };
 }

@@ -11,8 +11,8 @@ import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import {
-  type Asker,
-  type ProbeWorld,
+  type InternalLogin,
+  type ProbeDeps,
   reasonOf,
   withServer,
 } from "../../proxy/backend/connection.ts";
@@ -122,9 +122,9 @@ const LOOPBACK: Readonly<Record<string, string>> = {
  * sr_check_user need not be allowed as a client.
  */
 export async function testLogin(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   listen: RuntimeState["listen"],
-  login: Asker,
+  login: InternalLogin,
   { mustAuthenticate }: { readonly mustAuthenticate: boolean },
 ): Promise<readonly Advice[]> {
   const untested = (reason: string): Advice => ({
@@ -137,9 +137,9 @@ export async function testLogin(
   const [host = ""] = [...listen.listen_addresses, ...listen.unix_socket_directories];
   const hostname = LOOPBACK[host] ?? host;
   const address = { id: nodeId(0), hostname, port, connectTimeoutMs: LOGIN_TIMEOUT_MS };
-  const limit = { limitMs: LOGIN_TIMEOUT_MS, signal: new AbortController().signal };
+  const limit = { timeoutMs: LOGIN_TIMEOUT_MS, signal: new AbortController().signal };
   // The TLS settings for PostgreSQL do not apply to pgpool's own certificate.
-  const asClient = { ...world, backendWorld: () => ({ ...world.backendWorld(), tls: {} }) };
+  const asClient = { ...deps, backendDeps: () => ({ ...deps.backendDeps(), tls: {} }) };
   try {
     await withServer(asClient, address, login, limit, (pgpool) => queryRows(pgpool, "SELECT 1"));
     return [];

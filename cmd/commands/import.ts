@@ -30,9 +30,9 @@ export const importCommand = defineCommand({
       call.err(`${call.program}: one pgbouncer.ini is wanted\n`);
       return 2;
     }
-    const readNamed = (name: string) => read(resolve(dirname(ini), name));
-    const sections = parseIni(read(ini), readNamed);
-    const { conf, hba, remarks } = fromPgbouncer(resolveTlsPaths(sections, dirname(ini)));
+    const readRelative = (name: string) => read(resolve(dirname(ini), name));
+    const sections = parseIni(read(ini), readRelative);
+    const { conf, hba, warnings } = fromPgbouncer(resolveTlsPaths(sections, dirname(ini)));
     const directory = resolve(values.directory ?? ".");
     const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
     const userlist = authFileOf(sections);
@@ -41,16 +41,16 @@ export const importCommand = defineCommand({
       { path: hbaFile, content: encodeText(hba) },
     ];
     if (userlist !== "") {
-      const content = passwordFileOf(readNamed(userlist));
+      const content = passwordFileOf(readRelative(userlist));
       files.push({ path: join(directory, "pool_passwd"), content, mode: 0o600 });
     }
-    const taken = files.find(({ path }) => existsSync(path));
-    if (taken !== undefined) throw new ConfigError(`${taken.path} exists already`);
+    const existing = files.find(({ path }) => existsSync(path));
+    if (existing !== undefined) throw new ConfigError(`${existing.path} exists already`);
     for (const file of files) {
       write(file);
       call.out(`${file.path} written\n`);
     }
-    for (const remark of remarks) call.out(`  * ${remark}\n`);
+    for (const warning of warnings) call.out(`  * ${warning}\n`);
     call.out(`Look at them, and run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
     return 0;
   },

@@ -6,8 +6,8 @@ import { formatSetting, type Setting } from "../../core/config/conf_file.ts";
 import { clientUrl, type Section } from "../../core/config/from_urls.ts";
 import { parseOverrides, resolveOverrides } from "../../core/config/overrides.ts";
 import { fileProblem } from "../cli/file_problem.ts";
-import { filelessInput, setFlag, startingConfig } from "../cli/load_config.ts";
-import { type Command, defineCommand, refuse } from "../cli/options.ts";
+import { filelessInput, loadStartupConfig, setFlag } from "../cli/load_config.ts";
+import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
 
@@ -30,12 +30,12 @@ Existing files are never overwritten.
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, urls, call) {
     maskProcessTitle();
-    if (urls.length === 0) return refuse(initCommand, call, "a connection URL is required");
+    if (urls.length === 0) return usageError(initCommand, call, "a connection URL is required");
     const directory = resolve(values.directory ?? ".");
     const configFile = join(directory, "pgpool.conf");
     const setup = readUrlSetup(urls, call);
     const input = filelessInput(parseOverrides(process.env, values.set ?? []), setup);
-    const config = startingConfig(configFile, input);
+    const config = loadStartupConfig(configFile, input);
     if (!values["no-connect"]) {
       const files = {
         configFile,

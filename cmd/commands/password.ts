@@ -12,7 +12,7 @@ import {
 } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { decodeText, encodeText } from "../../core/wire/text.ts";
-import { type Account, ownAccount } from "../cli/account.ts";
+import { type Account, findAccountSync } from "../cli/account.ts";
 import { defaultConfigDir } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import {
@@ -23,7 +23,7 @@ import {
   type Invocation,
   type Values,
 } from "../cli/options.ts";
-import { HiddenPrompt } from "../cli/terminal.ts";
+import { PasswordPrompt } from "../cli/terminal.ts";
 import {
   passwordFileOf,
   passwordSizeMax,
@@ -34,17 +34,17 @@ import {
 } from "./password_file.ts";
 
 /** Replaced in tests. */
-export type PasswordWorld = {
+export type PasswordDeps = {
   readonly account: () => Account | undefined;
   readonly env: Readonly<Record<string, string | undefined>>;
-  readonly prompt: Pick<HiddenPrompt, "possible" | "ask">;
+  readonly prompt: Pick<PasswordPrompt, "possible" | "ask">;
   readonly configDir: string;
 };
 
-const processWorld: PasswordWorld = {
-  account: ownAccount,
+const defaultDeps: PasswordDeps = {
+  account: findAccountSync,
   env: process.env,
-  prompt: new HiddenPrompt(),
+  prompt: new PasswordPrompt(),
   configDir: defaultConfigDir(),
 };
 
@@ -74,20 +74,20 @@ const md5Flags = (configDir: string) =>
 
 type Md5Flags = ReturnType<typeof md5Flags>;
 
-export function makeMd5Command(world: PasswordWorld): Command<Md5Flags> {
+export function createMd5Command(deps: PasswordDeps): Command<Md5Flags> {
   const command = defineCommand({
     name: "pg_md5",
     brief: "MD5 passwords for pcp.conf and pool_passwd",
     usage: ["[OPTION]... PASSWORD", "[OPTION]... -p", "[OPTION]... -i FILE"],
-    flags: md5Flags(world.configDir),
+    flags: md5Flags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
     help: { to: "stdout", exitCode: 0 },
     misuse: { show: "usage", to: "stdout", exitCode: 0 },
-    run: plainly(async (values, operands, call) => {
+    run: withBareErrors(async (values, operands, call) => {
       const input = values["input-file"];
-      if (input !== undefined) return md5OfPairs(input, values, world, call);
+      if (input !== undefined) return md5OfPairs(input, values, deps, call);
       const password = values.prompt
-        ? await askPassword("password: ", world)
+        ? await promptPassword("password: ", deps)
         : operandBytes(operands);
       if (password === undefined) {
         call.err(helpText(command, call.program));
@@ -98,7 +98,7 @@ export function makeMd5Command(world: PasswordWorld): Command<Md5Flags> {
         call.err(helpText(command, call.program));
         return 1;
       }
-      return md5OfOne(password, values, world, call);
+      return md5OfOne(password, values, deps, call);
     }),
   });
   return command;
@@ -107,26 +107,26 @@ export function makeMd5Command(world: PasswordWorld): Command<Md5Flags> {
 function md5OfOne(
   password: Uint8Array,
   values: Values<Md5Flags>,
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): number {
   if (!values.md5auth) {
     call.out(`${pcpMd5(password)}\n`);
     return 0;
   }
-  const user = values.username ?? ownName(world);
+  const user = values.username ?? currentUserName(deps);
   if (encodeText(user).length > userSizeMax) {
     call.err("Error: input exceeds maximum username length!\n\n");
     return 1;
   }
-  storeEntry(user, `md5${md5Hash(password, user)}`, values, world, call);
+  storeEntry(user, `md5${md5Hash(password, user)}`, values, deps, call);
   return 0;
 }
 
 function md5OfPairs(
   input: string,
   values: Values<Md5Flags>,
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): number {
   call.out(`trying to read username:password pairs from file ${input}\n`);
@@ -147,7 +147,7 @@ function md5OfPairs(
       case "pair": {
         const user = decodeText(line.user);
         call.out(`USER: <${user}>\n`);
-        md5OfOne(line.password, { ...values, username: user || ownName(world) }, world, call);
+        md5OfOne(line.password, { ...values, username: user || currentUserName(deps) }, deps, call);
       }
     }
   }
@@ -172,32 +172,32 @@ const encFlags = (configDir: string) =>
 
 type EncFlags = ReturnType<typeof encFlags>;
 
-export function makeEncCommand(world: PasswordWorld): Command<EncFlags> {
+export function createEncCommand(deps: PasswordDeps): Command<EncFlags> {
   const command = defineCommand({
     name: "pg_enc",
     brief: "AES-encrypted passwords for pool_passwd",
     usage: ["[OPTION]... [PASSWORD]", "[OPTION]... -i FILE"],
-    flags: encFlags(world.configDir),
+    flags: encFlags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
     help: { to: "stdout", exitCode: 0 },
     misuse: { show: "usage", to: "stdout", exitCode: 0 },
-    run: plainly(async (values, operands, call) => {
+    run: withBareErrors(async (values, operands, call) => {
       const input = values["input-file"];
       if (input !== undefined) {
-        const key = await findKey(values, world, call);
-        return key === undefined ? noKey(call) : encryptPairs(input, key, values, world, call);
+        const key = await findKey(values, deps, call);
+        return key === undefined ? noKey(call) : encryptPairs(input, key, values, deps, call);
       }
       const given = values.prompt ? undefined : operandBytes(operands);
-      const password = given ?? (await askPassword("db password: ", world));
+      const password = given ?? (await promptPassword("db password: ", deps));
       if (password.length > passwordSizeMax) {
         const sizes = `given:${password.length} max allowed:${passwordSizeMax}`;
         call.err(`Error: Input exceeds maximum password length ${sizes}!\n\n`);
         call.err(helpText(command, call.program));
         return 1;
       }
-      const key = await findKey(values, world, call);
+      const key = await findKey(values, deps, call);
       if (key === undefined) return noKey(call);
-      encryptOne(password, key, values, world, call);
+      encryptOne(password, key, values, deps, call);
       return 0;
     }),
   });
@@ -207,24 +207,24 @@ export function makeEncCommand(world: PasswordWorld): Command<EncFlags> {
 /** The key from the first of these that is given: prompt, argument, file, environment, home directory. */
 async function findKey(
   values: Values<EncFlags>,
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): Promise<PoolKey | undefined> {
   if (values["prompt-for-key"]) {
-    const typed = await askPassword("encryption key: ", world);
+    const typed = await promptPassword("encryption key: ", deps);
     return typed.length === 0 ? undefined : derivePoolKey(typed.slice(0, keyArgumentSizeMax));
   }
   const given = values["enc-key"];
   if (given) return derivePoolKey(encodeText(given).slice(0, keyArgumentSizeMax));
-  const path = values["key-file"] ?? defaultKeyPath(world);
+  const path = values["key-file"] ?? defaultKeyPath(deps);
   call.out(`trying to read key from file ${path}\n`);
   const keyText = readKeyText(path, call.err);
   return keyText && derivePoolKey(keyText);
 }
 
-function defaultKeyPath(world: PasswordWorld): string {
-  const { PGPOOLKEYFILE: named } = world.env;
-  return named || join(world.account()?.home ?? "/", ".pgpoolkey");
+function defaultKeyPath(deps: PasswordDeps): string {
+  const { PGPOOLKEYFILE: envPath } = deps.env;
+  return envPath || join(deps.account()?.home ?? "/", ".pgpoolkey");
 }
 
 function noKey(call: Invocation): number {
@@ -236,12 +236,12 @@ function encryptOne(
   password: Uint8Array,
   key: PoolKey,
   values: Values<EncFlags>,
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): void {
   const base64 = encryptPassword(password, key);
   if (values["update-pass"]) {
-    storeEntry(values.username ?? ownName(world), `AES${base64}`, values, world, call);
+    storeEntry(values.username ?? currentUserName(deps), `AES${base64}`, values, deps, call);
   } else {
     call.out(`\n${base64}\npool_passwd string: AES${base64}\n`);
   }
@@ -251,7 +251,7 @@ function encryptPairs(
   input: string,
   key: PoolKey,
   values: Values<EncFlags>,
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): number {
   call.out(`trying to read username:password pairs from file ${input}\n`);
@@ -268,8 +268,8 @@ function encryptPairs(
         );
         break;
       case "pair": {
-        const username = decodeText(line.user) || ownName(world);
-        encryptOne(line.password, key, { ...values, username }, world, call);
+        const username = decodeText(line.user) || currentUserName(deps);
+        encryptOne(line.password, key, { ...values, username }, deps, call);
       }
     }
   }
@@ -279,14 +279,14 @@ function encryptPairs(
 // --- Shared helpers ---
 
 /** Prints errors without the name of the program, as Pgpool-II's pg_md5 and pg_enc do. */
-function plainly<F extends Flags>(run: Command<F>["run"]): Command<F>["run"] {
+function withBareErrors<F extends Flags>(run: Command<F>["run"]): Command<F>["run"] {
   return async (values, operands, call) => {
     try {
       return await run(values, operands, call);
     } catch (error) {
       if (!(error instanceof PgpoolError)) throw error;
-      const said = [error.message, error.detail, error.hint].filter((line) => line !== undefined);
-      call.err(`${said.join("\n")}\n`);
+      const output = [error.message, error.detail, error.hint].filter((line) => line !== undefined);
+      call.err(`${output.join("\n")}\n`);
       return error instanceof CommandFailure ? error.exitCode : 1;
     }
   };
@@ -299,13 +299,13 @@ function operandBytes(operands: readonly string[]): Uint8Array | undefined {
   return password === undefined ? undefined : encodeText(password);
 }
 
-async function askPassword(question: string, world: PasswordWorld): Promise<Uint8Array> {
-  if (!world.prompt.possible) throw new CommandFailure("stdin is not tty", { exitCode: 1 });
-  return encodeText(await world.prompt.ask(question));
+async function promptPassword(prompt: string, deps: PasswordDeps): Promise<Uint8Array> {
+  if (!deps.prompt.possible) throw new CommandFailure("stdin is not tty", { exitCode: 1 });
+  return encodeText(await deps.prompt.ask(prompt));
 }
 
-function ownName(world: PasswordWorld): string {
-  const account = world.account();
+function currentUserName(deps: PasswordDeps): string {
+  const account = deps.account();
   if (account !== undefined) return account.name;
   throw new CommandFailure("the current user has no name", {
     hint: "Name the user of the entry: -u USER",
@@ -317,14 +317,14 @@ function storeEntry(
   user: string,
   value: string,
   options: { readonly "config-file"?: string },
-  world: PasswordWorld,
+  deps: PasswordDeps,
   call: Invocation,
 ): void {
   // A line break would inject another entry.
   if (/[\n\0]/.test(user)) {
     throw new CommandFailure("a user name must not contain line breaks", { exitCode: 1 });
   }
-  const configFile = options["config-file"] ?? join(world.configDir, "pgpool.conf");
+  const configFile = options["config-file"] ?? join(deps.configDir, "pgpool.conf");
   const path = passwordFileOf(configFile, call.err);
   try {
     writeEntry(path, user, value, configFile);
@@ -337,5 +337,5 @@ function storeEntry(
   }
 }
 
-export const md5Command = makeMd5Command(processWorld);
-export const encCommand = makeEncCommand(processWorld);
+export const md5Command = createMd5Command(defaultDeps);
+export const encCommand = createEncCommand(defaultDeps);

@@ -55,7 +55,7 @@ export function writeEntry(path: string, user: string, value: string, configFile
   const isNew = !existsSync(path);
   const file = openSync(path, constants.O_RDWR | constants.O_CREAT, 0o600);
   try {
-    if (isNew && process.geteuid?.() === 0) shareAs(configFile, file);
+    if (isNew && process.geteuid?.() === 0) copyPermissions(configFile, file);
     const before = readFileSync(file);
     const content = updatePasswordFile(before, user, value);
     try {
@@ -76,7 +76,7 @@ function overwrite(file: number, content: Uint8Array): void {
   ftruncateSync(file, content.length);
 }
 
-function shareAs(configFile: string, file: number): void {
+function copyPermissions(configFile: string, file: number): void {
   const { uid, gid, mode } = statSync(configFile);
   fchownSync(file, uid, gid);
   fchmodSync(file, 0o600 | (mode & 0o040));

@@ -14,11 +14,11 @@ import { CommandFailure, logLine } from "../cli/failure.ts";
 import {
   type ConfigLocation,
   configuredHbaFile,
+  loadStartupConfig,
   locateConfig,
   pidFileOf,
   pidFilePath,
   setFlag,
-  startingConfig,
   unreadableFile,
 } from "../cli/load_config.ts";
 import {
@@ -26,15 +26,15 @@ import {
   defineCommand,
   type Invocation,
   parseOptions,
-  refuse,
   unknownCommand,
+  usageError,
   type Values,
 } from "../cli/options.ts";
 import {
+  checkNotRunning,
   commandLineOf,
   isAlive,
   readPidFile,
-  refuseSecondStart,
   removePidFile,
 } from "../cli/pid_file.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
@@ -111,7 +111,7 @@ const pgpoolFlags = {
 type ServerValues = Values<typeof serverFlags>;
 type PgpoolValues = Values<typeof pgpoolFlags>;
 
-const placesNote = `Files are looked for in PREFIX/etc when this program is PREFIX/bin/pgpool and that directory
+const pathsNote = `Files are looked for in PREFIX/etc when this program is PREFIX/bin/pgpool and that directory
 exists, else in /etc/pgpool2 when that exists, else in /usr/local/etc. Relative names inside
 pgpool.conf are relative to its directory.
 `;
@@ -145,19 +145,19 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   watchdog   info and inform (both are wd_cli), and setup (watchdog_setup)
   version    this program's version and the Pgpool-II that it follows
 
-${placesNote}`,
+${pathsNote}`,
   help: { to: "stderr", exitCode: 0 },
   misuse: { show: "usage", to: "stderr", exitCode: 1 },
-  wording: "bsd",
+  errorStyle: "bsd",
   async run(values, operands, call) {
     maskProcessTitle();
     const mode = values.mode ?? "smart";
     const signal = stopSignal(mode);
-    if (signal === undefined) return refuse(pgpoolCommand, call, `unknown mode "${mode}"`);
+    if (signal === undefined) return usageError(pgpoolCommand, call, `unknown mode "${mode}"`);
     const [verb = values.check ? "check" : "start"] = operands;
-    const wrong = wrongWord(call.program, operands);
-    if (wrong !== undefined) {
-      call.err(wrong);
+    const error = operandError(call.program, operands);
+    if (error !== undefined) {
+      call.err(error);
       return 1;
     }
     const location = locateConfig(values);
@@ -167,13 +167,13 @@ ${placesNote}`,
         return await check(values, call);
       case "stop": {
         const { pidFile, messages } = pidFileOf(configFile, input);
-        tellWarnings(messages, call);
+        printWarnings(messages, call);
         return await stop(pidFile, signal, call);
       }
       case "reload":
         return await reload(values, call);
       default: {
-        const pidFile = pidFilePath(configFile, startingConfig(configFile, input));
+        const pidFile = pidFilePath(configFile, loadStartupConfig(configFile, input));
         return values["dont-detach"] || isDaemon() || isSuccessor()
           ? await start(values, location, pidFile, call)
           : await detach(values, pidFile, call);
@@ -183,10 +183,10 @@ ${placesNote}`,
 });
 
 const verbs = ["stop", "reload", "check"];
-const firstWords = ["serve", "upgrade", "md5", "enc", "setup", "install", "install-functions"];
+const subcommands = ["serve", "upgrade", "md5", "enc", "setup", "install", "install-functions"];
 const commands = [
   ...verbs,
-  ...firstWords,
+  ...subcommands,
   "pcp",
   "watchdog",
   "doctor",
@@ -197,7 +197,7 @@ const commands = [
 ];
 
 /** Undefined if the operands are valid. */
-function wrongWord(program: string, [verb, extra]: readonly string[]): string | undefined {
+function operandError(program: string, [verb, extra]: readonly string[]): string | undefined {
   if (verb === undefined) return undefined;
   if ([verb, extra ?? ""].some(looksLikeUrl)) {
     return `${program}: only "${program} serve" and "${program} init" accept a connection URL\n`;
@@ -222,14 +222,14 @@ export const serveCommand: Command<typeof serverFlags & typeof commonFlags> = de
   notes: `With a URL, no file is needed: pgpool listens on localhost:9999 in transaction mode and admits that
 user. Further URLs add standbys. PGPASSWORD, ~/.pgpass and PGSSLMODE work as in libpq.
 
-${placesNote}`,
+${pathsNote}`,
   help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     maskProcessTitle();
     if (operands.length > 0) return await serveUrls(values, operands, call);
     const location = locateConfig(values);
-    const config = startingConfig(location.configFile, location.input);
+    const config = loadStartupConfig(location.configFile, location.input);
     return await start(values, location, pidFilePath(location.configFile, config), call);
   },
 });
@@ -241,24 +241,28 @@ async function serveUrls(
 ): Promise<number> {
   if (!urls.every(looksLikeUrl)) {
     // The argument is not quoted, because it may contain a password.
-    return refuse(serveCommand, call, "expected a URL such as postgres://user@host/database");
+    return usageError(serveCommand, call, "expected a URL such as postgres://user@host/database");
   }
   if (values["config-file"] !== undefined) {
-    return refuse(serveCommand, call, "a URL cannot be combined with -f; set parameters with -c");
+    return usageError(
+      serveCommand,
+      call,
+      "a URL cannot be combined with -f; set parameters with -c",
+    );
   }
   const { readUrlSetup, testLogins } = await import("./url_setup.ts");
   const location = locateConfig(values, readUrlSetup(urls, call));
-  const config = startingConfig(location.configFile, location.input);
+  const config = loadStartupConfig(location.configFile, location.input);
   await testLogins(config, filesOf(values, location), call);
   return await start(values, location, pidFilePath(location.configFile, config), call);
 }
 
 /** Prints warnings and errors, for commands that have no log. */
-function tellWarnings(messages: readonly ConfigMessage[], call: Invocation): void {
+function printWarnings(messages: readonly ConfigMessage[], call: Invocation): void {
   const view = { now: new Date(), pid: process.pid };
   for (const message of messages) {
     if (message.severity !== "WARNING" && !isError(message)) continue;
-    const lines = findingText(message).trimEnd().split("\n");
+    const lines = formatFinding(message).trimEnd().split("\n");
     for (const line of lines) call.err(`${logLine(line, view)}\n`);
   }
 }
@@ -281,7 +285,7 @@ async function start(
   call: Invocation,
 ): Promise<number> {
   const predecessor = await Predecessor.connect();
-  const refusal = predecessor === undefined ? refuseSecondStart(pidFile, call.err) : undefined;
+  const refusal = predecessor === undefined ? checkNotRunning(pidFile, call.err) : undefined;
   if (refusal !== undefined) {
     call.err(refusal.text);
     return refusal.exitCode;
@@ -308,7 +312,7 @@ async function detach(values: ServerValues, pidFile: string, call: Invocation): 
   }
   const found = readPidFile(pidFile);
   if (found.kind === "running") {
-    const refusal = refuseSecondStart(pidFile, call.err);
+    const refusal = checkNotRunning(pidFile, call.err);
     call.err(refusal?.text ?? "");
     return refusal?.exitCode ?? 1;
   }
@@ -343,20 +347,20 @@ const repeatEveryMs = 5000;
 async function stop(pidFile: string, signal: StopSignal, call: Invocation): Promise<number> {
   const stopText = (of: number) => `could not stop process with pid: ${of}`;
   const pid = serverPid(pidFile, stopText, 3);
-  send(pid, signal, stopText(pid), 3);
+  sendSignal(pid, signal, stopText(pid), 3);
   const text = `LOG:  stop request sent to pgpool (pid: ${pid}). waiting for termination...`;
   call.err(`${logLine(text, { now: new Date(), pid: process.pid })}\n.`);
   for (let waitedMs = stopPollMs; isAlive(pid); waitedMs += stopPollMs) {
     await delay(stopPollMs);
     if (waitedMs % dotEveryMs === 0) call.err(".");
-    if (waitedMs % repeatEveryMs === 0) repeat(pid, signal);
+    if (waitedMs % repeatEveryMs === 0) resendSignal(pid, signal);
   }
   call.err("done.\n");
   removePidFile(pidFile, pid);
   return 0;
 }
 
-function repeat(pid: number, signal: StopSignal): void {
+function resendSignal(pid: number, signal: StopSignal): void {
   try {
     process.kill(pid, signal);
   } catch {
@@ -373,20 +377,20 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const { pidFile } = pidFileOf(configFile, input);
   const found = readPidFile(pidFile);
   // Validate first, since a truncated file may lack pid_file_name.
-  if (!(await filesAreGood(values, found.kind === "running" ? found.pid : undefined, call))) {
+  if (!(await validateFiles(values, found.kind === "running" ? found.pid : undefined, call))) {
     call.err("Reload failed; the previous configuration is still in effect.\n");
     return 1;
   }
   const pid = serverPid(pidFile, reloadText, 1);
   const { confirmReload, readRuntimeState } = await import("../server/process/runtime_state.ts");
   const before = readRuntimeState(pidFile, pid);
-  send(pid, "SIGHUP", reloadText(pid), 1);
+  sendSignal(pid, "SIGHUP", reloadText(pid), 1);
   if (before !== undefined) await confirmReload(pidFile, before);
   return 0;
 }
 
 /** Prints the problems in the files that a reload would read. Resolves to false on an error. */
-export async function filesAreGood(
+export async function validateFiles(
   values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
   pid: number | undefined,
   call: Invocation,
@@ -395,7 +399,7 @@ export async function filesAreGood(
   const files = reloadedFiles(values, pid);
   if (files === undefined) return true;
   const { findings } = checkFiles(files);
-  tellWarnings(findings, call);
+  printWarnings(findings, call);
   return !findings.some(isError);
 }
 
@@ -408,16 +412,16 @@ function reloadedFiles(
   values: Pick<PgpoolValues, "config-file" | "hba-file" | "set">,
   pid: number | undefined,
 ): ServerFiles | undefined {
-  const own = { ...locateConfig(values), pcpFile: undefined, keyFile: undefined };
+  const local = { ...locateConfig(values), pcpFile: undefined, keyFile: undefined };
   const running = pid === undefined ? undefined : commandLineOf(pid);
   const parsed = running && parseOptions(pgpoolCommand, running.args);
   if (running === undefined || parsed?.kind !== "run") {
-    const hbaFile = values["hba-file"] ?? configuredHbaFile(own);
-    return { ...own, hbaFile: hbaFile && resolve(hbaFile) };
+    const hbaFile = values["hba-file"] ?? configuredHbaFile(local);
+    return { ...local, hbaFile: hbaFile && resolve(hbaFile) };
   }
   if (parsed.operands.some(looksLikeUrl)) return undefined;
   const overrides = parseOverrides(running.env, parsed.values.set ?? []);
-  const files = { ...own, input: { ...own.input, overrides } };
+  const files = { ...local, input: { ...local.input, overrides } };
   const hbaFile = parsed.values["hba-file"] ?? configuredHbaFile(files) ?? defaultHbaFile;
   return { ...files, hbaFile: resolve(running.directory, hbaFile) };
 }
@@ -436,7 +440,7 @@ async function check(values: PgpoolValues, call: Invocation): Promise<number> {
       findings.push(...(await checkServers(loaded, files)));
     }
   }
-  for (const finding of findings) call.out(findingText(finding));
+  for (const finding of findings) call.out(formatFinding(finding));
   const errors = findings.filter(isError).length;
   const warnings = findings.filter(({ severity }) => severity === "WARNING").length;
   const subject = files.input.builtIn === undefined ? files.configFile : "configuration";
@@ -449,7 +453,7 @@ const count = (number: number, noun: string): string =>
 
 const isError = ({ severity }: ConfigMessage): boolean => severity === "ERROR";
 
-function findingText({ severity, message, detail, hint, context }: ConfigMessage): string {
+function formatFinding({ severity, message, detail, hint, context }: ConfigMessage): string {
   const lines = [
     [severity, message],
     ["DETAIL", detail],
@@ -473,7 +477,7 @@ function serverPid(pidFile: string, failure: (pid: number) => string, exitCode: 
   return pid;
 }
 
-function send(pid: number, signal: NodeJS.Signals, failure: string, exitCode: number): void {
+function sendSignal(pid: number, signal: NodeJS.Signals, failure: string, exitCode: number): void {
   try {
     process.kill(pid, signal);
   } catch (error) {

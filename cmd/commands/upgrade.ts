@@ -7,16 +7,16 @@ import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:
 import { setTimeout as delay } from "node:timers/promises";
 import { CommandFailure } from "../cli/failure.ts";
 import { locateConfig, pidFileOf, setFlag, unreadableFile } from "../cli/load_config.ts";
-import { type Command, defineCommand, refuse } from "../cli/options.ts";
+import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { isAlive, readPidFile } from "../cli/pid_file.ts";
 import { selfCommand } from "../cli/self.ts";
 import {
   requestPath,
-  type UpgradeAnswer,
   type UpgradeRequest,
+  type UpgradeResponse,
   upgradeRequest,
 } from "../server/upgrade/upgrade_requests.ts";
-import { filesAreGood, serverFlags } from "./pgpool.ts";
+import { serverFlags, validateFiles } from "./pgpool.ts";
 
 const flags = {
   "config-file": serverFlags["config-file"],
@@ -36,7 +36,7 @@ one serves its clients to their end, and goes. If the new one cannot start, the 
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return refuse(upgradeCommand, call, `unexpected word "${extra}"`);
+    if (extra !== undefined) return usageError(upgradeCommand, call, `unexpected word "${extra}"`);
     const { configFile, input } = locateConfig(values);
     const unreadable = unreadableFile(configFile, input);
     if (unreadable !== undefined) throw unreadable;
@@ -47,34 +47,34 @@ one serves its clients to their end, and goes. If the new one cannot start, the 
       throw new CommandFailure("pgpool is not running", { detail, exitCode: 1 });
     }
     const { pid } = found;
-    if (!(await filesAreGood(values, pid, call))) {
+    if (!(await validateFiles(values, pid, call))) {
       call.err("The running pgpool was not replaced, and goes on as it is.\n");
       return 1;
     }
-    const answer = await ask(pidFile, pid);
-    if (answer.kind === "failed") {
+    const response = await requestUpgrade(pidFile, pid);
+    if (response.kind === "failed") {
       throw new CommandFailure("the new process did not start, and the old one goes on", {
-        detail: answer.why,
+        detail: response.why,
         hint: "The log of pgpool says more.",
         exitCode: 1,
       });
     }
-    const { clients } = answer;
+    const { clients } = response;
     const rest = clients === 1 ? "its client" : `its ${clients} clients`;
     const end = clients === 0 ? "ends" : `serves ${rest} to the end`;
-    call.out(`process ${answer.pid} has taken over from ${pid}, which ${end}\n`);
+    call.out(`process ${response.pid} has taken over from ${pid}, which ${end}\n`);
     return 0;
   },
 });
 
 /** A server that does not acknowledge in time is assumed to predate this command. */
-const FIRST_ANSWER_MS = 10_000;
+const FIRST_RESPONSE_TIMEOUT_MS = 10_000;
 const POLL_MS = 50;
 
-async function ask(
+async function requestUpgrade(
   pidFile: string,
   pid: number,
-): Promise<Exclude<UpgradeAnswer, { readonly kind: "starting" }>> {
+): Promise<Exclude<UpgradeResponse, { readonly kind: "starting" }>> {
   const path = requestPath(pidFile);
   const request: UpgradeRequest = { program: selfCommand() };
   rmSync(path, { force: true });
@@ -83,15 +83,15 @@ async function ask(
     const { uid, gid } = lstatSync(pidFile);
     chownSync(path, uid, gid);
     process.kill(pid, "SIGUSR2");
-    const deadline = performance.now() + FIRST_ANSWER_MS;
+    const deadline = performance.now() + FIRST_RESPONSE_TIMEOUT_MS;
     for (;;) {
       await delay(POLL_MS);
       // Check before reading the file: a process without clients exits right after responding.
-      const hasEnded = !isAlive(pid);
-      const answer = answerIn(path);
-      if (answer !== undefined && answer.kind !== "starting") return answer;
-      if (hasEnded) return { kind: "failed", why: `process ${pid} has ended` };
-      if (answer === undefined && performance.now() > deadline) {
+      const hasExited = !isAlive(pid);
+      const response = readResponse(path);
+      if (response !== undefined && response.kind !== "starting") return response;
+      if (hasExited) return { kind: "failed", why: `process ${pid} has ended` };
+      if (response === undefined && performance.now() > deadline) {
         return { kind: "failed", why: "the running pgpool is too old to hand over: restart it" };
       }
     }
@@ -101,7 +101,7 @@ async function ask(
 }
 
 /** Undefined until the response is completely written. */
-function answerIn(path: string): UpgradeAnswer | undefined {
+function readResponse(path: string): UpgradeResponse | undefined {
   try {
     return upgradeRequest.parse(JSON.parse(readFileSync(path, "utf8"))).answer;
   } catch {

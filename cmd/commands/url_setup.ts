@@ -4,22 +4,27 @@ import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
-import { type Lineage, succeeds } from "../../core/cluster/primary.ts";
+import { type Lineage, supersedes } from "../../core/cluster/primary.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
-import { failingOf, reasonOf, TooSlow, withBackend } from "../../proxy/backend/connection.ts";
+import {
+  classifyFailure,
+  ProbeTimeout,
+  reasonOf,
+  withBackend,
+} from "../../proxy/backend/connection.ts";
 import { lineageOf } from "../../proxy/backend/server_identity.ts";
-import { isInRecovery, srChecker } from "../../proxy/cluster/probes.ts";
-import { ownAccount } from "../cli/account.ts";
+import { isInRecovery, srCheckLogin } from "../../proxy/cluster/probes.ts";
+import { findAccountSync } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";
 import type { ServerFiles } from "./check.ts";
-import { worldOf } from "./check_servers.ts";
+import { createProbeDeps } from "./check_servers.ts";
 
 export function readUrlSetup(urls: readonly string[], call: Invocation): UrlSetup {
-  const account = ownAccount();
+  const account = findAccountSync();
   const { HOME: home = account?.home } = process.env;
   return setupFromUrls(urls, {
     env: process.env,
@@ -56,15 +61,15 @@ export async function testLogins(
   files: ServerFiles,
   call: Invocation,
 ): Promise<void> {
-  const world = worldOf(config, files);
+  const deps = createProbeDeps(config, files);
   const backends = config.backends.filter(isUsed);
   const servers: Server[] = [];
   const isCluster =
     backends.length > 1 && config.backend_clustering_mode === "streaming_replication";
   const attempts = backends.map(async ({ id, hostname, port, connect_timeout }) => {
-    const limit = { limitMs: connect_timeout, signal: new AbortController().signal };
+    const limit = { timeoutMs: connect_timeout, signal: new AbortController().signal };
     try {
-      return await withBackend(world, id, srChecker(config), limit, async (backend) => {
+      return await withBackend(deps, id, srCheckLogin(config), limit, async (backend) => {
         if (isCluster) servers.push(await inspect(backend, `${hostname}:${port}`));
         return [];
       });
@@ -112,7 +117,7 @@ function requireOneCluster(servers: readonly Server[]): void {
   }
   const [primary, rival] = servers.filter(
     ({ isPrimary, lineage }) =>
-      isPrimary && !servers.some((other) => succeeds(other.lineage, lineage)),
+      isPrimary && !servers.some((other) => supersedes(other.lineage, lineage)),
   );
   if (primary && rival) {
     throw new ConfigError(`servers ${primary.name} and ${rival.name} are both primaries`, { hint });
@@ -122,7 +127,7 @@ function requireOneCluster(servers: readonly Server[]): void {
 function isOutage(error: unknown): boolean {
   // Class 53 is insufficient resources; class 57 includes startup and shutdown.
   if (error instanceof BackendRefused) return /^5[37]/.test(error.code ?? "");
-  if (error instanceof TooSlow || failingOf(error) === "refused") return true;
+  if (error instanceof ProbeTimeout || classifyFailure(error) === "refused") return true;
   const { cause } = error as { readonly cause?: { readonly code?: string } };
   return ["EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "ECONNRESET"].includes(cause?.code ?? "");
 }
@@ -130,7 +135,7 @@ function isOutage(error: unknown): boolean {
 function explain(error: unknown): { readonly reason: string; readonly hint: string } {
   // The caller's message already names the address.
   const reason =
-    failingOf(error) === "refused"
+    classifyFailure(error) === "refused"
       ? "connection refused"
       : reasonOf(error).replace(/^host ".*?" port \d+: /, "");
   if (error instanceof BackendRefused && !isOutage(error)) {

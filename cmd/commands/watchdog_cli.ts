@@ -13,7 +13,7 @@ import {
   type WatchdogInfo,
   type WatchdogNode,
 } from "../../core/pcp/watchdog_info.ts";
-import { askOverIpc, type IpcAnswer } from "../../watchdog/host/ipc_client.ts";
+import { type IpcResult, sendIpcRequest } from "../../watchdog/host/ipc_client.ts";
 import {
   encodeIpcRequest,
   ipcSocketPath,
@@ -26,7 +26,7 @@ import {
   type Command,
   defineCommand,
   type Invocation,
-  refuse,
+  usageError,
   type Values,
 } from "../cli/options.ts";
 
@@ -40,7 +40,7 @@ const operationFlags = {
   },
 } as const;
 
-const whichFlags = {
+const nodeFlags = {
   all: { short: "a", brief: "every node (for --info only)", group: "Which node" },
   "node-id": { short: "n", arg: "ID", brief: "by its pgpool_node_id", group: "Which node" },
   "node-name": {
@@ -78,8 +78,8 @@ const otherFlags = {
   version: { short: "V", brief: "print the version" },
 } as const;
 
-const flags = { ...operationFlags, ...whichFlags, ...otherFlags } as const;
-type Given = Values<typeof flags>;
+const flags = { ...operationFlags, ...nodeFlags, ...otherFlags } as const;
+type Options = Values<typeof flags>;
 type Operation = { readonly kind: "info" } | { readonly kind: "inform"; readonly status: string };
 
 const notes = `Criteria are ANDed; when several nodes fit, the first is meant. The exit code is 0 when it was done, 1
@@ -99,25 +99,25 @@ export const wdCliCommand: Command<typeof flags> = defineCommand({
   usage: ["-i [OPTION]...", "-I DEAD|ALIVE -n ID [OPTION]..."],
   flags,
   ...shared,
-  async run(given, operands, call) {
+  async run(options, operands, call) {
     ignore(operands, call);
-    if (given.info && given.inform !== undefined) {
+    if (options.info && options.inform !== undefined) {
       return fail(
         call,
-        given,
+        options,
         "Invalid option, 'info' and 'inform' are mutually exclusive options",
       );
     }
-    if (given.inform !== undefined) {
-      return await perform({ kind: "inform", status: given.inform }, given, call);
+    if (options.inform !== undefined) {
+      return await execute({ kind: "inform", status: options.inform }, options, call);
     }
-    if (given.info) return await perform({ kind: "info" }, given, call);
+    if (options.info) return await execute({ kind: "info" }, options, call);
     const hint = `Missing operation. Try ${call.program} --help" for more information.\n`;
-    return fail(call, given, hint);
+    return fail(call, options, hint);
   },
 });
 
-const subcommandFlags = { ...whichFlags, ...otherFlags } as const;
+const subcommandFlags = { ...nodeFlags, ...otherFlags } as const;
 
 export const infoCommand: Command<typeof subcommandFlags> = defineCommand({
   name: "watchdog info",
@@ -125,12 +125,12 @@ export const infoCommand: Command<typeof subcommandFlags> = defineCommand({
   usage: ["[OPTION]..."],
   flags: subcommandFlags,
   ...shared,
-  async run(given, operands, call) {
+  async run(options, operands, call) {
     ignore(operands, call);
     // Default to all nodes, without wd_cli's warning.
-    const searches = criteriaOf(given).length > 0;
-    const all: { readonly all?: true } = searches ? {} : { all: true };
-    return await perform({ kind: "info" }, { ...all, ...given }, call);
+    const hasCriteria = criteriaOf(options).length > 0;
+    const all: { readonly all?: true } = hasCriteria ? {} : { all: true };
+    return await execute({ kind: "info" }, { ...all, ...options }, call);
   },
 });
 
@@ -140,11 +140,11 @@ export const informCommand: Command<typeof subcommandFlags> = defineCommand({
   usage: ["DEAD|ALIVE -n ID [OPTION]..."],
   flags: subcommandFlags,
   ...shared,
-  async run(given, operands, call) {
+  async run(options, operands, call) {
     const [status, ...rest] = operands;
-    if (status === undefined) return refuse(informCommand, call, "DEAD or ALIVE is missing");
+    if (status === undefined) return usageError(informCommand, call, "DEAD or ALIVE is missing");
     ignore(rest, call);
-    return await perform({ kind: "inform", status }, given, call);
+    return await execute({ kind: "inform", status }, options, call);
   },
 });
 
@@ -158,8 +158,8 @@ function ignore(operands: readonly string[], call: Invocation): void {
 
 type Criterion = readonly [title: string, fits: (node: WatchdogNode) => boolean, text: string];
 
-const criteriaOf = (given: Given): readonly Criterion[] => {
-  const { "node-id": id, "node-name": name, "node-host": host, "node-port": port } = given;
+const criteriaOf = (options: Options): readonly Criterion[] => {
+  const { "node-id": id, "node-name": name, "node-host": host, "node-port": port } = options;
   const all: (Criterion | undefined)[] = [
     id === undefined ? undefined : ["ID", (node) => node.id === Number(id), id],
     name === undefined ? undefined : ["Name", (node) => node.nodeName === name, name],
@@ -180,11 +180,14 @@ const statusOf = (text: string): keyof typeof STATUSES | undefined =>
   (["DEAD", "ALIVE"] as const).find((status) => status === text.toUpperCase());
 
 /** Returns an error message and exit code. An out-of-range port exits with 0, as in Pgpool-II. */
-function faultOf(operation: Operation, given: Given): readonly [string, number] | undefined {
-  const { "ipc-port": ipcPort } = given;
+function validateOptions(
+  operation: Operation,
+  options: Options,
+): readonly [string, number] | undefined {
+  const { "ipc-port": ipcPort } = options;
   for (const [title, text] of [
-    ["node-id", given["node-id"]],
-    ["node-port", given["node-port"]],
+    ["node-id", options["node-id"]],
+    ["node-port", options["node-port"]],
     ["port", ipcPort],
   ] as const) {
     if (text !== undefined && !/^\d+$/.test(text)) {
@@ -198,23 +201,23 @@ function faultOf(operation: Operation, given: Given): readonly [string, number] 
   if (statusOf(operation.status) === undefined) {
     return [`Invalid node status "${operation.status}", Allowed options are DEAD or ALIVE''`, 1];
   }
-  if (given.all) {
+  if (options.all) {
     const hint = `Try wd_cli --help" for more information.\n`;
     return [`Invalid option "-a --all" for inform status operation. ${hint}`, 1];
   }
   // The default would be the local node, and reporting it as dead stops pgpool.
-  if (criteriaOf(given).length === 0) {
+  if (criteriaOf(options).length === 0) {
     return ["Missing node search criteria. Which node is meant must be said", 1];
   }
   return undefined;
 }
 
-type Place = { readonly dir: string; readonly port: number; readonly authKey: string };
+type IpcEndpoint = { readonly dir: string; readonly port: number; readonly authKey: string };
 
 /** @throws PgpoolError if the configuration file cannot be read */
-function placeOf(given: Given): Place {
-  const { "config-file": file, "auth-key": key, "socket-dir": dir, "ipc-port": port } = given;
-  const config = file === undefined ? undefined : loadPlace(file);
+function endpointOf(options: Options): IpcEndpoint {
+  const { "config-file": file, "auth-key": key, "socket-dir": dir, "ipc-port": port } = options;
+  const config = file === undefined ? undefined : loadEndpoint(file);
   return {
     dir: dir ?? config?.dir ?? "/tmp",
     port: port === undefined ? (config?.port ?? 9898) : Number(port),
@@ -222,88 +225,101 @@ function placeOf(given: Given): Place {
   };
 }
 
-function loadPlace(file: string): Place {
+function loadEndpoint(file: string): IpcEndpoint {
   const { config, messages } = loadConfig(configSource(file));
-  const unread = messages.find(({ message }) => message.startsWith("could not open configuration"));
-  if (unread !== undefined) throw new CommandFailure(unread.message, { exitCode: 1 });
-  const own = config.watchdogNodes.find(({ id }) => id === (config.pgpoolNodeId ?? 0));
+  const openError = messages.find(({ message }) =>
+    message.startsWith("could not open configuration"),
+  );
+  if (openError !== undefined) throw new CommandFailure(openError.message, { exitCode: 1 });
+  const localNode = config.watchdogNodes.find(({ id }) => id === (config.pgpoolNodeId ?? 0));
   return {
     dir: config.wd_ipc_socket_dir,
-    port: own?.wd_port ?? 9898,
+    port: localNode?.wd_port ?? 9898,
     authKey: config.wd_authkey,
   };
 }
 
 // --- IPC requests ---
 
-async function perform(operation: Operation, given: Given, call: Invocation): Promise<number> {
-  const fault = faultOf(operation, given);
-  if (fault !== undefined) return fail(call, given, ...fault);
-  let place: Place;
+async function execute(operation: Operation, options: Options, call: Invocation): Promise<number> {
+  const invalid = validateOptions(operation, options);
+  if (invalid !== undefined) return fail(call, options, ...invalid);
+  let endpoint: IpcEndpoint;
   try {
-    place = placeOf(given);
+    endpoint = endpointOf(options);
   } catch (error) {
     if (!(error instanceof PgpoolError)) throw error;
-    note(call, given, `WARNING: pid ${process.pid}: ${error.message}`);
-    return fail(call, given, "Unable to get configuration. Exiting...\n", 1, error.message);
+    warn(call, options, `WARNING: pid ${process.pid}: ${error.message}`);
+    return fail(call, options, "Unable to get configuration. Exiting...\n", 1, error.message);
   }
-  const criteria = criteriaOf(given);
-  if (given.debug) traceRequest(operation, given, place, call);
-  const path = ipcSocketPath(place.dir, place.port);
-  const answer = await askOverIpc(path, encodeIpcRequest("3", { NodeID: -1 }, place.authKey));
-  const json = listOf(answer);
-  if (json === undefined) return failToAsk(call, given, answer, path);
-  if (given.debug && !given.json) call.out(`DEBUG:************\n${json}\n************\n`);
+  const criteria = criteriaOf(options);
+  if (options.debug) traceRequest(operation, options, endpoint, call);
+  const path = ipcSocketPath(endpoint.dir, endpoint.port);
+  const response = await sendIpcRequest(
+    path,
+    encodeIpcRequest("3", { NodeID: -1 }, endpoint.authKey),
+  );
+  const json = listOf(response);
+  if (json === undefined) return failRequest(call, options, response, path);
+  if (options.debug && !options.json) call.out(`DEBUG:************\n${json}\n************\n`);
   const list = decodeWatchdogInfo(json);
-  if (operation.kind === "info") return showInfo(list, criteria, given, call);
-  const [node] = fitting(list, criteria);
-  if (node === undefined) return notFound(call, given, criteria);
-  return await inform(operation.status, node, { given, call, place, path });
+  if (operation.kind === "info") return showInfo(list, criteria, options, call);
+  const [node] = matchingNodes(list, criteria);
+  if (node === undefined) return notFound(call, options, criteria);
+  return await inform(operation.status, node, { options, call, endpoint, path });
 }
 
 /** The node list as JSON, if the response contains one. */
-function listOf(answer: IpcAnswer): string | undefined {
-  if (answer.kind !== "frame" || answer.frame.letter !== "7") return undefined;
-  const json = jsonText(answer.frame.body);
+function listOf(response: IpcResult): string | undefined {
+  if (response.kind !== "frame" || response.frame.type !== "7") return undefined;
+  const json = jsonText(response.frame.body);
   return json === "" ? undefined : json;
 }
 
 /** Prints the two lines of Pgpool-II's wd_cli, and the reason between them. */
-function failToAsk(call: Invocation, given: Given, answer: IpcAnswer, path: string): number {
+function failRequest(
+  call: Invocation,
+  options: Options,
+  response: IpcResult,
+  path: string,
+): number {
   const pid = `pid ${process.pid}:`;
-  const said = answer.kind === "frame" ? messageOf(answer.frame.body) : undefined;
+  const serverMessage = response.kind === "frame" ? messageOf(response.frame.body) : undefined;
   const reason =
-    answer.kind === "unreachable"
-      ? `${path}: ${answer.reason}`
-      : `the watchdog refused${said === undefined ? "" : `: ${said}`}`;
-  if (answer.kind !== "frame")
-    note(call, given, `WARNING: ${pid} get watchdog nodes command failed`);
-  note(call, given, `DETAIL:  ${reason}`);
+    response.kind === "unreachable"
+      ? `${path}: ${response.reason}`
+      : `the watchdog refused${serverMessage === undefined ? "" : `: ${serverMessage}`}`;
+  if (response.kind !== "frame")
+    warn(call, options, `WARNING: ${pid} get watchdog nodes command failed`);
+  warn(call, options, `DETAIL:  ${reason}`);
   const message = "get node list command reply contains no data";
-  return fail(call, given, given.json ? message : `${pid} ${message}`, 255, reason);
+  return fail(call, options, options.json ? message : `${pid} ${message}`, 255, reason);
 }
 
-const fitting = (list: WatchdogInfo, criteria: readonly Criterion[]): readonly WatchdogNode[] =>
-  list.nodes.filter((node) => criteria.every(([, fits]) => fits(node)));
+const matchingNodes = (
+  list: WatchdogInfo,
+  criteria: readonly Criterion[],
+): readonly WatchdogNode[] =>
+  list.nodes.filter((node) => criteria.every(([, matches]) => matches(node)));
 
 function showInfo(
   list: WatchdogInfo,
   criteria: readonly Criterion[],
-  given: Given,
+  options: Options,
   call: Invocation,
 ): number {
-  const wantsAll = given.all === true || criteria.length === 0;
-  if (wantsAll && given.all !== true) {
-    note(call, given, "WARNING: Missing node search criteria. applying --all option");
+  const wantsAll = options.all === true || criteria.length === 0;
+  if (wantsAll && options.all !== true) {
+    warn(call, options, "WARNING: Missing node search criteria. applying --all option");
   }
-  const nodes = wantsAll ? list.nodes : fitting(list, criteria).slice(0, 1);
-  if (nodes.length === 0) return notFound(call, given, criteria);
-  if (given.json) {
+  const nodes = wantsAll ? list.nodes : matchingNodes(list, criteria).slice(0, 1);
+  if (nodes.length === 0) return notFound(call, options, criteria);
+  if (options.json) {
     call.out(`${JSON.stringify(snakeCased({ ...list, nodes }))}\n`);
     return 0;
   }
   const total = `Total Watchdog nodes configured for lifecheck:    ${list.nodes.length}\n`;
-  call.out(total + (given.verbose ? verboseText(nodes) : nodes.map(plainLine).join("")));
+  call.out(total + (options.verbose ? verboseText(nodes) : nodes.map(plainLine).join("")));
   return 0;
 }
 
@@ -330,84 +346,89 @@ async function inform(
   status: string,
   node: WatchdogNode,
   {
-    given,
+    options,
     call,
-    place,
+    endpoint,
     path,
   }: {
-    readonly given: Given;
+    readonly options: Options;
     readonly call: Invocation;
-    readonly place: Place;
+    readonly endpoint: IpcEndpoint;
     readonly path: string;
   },
 ): Promise<number> {
   const known = statusOf(status) ?? "DEAD";
-  const { message } = given;
+  const { message } = options;
   const shown = `node id :${node.id} status = "NODE ${known}" message:"${message ?? "(null)"}"`;
   // In Pgpool-II too, these lines have no newline.
-  if (!given.json) call.err(`INFO: informing the node status change to watchdogINFO: ${shown}`);
+  if (!options.json) call.err(`INFO: informing the node status change to watchdogINFO: ${shown}`);
   const fields = { NodeID: node.id, NodeStatus: STATUSES[known] };
   const text = message === undefined ? {} : { Message: message };
-  const answer = await askOverIpc(
+  const response = await sendIpcRequest(
     path,
-    encodeIpcRequest("2", { ...fields, ...text }, place.authKey),
+    encodeIpcRequest("2", { ...fields, ...text }, endpoint.authKey),
   );
-  const asked = given["node-id"] === undefined ? -1 : node.id;
+  const requestedId = options["node-id"] === undefined ? -1 : node.id;
   const done =
-    answer.kind === "silence" || (answer.kind === "frame" && answer.frame.letter === "7");
+    response.kind === "silence" || (response.kind === "frame" && response.frame.type === "7");
   const word = known.toLowerCase();
   if (!done) {
     const reason =
-      answer.kind === "unreachable"
-        ? answer.reason
-        : answer.kind === "frame"
-          ? (messageOf(answer.frame.body) ?? "it was refused")
+      response.kind === "unreachable"
+        ? response.reason
+        : response.kind === "frame"
+          ? (messageOf(response.frame.body) ?? "it was refused")
           : "";
-    const what = `failed to inform watchdog about node id ${asked} is ${word}`;
-    return fail(call, given, what, 1, reason);
+    const what = `failed to inform watchdog about node id ${requestedId} is ${word}`;
+    return fail(call, options, what, 1, reason);
   }
-  if (given.json) call.out(`${JSON.stringify({ node_id: node.id, informed: word })}\n`);
-  else call.err(`INFO: informed watchdog about node id ${asked} is ${word}\n`);
+  if (options.json) call.out(`${JSON.stringify({ node_id: node.id, informed: word })}\n`);
+  else call.err(`INFO: informed watchdog about node id ${requestedId} is ${word}\n`);
   return 0;
 }
 
-function notFound(call: Invocation, given: Given, criteria: readonly Criterion[]): number {
+function notFound(call: Invocation, options: Options, criteria: readonly Criterion[]): number {
   const message = "unable to find the node with the requested criteria";
   const detail = `Criteria:${criteriaText(criteria)}`;
-  if (given.json) return fail(call, given, message, 1, detail);
+  if (options.json) return fail(call, options, message, 1, detail);
   call.err(`ERROR: ${message}\n${detail}\n`);
   return 1;
 }
 
 // --- Output ---
 
-function traceRequest(operation: Operation, given: Given, place: Place, call: Invocation): void {
-  const { "config-file": file } = given;
-  if (given.json) return;
-  if (file !== undefined) call.out(`DEBUG: From config ${place.dir}:${place.port}\n`);
+function traceRequest(
+  operation: Operation,
+  options: Options,
+  endpoint: IpcEndpoint,
+  call: Invocation,
+): void {
+  const { "config-file": file } = options;
+  if (options.json) return;
+  if (file !== undefined) call.out(`DEBUG: From config ${endpoint.dir}:${endpoint.port}\n`);
   const what = operation.kind === "info" ? "INFO REQUEST" : "INFORM NODE STATUS";
-  const all = given.all === true ? "TRUE" : "FALSE";
+  const all = options.all === true ? "TRUE" : "FALSE";
   call.err(
-    `DEBUG: setting IPC address to ${place.dir}:${place.port}
+    `DEBUG: setting IPC address to ${endpoint.dir}:${endpoint.port}
 DEBUG: OPERATION:"${what}" ALL NODE CRITERIA = ${all}
-DEBUG: Search criteria:${criteriaText(criteriaOf(given))}
+DEBUG: Search criteria:${criteriaText(criteriaOf(options))}
 `,
   );
 }
 
 /** Prints a line on stderr, except with --json. */
-function note(call: Invocation, given: Pick<Given, "json">, line: string): void {
-  if (!given.json) call.err(`${line}\n`);
+function warn(call: Invocation, options: Pick<Options, "json">, line: string): void {
+  if (!options.json) call.err(`${line}\n`);
 }
 
 function fail(
   call: Invocation,
-  given: Pick<Given, "json">,
+  options: Pick<Options, "json">,
   message: string,
   exitCode = 1,
   detail: string | null = null,
 ): number {
-  if (given.json) {
+  if (options.json) {
     call.out(
       `${JSON.stringify({ error: { severity: "ERROR", message: message.trim(), detail } })}\n`,
     );

@@ -8,12 +8,18 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { type Command, defineCommand, refuse, runCommand, type Values } from "../cli/options.ts";
+import {
+  type Command,
+  defineCommand,
+  runCommand,
+  usageError,
+  type Values,
+} from "../cli/options.ts";
 import { serverOwner } from "../setup/owner.ts";
 import { setupModes } from "../setup/setup_files.ts";
 import { showFailover } from "./demo_failover.ts";
-import { forgetDead, killAll } from "./demo_remains.ts";
-import { heading, nodeCount, paint, run, type Stage } from "./demo_stage.ts";
+import { cleanUpKilled, killAll } from "./demo_remains.ts";
+import { colorize, type DemoContext, heading, nodeCount, run } from "./demo_stage.ts";
 import { tour } from "./demo_tour.ts";
 import { showWatchdog } from "./demo_watchdog.ts";
 
@@ -64,21 +70,21 @@ Colours are used on a terminal only, and not with NO_COLOR in the environment.
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return refuse(demoCommand, call, `unexpected word "${extra}"`);
+    if (extra !== undefined) return usageError(demoCommand, call, `unexpected word "${extra}"`);
     const { mode: word = "streaming" } = values;
     const letter = letterOf(word);
-    if (letter === undefined) return refuse(demoCommand, call, `unknown mode "${word}"`);
+    if (letter === undefined) return usageError(demoCommand, call, `unknown mode "${word}"`);
     if (letter !== "s" && values.failover === true) {
-      return refuse(demoCommand, call, "--failover shows streaming replication only");
+      return usageError(demoCommand, call, "--failover shows streaming replication only");
     }
     if (values.watchdog === true && (letter !== "s" || values.failover === true)) {
-      return refuse(demoCommand, call, "--watchdog goes with --check only");
+      return usageError(demoCommand, call, "--watchdog goes with --check only");
     }
     return await demo(values, letter);
   },
 });
 
-const words: { readonly [word: string]: string } = {
+const modeLetters: { readonly [word: string]: string } = {
   streaming: "s",
   native: "r",
   snapshot: "i",
@@ -89,7 +95,7 @@ const words: { readonly [word: string]: string } = {
 
 /** The letter that `pgpool setup -m` has for a mode. */
 function letterOf(mode: string): string | undefined {
-  const letter = Object.hasOwn(words, mode) ? words[mode] : mode;
+  const letter = Object.hasOwn(modeLetters, mode) ? modeLetters[mode] : mode;
   return letter !== undefined && Object.hasOwn(setupModes, letter) ? letter : undefined;
 }
 
@@ -104,7 +110,7 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
   }
 
   const { signal } = stopping;
-  const stage: Stage = {
+  const context: DemoContext = {
     dir: mkdtempSync(join(tmpdir(), "pgpool-demo-")),
     port: await freePorts(values.watchdog === true ? 16 : nodeCount + 2),
     user: serverOwner(undefined).name,
@@ -114,40 +120,40 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
   };
   try {
     if (values.watchdog === true) {
-      const complaints = await showWatchdog(stage, async (hints) => {
-        if (values.check !== true) await stay(stage, hints);
+      const problems = await showWatchdog(context, async (hints) => {
+        if (values.check !== true) await waitForInterrupt(context, hints);
       });
-      return conclude(values, complaints);
+      return reportResult(values, problems);
     }
-    heading(`Making ${nodeCount} PostgreSQL clusters and a pgpool, in ${stage.dir}`);
-    const args = ["setup", "-m", letter, "-n", String(nodeCount), "-p", String(stage.port)];
-    const made = await run([binary, ...args, "--no-stop"], { cwd: stage.dir });
-    if (made !== 0 || signal.aborted) return 1;
-    const complaints = await (values.failover === true ? showFailover(stage) : tour(stage));
+    heading(`Making ${nodeCount} PostgreSQL clusters and a pgpool, in ${context.dir}`);
+    const args = ["setup", "-m", letter, "-n", String(nodeCount), "-p", String(context.port)];
+    const exitCode = await run([binary, ...args, "--no-stop"], { cwd: context.dir });
+    if (exitCode !== 0 || signal.aborted) return 1;
+    const problems = await (values.failover === true ? showFailover(context) : tour(context));
     if (signal.aborted) return 1;
     if (values.check !== true) {
-      for (const complaint of complaints) console.error(`not as it should be: ${complaint}`);
-      await stay(stage, hintsOf(stage));
+      for (const problem of problems) console.error(`not as it should be: ${problem}`);
+      await waitForInterrupt(context, hintsOf(context));
       return 0;
     }
-    return conclude(values, complaints);
+    return reportResult(values, problems);
   } catch (error) {
     if (signal.aborted) return 1;
     throw error;
   } finally {
-    await takeDown(stage);
+    await tearDown(context);
   }
 }
 
-function conclude({ check }: Values<typeof flags>, complaints: readonly string[]): number {
-  for (const complaint of complaints) console.error(`not as it should be: ${complaint}`);
+function reportResult({ check }: Values<typeof flags>, problems: readonly string[]): number {
+  for (const problem of problems) console.error(`not as it should be: ${problem}`);
   if (check !== true) return 0;
-  const all = complaints.length === 0;
-  console.log(`\n${all ? paint("green", "All is as it should be.") : "The check failed."}`);
+  const all = problems.length === 0;
+  console.log(`\n${all ? colorize("green", "All is as it should be.") : "The check failed."}`);
   return all ? 0 : 1;
 }
 
-function hintsOf({ dir, port, user }: Stage): readonly string[] {
+function hintsOf({ dir, port, user }: DemoContext): readonly string[] {
   const pcp = `-h localhost -p ${port + 1} -U ${user}`;
   return [
     `psql -h localhost -p ${port} -U ${user} test`,
@@ -157,7 +163,7 @@ function hintsOf({ dir, port, user }: Stage): readonly string[] {
   ];
 }
 
-async function stay({ signal }: Stage, hints: readonly string[]): Promise<void> {
+async function waitForInterrupt({ signal }: DemoContext, hints: readonly string[]): Promise<void> {
   heading("Now you");
   for (const hint of hints) console.log(`  ${hint}`);
   console.log("\nCtrl-C stops everything and removes it.");
@@ -169,13 +175,14 @@ async function stay({ signal }: Stage, hints: readonly string[]): Promise<void> 
   clearInterval(keepAlive);
 }
 
-async function takeDown({ dir }: Stage): Promise<void> {
+async function tearDown({ dir }: DemoContext): Promise<void> {
   heading("Stopping everything");
-  forgetDead(dir);
+  cleanUpKilled(dir);
   const script = join(dir, "shutdownall");
-  if (existsSync(script)) await run(["sh", script], { cwd: dir, apart: true, limitMs: 30_000 });
+  if (existsSync(script))
+    await run(["sh", script], { cwd: dir, detached: true, timeoutMs: 30_000 });
   killAll(dir);
-  forgetDead(dir);
+  cleanUpKilled(dir);
   rmSync(dir, { recursive: true, force: true, maxRetries: 20 });
   console.log("  nothing is left behind");
 }

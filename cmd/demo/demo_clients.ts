@@ -1,7 +1,7 @@
 /** Clients for the failover demo. Each uses one session and counts failures. */
 import { setTimeout as delay } from "node:timers/promises";
 import { type SqlClient, SqlError } from "../cli/sql_client.ts";
-import { connectTo, portOfNode, type Stage } from "./demo_stage.ts";
+import { connectTo, type DemoContext, portOfNode } from "./demo_stage.ts";
 
 /** Delay between statements, to limit CPU usage. */
 const pauseMs = 2;
@@ -11,16 +11,16 @@ type Ack = { readonly number: number; readonly at: number; readonly port: number
 type Failure = { readonly at: number; readonly message: string };
 
 abstract class Client {
-  protected readonly stage: Stage;
+  protected readonly context: DemoContext;
   sessionsLost = 0;
   #sql: SqlClient | undefined;
   #stopping = false;
   readonly #done: Promise<void>;
 
-  constructor(stage: Stage) {
-    this.stage = stage;
+  constructor(context: DemoContext) {
+    this.context = context;
     // Ctrl-C must not wait for a pending response.
-    stage.signal.addEventListener("abort", () => this.#sql?.close());
+    context.signal.addEventListener("abort", () => this.#sql?.close());
     this.#done = Promise.resolve().then(() => this.#run()); // after the subclass is initialized
   }
 
@@ -31,13 +31,13 @@ abstract class Client {
   }
 
   protected abstract connect(): Promise<SqlClient>;
-  protected abstract act(sql: SqlClient): Promise<void>;
+  protected abstract runStatement(sql: SqlClient): Promise<void>;
 
   async #run(): Promise<void> {
-    while (!this.#stopping && !this.stage.signal.aborted) {
+    while (!this.#stopping && !this.context.signal.aborted) {
       try {
         this.#sql ??= await this.connect();
-        await this.act(this.#sql);
+        await this.runStatement(this.#sql);
       } catch {
         // The connection is lost. `runStatement` counts statement errors.
         if (this.#sql !== undefined) this.sessionsLost++;
@@ -57,10 +57,10 @@ export class Writer extends Client {
   #next = 1;
 
   protected connect(): Promise<SqlClient> {
-    return connectTo(this.stage);
+    return connectTo(this.context);
   }
 
-  protected async act(sql: SqlClient): Promise<void> {
+  protected async runStatement(sql: SqlClient): Promise<void> {
     const number = this.#next++;
     try {
       const text = `INSERT INTO visits VALUES (${number}) RETURNING inet_server_port()`;
@@ -83,15 +83,15 @@ export class Reader extends Client {
   /** pgpool chooses the node of a session at random, so this connects again until it is a standby. */
   protected async connect(): Promise<SqlClient> {
     for (;;) {
-      const sql = await connectTo(this.stage);
+      const sql = await connectTo(this.context);
       const port = Number(await sql.value("SELECT inet_server_port()"));
-      if (port !== portOfNode(this.stage, 0)) return sql;
+      if (port !== portOfNode(this.context, 0)) return sql;
       sql.close();
-      this.stage.signal.throwIfAborted();
+      this.context.signal.throwIfAborted();
     }
   }
 
-  protected async act(sql: SqlClient): Promise<void> {
+  protected async runStatement(sql: SqlClient): Promise<void> {
     const start = performance.now();
     try {
       await sql.value("SELECT count(*) FROM places");

@@ -16,7 +16,7 @@ type NetHost = {
   /** The bridge port for this host. */
   readonly port: string;
   /** Runs a command on this host: `[...host.execPrefix, "pgpool", "-n"]`. */
-  readonly under: readonly string[];
+  readonly execPrefix: readonly string[];
 };
 
 /** Interface names (prefix, creator's pid, suffix) are limited to 15 characters. */
@@ -27,7 +27,7 @@ const ownerOf = (name: string): number => Number(/^pgn(\d+)[a-z]/.exec(name)?.[1
 /** The network interface within each namespace. */
 export const INTERFACE = "eth0";
 
-let made = 0;
+let nextId = 0;
 const open = new Set<HostNetwork>();
 
 export class HostNetwork {
@@ -39,7 +39,7 @@ export class HostNetwork {
   readonly bridge: string;
 
   protected constructor(subnet: string, count: number) {
-    const id = made++;
+    const id = nextId++;
     this.gateway = `${subnet}.254`;
     this.delegateIp = `${subnet}.100`;
     this.bridge = nameOf(`b${id}`);
@@ -50,18 +50,18 @@ export class HostNetwork {
         address: `${subnet}.${10 + index}`,
         namespace,
         port: nameOf(`v${id}${index}`),
-        under: ["ip", "netns", "exec", namespace],
+        execPrefix: ["ip", "netns", "exec", namespace],
       };
     });
   }
 
   /** Creates a bridge with `count` hosts. Cleaned up by `remove` or at process exit. */
-  static async make(count: number): Promise<HostNetwork> {
+  static async withHosts(count: number): Promise<HostNetwork> {
     return await new HostNetwork(await freeSubnet(), count).build();
   }
 
   protected async build(): Promise<this> {
-    sweep();
+    removeOrphans();
     if (open.size === 0) process.once("exit", removeAll);
     open.add(this);
     const { bridge } = this;
@@ -86,14 +86,14 @@ export class HostNetwork {
   }
 
   /** Simulates the effect of a power failure. */
-  async forget(index: number): Promise<void> {
+  async removeDelegateIp(index: number): Promise<void> {
     const { namespace } = this.host(index);
-    const isThere = async () => (await this.holdersOf(this.delegateIp)).includes(index);
-    if (!(await isThere())) return;
+    const hasAddress = async () => (await this.holdersOf(this.delegateIp)).includes(index);
+    if (!(await hasAddress())) return;
     try {
       await ip("-n", namespace, "addr", "del", `${this.delegateIp}/24`, "dev", INTERFACE);
     } catch (error) {
-      if (await isThere()) throw error; // else pgpool has removed it itself
+      if (await hasAddress()) throw error; // else pgpool has removed it itself
     }
   }
 
@@ -159,10 +159,11 @@ function removeAll(): void {
 }
 
 /** Removes the networks of processes that were killed. */
-function sweep(): void {
-  const isLeft = (name: string) => Number.isInteger(ownerOf(name)) && !isAlive(ownerOf(name));
-  for (const name of namesIn("/run/netns").filter(isLeft)) spawnSync("ip", ["netns", "del", name]);
-  for (const name of namesIn("/sys/class/net").filter(isLeft)) {
+function removeOrphans(): void {
+  const isOrphan = (name: string) => Number.isInteger(ownerOf(name)) && !isAlive(ownerOf(name));
+  for (const name of namesIn("/run/netns").filter(isOrphan))
+    spawnSync("ip", ["netns", "del", name]);
+  for (const name of namesIn("/sys/class/net").filter(isOrphan)) {
     spawnSync("ip", ["link", "del", name]);
   }
 }
@@ -179,15 +180,15 @@ export async function freeSubnet(): Promise<string> {
 }
 
 /** Undefined if this process can create namespaces and bridges. */
-export function whyNoNetworks(): string | undefined {
+export function netnsUnavailableReason(): string | undefined {
   if (userInfo().uid !== 0) return "network namespaces need root";
   const absent = ["ip", "arping", "ping"].filter((name) => findDirectory(name) === undefined);
   if (absent.length > 0) return `${absent.join(" and ")} not installed`;
   const [namespace, bridge] = [nameOf("probe"), nameOf("p")];
   const succeeds = (...args: readonly string[]) => spawnSync("ip", args).status === 0;
-  const can =
+  const isSupported =
     succeeds("netns", "add", namespace) && succeeds("link", "add", bridge, "type", "bridge");
   spawnSync("ip", ["link", "del", bridge]);
   spawnSync("ip", ["netns", "del", namespace]);
-  return can ? undefined : "this kernel lets nobody make network namespaces and bridges";
+  return isSupported ? undefined : "this kernel lets nobody make network namespaces and bridges";
 }

@@ -13,7 +13,7 @@ export function killAll(dir: string): void {
  * Removes the pid files of killed servers, which pg_ctl would wait for, and their System V shared
  * memory segments (line 7 of postmaster.pid). Without ipcrm the segments leak.
  */
-export function forgetDead(dir: string): void {
+export function cleanUpKilled(dir: string): void {
   for (const { path, lines } of pidFiles(dir).filter(({ pid }) => !isRunning(pid))) {
     const id = /^\s*\d+\s+(\d+)/.exec(lines[6] ?? "")?.[1];
     if (id !== undefined) spawnSync("ipcrm", ["-m", id], { stdio: "ignore" });

@@ -2,14 +2,14 @@
 import { join } from "node:path";
 import { canRun } from "../setup/owner.ts";
 import { findPostgres } from "../setup/postgres_finder.ts";
-import { ask, heading, nodeCount, portOfNode, run, type Stage } from "./demo_stage.ts";
+import { type DemoContext, heading, nodeCount, portOfNode, query, run } from "./demo_stage.ts";
 
 const database = "bench_replication";
 const tables = ["pgbench_accounts", "pgbench_branches", "pgbench_tellers", "pgbench_history"];
 
 /** Runs createdb and pgbench through pgpool, then compares the servers. Resolves to what differs. */
-export async function tourReplication(stage: Stage): Promise<readonly string[]> {
-  const { port, user } = stage;
+export async function tourReplication(context: DemoContext): Promise<readonly string[]> {
+  const { port, user } = context;
   heading("A database made through pgpool, and filled");
   const { bin } = await findPostgres();
   if (!canRun(join(bin, "pgbench"))) {
@@ -27,17 +27,17 @@ export async function tourReplication(stage: Stage): Promise<readonly string[]> 
     const exitCode = await run([join(bin, program), ...args], { quiet: true });
     if (exitCode !== 0) return [`${program} ended with ${exitCode}`];
   }
-  return await compareNodes(stage);
+  return await compareNodes(context);
 }
 
-async function compareNodes(stage: Stage): Promise<readonly string[]> {
+async function compareNodes(context: DemoContext): Promise<readonly string[]> {
   heading("The same rows on every server, asked without pgpool");
-  const complaints: string[] = [];
+  const problems: string[] = [];
   for (const table of tables) {
     const sql = `SELECT count(*), coalesce(sum(hashtext(t::text)::bigint), 0) FROM ${table} t`;
     const found: string[] = [];
     for (let node = 0; node < nodeCount; node++) {
-      const { rows } = await ask(stage, sql, portOfNode(stage, node), database);
+      const { rows } = await query(context, sql, portOfNode(context, node), database);
       const [count, sum] = rows[0] ?? [];
       found.push(`${count} rows, sum ${sum}`);
     }
@@ -45,7 +45,7 @@ async function compareNodes(stage: Stage): Promise<readonly string[]> {
     console.log(
       `  ${table.padEnd(18)} ${same ? `${found[0]} on all ${nodeCount}` : found.join("; ")}`,
     );
-    if (!same) complaints.push(`${table} is not the same on every node: ${found.join("; ")}`);
+    if (!same) problems.push(`${table} is not the same on every node: ${found.join("; ")}`);
   }
-  return complaints;
+  return problems;
 }

@@ -4,12 +4,12 @@ import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { SqlClient, type SqlLogin, type SqlResult } from "../cli/sql_client.ts";
-import { tableText } from "../cli/table.ts";
+import { formatTable } from "../cli/table.ts";
 
 export const nodeCount = 3;
 const root = fileURLToPath(new URL("../..", import.meta.url).href);
 
-export type Stage = {
+export type DemoContext = {
   readonly dir: string;
   /** pgpool's port, followed by those of PCP and the nodes. */
   readonly port: number;
@@ -20,32 +20,32 @@ export type Stage = {
   readonly signal: AbortSignal;
 };
 
-export const portOfNode = (stage: Stage, node: number): number => stage.port + 2 + node;
-export const nodeOfPort = (stage: Stage, port: string | number | null): number =>
-  Number(port) - portOfNode(stage, 0);
+export const portOfNode = (context: DemoContext, node: number): number => context.port + 2 + node;
+export const nodeOfPort = (context: DemoContext, port: string | number | null): number =>
+  Number(port) - portOfNode(context, 0);
 
-const loginOf = (stage: Stage, database = "test"): SqlLogin => ({
-  user: stage.user,
+const loginOf = (context: DemoContext, database = "test"): SqlLogin => ({
+  user: context.user,
   database,
   applicationName: "demo",
 });
 
-export const connectTo = (stage: Stage, port = stage.port): Promise<SqlClient> =>
-  SqlClient.connect({ host: "127.0.0.1", port }, loginOf(stage));
+export const connectTo = (context: DemoContext, port = context.port): Promise<SqlClient> =>
+  SqlClient.connect({ host: "127.0.0.1", port }, loginOf(context));
 
 /** Runs one query in a new session, through pgpool unless a port is given. */
-export const ask = (
-  stage: Stage,
+export const query = (
+  context: DemoContext,
   sql: string,
-  port = stage.port,
+  port = context.port,
   database?: string,
 ): Promise<SqlResult> =>
-  SqlClient.queryOnce({ host: "127.0.0.1", port }, loginOf(stage, database), sql);
+  SqlClient.queryOnce({ host: "127.0.0.1", port }, loginOf(context, database), sql);
 
 type NodeRow = { readonly id: number; readonly status: string; readonly role: string };
 
-export const poolNodes = async (stage: Stage): Promise<readonly NodeRow[]> =>
-  nodeRows(await ask(stage, "SHOW pool_nodes"));
+export const poolNodes = async (context: DemoContext): Promise<readonly NodeRow[]> =>
+  nodeRows(await query(context, "SHOW pool_nodes"));
 
 function nodeRows({ columns, rows }: SqlResult): readonly NodeRow[] {
   const at = (name: string) => columns.indexOf(name);
@@ -57,17 +57,17 @@ function nodeRows({ columns, rows }: SqlResult): readonly NodeRow[] {
 }
 
 /** Prints and returns the result of SHOW pool_nodes. */
-export async function showNodes(stage: Stage): Promise<readonly NodeRow[]> {
+export async function showNodes(context: DemoContext): Promise<readonly NodeRow[]> {
   show("SHOW pool_nodes");
-  const result = await ask(stage, "SHOW pool_nodes");
+  const result = await query(context, "SHOW pool_nodes");
   const wanted = ["node_id", "hostname", "port", "status", "lb_weight", "role", "select_cnt"];
   const at = wanted.map((name) => result.columns.indexOf(name));
   const rows = result.rows.map((row) => at.map((index) => row[index] ?? ""));
-  const table = tableText({ columns: wanted, rows }).replaceAll(/^/gm, "  ");
+  const table = formatTable({ columns: wanted, rows }).replaceAll(/^/gm, "  ");
   console.log(
     table
-      .replaceAll(/\b(up|waiting|primary|main)\b/g, (word) => paint("green", word))
-      .replaceAll(/\bdown\b/g, (word) => paint("red", word)),
+      .replaceAll(/\b(up|waiting|primary|main)\b/g, (word) => colorize("green", word))
+      .replaceAll(/\bdown\b/g, (word) => colorize("red", word)),
   );
   return nodeRows(result);
 }
@@ -77,23 +77,23 @@ export async function showNodes(stage: Stage): Promise<readonly NodeRow[]> {
  *
  * @throws Error on timeout or interrupt
  */
-export async function until(
-  stage: Stage,
+export async function waitFor(
+  context: DemoContext,
   what: string,
-  holds: () => Promise<boolean> | boolean,
-  deadlineMs = 30_000,
+  condition: () => Promise<boolean> | boolean,
+  timeoutMs = 30_000,
 ): Promise<void> {
-  const end = performance.now() + deadlineMs;
+  const end = performance.now() + timeoutMs;
   for (;;) {
-    stage.signal.throwIfAborted();
+    context.signal.throwIfAborted();
     let last = "";
     try {
-      if (await holds()) return;
+      if (await condition()) return;
     } catch (error) {
       last = error instanceof Error ? `: ${error.message}` : "";
     }
     if (performance.now() >= end) {
-      throw new Error(`waited ${deadlineMs / 1000} s in vain for ${what}${last}`);
+      throw new Error(`waited ${timeoutMs / 1000} s in vain for ${what}${last}`);
     }
     await delay(10);
   }
@@ -102,14 +102,14 @@ export async function until(
 const escapes = { bold: 1, red: 31, green: 32, dim: 2 } as const;
 
 /** Returns the text unchanged unless the terminal has colors enabled. */
-export function paint(style: keyof typeof escapes, text: string): string {
+export function colorize(style: keyof typeof escapes, text: string): string {
   const { TERM } = process.env;
-  const colours = process.stdout.isTTY && !("NO_COLOR" in process.env) && TERM !== "dumb";
-  return colours ? `\x1b[${escapes[style]}m${text}\x1b[0m` : text;
+  const colors = process.stdout.isTTY && !("NO_COLOR" in process.env) && TERM !== "dumb";
+  return colors ? `\x1b[${escapes[style]}m${text}\x1b[0m` : text;
 }
 
 export function heading(text: string): void {
-  console.log(`\n${paint("bold", text)}`);
+  console.log(`\n${colorize("bold", text)}`);
 }
 
 export function show(...statements: readonly string[]): void {
@@ -120,11 +120,11 @@ type RunOptions = {
   readonly cwd?: string;
   readonly env?: Readonly<Record<string, string>>;
   /** Run in a new session, so that Ctrl-C does not reach it. */
-  readonly apart?: boolean;
+  readonly detached?: boolean;
   /** Shows the output only when the program fails. */
   readonly quiet?: boolean;
   /** Kills it after this time. */
-  readonly limitMs?: number;
+  readonly timeoutMs?: number;
 };
 
 /** Runs a program, whose output goes to the terminal. Resolves to its exit code. */
@@ -134,17 +134,19 @@ export function run(argv: readonly string[], options: RunOptions = {}): Promise<
     cwd: options.cwd ?? root,
     env: { ...process.env, ...options.env },
     stdio: options.quiet === true ? ["ignore", "ignore", "pipe"] : ["ignore", "inherit", "inherit"],
-    detached: options.apart === true,
-    ...(options.limitMs === undefined ? {} : { timeout: options.limitMs, killSignal: "SIGKILL" }),
+    detached: options.detached === true,
+    ...(options.timeoutMs === undefined
+      ? {}
+      : { timeout: options.timeoutMs, killSignal: "SIGKILL" }),
   });
   return new Promise((resolve, reject) => {
     child.once("error", reject);
-    let said = "";
+    let output = "";
     child.stderr?.on("data", (chunk: Buffer) => {
-      said += chunk.toString();
+      output += chunk.toString();
     });
     child.once("close", (code) => {
-      if (code !== 0) process.stderr.write(said);
+      if (code !== 0) process.stderr.write(output);
       resolve(code ?? 1);
     });
   });

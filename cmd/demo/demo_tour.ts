@@ -3,30 +3,30 @@ import { setTimeout as delay } from "node:timers/promises";
 import { replicates } from "../../core/base/state.ts";
 import { tourReplication } from "./demo_replication.ts";
 import {
-  ask,
   connectTo,
+  type DemoContext,
   heading,
   nodeCount,
   nodeOfPort,
   portOfNode,
-  type Stage,
+  query,
   show,
   showNodes,
 } from "./demo_stage.ts";
 
 /** Resolves to the problems found. */
-export async function tour(stage: Stage): Promise<readonly string[]> {
+export async function tour(context: DemoContext): Promise<readonly string[]> {
   return [
-    ...(await tourWho(stage)),
-    ...(await tourReads(stage)),
-    ...(await tourWrite(stage)),
-    ...(replicates(stage) ? await tourReplication(stage) : []),
-    ...(await tourNodes(stage)),
+    ...(await tourIdentity(context)),
+    ...(await tourReads(context)),
+    ...(await tourWrite(context)),
+    ...(replicates(context) ? await tourReplication(context) : []),
+    ...(await tourNodes(context)),
   ];
 }
 
 /** The role that SHOW pool_nodes shows right after the start, when node 0 is the primary or main node. */
-function roleOf({ mode }: Stage, node: number): string {
+function roleOf({ mode }: DemoContext, node: number): string {
   if (mode === "raw") return "";
   if (mode === "streaming_replication" || mode === "logical_replication") {
     return node === 0 ? "primary" : "standby";
@@ -34,90 +34,93 @@ function roleOf({ mode }: Stage, node: number): string {
   return node === 0 ? "main" : "replica";
 }
 
-function nodeName(stage: Stage, port: string | null): string {
-  const node = nodeOfPort(stage, port);
-  const role = roleOf(stage, node);
+function nodeName(context: DemoContext, port: string | null): string {
+  const node = nodeOfPort(context, port);
+  const role = roleOf(context, node);
   return role === "" ? `node ${node}` : `node ${node} (${role})`;
 }
 
-async function tourWho(stage: Stage): Promise<readonly string[]> {
+async function tourIdentity(context: DemoContext): Promise<readonly string[]> {
   heading("Who am I connected to?");
   const sql =
     "SELECT current_user, current_database(), inet_server_port(), current_setting('server_version')";
-  const { rows } = await ask(stage, sql);
+  const { rows } = await query(context, sql);
   const [user, database, port = null, version] = rows[0] ?? [];
   show(sql);
   console.log(`  user ${user}, database ${database}, PostgreSQL ${version}`);
-  console.log(`  asked on port ${stage.port}, answered by port ${port}: ${nodeName(stage, port)}`);
-  return user === stage.user ? [] : [`connected as ${user} instead of ${stage.user}`];
+  console.log(
+    `  asked on port ${context.port}, answered by port ${port}: ${nodeName(context, port)}`,
+  );
+  return user === context.user ? [] : [`connected as ${user} instead of ${context.user}`];
 }
 
 const readCount = 10;
 const readsMax = 100;
 
 /** Load balancing is per session, so each read uses a new one. */
-async function tourReads(stage: Stage): Promise<readonly string[]> {
+async function tourReads(context: DemoContext): Promise<readonly string[]> {
   heading(`${readCount} reads, each in a new session`);
   const sql = "SELECT inet_server_port()";
   show(sql);
   const counts = new Map<string, number>();
   // Nodes are chosen at random, so keep reading if the first ten all hit one node.
   for (let read = 0; read < readCount || (counts.size < 2 && read < readsMax); read++) {
-    const { rows } = await ask(stage, sql);
-    const name = nodeName(stage, rows[0]?.[0] ?? null);
+    const { rows } = await query(context, sql);
+    const name = nodeName(context, rows[0]?.[0] ?? null);
     counts.set(name, (counts.get(name) ?? 0) + 1);
-    if (stage.mode === "raw" && read + 1 === readCount) break;
+    if (context.mode === "raw" && read + 1 === readCount) break;
   }
   for (const [name, count] of [...counts].sort()) {
     console.log(`  ${name.padEnd(18)} ${"#".repeat(count)} ${count}`);
   }
-  if (stage.mode !== "raw") return counts.size > 1 ? [] : ["all reads went to one node"];
+  if (context.mode !== "raw") return counts.size > 1 ? [] : ["all reads went to one node"];
   return counts.size === 1 ? [] : ["in raw mode every statement belongs to one node"];
 }
 
-async function tourWrite(stage: Stage): Promise<readonly string[]> {
+async function tourWrite(context: DemoContext): Promise<readonly string[]> {
   heading("A write");
   const create = "CREATE TABLE visits (number int PRIMARY KEY)";
   const sql = "INSERT INTO visits VALUES (42) RETURNING inet_server_port()";
-  if (stage.mode === "logical_replication") {
+  if (context.mode === "logical_replication") {
     console.log(
       "  Logical replication carries rows only: the table is made on every node, and subscribed to.",
     );
-    await makeSubscribed(stage, create);
+    await createSubscribedTable(context, create);
   } else {
     show(create);
-    await ask(stage, create);
+    await query(context, create);
   }
   show(sql);
-  const { rows } = await ask(stage, sql);
+  const { rows } = await query(context, sql);
   const port = rows[0]?.[0] ?? null;
-  const wrong = Number(port) === portOfNode(stage, 0) ? [] : [`the write went to port ${port}`];
-  const everywhere = replicates(stage);
+  const problems =
+    Number(port) === portOfNode(context, 0) ? [] : [`the write went to port ${port}`];
+  const everywhere = replicates(context);
   console.log(
     everywhere
-      ? `  went to every node; the answer is that of port ${port}: ${nodeName(stage, port)}`
-      : `  went to port ${port}: ${nodeName(stage, port)}`,
+      ? `  went to every node; the answer is that of port ${port}: ${nodeName(context, port)}`
+      : `  went to port ${port}: ${nodeName(context, port)}`,
   );
-  if (stage.mode === "raw" || stage.mode === "slony") return wrong;
-  const missing = await nodesWithout(stage, 42);
+  if (context.mode === "raw" || context.mode === "slony") return problems;
+  const missing = await nodesWithout(context, 42);
   if (missing.length === 0) console.log(`  and all ${nodeCount} nodes have it`);
-  return [...wrong, ...missing.map((node) => `node ${node} does not have what was written`)];
+  return [...problems, ...missing.map((node) => `node ${node} does not have what was written`)];
 }
 
-async function makeSubscribed(stage: Stage, create: string): Promise<void> {
+async function createSubscribedTable(context: DemoContext, create: string): Promise<void> {
   for (let node = 0; node < nodeCount; node++) {
-    await ask(stage, create, portOfNode(stage, node));
+    await query(context, create, portOfNode(context, node));
     if (node === 0) continue;
     const refresh = `ALTER SUBSCRIPTION pgpool_test_${node} REFRESH PUBLICATION`;
-    await ask(stage, refresh, portOfNode(stage, node));
+    await query(context, refresh, portOfNode(context, node));
   }
 }
 
 /** The nodes that do not have the row within ten seconds. */
-async function nodesWithout(stage: Stage, number: number): Promise<readonly number[]> {
+async function nodesWithout(context: DemoContext, number: number): Promise<readonly number[]> {
   const missing: number[] = [];
   for (let node = 0; node < nodeCount; node++) {
-    const sql = await connectTo(stage, portOfNode(stage, node));
+    const sql = await connectTo(context, portOfNode(context, node));
     const seen = `SELECT count(*) FROM pg_class WHERE relname = 'visits'`;
     const found = `SELECT count(*) FROM visits WHERE number = ${number}`;
     try {
@@ -132,10 +135,10 @@ async function nodesWithout(stage: Stage, number: number): Promise<readonly numb
   return missing;
 }
 
-async function tourNodes(stage: Stage): Promise<readonly string[]> {
+async function tourNodes(context: DemoContext): Promise<readonly string[]> {
   heading("What pgpool knows of its nodes");
-  const nodes = await showNodes(stage);
-  const wanted = stage.mode === "raw" ? "main" : roleOf(stage, 0);
+  const nodes = await showNodes(context);
+  const wanted = context.mode === "raw" ? "main" : roleOf(context, 0);
   const primaries = nodes.filter(({ role }) => role === wanted);
   return [
     ...(nodes.length === nodeCount ? [] : [`pgpool knows ${nodes.length} nodes`]),

@@ -16,65 +16,65 @@ import {
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { SqlClient } from "../cli/sql_client.ts";
-import { HostNetwork, whyNoNetworks } from "./demo_network.ts";
-import { heading, paint, run, type Stage, until } from "./demo_stage.ts";
+import { HostNetwork, netnsUnavailableReason } from "./demo_network.ts";
+import { colorize, type DemoContext, heading, run, waitFor } from "./demo_stage.ts";
 
 const count = 3;
 const ids = Array.from({ length: count }, (_, id) => id);
 const seconds = (ms: number): string => `${(ms / 1000).toFixed(2)} s`;
 
 type Cluster = {
-  readonly stage: Stage;
+  readonly context: DemoContext;
   readonly network: HostNetwork | undefined;
   /** One for each host; undefined before its start. */
   readonly pgpools: (ChildProcess | undefined)[];
 };
 
-const home = ({ stage }: Cluster, id: number): string => join(stage.dir, `pgpool${id}`);
+const home = ({ context }: Cluster, id: number): string => join(context.dir, `pgpool${id}`);
 const configOf = (cluster: Cluster, id: number): string =>
   join(home(cluster, id), "etc/pgpool.conf");
-const portOf = (stage: Stage, id: number): number => stage.port + 4 * id;
+const portOf = (context: DemoContext, id: number): number => context.port + 4 * id;
 
 /** Resolves to the problems found. */
 export async function showWatchdog(
-  stage: Stage,
-  stay: (hints: readonly string[]) => Promise<void>,
+  context: DemoContext,
+  waitForInterrupt: (hints: readonly string[]) => Promise<void>,
 ) {
-  const why = whyNoNetworks();
-  const network = why === undefined ? await HostNetwork.make(count) : undefined;
-  if (why !== undefined) {
-    heading(`On the loopback, since ${why}`);
+  const reason = netnsUnavailableReason();
+  const network = reason === undefined ? await HostNetwork.withHosts(count) : undefined;
+  if (reason !== undefined) {
+    heading(`On the loopback, since ${reason}`);
     console.log(`  Left out: no address moves from host to host. The client tries the ports of the three
   pgpools in turn, as libpq does with several hosts; and no cable can be cut.`);
   }
-  const cluster: Cluster = { stage, network, pgpools: [] };
+  const cluster: Cluster = { context, network, pgpools: [] };
   try {
-    const complaints = await play(cluster);
-    await stay(hintsOf(cluster));
-    return complaints;
+    const problems = await runScenario(cluster);
+    await waitForInterrupt(hintsOf(cluster));
+    return problems;
   } catch (error) {
-    if (!stage.signal.aborted) for (const id of ids) tellLog(cluster, id);
+    if (!context.signal.aborted) for (const id of ids) printLogTail(cluster, id);
     throw error;
   } finally {
-    await takeDown(cluster);
+    await tearDown(cluster);
   }
 }
 
-async function play(cluster: Cluster): Promise<readonly string[]> {
-  const { stage, network } = cluster;
-  heading(`Making a PostgreSQL cluster and ${count} pgpools, in ${stage.dir}`);
-  const ports = ["-wn", String(count), "-n", "1", "-wp", String(stage.port)];
-  const made = await run(
-    [stage.binary, "watchdog", "setup", ...ports, "-pg", String(stage.port + 4 * count)],
-    { cwd: stage.dir },
+async function runScenario(cluster: Cluster): Promise<readonly string[]> {
+  const { context, network } = cluster;
+  heading(`Making a PostgreSQL cluster and ${count} pgpools, in ${context.dir}`);
+  const ports = ["-wn", String(count), "-n", "1", "-wp", String(context.port)];
+  const exitCode = await run(
+    [context.binary, "watchdog", "setup", ...ports, "-pg", String(context.port + 4 * count)],
+    { cwd: context.dir },
   );
-  if (made !== 0) return ["the installation could not be made"];
+  if (exitCode !== 0) return ["the installation could not be made"];
   prepare(cluster);
   await startClusters(cluster);
   heading(network ? "Starting a pgpool on each of three hosts" : "Starting three pgpools");
   for (const id of ids) start(cluster, id);
-  const leader = await untilLed(cluster, ids);
-  tell(cluster, leader);
+  const leader = await waitForLeader(cluster, ids);
+  printInfo(cluster, leader);
   const first = await connectAnywhere(cluster);
   await first.query("CREATE TABLE visits (number int)");
   first.close();
@@ -82,49 +82,49 @@ async function play(cluster: Cluster): Promise<readonly string[]> {
   heading(network ? `A client writes through ${network.delegateIp}` : "A client writes");
   const writer = new Writer(cluster);
   try {
-    await until(stage, "50 writes", () => writer.acked.length >= 50);
+    await waitFor(context, "50 writes", () => writer.acked.length >= 50);
     await killLeader(cluster, leader, writer);
     const more = writer.acked.length + 50;
-    await until(stage, "50 more writes", () => writer.acked.length >= more);
+    await waitFor(context, "50 more writes", () => writer.acked.length >= more);
   } finally {
     await writer.stop();
   }
-  const complaints = await tellWrites(cluster, writer);
+  const problems = await reportWrites(cluster, writer);
   heading(`pgpool ${leader} comes back`);
   start(cluster, leader);
-  const now = await untilLed(cluster, ids);
-  tell(cluster, now);
-  return now === leader ? [...complaints, "the one that came back took the lead"] : complaints;
+  const now = await waitForLeader(cluster, ids);
+  printInfo(cluster, now);
+  return now === leader ? [...problems, "the one that came back took the lead"] : problems;
 }
 
 function prepare(cluster: Cluster): void {
-  const { network, stage } = cluster;
-  const quick = ["wd_heartbeat_keepalive = 1", "wd_heartbeat_deadtime = 5"];
+  const { network, context } = cluster;
+  const heartbeatLines = ["wd_heartbeat_keepalive = 1", "wd_heartbeat_deadtime = 5"];
   heading("Looking at each other every second");
-  for (const line of quick) console.log(`  ${line}`);
+  for (const line of heartbeatLines) console.log(`  ${line}`);
   const hosts = network?.hosts ?? [];
-  const apart = hosts.flatMap(({ index, address }) => [
+  const hostLines = hosts.flatMap(({ index, address }) => [
     `hostname${index} = '${address}'`,
     `heartbeat_hostname${index} = '${address}'`,
   ]);
   const delegate = Object.entries(network?.delegateSettings ?? {}).map(
     ([name, value]) => `${name} = '${value}'`,
   );
-  const behind = network === undefined ? [] : [`backend_hostname0 = '${network.gateway}'`];
+  const backendLines = network === undefined ? [] : [`backend_hostname0 = '${network.gateway}'`];
   for (const id of ids) {
     // Clients of the delegate IP find every pgpool on the same port.
-    const same = network === undefined ? [] : [`port = ${stage.port}`];
-    const ports = network === undefined ? [] : ids.map((n) => `pgpool_port${n} = ${stage.port}`);
+    const portLines = network === undefined ? [] : [`port = ${context.port}`];
+    const ports = network === undefined ? [] : ids.map((n) => `pgpool_port${n} = ${context.port}`);
     const lines = [
       "",
       "# The demonstration.",
       // The hosts share a file system, so each pgpool needs a separate socket directory.
       `unix_socket_directories = '${home(cluster, id)}/run'`,
-      ...quick,
-      ...same,
+      ...heartbeatLines,
+      ...portLines,
       ...ports,
-      ...apart,
-      ...behind,
+      ...hostLines,
+      ...backendLines,
       ...delegate,
     ];
     appendFileSync(configOf(cluster, id), `${lines.join("\n")}\n`);
@@ -137,18 +137,18 @@ function prepare(cluster: Cluster): void {
 /** Runs `startall` of pgpool 0 without the two lines that start pgpool and wait for it. */
 async function startClusters(cluster: Cluster): Promise<void> {
   const script = readFileSync(join(home(cluster, 0), "startall"), "utf8");
-  const path = join(cluster.stage.dir, "start_clusters");
-  const kept = script.split("\n").filter((line) => !line.includes("/pgpool "));
-  writeFileSync(path, kept.join("\n"));
+  const path = join(cluster.context.dir, "start_clusters");
+  const lines = script.split("\n").filter((line) => !line.includes("/pgpool "));
+  writeFileSync(path, lines.join("\n"));
   if ((await run(["sh", path])) !== 0) throw new Error("PostgreSQL did not start");
 }
 
 function start(cluster: Cluster, id: number): void {
-  const { stage, network } = cluster;
+  const { context, network } = cluster;
   const log = openSync(join(home(cluster, id), "log/pgpool.log"), "a");
   const argv = [
-    ...(network?.host(id).under ?? []),
-    stage.binary,
+    ...(network?.host(id).execPrefix ?? []),
+    context.binary,
     ...["-n", "-D", "-f", configOf(cluster, id), "-F", join(home(cluster, id), "etc/pcp.conf")],
   ];
   const [program = "", ...args] = argv;
@@ -168,52 +168,52 @@ type Info = {
 /** `pgpool watchdog info`, with the local node first. Undefined if it does not respond. */
 function infoOf(cluster: Cluster, id: number): Info | undefined {
   const args = ["watchdog", "info", "--json", "-f", configOf(cluster, id)];
-  const { status, stdout } = spawnSync(cluster.stage.binary, args, { encoding: "utf8" });
+  const { status, stdout } = spawnSync(cluster.context.binary, args, { encoding: "utf8" });
   return status === 0 ? (JSON.parse(stdout) as Info) : undefined;
 }
 
 /** Waits for a leader with quorum, and resolves to its id. */
-async function untilLed(cluster: Cluster, among: readonly number[]): Promise<number> {
+async function waitForLeader(cluster: Cluster, candidates: readonly number[]): Promise<number> {
   let leader = -1;
-  const isLed = () => {
-    const states = among.map((id) => infoOf(cluster, id));
+  const hasLeader = () => {
+    const states = candidates.map((id) => infoOf(cluster, id));
     const at = states.findIndex((info) => info?.nodes[0]?.state_name === "LEADER");
     const following = states.filter((info) => info?.nodes[0]?.state_name === "STANDBY");
-    leader = among[at] ?? -1;
-    return following.length === among.length - 1 && states[at]?.escalated === true;
+    leader = candidates[at] ?? -1;
+    return following.length === candidates.length - 1 && states[at]?.escalated === true;
   };
-  await until(cluster.stage, "one to lead the others", isLed, 60_000);
+  await waitFor(cluster.context, "one to lead the others", hasLeader, 60_000);
   return leader;
 }
 
-function tell(cluster: Cluster, asked: number): void {
-  console.log(`  pgpool watchdog info -f ${configOf(cluster, asked)}`);
-  const args = ["watchdog", "info", "-f", configOf(cluster, asked)];
-  const { stdout } = spawnSync(cluster.stage.binary, args, { encoding: "utf8" });
+function printInfo(cluster: Cluster, id: number): void {
+  console.log(`  pgpool watchdog info -f ${configOf(cluster, id)}`);
+  const args = ["watchdog", "info", "-f", configOf(cluster, id)];
+  const { stdout } = spawnSync(cluster.context.binary, args, { encoding: "utf8" });
   const lines = stdout.trimEnd().replaceAll(/^/gm, "  ");
-  console.log(lines.replaceAll(/LEADER/g, (word) => paint("green", word)));
+  console.log(lines.replaceAll(/LEADER/g, (word) => colorize("green", word)));
 }
 
 // --- Client ---
 
-const ANSWER_MS_MAX = 1000;
+const RESPONSE_TIMEOUT_MS = 1000;
 
-async function inTime<T>(promise: Promise<T>): Promise<T> {
-  const tooLate = delay(ANSWER_MS_MAX).then(() => {
-    throw new Error(`no answer within ${ANSWER_MS_MAX / 1000} s`);
+async function withTimeout<T>(promise: Promise<T>): Promise<T> {
+  const timeout = delay(RESPONSE_TIMEOUT_MS).then(() => {
+    throw new Error(`no answer within ${RESPONSE_TIMEOUT_MS / 1000} s`);
   });
-  return await Promise.race([promise, tooLate]);
+  return await Promise.race([promise, timeout]);
 }
 
-async function connectAnywhere({ stage, network }: Cluster): Promise<SqlClient> {
-  const login = { user: stage.user, database: "test", applicationName: "demo" };
+async function connectAnywhere({ context, network }: Cluster): Promise<SqlClient> {
+  const login = { user: context.user, database: "test", applicationName: "demo" };
   const targets = network
-    ? [{ host: network.delegateIp, port: stage.port }]
-    : ids.map((id) => ({ host: "127.0.0.1", port: portOf(stage, id) }));
+    ? [{ host: network.delegateIp, port: context.port }]
+    : ids.map((id) => ({ host: "127.0.0.1", port: portOf(context, id) }));
   let last: unknown;
   for (const target of targets) {
     try {
-      return await inTime(SqlClient.connect(target, login));
+      return await withTimeout(SqlClient.connect(target, login));
     } catch (error) {
       last = error;
     }
@@ -241,10 +241,10 @@ class Writer {
 
   async #run(): Promise<void> {
     let sql: SqlClient | undefined;
-    for (let number = 1; !this.#stopping && !this.#cluster.stage.signal.aborted; ) {
+    for (let number = 1; !this.#stopping && !this.#cluster.context.signal.aborted; ) {
       try {
         sql ??= await connectAnywhere(this.#cluster);
-        await inTime(sql.query(`INSERT INTO visits VALUES (${number})`));
+        await withTimeout(sql.query(`INSERT INTO visits VALUES (${number})`));
         this.acked.push({ number, at: performance.now() });
         number++;
       } catch {
@@ -260,18 +260,18 @@ class Writer {
 }
 
 async function killLeader(cluster: Cluster, leader: number, writer: Writer): Promise<void> {
-  const { stage, network, pgpools } = cluster;
+  const { context, network, pgpools } = cluster;
   const { pid } = pgpools[leader] ?? {};
   const before = writer.acked.length;
   const killedAt = performance.now();
   pgpools[leader]?.kill("SIGKILL");
   const host = network === undefined ? "" : ", and its host is off the network";
   heading(`kill -9 ${pid}: the leader, pgpool ${leader}, is gone${host}`);
-  if (network !== undefined) await network.forget(leader);
+  if (network !== undefined) await network.removeDelegateIp(leader);
   const rest = ids.filter((id) => id !== leader);
   if (network !== undefined) {
-    await until(
-      stage,
+    await waitFor(
+      context,
       "the address to move",
       async () => (await network.holdersOf(network.delegateIp)).some((id) => rest.includes(id)),
       60_000,
@@ -281,63 +281,63 @@ async function killLeader(cluster: Cluster, leader: number, writer: Writer): Pro
     console.log(`  ${after}  host ${holder} has ${network.delegateIp}`);
   }
   const isNew = () => (writer.acked.at(-1)?.at ?? 0) > killedAt && writer.sessionsLost > 0;
-  await until(stage, "a write after the loss", isNew, 60_000);
+  await waitFor(context, "a write after the loss", isNew, 60_000);
   const next = writer.acked
     .slice(before)
     .find(({ at }, i, all) => at - (all[i - 1]?.at ?? at) > 100);
   const first = (next ?? writer.acked.at(-1))?.at ?? performance.now();
   console.log(`  ${seconds(first - killedAt)}  the client has connected again, and writes`);
-  const now = await untilLed(cluster, rest);
-  tell(cluster, now);
+  const now = await waitForLeader(cluster, rest);
+  printInfo(cluster, now);
 }
 
-async function tellWrites(cluster: Cluster, writer: Writer): Promise<readonly string[]> {
+async function reportWrites(cluster: Cluster, writer: Writer): Promise<readonly string[]> {
   const sql = await connectAnywhere(cluster);
   const { rows } = await sql.query("SELECT number, count(*) FROM visits GROUP BY number");
   sql.close();
   const found = new Map(rows.map(([number, times]) => [Number(number), Number(times)]));
   const missing = writer.acked.filter(({ number }) => !found.has(number)).length;
-  const twice = [...found.values()].filter((times) => times > 1).length;
+  const duplicates = [...found.values()].filter((times) => times > 1).length;
   console.log(
-    `  of ${writer.acked.length} acknowledged writes ${missing} are missing, ${twice} are there twice; ${writer.sessionsLost} session lost`,
+    `  of ${writer.acked.length} acknowledged writes ${missing} are missing, ${duplicates} are there twice; ${writer.sessionsLost} session lost`,
   );
-  return missing + twice === 0 ? [] : ["writes were lost, or made twice"];
+  return missing + duplicates === 0 ? [] : ["writes were lost, or made twice"];
 }
 
-function tellLog(cluster: Cluster, id: number): void {
+function printLogTail(cluster: Cluster, id: number): void {
   const path = join(home(cluster, id), "log/pgpool.log");
   const lines = existsSync(path) ? readFileSync(path, "utf8").trimEnd().split("\n") : [];
   console.log([`--- ${path}`, ...lines.slice(-8)].join("\n"));
 }
 
 const hintsOf = (cluster: Cluster): readonly string[] => {
-  const { stage, network } = cluster;
+  const { context, network } = cluster;
   const host = network?.delegateIp ?? "127.0.0.1";
   return [
-    `psql -h ${host} -p ${stage.port} -U ${stage.user} test`,
-    `${stage.binary} watchdog info -v -f ${configOf(cluster, 0)}`,
-    `logs: ${stage.dir}/pgpool*/log/pgpool.log`,
+    `psql -h ${host} -p ${context.port} -U ${context.user} test`,
+    `${context.binary} watchdog info -v -f ${configOf(cluster, 0)}`,
+    `logs: ${context.dir}/pgpool*/log/pgpool.log`,
     ...(network === undefined
       ? []
       : [`ip link set ${network.host(0).port} nomaster    # cuts the cable of host 0`]),
   ];
 };
 
-async function takeDown(cluster: Cluster): Promise<void> {
-  const { pgpools, network, stage } = cluster;
+async function tearDown(cluster: Cluster): Promise<void> {
+  const { pgpools, network, context } = cluster;
   for (const pgpool of pgpools) pgpool?.kill("SIGINT");
-  const isGone = (pgpool: ChildProcess | undefined) =>
+  const hasExited = (pgpool: ChildProcess | undefined) =>
     pgpool === undefined || pgpool.exitCode !== null || pgpool.signalCode !== null;
   const end = performance.now() + 15_000;
-  while (!pgpools.every(isGone) && performance.now() < end) await delay(20);
-  for (const pgpool of pgpools) if (!isGone(pgpool)) pgpool?.kill("SIGKILL");
+  while (!pgpools.every(hasExited) && performance.now() < end) await delay(20);
+  for (const pgpool of pgpools) if (!hasExited(pgpool)) pgpool?.kill("SIGKILL");
   network?.remove();
-  rmSync(join(stage.dir, "shutdownall"), { force: true }); // it would wait for pgpools that have exited
-  const script = join(stage.dir, "pgpool0/shutdownall");
+  rmSync(join(context.dir, "shutdownall"), { force: true }); // it would wait for pgpools that have exited
+  const script = join(context.dir, "pgpool0/shutdownall");
   if (!existsSync(script)) return;
   const text = readFileSync(script, "utf8");
-  const kept = text.split("\n").filter((line) => !line.includes("/pgpool "));
-  const path = join(stage.dir, "stop_clusters");
-  writeFileSync(path, kept.join("\n"));
-  await run(["sh", path], { apart: true, limitMs: 30_000 });
+  const lines = text.split("\n").filter((line) => !line.includes("/pgpool "));
+  const path = join(context.dir, "stop_clusters");
+  writeFileSync(path, lines.join("\n"));
+  await run(["sh", path], { detached: true, timeoutMs: 30_000 });
 }

@@ -23,17 +23,17 @@ import {
   defineCommand,
   type Flags,
   type Invocation,
-  refuse,
+  usageError,
 } from "../cli/options.ts";
 import { Progress } from "../cli/progress.ts";
 import {
-  type CallValues,
-  callFlags,
-  openCall,
-  type PcpMachine,
+  type ConnectionValues,
+  connectionFlags,
+  connectPcp,
+  defaultClientDeps,
+  type PcpClientDeps,
   portOf,
   reportFlags,
-  thisMachine,
 } from "./pcp_call.ts";
 import {
   healthCheckText,
@@ -47,8 +47,8 @@ import {
 import { watchRecovery } from "./recovery_watch.ts";
 
 /** Parsed options of any pcp program. */
-type Given = CallValues & {
-  readonly [name in Subject | "mode" | "scope"]?: string;
+type Args = ConnectionValues & {
+  readonly [name in Operand | "mode" | "scope"]?: string;
 } & { readonly [name in Switch]?: true };
 
 type Switch = "all" | "gracefully" | "switchover" | keyof typeof reportFlags;
@@ -59,16 +59,16 @@ type Program = {
   readonly brief: string;
   readonly flags: Flags;
   /** The option that may also be given positionally (`pcp_node_info 0`). */
-  readonly subject?: { readonly option: Subject; readonly required: boolean };
-  readonly request: (given: Given) => PcpRequest;
+  readonly subject?: { readonly option: Operand; readonly required: boolean };
+  readonly request: (args: Args) => PcpRequest;
   /** Formats the response. The default is "Command Successful". */
-  readonly text?: (reply: PcpReply, options: OutputOptions) => string;
+  readonly text?: (response: PcpReply, options: OutputOptions) => string;
   /** For commands that may take minutes. */
-  readonly isLong?: true;
-  readonly json?: (reply: PcpReply, options: OutputOptions, given: Given) => Json;
+  readonly showsProgress?: true;
+  readonly json?: (response: PcpReply, options: OutputOptions, args: Args) => Json;
 };
 
-type Subject = "node-id" | "process-id" | "watchdog-id" | "database" | "client";
+type Operand = "node-id" | "process-id" | "watchdog-id" | "database" | "client";
 
 const nodeFlag = { "node-id": { short: "n", arg: "NODEID", brief: "number of the node" } } as const;
 const allFlag = (brief: string) => ({ all: { short: "a", brief } });
@@ -84,10 +84,10 @@ const scopeFlag = {
 } as const;
 
 const needsNode = { option: "node-id", required: true } as const;
-const nodeOf = (given: Given): string => argument(given["node-id"], "-1");
+const nodeOf = (args: Args): string => argument(args["node-id"], "-1");
 /** Normalizes a number: no spaces, plus sign or leading zeros. */
-const argument = (value: string | undefined, otherwise: string): string =>
-  value === undefined ? otherwise : String(integerOf(value) ?? value);
+const argument = (value: string | undefined, fallback: string): string =>
+  value === undefined ? fallback : String(integerOf(value) ?? value);
 
 const scopes: { readonly [word: string]: PcpScope } = {
   c: "cluster",
@@ -95,12 +95,12 @@ const scopes: { readonly [word: string]: PcpScope } = {
   l: "local",
   local: "local",
 };
-const scopeOf = ({ scope }: Given): PcpScope => scopes[String(scope)] ?? "local";
+const scopeOf = ({ scope }: Args): PcpScope => scopes[String(scope)] ?? "local";
 
 const modes: readonly string[] = ["s", "smart", "f", "fast", "i", "immediate"];
 
 /** A command of PgBouncer's console, sent by PCP. */
-function ofConsole(
+function consoleProgram(
   name: (typeof consoleNames)[number],
   brief: string,
   subject: NonNullable<Program["subject"]> = { option: "database", required: false },
@@ -110,8 +110,8 @@ function ofConsole(
     option === "client"
       ? { client: { short: "P", arg: "PID", brief: "its pool_pid in the results of SHOW" } }
       : { database: { short: "D", arg: "NAME", brief: "only this database" } };
-  const request = (given: Given): PcpRequest => {
-    const what = given[option];
+  const request = (args: Args): PcpRequest => {
+    const what = args[option];
     const argument = what === undefined ? "" : ` "${what.replaceAll('"', '""')}"`;
     return { kind: "console", argument: `${name.toUpperCase()}${argument}` };
   };
@@ -121,30 +121,30 @@ function ofConsole(
 const oneDatabase = { option: "database", required: true } as const;
 
 const programs: readonly Program[] = [
-  ofConsole("pause", "let clients wait, once what they are running has ended"),
-  ofConsole("resume", "let them go on"),
-  ofConsole("disable", "take no new clients for a database", oneDatabase),
-  ofConsole("enable", "take them again", oneDatabase),
-  ofConsole("kill", "end the clients of a database, and pause it", oneDatabase),
-  ofConsole("kill_client", "end one client", { option: "client", required: true }),
-  ofConsole("reconnect", "open the connections to the servers anew, as clients leave them"),
-  ofConsole("wait_close", "wait until all that reconnect found in use are closed"),
+  consoleProgram("pause", "let clients wait, once what they are running has ended"),
+  consoleProgram("resume", "let them go on"),
+  consoleProgram("disable", "take no new clients for a database", oneDatabase),
+  consoleProgram("enable", "take them again", oneDatabase),
+  consoleProgram("kill", "end the clients of a database, and pause it", oneDatabase),
+  consoleProgram("kill_client", "end one client", { option: "client", required: true }),
+  consoleProgram("reconnect", "open the connections to the servers anew, as clients leave them"),
+  consoleProgram("wait_close", "wait until all that reconnect found in use are closed"),
   {
     name: "attach_node",
     brief: "give a node back to the cluster",
     flags: nodeFlag,
     subject: needsNode,
-    request: (given) => ({ kind: "attach_node", argument: nodeOf(given) }),
+    request: (args) => ({ kind: "attach_node", argument: nodeOf(args) }),
   },
   {
     name: "detach_node",
     brief: "take a node out of the cluster",
     flags: { ...nodeFlag, ...gracefullyFlag },
     subject: needsNode,
-    request: (given) => ({
+    request: (args) => ({
       kind: "detach_node",
-      argument: nodeOf(given),
-      gracefully: given.gracefully === true,
+      argument: nodeOf(args),
+      gracefully: args.gracefully === true,
     }),
   },
   {
@@ -152,7 +152,7 @@ const programs: readonly Program[] = [
     brief: "what the health check of a node has counted",
     flags: nodeFlag,
     subject: needsNode,
-    request: (given) => ({ kind: "health_check_stats", argument: nodeOf(given) }),
+    request: (args) => ({ kind: "health_check_stats", argument: nodeOf(args) }),
     text: healthCheckText,
     json: healthCheckJson,
   },
@@ -166,7 +166,7 @@ const programs: readonly Program[] = [
     name: "log_rotate",
     brief: "begin a new log file",
     flags: scopeFlag,
-    request: (given) => ({ kind: "rotate_log", scope: scopeOf(given) }),
+    request: (args) => ({ kind: "rotate_log", scope: scopeOf(args) }),
   },
   {
     name: "node_count",
@@ -181,10 +181,10 @@ const programs: readonly Program[] = [
     brief: "the state of one node, or of all",
     flags: { ...nodeFlag, ...allFlag("also nodes without a host name") },
     subject: { option: "node-id", required: false },
-    request: (given) => ({ kind: "node_info", argument: nodeOf(given) }),
+    request: (args) => ({ kind: "node_info", argument: nodeOf(args) }),
     text: nodeInfoText,
-    json: (reply, options, given) =>
-      nodeInfoJson(reply, options, Math.max(0, Number.parseInt(nodeOf(given), 10))),
+    json: (response, options, args) =>
+      nodeInfoJson(response, options, Math.max(0, Number.parseInt(nodeOf(args), 10))),
   },
   {
     name: "pool_status",
@@ -210,7 +210,7 @@ const programs: readonly Program[] = [
       ...allFlag("also places that hold no connection"),
     },
     subject: { option: "process-id", required: false },
-    request: (given) => ({ kind: "process_info", argument: argument(given["process-id"], "0") }),
+    request: (args) => ({ kind: "process_info", argument: argument(args["process-id"], "0") }),
     text: processInfoText,
     json: processInfoJson,
   },
@@ -223,26 +223,26 @@ const programs: readonly Program[] = [
       switchover: { short: "s", brief: "detach the present primary for it" },
     },
     subject: needsNode,
-    request: (given) => ({
+    request: (args) => ({
       kind: "promote_node",
-      argument: nodeOf(given),
-      gracefully: given.gracefully === true,
-      switchover: given.switchover === true,
+      argument: nodeOf(args),
+      gracefully: args.gracefully === true,
+      switchover: args.switchover === true,
     }),
   },
   {
     name: "recovery_node",
     brief: "build a node anew by online recovery, and attach it",
-    isLong: true,
+    showsProgress: true,
     flags: nodeFlag,
     subject: needsNode,
-    request: (given) => ({ kind: "recovery_node", argument: nodeOf(given) }),
+    request: (args) => ({ kind: "recovery_node", argument: nodeOf(args) }),
   },
   {
     name: "reload_config",
     brief: "read the configuration files again",
     flags: scopeFlag,
-    request: (given) => ({ kind: "reload", scope: scopeOf(given) }),
+    request: (args) => ({ kind: "reload", scope: scopeOf(args) }),
   },
   {
     name: "stop_pgpool",
@@ -252,10 +252,10 @@ const programs: readonly Program[] = [
       ...scopeFlag,
       ...allFlag("does nothing"),
     },
-    request: (given) => ({
+    request: (args) => ({
       kind: "stop",
-      scope: scopeOf(given),
-      mode: String(given.mode ?? "s").charAt(0),
+      scope: scopeOf(args),
+      mode: String(args.mode ?? "s").charAt(0),
     }),
   },
   {
@@ -269,17 +269,17 @@ const programs: readonly Program[] = [
       },
     },
     subject: { option: "watchdog-id", required: false },
-    request: (given) => ({ kind: "watchdog_info", argument: argument(given["watchdog-id"], "-1") }),
+    request: (args) => ({ kind: "watchdog_info", argument: argument(args["watchdog-id"], "-1") }),
     text: watchdogText,
     json: watchdogJson,
   },
 ];
 
 /** `name` excludes the `pcp_` prefix. Tests replace `deps`. */
-export function pcpCommand(name: string, machine: PcpMachine = thisMachine): Command<Flags> {
+export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps): Command<Flags> {
   const program = programs.find((row) => row.name === name);
   if (program === undefined) throw new Error(`no pcp program ${name}`);
-  const flags = { ...callFlags, ...program.flags, ...reportFlags };
+  const flags = { ...connectionFlags, ...program.flags, ...reportFlags };
   const { subject } = program;
   const operand = subject === undefined ? "" : ` [${subject.option}]`;
   const command: Command<Flags> = defineCommand<Flags>({
@@ -292,16 +292,16 @@ export function pcpCommand(name: string, machine: PcpMachine = thisMachine): Com
     help: { to: "stderr", exitCode: 0 },
     misuse: { show: "hint and a line", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
-      const given = withOperand(program, values as Given, operands, call);
-      const wrong = faultOf(program, given);
-      if (wrong !== undefined && wrong.exitCode === 1 && wrong.hint) {
-        return refuse(command, call, wrong.message);
+      const args = withOperand(program, values as Args, operands, call);
+      const error = validateArgs(program, args);
+      if (error !== undefined && error.exitCode === 1 && error.hint) {
+        return usageError(command, call, error.message);
       }
-      if (wrong !== undefined) {
-        call.err(`${call.program}: ${wrong.message}\n`);
-        return wrong.exitCode;
+      if (error !== undefined) {
+        call.err(`${call.program}: ${error.message}\n`);
+        return error.exitCode;
       }
-      return await perform(program, given, call, machine);
+      return await execute(program, args, call, deps);
     },
   });
   return command;
@@ -315,10 +315,10 @@ user in, and 0 when it refuses the command: what it said is on stderr.
 /** Takes the first operand as the `subject`, unless its option is given. Other operands are ignored. */
 function withOperand(
   { subject }: Program,
-  values: Given,
+  values: Args,
   operands: readonly string[],
   call: Invocation,
-): Given {
+): Args {
   const words = [...operands];
   const takes = subject !== undefined && values[subject.option] === undefined;
   const word = takes ? words.shift() : undefined;
@@ -330,12 +330,12 @@ function withOperand(
     : { ...values, [subject.option]: word };
 }
 
-type Fault = { readonly message: string; readonly exitCode: number; readonly hint?: boolean };
+type UsageError = { readonly message: string; readonly exitCode: number; readonly hint?: boolean };
 
 /** The exit code for a number out of range is 0, as in Pgpool-II. */
-function faultOf({ subject }: Program, given: Given): Fault | undefined {
-  const { port, mode, scope } = given;
-  if (portOf(given) === undefined) {
+function validateArgs({ subject }: Program, args: Args): UsageError | undefined {
+  const { port, mode, scope } = args;
+  if (portOf(args) === undefined) {
     const message = `Invalid port number "${port}", must be between 1024 and 65535`;
     return { message, exitCode: 0 };
   }
@@ -348,8 +348,8 @@ function faultOf({ subject }: Program, given: Given): Fault | undefined {
     return { message, exitCode: 1 };
   }
   if (subject === undefined) return undefined;
-  const text = given[subject.option];
-  if (text !== undefined) return subjectFault(subject.option, text);
+  const text = args[subject.option];
+  if (text !== undefined) return validateOperand(subject.option, text);
   return subject.required
     ? { message: `missing ${subject.option}`, exitCode: 1, hint: true }
     : undefined;
@@ -358,109 +358,116 @@ function faultOf({ subject }: Program, given: Given): Fault | undefined {
 const NODE_ID_MAX = 128;
 
 const ranges: {
-  readonly [S in Exclude<Subject, "database">]: {
-    readonly isRight: (id: number) => boolean;
-    readonly must: string;
+  readonly [S in Exclude<Operand, "database">]: {
+    readonly isValid: (id: number) => boolean;
+    readonly expected: string;
   };
 } = {
   "node-id": {
-    isRight: (id) => id >= 0 && id <= NODE_ID_MAX,
-    must: `between 0 and ${NODE_ID_MAX}`,
+    isValid: (id) => id >= 0 && id <= NODE_ID_MAX,
+    expected: `between 0 and ${NODE_ID_MAX}`,
   },
-  client: { isRight: (id) => id > 0, must: "greater than 0" },
-  "process-id": { isRight: (id) => id > 0, must: "greater than 0" },
+  client: { isValid: (id) => id > 0, expected: "greater than 0" },
+  "process-id": { isValid: (id) => id > 0, expected: "greater than 0" },
   "watchdog-id": {
-    isRight: (id) => id >= 0,
-    must: "a positive number or zero for a local watchdog node",
+    isValid: (id) => id >= 0,
+    expected: "a positive number or zero for a local watchdog node",
   },
 };
 
-function subjectFault(option: Subject, text: string): Fault | undefined {
+function validateOperand(option: Operand, text: string): UsageError | undefined {
   if (option === "database") return undefined;
   const number = integerOf(text);
-  const { isRight, must } = ranges[option];
-  if (number !== undefined && isRight(number)) return undefined;
-  const message = `Invalid ${option} "${text}", must be ${must}`;
+  const { isValid, expected } = ranges[option];
+  if (number !== undefined && isValid(number)) return undefined;
+  const message = `Invalid ${option} "${text}", must be ${expected}`;
   return { message, exitCode: number === undefined ? 1 : 0 };
 }
 
-async function perform(
+async function execute(
   program: Program,
-  given: Given,
+  args: Args,
   call: Invocation,
-  own: PcpMachine,
+  baseDeps: PcpClientDeps,
 ): Promise<number> {
-  const machine = askingOnce(own);
-  const trace = given.debug && !given.json ? (line: string) => call.out(`${line}\n`) : undefined;
+  const deps = withCachedPassword(baseDeps);
+  const trace = args.debug && !args.json ? (line: string) => call.out(`${line}\n`) : undefined;
   const warn = (line: string) => call.err(`${line}\n`);
   let loggedIn = false;
   try {
-    const client = await openCall(given, machine, { warn, trace });
+    const client = await connectPcp(args, deps, { warn, trace });
     loggedIn = true;
     try {
-      const asked = client.ask(program.request(given));
-      const reply =
-        program.isLong && !given.json ? await watched(asked, given, machine, call) : await asked;
-      call.out(answerText(program, given, call, reply));
+      const pending = client.request(program.request(args));
+      const response =
+        program.showsProgress && !args.json
+          ? await withProgress(pending, args, deps, call)
+          : await pending;
+      call.out(formatResponse(program, args, call, response));
     } finally {
       client.close();
     }
     return 0;
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;
-    return tellFailure(error, given, call, loggedIn ? 0 : 1);
+    return reportFailure(error, args, call, loggedIn ? 0 : 1);
   }
 }
 
 /** Prompts only once, even if a command opens two connections. */
-function askingOnce(machine: PcpMachine): PcpMachine {
-  let answer: Promise<string> | undefined;
+function withCachedPassword(deps: PcpClientDeps): PcpClientDeps {
+  let password: Promise<string> | undefined;
   const ask = (question: string) => {
-    answer ??= machine.prompt.ask(question);
-    return answer;
+    password ??= deps.prompt.ask(question);
+    return password;
   };
-  return { ...machine, prompt: { ask } };
+  return { ...deps, prompt: { ask } };
 }
 
 /** Shows progress on stderr while the response is pending. */
-async function watched(
-  asked: Promise<PcpReply>,
-  given: Given,
-  machine: PcpMachine,
+async function withProgress(
+  pending: Promise<PcpReply>,
+  args: Args,
+  deps: PcpClientDeps,
   call: Invocation,
 ): Promise<PcpReply> {
   const { isTTY, columns } = process.stderr;
   const progress = new Progress({ write: call.err, isTerminal: isTTY === true, width: columns });
-  const over = new AbortController();
-  const open = () => openCall(given, machine, { warn() {} });
-  const shown = watchRecovery(open, Number(nodeOf(given)), progress, over.signal);
+  const done = new AbortController();
+  const open = () => connectPcp(args, deps, { warn() {} });
+  const shown = watchRecovery(open, Number(nodeOf(args)), progress, done.signal);
   try {
-    return await asked;
+    return await pending;
   } finally {
-    over.abort();
+    done.abort();
     await shown;
     progress.end();
   }
 }
 
-function answerText(program: Program, given: Given, call: Invocation, reply: PcpReply): string {
-  const options: OutputOptions = { verbose: given.verbose === true, all: given.all === true };
-  if (given.json) {
+function formatResponse(
+  program: Program,
+  args: Args,
+  call: Invocation,
+  response: PcpReply,
+): string {
+  const options: OutputOptions = { verbose: args.verbose === true, all: args.all === true };
+  if (args.json) {
     const { name, json } = program;
-    const document: Json = json?.(reply, options, given) ?? { command: name, successful: true };
+    const document: Json = json?.(response, options, args) ?? { command: name, successful: true };
     return `${JSON.stringify(document)}\n`;
   }
-  return program.text?.(reply, options) ?? `${call.program} -- Command Successful\n`;
+  return program.text?.(response, options) ?? `${call.program} -- Command Successful\n`;
 }
 
 /** With `--json` the exit code is always 1. Otherwise the caller passes Pgpool-II's. */
-export function tellFailure(
+export function reportFailure(
   failure: PcpFailure,
-  given: { readonly json?: true },
+  args: { readonly json?: true },
   call: Invocation,
   exitCode: number,
 ): number {
-  if (given.json !== true) {
+  if (args.json !== true) {
     call.err(failure.text);
     return exitCode;
   }

@@ -6,13 +6,13 @@ import { pcpPassEntry } from "../../core/pcp/auth.ts";
 import { integerOf } from "../../core/pcp/request.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { PcpClient, PcpFailure, type PcpTarget, timeoutFailure } from "../../pcp/client.ts";
-import { ownAccount } from "../cli/account.ts";
+import { findAccountSync } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Values } from "../cli/options.ts";
-import { HiddenPrompt } from "../cli/terminal.ts";
+import { PasswordPrompt } from "../cli/terminal.ts";
 
 /** Common to all pcp programs. Help lists these, then the program's options, then `reportFlags`. */
-export const callFlags = {
+export const connectionFlags = {
   username: { short: "U", arg: "NAME", brief: "user name of pcp.conf (default: yours)" },
   host: {
     short: "h",
@@ -36,19 +36,19 @@ export const reportFlags = {
   version: { short: "V", brief: "print the version" },
 } as const;
 
-export type CallValues = Values<typeof callFlags>;
+export type ConnectionValues = Values<typeof connectionFlags>;
 
 /** Replaced in tests. */
-export type PcpMachine = {
+export type PcpClientDeps = {
   readonly env: NodeJS.ProcessEnv;
   readonly account: () => { readonly name: string; readonly home: string } | undefined;
-  readonly prompt: Pick<HiddenPrompt, "ask">;
+  readonly prompt: Pick<PasswordPrompt, "ask">;
 };
 
-export const thisMachine: PcpMachine = {
+export const defaultClientDeps: PcpClientDeps = {
   env: process.env,
-  account: () => ownAccount(),
-  prompt: new HiddenPrompt(),
+  account: () => findAccountSync(),
+  prompt: new PasswordPrompt(),
 };
 
 const DEFAULT_PORT = 9898;
@@ -56,87 +56,87 @@ const DEFAULT_PORT = 9898;
 const SOCKET_DIRS = ["/tmp", "/var/run/postgresql"] as const;
 
 /** Undefined when the port is out of the range that Pgpool-II allows. */
-export function portOf({ port }: CallValues): number | undefined {
+export function portOf({ port }: ConnectionValues): number | undefined {
   if (port === undefined) return DEFAULT_PORT;
   const number = integerOf(port);
   return number !== undefined && number > 1024 && number <= 65_535 ? number : undefined;
 }
 
 /** Logs in. @throws PcpFailure */
-export async function openCall(
-  values: CallValues,
-  machine: PcpMachine,
+export async function connectPcp(
+  values: ConnectionValues,
+  deps: PcpClientDeps,
   options: {
     readonly warn: (line: string) => void;
     readonly trace?: ((line: string) => void) | undefined;
   },
 ): Promise<PcpClient> {
   const port = portOf(values) ?? DEFAULT_PORT;
-  const { target, passName } = placeOf(values.host ?? "", port);
-  const user = values.username ?? machine.account()?.name;
+  const { target, passfileHost } = resolveTarget(values.host ?? "", port);
+  const user = values.username ?? deps.account()?.name;
   if (user === undefined) throw new PcpFailure("the current user has no name: use -U");
-  const question = { host: passName, port, user };
-  const limitMs = connectLimitMs(values, machine);
-  const password = await passwordFor(question, values, machine, options.warn);
-  const late = new AbortController();
-  const timer = limitMs > 0 ? setTimeout(() => late.abort(), limitMs) : undefined;
+  const key = { host: passfileHost, port, user };
+  const timeoutMs = connectTimeoutMs(values, deps);
+  const password = await passwordFor(key, values, deps, options.warn);
+  const timeout = new AbortController();
+  const timer = timeoutMs > 0 ? setTimeout(() => timeout.abort(), timeoutMs) : undefined;
   let client: PcpClient | undefined;
   try {
-    client = await PcpClient.connect(target, { trace: options.trace, signal: late.signal });
-    await client.logIn(user, password);
+    client = await PcpClient.connect(target, { trace: options.trace, signal: timeout.signal });
+    await client.login(user, password);
     return client;
   } catch (error) {
-    client?.abandon();
-    throw late.signal.aborted ? timeoutFailure(target) : error;
+    client?.destroy();
+    throw timeout.signal.aborted ? timeoutFailure(target) : error;
   } finally {
     clearTimeout(timer);
   }
 }
 
 /** As in libpq, 0 or less disables the timeout. @throws PcpFailure */
-function connectLimitMs(values: CallValues, { env }: PcpMachine): number {
-  const { PGCONNECT_TIMEOUT: usual = "" } = env;
+function connectTimeoutMs(values: ConnectionValues, { env }: PcpClientDeps): number {
+  const { PGCONNECT_TIMEOUT: envTimeout = "" } = env;
   const text = values["connect-timeout"];
   // The variable may be meant for other programs, so an invalid value is ignored.
-  const seconds = text === undefined ? (integerOf(usual) ?? 0) : integerOf(text);
+  const seconds = text === undefined ? (integerOf(envTimeout) ?? 0) : integerOf(text);
   if (seconds === undefined)
     throw new PcpFailure(`invalid integer value "${text}" for the connect timeout`);
   return clampDelay(seconds * 1000);
 }
 
 /** `passfileHost` is the host to match in the password file. */
-function placeOf(
+function resolveTarget(
   host: string,
   port: number,
-): { readonly target: PcpTarget; readonly passName: string } {
+): { readonly target: PcpTarget; readonly passfileHost: string } {
   if (host !== "" && !host.startsWith("/")) {
-    return { target: { kind: "tcp", host, port }, passName: host };
+    return { target: { kind: "tcp", host, port }, passfileHost: host };
   }
   const pathIn = (dir: string) => `${dir}/.s.PGSQL.${port}`;
   const dir =
     host === "" ? (SOCKET_DIRS.find((one) => existsSync(pathIn(one))) ?? SOCKET_DIRS[0]) : host;
-  const passName = host === "" || host === SOCKET_DIRS[0] ? "localhost" : host;
-  return { target: { kind: "unix", path: pathIn(dir) }, passName };
+  const passfileHost = host === "" || host === SOCKET_DIRS[0] ? "localhost" : host;
+  return { target: { kind: "unix", path: pathIn(dir) }, passfileHost };
 }
 
 /** From the prompt with -W, else from the password file, else from the prompt unless -w forbids it. */
 async function passwordFor(
-  question: { readonly host: string; readonly port: number; readonly user: string },
-  values: CallValues,
-  machine: PcpMachine,
+  key: { readonly host: string; readonly port: number; readonly user: string },
+  values: ConnectionValues,
+  deps: PcpClientDeps,
   warn: (line: string) => void,
 ): Promise<Uint8Array> {
-  const ask = async () => encodeText(await machine.prompt.ask("Password: "));
+  const ask = async () => encodeText(await deps.prompt.ask("Password: "));
   if (values.password) return await ask();
-  const { PCPPASSFILE: named = "" } = machine.env;
-  const home = machine.account()?.home;
-  const path = named || (home && join(home, ".pcppass"));
-  const file = path && readPasswordFile(path, { isNamed: named !== "", warn });
-  const found = file ? pcpPassEntry(file, question) : undefined;
-  if (found?.remark !== undefined) warn(`WARNING: password file "${path}", ${found.remark}`);
+  const { PCPPASSFILE: envPath = "" } = deps.env;
+  const home = deps.account()?.home;
+  const path = envPath || (home && join(home, ".pcppass"));
+  const file = path && readPasswordFile(path, { isNamed: envPath !== "", warn });
+  const found = file ? pcpPassEntry(file, key) : undefined;
+  if (found?.warning !== undefined) warn(`WARNING: password file "${path}", ${found.warning}`);
   if (found !== undefined) return found.password;
   if (!values["no-password"]) return await ask();
-  const { host, port, user } = question;
+  const { host, port, user } = key;
   if (file) warn(`WARNING: password file "${path}" has no line for ${host}:${port}:${user}`);
   return new Uint8Array(0);
 }
@@ -163,8 +163,8 @@ function readPasswordFile(
     const { reason, hint } = fileProblem(path, error);
     // Most users have no ~/.pcppass, so warn only if it exists or PCPPASSFILE is set.
     if (hint !== undefined || isNamed) {
-      const cure = hint === undefined ? "" : `. ${hint}`;
-      warn(`WARNING: could not read password file "${path}": ${reason}${cure}`);
+      const suffix = hint === undefined ? "" : `. ${hint}`;
+      warn(`WARNING: could not read password file "${path}": ${reason}${suffix}`);
     }
     return undefined;
   }

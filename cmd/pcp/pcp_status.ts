@@ -16,23 +16,23 @@ import {
   type Command,
   defineCommand,
   type Invocation,
-  refuse,
+  usageError,
   type Values,
 } from "../cli/options.ts";
-import { tableText } from "../cli/table.ts";
-import { tellFailure } from "./pcp.ts";
+import { formatTable } from "../cli/table.ts";
+import { reportFailure } from "./pcp.ts";
 import {
-  callFlags,
-  openCall,
-  type PcpMachine,
+  connectionFlags,
+  connectPcp,
+  defaultClientDeps,
+  type PcpClientDeps,
   portOf,
   reportFlags,
-  thisMachine,
 } from "./pcp_call.ts";
 
 const { json, help } = reportFlags;
 const statusFlags = {
-  ...callFlags,
+  ...connectionFlags,
   watch: { brief: "show it again and again, until interrupted" },
   interval: { arg: "SECONDS", brief: "between two screens of --watch (default: 2)" },
   json,
@@ -43,25 +43,25 @@ type StatusValues = Values<typeof statusFlags>;
 
 /** The terminal and the clock; tests replace them. */
 type Screen = {
-  readonly machine: PcpMachine;
+  readonly deps: PcpClientDeps;
   /** Whether output goes to a terminal, which can be cleared. */
   readonly terminal: boolean;
-  readonly colours: boolean;
+  readonly colors: boolean;
   readonly now: () => number;
   /** Waits for the next --watch refresh. Resolves to false to stop. */
   readonly pause: (ms: number) => Promise<boolean>;
 };
 
 const { NO_COLOR } = process.env;
-const thisScreen: Screen = {
-  machine: thisMachine,
+const defaultScreen: Screen = {
+  deps: defaultClientDeps,
   terminal: process.stdout.isTTY === true,
-  colours: process.stdout.isTTY === true && !NO_COLOR,
+  colors: process.stdout.isTTY === true && !NO_COLOR,
   now: Date.now,
   pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), clampDelay(ms))),
 };
 
-function makeStatusCommand(screen: Screen): Command<typeof statusFlags> {
+function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
   const command: Command<typeof statusFlags> = defineCommand({
     name: "pcp_status",
     brief: "nodes, sessions, pool and last events on one screen",
@@ -72,13 +72,13 @@ function makeStatusCommand(screen: Screen): Command<typeof statusFlags> {
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
       const [extra] = operands;
-      if (extra !== undefined) return refuse(command, call, `unexpected argument "${extra}"`);
+      if (extra !== undefined) return usageError(command, call, `unexpected argument "${extra}"`);
       if (portOf(values) === undefined) {
-        return refuse(command, call, `Invalid port number "${values.port}"`);
+        return usageError(command, call, `Invalid port number "${values.port}"`);
       }
       const seconds = Number(values.interval ?? 2);
       if (!(seconds >= 0.1 && seconds <= 86_400)) {
-        return refuse(command, call, `invalid interval "${values.interval}"`);
+        return usageError(command, call, `invalid interval "${values.interval}"`);
       }
       return values.watch
         ? await watch(values, seconds * 1000, call, screen)
@@ -90,11 +90,11 @@ function makeStatusCommand(screen: Screen): Command<typeof statusFlags> {
 
 async function showOnce(values: StatusValues, call: Invocation, screen: Screen): Promise<number> {
   try {
-    call.out(await picture(values, call, screen));
+    call.out(await renderStatus(values, call, screen));
     return 0;
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;
-    return tellFailure(error, values, call, 1);
+    return reportFailure(error, values, call, 1);
   }
 }
 
@@ -110,21 +110,25 @@ async function watch(
   const begin = screen.terminal && !values.json ? CLEAR : "";
   do {
     try {
-      call.out(begin + (await picture(values, call, screen)));
+      call.out(begin + (await renderStatus(values, call, screen)));
     } catch (error) {
       if (!(error instanceof PcpFailure)) throw error;
       call.out(begin);
-      tellFailure(error, values, call, 1);
+      reportFailure(error, values, call, 1);
     }
   } while (await screen.pause(intervalMs));
   return 0;
 }
 
-async function picture(values: StatusValues, call: Invocation, screen: Screen): Promise<string> {
+async function renderStatus(
+  values: StatusValues,
+  call: Invocation,
+  screen: Screen,
+): Promise<string> {
   const warn = (line: string) => call.err(`${line}\n`);
-  const client = await openCall(values, screen.machine, { warn });
+  const client = await connectPcp(values, screen.deps, { warn });
   try {
-    const overview = await askOverview(client);
+    const overview = await fetchOverview(client);
     if (values.json) return `${JSON.stringify(snakeCased(overview))}\n`;
     return screenText(overview, screen);
   } finally {
@@ -132,19 +136,19 @@ async function picture(values: StatusValues, call: Invocation, screen: Screen): 
   }
 }
 
-async function askOverview(client: PcpClient): Promise<Overview> {
-  const nodes = nodesOf(await client.ask({ kind: "node_info", argument: "-1" }));
-  const { records } = await client.ask({ kind: "process_info", argument: "0" });
-  return overviewOf(nodes, records.map(decodeProcessRecord), await askStatus(client));
+async function fetchOverview(client: PcpClient): Promise<Overview> {
+  const nodes = nodesOf(await client.request({ kind: "node_info", argument: "-1" }));
+  const { records } = await client.request({ kind: "process_info", argument: "0" });
+  return overviewOf(nodes, records.map(decodeProcessRecord), await fetchStatus(client));
 }
 
 /**
  * Events, cache statistics and other extensions. Must be the last request, because Pgpool-II closes
  * the connection on it.
  */
-async function askStatus(client: PcpClient): Promise<readonly string[] | undefined> {
+async function fetchStatus(client: PcpClient): Promise<readonly string[] | undefined> {
   try {
-    return (await client.ask({ kind: "status" })).texts;
+    return (await client.request({ kind: "status" })).texts;
   } catch (error) {
     if (error instanceof PcpFailure) return undefined;
     throw error;
@@ -154,21 +158,21 @@ async function askStatus(client: PcpClient): Promise<readonly string[] | undefin
 const EVENTS_SHOWN = 10;
 
 /** Ends with a newline. */
-export function screenText(overview: Overview, screen: Pick<Screen, "now" | "colours">): string {
+export function screenText(overview: Overview, screen: Pick<Screen, "now" | "colors">): string {
   const { server, sessions, pool, shared } = overview;
   const now = screen.now();
-  const life =
+  const header =
     server === undefined
       ? "Pgpool-II"
       : `pgpool ${server.version}, ${server.mode}, up ${duration(now / 1000 - server.startedAt)}`;
-  const doing = sessions.byActivity.map(
+  const activities = sessions.byActivity.map(
     ({ activity, count }) => `${count} ${activity.toLowerCase()}`,
   );
   const sections = [
-    `${life}    ${formatTime(now)}`,
-    nodeTable(overview.nodes, screen.colours),
+    `${header}    ${formatTime(now)}`,
+    nodeTable(overview.nodes, screen.colors),
     [
-      `sessions   ${sessions.busy} of ${sessions.places}${listed(doing)}`,
+      `sessions   ${sessions.busy} of ${sessions.places}${listed(activities)}`,
       ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
         return `           ${count} ${printable(user)} in ${printable(database)}`;
       }),
@@ -184,10 +188,10 @@ export function screenText(overview: Overview, screen: Pick<Screen, "now" | "col
 }
 
 function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCache): string {
-  const asked = hits + misses;
-  const ratio = asked === 0 ? 0 : Math.round((100 * hits) / asked);
-  const forgottenCount = Object.values(forgotten).reduce((sum, count) => sum + count, 0);
-  return `cache      ${entries} results in ${bytes(size)}, ${ratio} % of ${asked} reads, ${forgottenCount} forgotten`;
+  const lookups = hits + misses;
+  const ratio = lookups === 0 ? 0 : Math.round((100 * hits) / lookups);
+  const invalidatedCount = Object.values(forgotten).reduce((sum, count) => sum + count, 0);
+  return `cache      ${entries} results in ${bytes(size)}, ${ratio} % of ${lookups} reads, ${invalidatedCount} forgotten`;
 }
 
 /** Prevents terminal escape injection through user and database names. */
@@ -209,15 +213,15 @@ const nodeColumns = [
   ...["connections", "since"],
 ];
 
-function nodeTable(nodes: readonly OverviewNode[], colours: boolean): string {
-  const text = tableText({ columns: nodeColumns, rows: nodes.map(nodeCells) });
-  if (!colours) return text;
+function nodeTable(nodes: readonly OverviewNode[], colors: boolean): string {
+  const text = formatTable({ columns: nodeColumns, rows: nodes.map(nodeCells) });
+  if (!colors) return text;
   const headLines = 2;
   const lines = text.split("\n");
   return lines
     .map((line, at) => {
       const node = nodes[at - headLines];
-      return node === undefined ? line : `${colourOf(node)}${line}\x1b[0m`;
+      return node === undefined ? line : `${colorOf(node)}${line}\x1b[0m`;
     })
     .join("\n");
 }
@@ -249,7 +253,7 @@ const yellow = "\x1b[33m";
 const red = "\x1b[31m";
 
 /** Green: up, with the expected role. Red: down. Yellow: the rest. */
-function colourOf({ status, pgStatus, role, pgRole }: OverviewNode): string {
+function colorOf({ status, pgStatus, role, pgRole }: OverviewNode): string {
   if (status === "down") return red;
   const agrees = pgRole === role || pgRole === "unknown";
   return status === "up" && pgStatus !== "down" && agrees ? green : yellow;
@@ -270,9 +274,9 @@ export function bytes(count: number): string {
 /** `3 d 04:05:06`. Zero days are omitted. */
 export function duration(seconds: number): string {
   const whole = Math.max(0, Math.floor(seconds));
-  const two = (value: number) => String(Math.floor(value)).padStart(2, "0");
-  const time = `${two((whole % 86_400) / 3600)}:${two((whole % 3600) / 60)}:${two(whole % 60)}`;
+  const pad2 = (value: number) => String(Math.floor(value)).padStart(2, "0");
+  const time = `${pad2((whole % 86_400) / 3600)}:${pad2((whole % 3600) / 60)}:${pad2(whole % 60)}`;
   return whole < 86_400 ? time : `${Math.floor(whole / 86_400)} d ${time}`;
 }
 
-export const statusCommand = makeStatusCommand(thisScreen);
+export const statusCommand = createStatusCommand(defaultScreen);

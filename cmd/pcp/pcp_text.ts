@@ -1,7 +1,7 @@
 /** Output of the pcp_* programs. Scripts parse it, so the format matches Pgpool-II. */
 
 import { formatTime } from "../../core/base/time.ts";
-import { nodesOf, type OutputOptions, shownProcesses, watchdogOf } from "../../core/pcp/facts.ts";
+import { nodesOf, type OutputOptions, visibleProcesses, watchdogOf } from "../../core/pcp/facts.ts";
 import {
   healthColumns,
   type NodeRecord,
@@ -37,12 +37,12 @@ export function nodeCountText({ texts }: PcpReply, { verbose }: OutputOptions): 
 }
 
 /** Slots without a host name show with `-a` only. */
-function shownNodes(reply: PcpReply, { all }: OutputOptions): readonly NodeRecord[] {
-  return nodesOf(reply).filter((node) => all || node.hostname !== "");
+function shownNodes(response: PcpReply, { all }: OutputOptions): readonly NodeRecord[] {
+  return nodesOf(response).filter((node) => all || node.hostname !== "");
 }
 
-export function nodeInfoText(reply: PcpReply, options: OutputOptions): string {
-  const nodes = shownNodes(reply, options);
+export function nodeInfoText(response: PcpReply, options: OutputOptions): string {
+  const nodes = shownNodes(response, options);
   if (nodes.length === 0) return "No node information available\n\n";
   return nodes.map((node) => record(nodeFields(node, options), options)).join("");
 }
@@ -139,8 +139,8 @@ const processTitles: readonly (readonly [ProcessColumn, string])[] = [
   ["statement", "statement"],
 ];
 
-export function processInfoText(reply: PcpReply, options: OutputOptions): string {
-  const rows = shownProcesses(reply, options);
+export function processInfoText(response: PcpReply, options: OutputOptions): string {
+  const rows = visibleProcesses(response, options);
   if (rows.length === 0) return "No process information available\n\n";
   return rows.map((row) => record(processFields(row), options)).join("");
 }
@@ -168,8 +168,8 @@ export function poolStatusText({ records }: PcpReply, { verbose }: OutputOptions
 
 // --- watchdog --------------------------------------------------------------------------------
 
-export function watchdogText(reply: PcpReply, { verbose }: OutputOptions): string {
-  const info = watchdogOf(reply);
+export function watchdogText(response: PcpReply, { verbose }: OutputOptions): string {
+  const info = watchdogOf(response);
   return verbose ? watchdogVerbose(info) : watchdogPlain(info);
 }
 
@@ -199,7 +199,7 @@ function watchdogPlain(info: WatchdogInfo): string {
   return [head.join(" "), "", ...lines].map((line) => `${line}\n`).join("");
 }
 
-const quorumWords: { readonly [state: string]: string } = {
+const quorumLabels: { readonly [state: string]: string } = {
   "1": "QUORUM EXIST",
   "0": "QUORUM IS ON THE EDGE",
   "-1": "QUORUM ABSENT",
@@ -208,20 +208,20 @@ const quorumWords: { readonly [state: string]: string } = {
 
 function watchdogVerbose(info: WatchdogInfo): string {
   const { memberRemoteNodeCount, nodesRequiredForQuorum } = info;
-  const cluster = titled(25, [
+  const cluster = formatFields(25, [
     ["Total Nodes", info.remoteNodeCount + 1],
     ["Remote Nodes", info.remoteNodeCount],
     ["Member Remote Nodes", memberRemoteNodeCount],
     ["Alive Remote Nodes", info.aliveNodeCount],
     ["Nodes required for quorum", nodesRequiredForQuorum],
-    ["Quorum state", quorumWords[String(info.quorumStatus)] ?? "UNKNOWN"],
+    ["Quorum state", quorumLabels[String(info.quorumStatus)] ?? "UNKNOWN"],
     ["Local node escalation", yesNo(info.escalated)],
     ["Leader Node Name", info.leaderNodeName],
     ["Leader Host Name", info.leaderHostName],
   ]);
   const nodes = info.nodes.map((node) => {
     const { lifecheckStarted } = node;
-    return titled(18, [
+    return formatFields(18, [
       ["Node Name", node.nodeName],
       ["Host Name", node.hostName],
       ["Delegate IP", node.delegateIp],
@@ -238,7 +238,7 @@ function watchdogVerbose(info: WatchdogInfo): string {
 }
 
 /** Pads titles to `width`, and skips fields that older servers omit. */
-function titled(
+function formatFields(
   width: number,
   rows: readonly (readonly [string, string | number | undefined])[],
 ): string {

@@ -1,11 +1,11 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
-import { progressIn } from "../../core/cluster/recovery_progress.ts";
+import { parseProgress } from "../../core/cluster/recovery_progress.ts";
 import { overviewOf } from "../../core/pcp/overview.ts";
 import type { PcpClient } from "../../pcp/client.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import type { Progress } from "../cli/progress.ts";
 
-const ASK_EVERY_MS = 500;
+const POLL_INTERVAL_MS = 500;
 
 /** Polls until `signal` is aborted. Shows nothing for Pgpool-II, which lacks the status request. */
 export async function watchRecovery(
@@ -18,12 +18,12 @@ export async function watchRecovery(
   try {
     client = await open();
     while (!signal.aborted) {
-      const { texts } = await client.ask({ kind: "status" });
+      const { texts } = await client.request({ kind: "status" });
       const last = overviewOf([], [], texts).events.findLast((event) => event.node === node);
-      const found = last && progressIn(last.text);
+      const found = last && parseProgress(last.text);
       if (found !== undefined && !signal.aborted) progress.show(found.step, found.share);
       await new Promise<void>((resolve) => {
-        const timer = setTimeout(resolve, ASK_EVERY_MS);
+        const timer = setTimeout(resolve, POLL_INTERVAL_MS);
         signal.addEventListener("abort", () => {
           clearTimeout(timer);
           resolve();

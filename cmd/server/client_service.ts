@@ -5,26 +5,26 @@ import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { workerCountOf } from "../../core/config/workers.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
 import { toErrorResponse } from "../../core/wire/backend.ts";
 import type { CancelKey } from "../../proxy/backend/cancel_keys.ts";
 import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
 import { type ClientService, serviceOf } from "../../proxy/engine/client_service.ts";
 import type { Engine } from "../../proxy/engine/engine.ts";
-import type { ConsoleAnswer } from "../../proxy/frontend/console.ts";
+import type { ConsoleHandler } from "../../proxy/frontend/console.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { workerProgram } from "../cli/self.ts";
 import type { LogDestination } from "./process/log_destination.ts";
 import type { WorkerFiles } from "./worker.ts";
 
-export type ServiceParts = {
+export type ClientServiceDeps = {
   readonly engine: Engine;
   readonly cluster: ControlPlane;
   readonly transport: Transport;
-  readonly console: ConsoleAnswer;
+  readonly console: ConsoleHandler;
   readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
-  readonly onKeptConcerned: (facts: KeptConnectionFacts) => void;
-  readonly onRedefined: (database: string | undefined) => void;
+  readonly onPoolEffects: (facts: PoolEffects) => void;
+  readonly onDdl: (database: string | undefined) => void;
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
   /** pool_passwd entries from a connection URL. */
@@ -34,27 +34,30 @@ export type ServiceParts = {
   readonly log: Log;
 };
 
-export async function clientServiceOf(parts: ServiceParts): Promise<ClientService> {
-  const { engine, cluster, transport, console, destination, log } = parts;
+export async function createClientService(deps: ClientServiceDeps): Promise<ClientService> {
+  const { engine, cluster, transport, console, destination, log } = deps;
   const { config } = engine;
   const hasDescriptors = transport.raw !== undefined;
-  const { count, why } = workerCountOf(config, { cores: availableParallelism(), hasDescriptors });
-  if (why !== undefined) {
+  const { count, reason } = workerCountOf(config, {
+    cores: availableParallelism(),
+    canPassDescriptors: hasDescriptors,
+  });
+  if (reason !== undefined) {
     const wanted = config.workers === 0 ? "auto" : config.workers;
     const served =
       count === 1 ? "one process serves all clients" : `${count} workers serve clients`;
-    log.write("WARNING", `workers = ${wanted} is not possible: ${served}`, { detail: why });
+    log.write("WARNING", `workers = ${wanted} is not possible: ${served}`, { detail: reason });
   }
   if (count === 1) return serviceOf(engine, transport.raw);
   const { Workers } = await import("../../proxy/workers/workers.ts"); // needs Linux and Bun
   return new Workers({
     count,
-    program: workerProgram(parts.files),
+    program: workerProgram(deps.files),
     engine,
-    processSecret: parts.processSecret,
-    poolKey: parts.poolKey,
-    builtInPasswords: parts.builtInPasswords,
-    duties: {
+    processSecret: deps.processSecret,
+    poolKey: deps.poolKey,
+    builtInPasswords: deps.builtInPasswords,
+    handlers: {
       connected: (node) => cluster.connected(node),
       suspect: (node, reason) => cluster.suspect(node, reason),
       lost: (node, sign, reason) => cluster.lost(node, sign, reason),
@@ -70,9 +73,9 @@ export async function clientServiceOf(parts: ServiceParts): Promise<ClientServic
       },
     },
     readsAllStats: (user) => cluster.readsAllStats(user),
-    cancelElsewhere: parts.cancelElsewhere,
-    onKeptConcerned: parts.onKeptConcerned,
-    onRedefined: parts.onRedefined,
+    cancelElsewhere: deps.cancelElsewhere,
+    onPoolEffects: deps.onPoolEffects,
+    onDdl: deps.onDdl,
     log,
   });
 }

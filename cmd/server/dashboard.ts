@@ -7,14 +7,14 @@ import type { Page } from "../../pcp/http/handler.ts";
 const fileOf = (name: string): string =>
   fileURLToPath(import.meta.resolve(`../../pcp/http/page/${name}`));
 
-let made: Promise<Page> | undefined;
+let cached: Promise<Page> | undefined;
 
 export function dashboard(): Promise<Page> {
-  made ??= make();
-  return made;
+  cached ??= buildPage();
+  return cached;
 }
 
-async function make(): Promise<Page> {
+async function buildPage(): Promise<Page> {
   const { outputs } = await Bun.build({
     entrypoints: [fileOf("main.ts")],
     target: "browser",
@@ -23,8 +23,10 @@ async function make(): Promise<Page> {
   // HTML ends a script at `</script`, even within a string.
   const script = (await outputs[0]?.text())?.trim().replaceAll("</", "<\\/") ?? "";
   const style = await readFile(fileOf("style.css"), "utf8");
-  const frame = await readFile(fileOf("index.html"), "utf8");
-  const html = frame.replace("/* style.css */", () => style).replace("/* main.ts */", () => script);
+  const template = await readFile(fileOf("index.html"), "utf8");
+  const html = template
+    .replace("/* style.css */", () => style)
+    .replace("/* main.ts */", () => script);
   return { html, policy: policyOf(script, style) };
 }
 

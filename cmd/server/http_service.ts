@@ -5,18 +5,18 @@ import { readFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { Serving } from "../../core/cluster/serving.ts";
+import type { ServingState } from "../../core/cluster/serving.ts";
 import { isLoopback } from "../../core/config/checks.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { type HttpWorld, handle } from "../../pcp/http/handler.ts";
+import { type HttpDeps, handle } from "../../pcp/http/handler.ts";
 import type { PcpServices } from "../../pcp/services.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { ServerTls } from "../../proxy/transport/conn.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import { dashboard } from "./dashboard.ts";
-import { pauseForWrongPassword, readPasswords } from "./pcp_service.ts";
+import { authFailureDelay, readPasswords } from "./pcp_service.ts";
 
-type HttpParts = {
+type HttpServiceOptions = {
   readonly config: () => Config;
   readonly pcpFile: string;
   /** http_token_file as a path; "" without one. */
@@ -26,16 +26,16 @@ type HttpParts = {
 
 /** Listens for the whole life of the process, so that a port conflict fails startup early. */
 export class HttpService {
-  phase: Serving["phase"] = "starting";
+  phase: ServingState["phase"] = "starting";
   services: PcpServices | undefined;
-  readonly #parts: HttpParts;
+  readonly #options: HttpServiceOptions;
   #tls: ServerTls | undefined;
   #servers: readonly Bun.Server<undefined>[] = [];
   /** Servers with an old certificate that are still finishing requests. */
   readonly #replaced = new Set<Bun.Server<undefined>>();
 
-  constructor(parts: HttpParts) {
-    this.#parts = parts;
+  constructor(options: HttpServiceOptions) {
+    this.#options = options;
   }
 
   /**
@@ -44,14 +44,14 @@ export class HttpService {
    *
    * @throws ConfigError if a port is in use or http_token_file is unreadable
    */
-  async open(tls: ServerTls | undefined, beside?: "beside another process"): Promise<void> {
+  async open(tls: ServerTls | undefined, sharePort?: "beside another process"): Promise<void> {
     this.#tls = tls;
-    const config = this.#parts.config();
+    const config = this.#options.config();
     if (config.http_port === 0) return;
     const servers: Bun.Server<undefined>[] = [];
     try {
-      await bindHttp(config, this.#parts.tokenFile(), async (host) => {
-        if (beside === undefined) await requireFree(host, config.http_port);
+      await bindHttp(config, this.#options.tokenFile(), async (host) => {
+        if (sharePort === undefined) await requireFree(host, config.http_port);
         servers.push(this.#listen(host));
       });
     } catch (error) {
@@ -60,27 +60,27 @@ export class HttpService {
     }
     this.#servers = servers;
     const where = servers.map(({ url }) => url.origin).join(", ");
-    this.#parts.log.write("LOG", `the dashboard, metrics and health are at ${where}`);
+    this.#options.log.write("LOG", `the dashboard, metrics and health are at ${where}`);
   }
 
   /** Whether other machines can reach the port. */
-  get #isOpen(): boolean {
-    return this.#parts.config().http_listen_addresses.some((host) => !isLoopback(host));
+  get #isExposed(): boolean {
+    return this.#options.config().http_listen_addresses.some((host) => !isLoopback(host));
   }
 
   #listen(hostname: string): Bun.Server<undefined> {
-    const { log, config } = this.#parts;
-    const isOpen = this.#isOpen;
-    const world = this.#world(isOpen);
+    const { log, config } = this.#options;
+    const isExposed = this.#isExposed;
+    const deps = this.#handlerDeps(isExposed);
     return Bun.serve({
       hostname,
       port: config().http_port,
       reusePort: true, // for a new certificate, and for the next process after `pgpool upgrade`
       maxRequestBodySize: BODY_SIZE_MAX,
-      ...(isOpen && this.#tls !== undefined && { tls: tlsOf(this.#tls) }),
+      ...(isExposed && this.#tls !== undefined && { tls: tlsOf(this.#tls) }),
       fetch: (request, server) => {
         server.timeout(request, 0); // online recovery may take arbitrarily long
-        return handle(request, world).finally(() => server.timeout(request, IDLE_SECONDS));
+        return handle(request, deps).finally(() => server.timeout(request, IDLE_TIMEOUT_SECONDS));
       },
       error: (error) => {
         log.write("ERROR", "internal error", { detail: error.stack ?? error.message });
@@ -89,36 +89,36 @@ export class HttpService {
     });
   }
 
-  #world(isOpen: boolean): HttpWorld {
-    const { pcpFile } = this.#parts;
+  #handlerDeps(isExposed: boolean): HttpDeps {
+    const { pcpFile } = this.#options;
     return {
-      isOpen,
+      isExposed,
       page: dashboard,
       phase: () => this.phase,
       services: () => this.services,
-      facts: () => {
+      processInfo: () => {
         const { user, system } = process.cpuUsage();
-        const certificateEnds = this.#tls && endOf(this.#tls.cert);
+        const certificateExpiresAt = this.#tls && expiryOf(this.#tls.cert);
         return {
           now: Date.now(),
           cpuSeconds: (user + system) / 1_000_000,
           residentBytes: process.memoryUsage.rss(),
-          certificateEnds,
+          certificateExpiresAt,
         };
       },
-      keys: async () => ({
+      credentials: async () => ({
         users: await readPasswords(pcpFile),
-        tokens: readTokens(this.#parts.tokenFile()),
+        tokens: readTokens(this.#options.tokenFile()),
       }),
-      pause: pauseForWrongPassword,
+      authFailureDelay: authFailureDelay,
     };
   }
 
   /** Reopens the listeners if the certificate has changed. */
-  renew(tls: ServerTls | undefined): void {
+  reloadTls(tls: ServerTls | undefined): void {
     if (tls?.cert === this.#tls?.cert && tls?.key === this.#tls?.key) return;
     this.#tls = tls;
-    if (this.#isOpen && tls !== undefined) {
+    if (this.#isExposed && tls !== undefined) {
       this.#servers = this.#servers.map((server) => this.#replace(server));
     }
   }
@@ -132,7 +132,7 @@ export class HttpService {
       return next;
     } catch (error) {
       const detail = error instanceof Error ? error.message : String(error);
-      this.#parts.log.write("WARNING", "http_port keeps its old certificate", { detail });
+      this.#options.log.write("WARNING", "http_port keeps its old certificate", { detail });
       return old;
     }
   }
@@ -182,12 +182,12 @@ function requireFree(host: string, port: number): Promise<void> {
   });
 }
 
-const IDLE_SECONDS = 120;
+const IDLE_TIMEOUT_SECONDS = 120;
 
 /** Valid request bodies are tiny. */
 const BODY_SIZE_MAX = 64 * 1024;
 
-const endOf = (certificate: string): number =>
+const expiryOf = (certificate: string): number =>
   new X509Certificate(certificate).validToDate.getTime();
 
 /** `*` becomes `::`, which also accepts IPv4. */

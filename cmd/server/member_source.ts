@@ -1,17 +1,17 @@
 /** Server discovery through DNS or Patroni (`cluster_source`). */
 import { readFileSync } from "node:fs";
-import { type Places, placesAfter, withoutAllLeft } from "../../core/base/members.ts";
+import { assignNodeIds, type MemberTable, markAllGone } from "../../core/base/members.ts";
 import type { Log } from "../../core/base/ports.ts";
-import { withPlaces } from "../../core/config/build.ts";
+import { withDiscoveredServers } from "../../core/config/build.ts";
 import type { Loaded } from "../../core/config/load.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import { Members } from "../../proxy/cluster/members.ts";
-import { dnsSource, patroniSource, type Source } from "../../proxy/cluster/sources.ts";
+import { dnsSource, patroniSource, type TopologySource } from "../../proxy/cluster/sources.ts";
 import { fileProblem } from "../cli/file_problem.ts";
-import { whatIsWrong } from "./process/process_control.ts";
+import { errorDetails } from "./process/process_control.ts";
 import { statusStore } from "./process/status_store.ts";
 
-export type MemberFacts = {
+export type DiscoveryDeps = {
   readonly config: () => Config;
   /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
@@ -20,7 +20,7 @@ export type MemberFacts = {
 };
 
 /** Undefined for a static server list. */
-export function membersOf({ config, pathOf, workDir, log }: MemberFacts): Members | undefined {
+export function membersOf({ config, pathOf, workDir, log }: DiscoveryDeps): Members | undefined {
   const { cluster_source, backends } = config();
   if (cluster_source === "static") return undefined;
   return new Members({
@@ -30,14 +30,14 @@ export function membersOf({ config, pathOf, workDir, log }: MemberFacts): Member
       return cluster_source === "dns" ? [dns_name] : patroni_endpoints;
     },
     store: statusStore(`${workDir}/pgpool_members`),
-    named: namedIn(backends),
+    configured: configuredSlots(backends),
     log,
     clock: Date.now,
   });
 }
 
-function sourceOf({ config, pathOf }: Pick<MemberFacts, "config" | "pathOf">): Source {
-  const read = (name: string) => (name === "" ? undefined : readOrExplain(pathOf(name)));
+function sourceOf({ config, pathOf }: Pick<DiscoveryDeps, "config" | "pathOf">): TopologySource {
+  const read = (name: string) => (name === "" ? undefined : readOrThrow(pathOf(name)));
   // Read each time, since certificates are renewed.
   const tls = () => {
     const { patroni_ca_cert, patroni_cert, patroni_key } = config();
@@ -49,30 +49,30 @@ function sourceOf({ config, pathOf }: Pick<MemberFacts, "config" | "pathOf">): S
 /**
  * Returns the configuration with the discovered servers. Rejects if the source does not respond.
  */
-export async function withServersNow(
+export async function discoverServers(
   { config, settings }: Pick<Loaded, "config" | "settings">,
-  pathOf: MemberFacts["pathOf"],
+  pathOf: DiscoveryDeps["pathOf"],
 ): Promise<Config> {
   if (config.cluster_source === "static") return config;
   const { signal } = new AbortController();
   const { members } = await sourceOf({ config: () => config, pathOf })(signal);
   if (members.length === 0) throw new Error("it names no server");
-  const places = placesAfter(namedIn(config.backends), members, 0);
-  return withPlaces(config, settings, withoutAllLeft(places));
+  const slots = assignNodeIds(configuredSlots(config.backends), members, 0);
+  return withDiscoveredServers(config, settings, markAllGone(slots));
 }
 
-const stops = ["SIGTERM", "SIGINT", "SIGQUIT"] as const;
+const stopSignals = ["SIGTERM", "SIGINT", "SIGQUIT"] as const;
 
 /** Waits until a server is discovered. False if a shutdown signal arrives first. */
-export async function findServers(
+export async function waitForServers(
   members: Members | undefined,
   reread: () => void,
   log: Log,
 ): Promise<boolean> {
   if (members === undefined) return true;
-  let isWanted = true;
+  let isRunning = true;
   const stop = () => {
-    isWanted = false;
+    isRunning = false;
     members.stop();
   };
   const reload = () => {
@@ -82,25 +82,25 @@ export async function findServers(
       log.write(
         "WARNING",
         "reload failed",
-        whatIsWrong(error instanceof Error ? error : new Error(String(error))),
+        errorDetails(error instanceof Error ? error : new Error(String(error))),
       );
     }
   };
-  for (const signal of stops) process.on(signal, stop);
+  for (const signal of stopSignals) process.on(signal, stop);
   process.on("SIGHUP", reload);
-  await members.find();
-  for (const signal of stops) process.off(signal, stop);
+  await members.discover();
+  for (const signal of stopSignals) process.off(signal, stop);
   process.off("SIGHUP", reload);
-  return isWanted;
+  return isRunning;
 }
 
-const namedIn = (backends: Config["backends"]): Places =>
+const configuredSlots = (backends: Config["backends"]): MemberTable =>
   backends.map((backend) => {
     const { hostname: host, port } = backend;
     return isUsed(backend) ? { name: "", host, port, state: "member", seenAt: 0 } : undefined;
   });
 
-function readOrExplain(path: string): string {
+function readOrThrow(path: string): string {
   try {
     return readFileSync(path, "utf8");
   } catch (error) {

@@ -4,28 +4,28 @@ import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
 import { ConsoleError } from "../../core/admin/console_command.ts";
-import type { ConsoleFacts } from "../../core/admin/console_show.ts";
+import type { ConsoleInfo } from "../../core/admin/console_show.ts";
 import { EventHistory } from "../../core/admin/events.ts";
 import type { Log, ProcessControl } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { ORDER_WAIT_MS, type OrderResult } from "../../core/cluster/control.ts";
+import { ADMIN_WAIT_MS, type AdminResult } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import type { PcpScope } from "../../core/pcp/request.ts";
 import { PcpServer, pcpAddresses } from "../../pcp/server.ts";
 import type { NodeProbe, PcpServices } from "../../pcp/services.ts";
-import { failingOf, type ProbeWorld } from "../../proxy/backend/connection.ts";
+import { classifyFailure, type ProbeDeps } from "../../proxy/backend/connection.ts";
 import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
-import { askNode } from "../../proxy/cluster/probes.ts";
+import { probeNode } from "../../proxy/cluster/probes.ts";
 import type { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
-import { holdingConns, ListenSockets } from "./process/listen_sockets.ts";
-import { whatIsWrong } from "./process/process_control.ts";
+import { connOps, ListenSockets } from "./process/listen_sockets.ts";
+import { errorDetails } from "./process/process_control.ts";
 import type { Watchdog } from "./watchdog/watchdog_service.ts";
 
 /** Opened as early as the SQL port, so that a port conflict fails startup at once. */
@@ -37,20 +37,20 @@ export async function openPcpSockets(
   const addresses = pcpAddresses(config);
   const sockets = new ListenSockets(
     (add) => openListeners(transport, addresses, add, log),
-    holdingConns,
+    connOps,
   );
   if (addresses.length > 0) await sockets.open();
   return sockets;
 }
 
-export type PcpParts = {
+export type PcpServiceDeps = {
   readonly config: () => Config;
   readonly pcpFile: string;
   readonly clients: ClientService;
   /** Also acts on the clients of older processes. */
   readonly act: ClientService["act"];
   /** Rejects if `pgpool upgrade` is replacing this process. */
-  readonly order: <T>(carryOut: () => Promise<T>) => Promise<T>;
+  readonly runNodeCommand: <T>(execute: () => Promise<T>) => Promise<T>;
   /** Throws in the old process of an upgrade. */
   readonly requireReloadable: () => void;
   readonly cluster: ControlPlane;
@@ -58,16 +58,16 @@ export type PcpParts = {
   readonly process: ProcessControl & { readonly stopping: boolean };
   /** Undefined without a watchdog. Cluster-wide commands then apply locally. */
   readonly watchdog: Watchdog | undefined;
-  readonly world: ProbeWorld;
+  readonly probeDeps: ProbeDeps;
   readonly log: Log;
 };
 
 export function servePcp(
   sockets: ListenSockets,
   services: PcpServices,
-  parts: PcpParts,
+  deps: PcpServiceDeps,
 ): PcpServer {
-  const log = parts.log.as({
+  const log = deps.log.as({
     processName: "PCP CHILD",
     applicationName: "pcp_main",
     pid: process.pid,
@@ -75,24 +75,24 @@ export function servePcp(
   const server = new PcpServer(
     {
       services,
-      passwords: () => readPasswords(parts.pcpFile),
-      pause: pauseForWrongPassword,
+      passwords: () => readPasswords(deps.pcpFile),
+      authFailureDelay: authFailureDelay,
       salt: () => randomBytes(SALT_SIZE),
-      after: (delayMs, callback) => {
+      setTimer: (delayMs, callback) => {
         const timer = setTimeout(callback, clampDelay(delayMs));
         return () => clearTimeout(timer);
       },
-      loginLimitMs: () => parts.config().authentication_timeout * 1000,
+      loginTimeoutMs: () => deps.config().authentication_timeout * 1000,
     },
-    { log, logsSessions: () => parts.config().log_pcp_processes },
+    { log, logsSessions: () => deps.config().log_pcp_processes },
   );
   sockets.clients.serve((conn) => server.accept(conn));
   return server;
 }
 
-const WRONG_PASSWORD_MS = 1000;
-export const pauseForWrongPassword = (): Promise<void> =>
-  new Promise((resolve) => setTimeout(resolve, WRONG_PASSWORD_MS));
+const AUTH_FAILURE_DELAY_MS = 1000;
+export const authFailureDelay = (): Promise<void> =>
+  new Promise((resolve) => setTimeout(resolve, AUTH_FAILURE_DELAY_MS));
 
 /**
  * Reads pcp.conf at each login, so that edits apply at once. Synchronous, because DNS lookups
@@ -112,10 +112,19 @@ export async function readPasswords(path: string): Promise<Uint8Array> {
 }
 
 /** What operators can see and do by PCP, HTTP and the console. */
-export function pcpServicesOf(parts: PcpParts): PcpServices {
-  const { clients, order, cluster, recovery, process: own, watchdog, world, log } = parts;
+export function createPcpServices(deps: PcpServiceDeps): PcpServices {
+  const {
+    clients,
+    runNodeCommand,
+    cluster,
+    recovery,
+    process: control,
+    watchdog,
+    probeDeps,
+    log,
+  } = deps;
   const history = new EventHistory(cluster.state);
-  cluster.subscribe((state) => history.note(state, Date.now()));
+  cluster.subscribe((state) => history.record(state, Date.now()));
   return {
     refresh: () => clients.refresh(),
     view: () => clients.view(),
@@ -126,42 +135,42 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
         : [...history.events, { at: Date.now(), ...event }];
     },
     changes: () => history.changes,
-    probe: (node) => probe(world, node),
-    busyWith: () => {
+    probe: (node) => probe(probeDeps, node),
+    busyReason: () => {
       // During a smart shutdown the end of the leader's failover may never be reported. That must
       // not block a faster shutdown.
-      const ongoing = own.stopping ? undefined : cluster.state.ongoing;
+      const ongoing = control.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: (node) => carriedOut(order(() => cluster.attachNode(node))),
+    attachNode: (node) => awaitCommand(runNodeCommand(() => cluster.attachNode(node))),
     detachNode: (node, options) =>
-      carriedOut(
-        order(() => cluster.detachNode(node, options)),
+      awaitCommand(
+        runNodeCommand(() => cluster.detachNode(node, options)),
         options,
       ),
     promoteNode: (node, options) =>
-      carriedOut(
-        order(() => cluster.promoteNode(node, options)),
+      awaitCommand(
+        runNodeCommand(() => cluster.promoteNode(node, options)),
         options,
       ),
-    recoverNode: (node) => order(() => recovery.recover(node)),
+    recoverNode: (node) => runNodeCommand(() => recovery.recover(node)),
     stop: (mode, scope) => {
-      const told =
-        isForAll(scope) && watchdog?.command("SHUTDOWN_CLUSTER", { mode: mode.charAt(0) });
-      void Promise.resolve(told).then(() => own.stop(mode));
+      const sent =
+        isClusterScope(scope) && watchdog?.command("SHUTDOWN_CLUSTER", { mode: mode.charAt(0) });
+      void Promise.resolve(sent).then(() => control.stop(mode));
     },
     reload: async (scope) => {
-      parts.requireReloadable();
-      if (isForAll(scope) && (await watchdog?.command("RELOAD_CONFIG_CLUSTER")) === false) {
+      deps.requireReloadable();
+      if (isClusterScope(scope) && (await watchdog?.command("RELOAD_CONFIG_CLUSTER")) === false) {
         const detail = "failed to propagate reload config command through watchdog";
         throw new PcpError("PCP: error while processing reload config request", { detail });
       }
-      const error = own.reload();
-      if (error !== undefined) throw new PcpError("reload failed", whatIsWrong(error));
+      const error = control.reload();
+      if (error !== undefined) throw new PcpError("reload failed", errorDetails(error));
     },
     rotateLog: async (scope) => {
-      if (isForAll(scope)) await watchdog?.command("LOGROTATE_CLUSTER");
-      if (own.rotateLog()) return;
+      if (isClusterScope(scope)) await watchdog?.command("LOGROTATE_CLUSTER");
+      if (control.rotateLog()) return;
       const detail = "logging_collector is disabled";
       throw new PcpError("process log rotation request failed", { detail });
     },
@@ -173,12 +182,12 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
     onDatabase: (action, database, signal) => {
       const what = database === undefined ? "all databases" : `database "${database}"`;
       log.write("LOG", `${action.toUpperCase()} of ${what}`);
-      return parts.act(action, database, signal);
+      return deps.act(action, database, signal);
     },
     killClient: async (pid) => {
       if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} is not there`);
     },
-    consoleFacts: ({ withHosts }) => consoleFacts(withHosts ? cluster.state.nodes : []),
+    consoleInfo: ({ withHosts }) => consoleInfo(withHosts ? cluster.state.nodes : []),
     watchdogInfo: async (id) => {
       const detail = "watchdog is not enabled";
       if (watchdog === undefined) {
@@ -189,9 +198,9 @@ export function pcpServicesOf(parts: PcpParts): PcpServices {
   };
 }
 
-async function consoleFacts(nodes: ClusterState["nodes"]): Promise<ConsoleFacts> {
+async function consoleInfo(nodes: ClusterState["nodes"]): Promise<ConsoleInfo> {
   const { heapUsed, heapTotal, rss, external } = process.memoryUsage();
-  const names = [...new Set(nodes.map(({ hostname }) => hostname))].filter(isName);
+  const names = [...new Set(nodes.map(({ hostname }) => hostname))].filter(isHostName);
   const hosts = names.map(async (name) => {
     return { name, addresses: await resolveHost(name).catch(() => []) };
   });
@@ -207,30 +216,31 @@ async function consoleFacts(nodes: ClusterState["nodes"]): Promise<ConsoleFacts>
 }
 
 /** False for addresses and for directories of Unix sockets. */
-const isName = (host: string): boolean => isIP(host) === 0 && !host.startsWith("/") && host !== "";
+const isHostName = (host: string): boolean =>
+  isIP(host) === 0 && !host.startsWith("/") && host !== "";
 
-const isForAll = (scope: PcpScope): boolean => scope === "cluster";
+const isClusterScope = (scope: PcpScope): boolean => scope === "cluster";
 
-export async function carriedOut(
-  ordered: Promise<OrderResult>,
+export async function awaitCommand(
+  pending: Promise<AdminResult>,
   { gracefully, switchover }: { readonly gracefully?: boolean; readonly switchover?: boolean } = {},
 ): Promise<void> {
-  const { promise: waited, resolve } = Promise.withResolvers<undefined>();
-  const timer = gracefully || switchover ? undefined : setTimeout(resolve, ORDER_WAIT_MS);
-  const result = await Promise.race([ordered, waited]);
+  const { promise: timeout, resolve } = Promise.withResolvers<undefined>();
+  const timer = gracefully || switchover ? undefined : setTimeout(resolve, ADMIN_WAIT_MS);
+  const result = await Promise.race([pending, timeout]);
   clearTimeout(timer);
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });
 }
 
 /** On timeout the server is shown as down. */
-const PROBE_LIMIT_MS = 3_000;
-async function probe(world: ProbeWorld, node: NodeId): Promise<NodeProbe> {
+const PROBE_TIMEOUT_MS = 3_000;
+async function probe(probeDeps: ProbeDeps, node: NodeId): Promise<NodeProbe> {
   try {
-    const { inRecovery } = await askNode(world, node, AbortSignal.timeout(PROBE_LIMIT_MS));
+    const { inRecovery } = await probeNode(probeDeps, node, AbortSignal.timeout(PROBE_TIMEOUT_MS));
     return { pgStatus: "up", serverRole: inRecovery ? "standby" : "primary" };
   } catch (error) {
     // A server that rejects the login is still up.
-    const pgStatus = failingOf(error) === "alive" ? "up" : "down";
+    const pgStatus = classifyFailure(error) === "alive" ? "up" : "down";
     return { pgStatus, serverRole: "unknown" };
   }
 }

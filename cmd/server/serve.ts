@@ -4,12 +4,12 @@
  */
 import { randomBytes } from "node:crypto";
 import { PgpoolError } from "../../core/base/errors.ts";
-import type { Places } from "../../core/base/members.ts";
+import type { MemberTable } from "../../core/base/members.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, nodeId, primaryOrMain } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
-import { withPlaces } from "../../core/config/build.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { withDiscoveredServers } from "../../core/config/build.ts";
 import { clientUrl } from "../../core/config/from_urls.ts";
 import { type Loaded, loadConfig } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
@@ -17,38 +17,38 @@ import { reloadConfig } from "../../core/config/reload.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { createLog, type LogSettings, logSettingsOf } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
-import { consoleAnswer } from "../../pcp/console.ts";
+import { handleConsoleQuery } from "../../pcp/console.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
-import type { LoginWorld } from "../../proxy/auth/startup.ts";
-import type { BackendWorld } from "../../proxy/backend/backend.ts";
+import type { LoginDeps } from "../../proxy/auth/startup.ts";
+import type { BackendDeps } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
-import { type ProbeWorld, withServer } from "../../proxy/backend/connection.ts";
+import { type ProbeDeps, withServer } from "../../proxy/backend/connection.ts";
 import { ControlPlane } from "../../proxy/cluster/control_plane.ts";
 import type { Members } from "../../proxy/cluster/members.ts";
 import { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
-import { adminAnswer, adminView } from "../../proxy/engine/admin.ts";
+import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import type { SharedSocket, Transport } from "../../proxy/transport/conn.ts";
-import { withKnownNames } from "../../proxy/transport/names.ts";
+import { withDnsCache } from "../../proxy/transport/names.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { type ConfigInput, configSource } from "../cli/load_config.ts";
 import { removePidFile, writePidFile } from "../cli/pid_file.ts";
-import { Worlds, writeMessages } from "./auth/worlds.ts";
-import { clientServiceOf, type ServiceParts } from "./client_service.ts";
+import { AuthContext, writeMessages } from "./auth/worlds.ts";
+import { type ClientServiceDeps, createClientService } from "./client_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
-import { findServers, membersOf } from "./member_source.ts";
-import { openPcpSockets, type PcpParts, pcpServicesOf, servePcp } from "./pcp_service.ts";
-import { surviveInternalErrors } from "./process/internal_errors.ts";
+import { membersOf, waitForServers } from "./member_source.ts";
+import { createPcpServices, openPcpSockets, type PcpServiceDeps, servePcp } from "./pcp_service.ts";
+import { logUncaughtErrors } from "./process/internal_errors.ts";
 import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./process/listen_sockets.ts";
 import { type LogDestination, openLogDestination } from "./process/log_destination.ts";
-import { remarksOnOpenFiles } from "./process/open_files.ts";
+import { openFileWarnings } from "./process/open_files.ts";
 import { deferSignals, ServerControl } from "./process/process_control.ts";
 import { RuntimeStateFile } from "./process/runtime_state.ts";
-import { tellServiceManager } from "./process/service_manager.ts";
-import { roomOnStandardError } from "./process/standard_error.ts";
+import { sdNotify } from "./process/service_manager.ts";
+import { stderrWritableCheck } from "./process/standard_error.ts";
 import { noStatusStore, readText, statusStore } from "./process/status_store.ts";
 import { trackUncleanStop } from "./process/unclean_stop.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_results.ts";
@@ -90,7 +90,7 @@ export async function serve(options: ServeOptions): Promise<number> {
 class Server {
   readonly #options: ServeOptions;
   readonly #confDir: string;
-  readonly #worlds: Worlds;
+  readonly #auth: AuthContext;
   readonly #processSecret = randomBytes(32);
   readonly #workDir: string;
   readonly #runtimeState: RuntimeStateFile;
@@ -104,7 +104,7 @@ class Server {
     this.#workDir = workDirectory(this.#confDir, this.#config.work_dir);
     const pidFile = this.#path(this.#config.pid_file_name);
     this.#runtimeState = new RuntimeStateFile(pidFile, options, this.#config);
-    this.#worlds = new Worlds({
+    this.#auth = new AuthContext({
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
       hbaFile: options.hbaFile,
@@ -119,17 +119,17 @@ class Server {
   /** The current configuration, including servers discovered through `cluster_source`. */
   get #config(): Config {
     const loaded = this.#loaded;
-    const places = this.#members?.places;
-    if (places === undefined) return loaded.config;
-    if (this.#merged?.loaded !== loaded || this.#merged.places !== places) {
-      const config = withPlaces(loaded.config, loaded.settings, places);
-      this.#merged = { loaded, places, config };
+    const slots = this.#members?.places;
+    if (slots === undefined) return loaded.config;
+    if (this.#merged?.loaded !== loaded || this.#merged.slots !== slots) {
+      const config = withDiscoveredServers(loaded.config, loaded.settings, slots);
+      this.#merged = { loaded, slots, config };
     }
     return this.#merged.config;
   }
   #members: Members | undefined;
   #merged:
-    | { readonly loaded: Loaded; readonly places: Places; readonly config: Config }
+    | { readonly loaded: Loaded; readonly slots: MemberTable; readonly config: Config }
     | undefined;
 
   #path(name: string): string {
@@ -142,7 +142,7 @@ class Server {
       settings: () => this.#config,
       directory: this.#confDir,
       clock: Date.now,
-      stderrHasRoom: await roomOnStandardError(),
+      isStderrWritable: await stderrWritableCheck(),
     });
     const logOptions = {
       settings: () => this.#logSettings(),
@@ -152,19 +152,19 @@ class Server {
     const source = { processName: "MAIN", applicationName: "main", pid: process.pid };
     const log = createLog(logOptions, source);
     destination.announce(log);
-    writeMessages(log, [...this.#loaded.messages, ...remarksOnOpenFiles(config)]);
-    surviveInternalErrors(log);
+    writeMessages(log, [...this.#loaded.messages, ...openFileWarnings(config)]);
+    logUncaughtErrors(log);
     const pidFile = this.#path(config.pid_file_name);
     if (this.#options.predecessor === undefined) writePidFile(pidFile);
     try {
       return await this.#serve(log, destination);
     } catch (error) {
       if (!(error instanceof PgpoolError)) throw error;
-      this.#options.predecessor?.failed(error.message);
+      this.#options.predecessor?.reportFailure(error.message);
       log.write("FATAL", error.message, { detail: error.detail, hint: error.hint });
       return FATAL_EXIT;
     } finally {
-      this.#worlds.close();
+      this.#auth.close();
       this.#runtimeState.remove();
       removePidFile(pidFile);
       await destination.close();
@@ -178,7 +178,7 @@ class Server {
   async #serve(log: Log, destination: LogDestination): Promise<number> {
     const config = this.#config;
     warnOfUnusedCache(config, log);
-    this.#worlds.openPasswords(log);
+    this.#auth.openPasswords(log);
     const transport = await openTransport(config, log, this.#options.predecessor?.sockets);
     // Bind first, so that a second instance fails before it changes any file.
     const sockets = sqlSocketsOf(transport, config, log);
@@ -195,8 +195,8 @@ class Server {
         log,
       });
       try {
-        const opened = { transport, sockets, pcpSockets, http, destination };
-        return await this.#serveWith(log, opened);
+        const resources = { transport, sockets, pcpSockets, http, destination };
+        return await this.#serveWith(log, resources);
       } finally {
         await http.close();
         await pcpSockets.close(); // last, since PCP can escalate the shutdown
@@ -208,77 +208,74 @@ class Server {
   }
 
   /** Creates all components and runs until shutdown. */
-  async #serveWith(log: Log, opened: Opened): Promise<number> {
-    const { sockets, pcpSockets, http, destination } = opened;
+  async #serveWith(log: Log, resources: Resources): Promise<number> {
+    const { sockets, pcpSockets, http, destination } = resources;
     const { predecessor } = this.#options;
-    const transport = withKnownNames(opened.transport, log);
-    const tls = this.#worlds.tlsFiles(log);
-    if (predecessor === undefined) await http.open(tls?.withClients);
+    const transport = withDnsCache(resources.transport, log);
+    const tls = this.#auth.tlsFiles(log);
+    if (predecessor === undefined) await http.open(tls?.frontendTls);
     this.#members = membersOf({
       config: () => this.#loaded.config,
       pathOf: (name) => this.#path(name),
       workDir: this.#workDir,
       log,
     });
-    if (!(await findServers(this.#members, () => this.#reread(log), log))) {
+    if (!(await waitForServers(this.#members, () => this.#reread(log), log))) {
       await sockets.close();
       return 0;
     }
     const config = this.#config;
-    const hba = this.#worlds.hbaRulesAtStart(log);
-    const backendWorld = this.#worlds.backend(transport, tls, log);
+    const hba = this.#auth.hbaRulesAtStart(log);
+    const backendDeps = this.#auth.backend(transport, tls, log);
     const parser = await loadParser();
 
-    const world: ProbeWorld = {
+    const deps: ProbeDeps = {
       config: () => this.#config,
-      backendWorld: () => engine.backendWorld,
+      backendDeps: () => engine.backendDeps,
       addressOf: (node) => engine.addressOf(node),
-      credentialOf: (user) => this.#worlds.passwords.credentialOf(user),
-      poolKey: () => this.#worlds.passwords.key,
+      credentialOf: (user) => this.#auth.passwords.credentialOf(user),
+      poolKey: () => this.#auth.passwords.key,
       log,
     };
-    this.#worlds.serverPasswords = new AuthQuery({
-      ...world,
+    this.#auth.serverPasswords = new AuthQuery({
+      ...deps,
       primary: () => primaryOrMain(engine.state),
       steadyClock: () => performance.now(),
     });
-    const watchdog = config.use_watchdog ? this.#watchdog(world, log) : undefined;
+    const watchdog = config.use_watchdog ? this.#watchdog(deps, log) : undefined;
     const decisions = new FailoverDecisions(watchdog);
     const cluster = new ControlPlane({
-      world,
-      otherPgpools: decisions,
-      store: decisions.writtenInCharge(this.#statusStore()),
+      deps,
+      peers: decisions,
+      store: decisions.guardStore(this.#statusStore()),
       log,
       clock: Date.now,
-      steadyClock: () => performance.now(),
+      monotonicClock: () => performance.now(),
       pid: process.pid,
       downRequests: () => readText(`${this.#workDir}/backend_down_request`),
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
-    await predecessor?.takeCharge(config);
-    cluster.recall(this.#options.discardStatus);
-    const otherProcesses: Pick<
-      ServiceParts,
-      "cancelElsewhere" | "onRedefined" | "onKeptConcerned"
-    > = {
+    await predecessor?.takeControl(config);
+    cluster.loadStatus(this.#options.discardStatus);
+    const otherProcesses: Pick<ClientServiceDeps, "cancelElsewhere" | "onDdl" | "onPoolEffects"> = {
       cancelElsewhere: async (key) => (await predecessor?.cancel(key)) === true,
-      onRedefined: (database) => allClients.changed({ kind: "redefined", database }, "here"),
-      onKeptConcerned: (facts) => allClients.changed({ kind: "kept", facts }, "here"),
+      onDdl: (database) => allClients.propagate({ kind: "redefined", database }, "here"),
+      onPoolEffects: (facts) => allClients.propagate({ kind: "kept", facts }, "here"),
     };
     const engine: Engine = new Engine({
       config,
       state: cluster.state,
       parser,
-      login: this.#worlds.login(transport, tls, hba),
-      backendWorld,
+      login: this.#auth.login(transport, tls, hba),
+      backendDeps,
       control: cluster,
       answer: (client, facts) =>
-        adminAnswer(adminView(engine, client), client, facts, (user) =>
+        adminResponse(adminView(engine, client), client, facts, (user) =>
           cluster.readsAllStats(user),
         ),
       ...otherProcesses,
-      hasClientsElsewhere: () => predecessor?.isThere === true,
-      console: (text, operator) => consoleAnswer(text, operator, services),
+      hasClientsElsewhere: () => predecessor?.isRunning === true,
+      console: (text, operator) => handleConsoleQuery(text, operator, services),
       log,
       clock: engineClock(),
       timeOfDay: Date.now,
@@ -289,13 +286,13 @@ class Server {
       redact: redactPasswords,
     });
     const { configFile, hbaFile, keyFile, debug } = this.#options;
-    const clients = await clientServiceOf({
+    const clients = await createClientService({
       engine,
       cluster,
       transport,
-      console: (text, operator) => consoleAnswer(text, operator, services),
+      console: (text, operator) => handleConsoleQuery(text, operator, services),
       ...otherProcesses,
-      poolKey: () => this.#worlds.passwords.key,
+      poolKey: () => this.#auth.passwords.key,
       processSecret: this.#processSecret,
       builtInPasswords: this.#options.input.urlSetup?.poolPasswd,
       files: { configFile, hbaFile, keyFile, debug },
@@ -306,21 +303,21 @@ class Server {
     cluster.subscribe((state) => clients.publish(state));
 
     const recovery = new OnlineRecovery({
-      world,
+      deps,
       control: cluster,
       log,
       clock: () => performance.now(),
       quiesce: (timeoutMs) => watchdog?.quiesce(timeoutMs) ?? clients.quiesce(timeoutMs),
     });
-    let left: Promise<void> | undefined;
+    let watchdogStopped: Promise<void> | undefined;
     const control = new ServerControl({
       log,
       refuseClients: async (mode) => {
         const isServing = http.phase === "serving";
         http.phase = "stopping";
-        await upgrades.abandon();
-        void tellServiceManager("STOPPING=1", log);
-        left ??= watchdog?.stop();
+        await upgrades.abort();
+        void sdNotify("STOPPING=1", log);
+        watchdogStopped ??= watchdog?.stop();
         if (mode === "smart" && isServing) watchdog?.observe();
         recovery.stop();
         this.#members?.stop();
@@ -328,12 +325,12 @@ class Server {
         sockets.clients.close();
       },
       untilEmpty: () => allClients.untilEmpty(),
-      endClients: () => allClients.terminateAll(),
+      terminateClients: () => allClients.terminateAll(),
       reload: () => {
         this.#reload(log, transport, clients, cluster);
         predecessor?.send({ kind: "reload" });
-        upgrades.reloaded();
-        if (!control.stopping) http.renew(engine.login.tls);
+        upgrades.onReload();
+        if (!control.stopping) http.reloadTls(engine.login.tls);
       },
       onReloadResult: (error) => this.#runtimeState.recordReload(error),
       rotateLog: () => destination.rotate(),
@@ -349,36 +346,36 @@ class Server {
       cluster,
       process: control,
       sockets: () => sharedSockets([sockets, pcpSockets]),
-      refusal: () =>
+      blocker: () =>
         control.stopping || http.phase !== "serving"
           ? "it starts or stops itself"
-          : watchdog?.reasonToStay,
+          : watchdog?.upgradeBlocker,
       recovery,
       hasWatchdog: watchdog !== undefined,
-      giveUpCharge: () => {
-        decisions.isInCharge = false;
+      releaseControl: () => {
+        decisions.hasControl = false;
       },
       handOverNode: () => watchdog?.handOver(),
-      takeBack: async () => {
-        if (decisions.isInCharge) return;
-        decisions.isInCharge = true;
-        if (watchdog === undefined) void cluster.voteAgain();
-        await watchdog?.takeBack().catch((error: unknown) => {
+      reclaimControl: async () => {
+        if (decisions.hasControl) return;
+        decisions.hasControl = true;
+        if (watchdog === undefined) void cluster.revote();
+        await watchdog?.reclaim().catch((error: unknown) => {
           log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
           giveUp();
         });
       },
       retire: (pid) => {
-        void tellServiceManager(`MAINPID=${pid}`, log);
-        decisions.isInCharge = false;
-        left ??= watchdog?.stop();
+        void sdNotify(`MAINPID=${pid}`, log);
+        decisions.hasControl = false;
+        watchdogStopped ??= watchdog?.stop();
         recovery.stop();
-        const acceptsNoMore = Promise.all([sockets.leave(), pcpSockets.leave()]);
-        control.retire(pid, Promise.all([acceptsNoMore, http.close()]));
-        return acceptsNoMore;
+        const stoppedAccepting = Promise.all([sockets.stopAccepting(), pcpSockets.stopAccepting()]);
+        control.retire(pid, Promise.all([stoppedAccepting, http.close()]));
+        return stoppedAccepting;
       },
     });
-    const parts: PcpParts = {
+    const pcpDeps: PcpServiceDeps = {
       config: () => this.#config,
       pcpFile: this.#options.pcpFile,
       clients,
@@ -387,27 +384,27 @@ class Server {
         await allClients.act(action, database, signal);
       },
       requireReloadable: () => upgrades.requireReloadable(),
-      order: (carryOut) => upgrades.order(carryOut),
+      runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
       cluster,
       recovery,
       process: control,
       watchdog,
-      world,
+      probeDeps: deps,
       log,
     };
-    const services = pcpServicesOf(parts);
-    const pcp = servePcp(pcpSockets, services, parts);
+    const services = createPcpServices(pcpDeps);
+    const pcp = servePcp(pcpSockets, services, pcpDeps);
     http.services = services;
     let recordCleanStop: (() => void) | undefined;
-    let isGivenUp = false;
+    let hasFailed = false;
     const giveUp = () => {
-      isGivenUp = true;
+      hasFailed = true;
       control.stop("fast");
     };
-    const moved = watchdog && (await predecessor?.takeNode());
+    const handover = watchdog && (await predecessor?.takeNode());
     try {
-      await watchdog?.open({ clients, cluster, process: control, giveUp }, moved, (why) =>
-        predecessor?.failed(why),
+      await watchdog?.open({ clients, cluster, process: control, giveUp }, handover, (why) =>
+        predecessor?.reportFailure(why),
       );
       if (watchdog !== undefined) this.#options.onStarted?.();
       await watchdog?.joined();
@@ -415,28 +412,28 @@ class Server {
         await sockets.open();
         await cluster.start();
         predecessor?.requirePrimary(cluster);
-        this.#members?.follow({
+        this.#members?.watch({
           changed: () => {
             cluster.reconfigured();
-            clients.reconfigure(this.#config, engine.login, engine.backendWorld);
+            clients.reconfigure(this.#config, engine.login, engine.backendDeps);
           },
-          leave: (node) => cluster.leave(node),
-          heard: (leader, lags) => cluster.heard(leader, lags),
+          leave: (node) => cluster.removeNode(node),
+          onTopology: (leader, lags) => cluster.onTopology(leader, lags),
           exclude: (node, isExcluded) => cluster.excludeFromLoadBalancing(node, isExcluded),
         });
-        watchdog?.searched();
+        watchdog?.onPrimarySearchDone();
       }
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
         recordCleanStop = trackUncleanStop(config, this.#workDir, log);
         sockets.clients.serve((client) => clients.accept(client));
         http.phase = "serving";
-        if (predecessor === undefined) void tellServiceManager("READY=1", log);
+        if (predecessor === undefined) void sdNotify("READY=1", log);
         else {
           await http.open(engine.login.tls, "beside another process");
           writePidFile(this.#path(config.pid_file_name));
           this.#runtimeState.recordCluster(cluster.state);
-          watchdog?.keep();
+          watchdog?.commitHandover();
           predecessor.takeOver();
           predecessor.shareStatus(cluster, decisions);
         }
@@ -453,13 +450,13 @@ class Server {
       // An immediate stop does not wait for sessions that are committing.
       if (control.stopMode !== "immediate" || clients.clientCount === 0) recordCleanStop?.();
     } finally {
-      await Promise.all([left, watchdog?.close()]);
+      await Promise.all([watchdogStopped, watchdog?.close()]);
       await sockets.close();
       await clients.close();
     }
     pcp.close();
     log.write("LOG", "Pgpool-II system is shutdown");
-    return isGivenUp ? FATAL_EXIT : 0;
+    return hasFailed ? FATAL_EXIT : 0;
   }
 
   /** Without a configuration file, node status is saved only if work_dir is set. */
@@ -476,7 +473,7 @@ class Server {
     process.stdout.write(`pgpool is ready at ${clientUrl(urlSetup, this.#config)}\n`);
   }
 
-  #watchdog(world: ProbeWorld, log: Log): Watchdog {
+  #watchdog(deps: ProbeDeps, log: Log): Watchdog {
     return new Watchdog({
       discardsStatus: this.#options.discardStatus,
       config: () => this.#config,
@@ -484,28 +481,28 @@ class Server {
       log,
       query: async ({ hostname, pgpoolPort }) => {
         const { wd_interval, wd_lifecheck_query, ...config } = this.#config;
-        const limitMs = (Math.floor(wd_interval / 2) + 1) * 1000;
+        const timeoutMs = (Math.floor(wd_interval / 2) + 1) * 1000;
         const port = pgpoolPort || config.port;
-        const address = { id: nodeId(0), hostname, port, connectTimeoutMs: limitMs };
-        const asker = {
+        const address = { id: nodeId(0), hostname, port, connectTimeoutMs: timeoutMs };
+        const login = {
           user: config.wd_lifecheck_user || "nobody",
           password: config.wd_lifecheck_password,
           database: config.wd_lifecheck_dbname,
           applicationName: "lifecheck_ping",
           parameter: "wd_lifecheck_user",
         };
-        const limit = { limitMs, signal: new AbortController().signal };
+        const limit = { timeoutMs, signal: new AbortController().signal };
         // The peer is a pgpool, so backend_ssl* does not apply.
-        const toServers = world.backendWorld();
-        const toPeer = { ...world, backendWorld: () => ({ ...toServers, tls: toServers.peerTls }) };
+        const toServers = deps.backendDeps();
+        const toPeer = { ...deps, backendDeps: () => ({ ...toServers, tls: toServers.peerTls }) };
         try {
-          await withServer(toPeer, address, asker, limit, (server) =>
+          await withServer(toPeer, address, login, limit, (server) =>
             queryRows(server, wd_lifecheck_query),
           );
           return true;
         } catch (error) {
           // Local resource exhaustion does not mean that the peer is down.
-          return lackOf(error) !== undefined;
+          return resourceErrorOf(error) !== undefined;
         }
       },
     });
@@ -525,24 +522,24 @@ class Server {
   #reload(log: Log, transport: Transport, clients: ClientService, cluster: ControlPlane): void {
     const before = this.#loaded;
     this.#reread(log, cluster.state);
-    let login: LoginWorld;
-    let backendWorld: BackendWorld;
+    let login: LoginDeps;
+    let backendDeps: BackendDeps;
     try {
-      const tls = this.#worlds.tlsFiles(log);
-      login = this.#worlds.login(transport, tls, this.#worlds.hbaRules(log));
-      backendWorld = this.#worlds.backend(transport, tls, log);
+      const tls = this.#auth.tlsFiles(log);
+      login = this.#auth.login(transport, tls, this.#auth.hbaRules(log));
+      backendDeps = this.#auth.backend(transport, tls, log);
     } catch (error) {
       this.#loaded = before; // a reload is atomic
       throw error;
     }
-    this.#worlds.renewSecrets(log);
+    this.#auth.reloadSecrets(log);
     cluster.reconfigured();
-    clients.reconfigure(this.#config, login, backendWorld);
+    clients.reconfigure(this.#config, login, backendDeps);
   }
 }
 
 /** Opened before the other components are created. */
-type Opened = {
+type Resources = {
   readonly transport: Transport;
   readonly sockets: SqlSockets;
   readonly pcpSockets: ListenSockets;

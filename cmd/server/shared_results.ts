@@ -19,7 +19,7 @@ export function warnOfUnusedCache(config: Config, log: Log): void {
 /** `clear` (--clear-oidmaps) invalidates the results already in memcached. */
 export function sharedResults(
   config: Config,
-  renew: boolean,
+  clear: boolean,
   log: Log,
 ): Pick<EngineOptions, "sharedResults"> {
   if (!config.memory_cache_enabled || config.memqcache_method !== "memcached") return {};
@@ -28,23 +28,23 @@ export function sharedResults(
   return {
     sharedResults: (onChanged) => {
       const shared = new SharedResults({
-        memory,
+        client: memory,
         // The pgpools of a watchdog cluster have the same key. It is empty without a watchdog.
         secret: config.wd_authkey,
         randomBytes,
         expireSeconds: config.memqcache_expire,
         onChanged,
-        onLost: (why) => {
-          const detail = `memcached at ${host}:${port}: ${why}`;
+        onLost: (reason) => {
+          const detail = `memcached at ${host}:${port}: ${reason}`;
           log.write("LOG", "query cache is not used until memcached answers again", { detail });
         },
-        onFound: () => log.write("LOG", `query cache uses memcached at ${host}:${port}`),
+        onConnected: () => log.write("LOG", `query cache uses memcached at ${host}:${port}`),
         clock: Date.now,
         after: (ms, task) => {
           setTimeout(task, ms).unref();
         },
       });
-      void shared.begin(renew);
+      void shared.begin(clear);
       return shared;
     },
   };

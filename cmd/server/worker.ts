@@ -2,42 +2,42 @@
  * A worker process (`workers`). The main process accepts clients, reads pgpool.conf, tracks the
  * backend status and writes the log.
  */
-import { joinedView } from "../../core/admin/joined_view.ts";
+import { mergedView } from "../../core/admin/joined_view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { createLog, logSettingsOf } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
-import { adminAnswer, adminView } from "../../proxy/engine/admin.ts";
-import { actOnDatabase } from "../../proxy/engine/database_actions.ts";
+import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
+import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { adoptDescriptor } from "../../proxy/transport/bun.ts";
 import type { Conn, RawSockets } from "../../proxy/transport/conn.ts";
-import { closeWhenRunning, endWithParent } from "../../proxy/transport/kernel/pair.ts";
-import { withKnownNames } from "../../proxy/transport/names.ts";
+import { killOnParentExit, setCloseOnExec } from "../../proxy/transport/kernel/pair.ts";
+import { withDnsCache } from "../../proxy/transport/names.ts";
 import { BlockingRequest } from "../../proxy/workers/blocking_request.ts";
-import { Calls } from "../../proxy/workers/calls.ts";
+import { RpcChannel } from "../../proxy/workers/calls.ts";
 import {
   type AllReports,
+  type DrainHandle,
   descriptors,
-  type Held,
-  type MainDuties,
-  type WorkerDuties,
+  type MainApi,
+  type WorkerApi,
   type WorkerLoad,
   type WorkerSetup,
 } from "../../proxy/workers/duties.ts";
-import { type FilesInForce, inForce } from "../../proxy/workers/files_in_force.ts";
+import { importLoadedFiles, type LoadedFiles } from "../../proxy/workers/files_in_force.ts";
 import { PassedClients } from "../../proxy/workers/passed_clients.ts";
-import { Redefinitions } from "../../proxy/workers/redefinitions.ts";
-import { activityOf, countsOf, type Detail, reportOf } from "../../proxy/workers/report.ts";
+import { DdlNotifier } from "../../proxy/workers/redefinitions.ts";
+import { activityOf, countsOf, type ReportDetail, reportOf } from "../../proxy/workers/report.ts";
 import { workDirectory } from "../cli/default_paths.ts";
-import { Worlds } from "./auth/worlds.ts";
+import { AuthContext } from "./auth/worlds.ts";
 import { loadParser } from "./load_parser.ts";
-import { surviveInternalErrors } from "./process/internal_errors.ts";
+import { logUncaughtErrors } from "./process/internal_errors.ts";
 import { QUEUE_MAX } from "./process/standard_error.ts";
 import { openTransport } from "./transport.ts";
 
@@ -48,27 +48,27 @@ export type WorkerFiles = {
   readonly debug: boolean;
 };
 
-type Main = Calls<MainDuties>;
+type Main = RpcChannel<MainApi>;
 
 /** Runs until the main process exits or closes the connection. */
-export async function work(files: WorkerFiles): Promise<void> {
+export async function runWorker(files: WorkerFiles): Promise<void> {
   // A signal for the whole process group is for the main process, which stops its workers.
   for (const signal of ["SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2"] as const) {
     process.on(signal, () => {});
   }
-  for (const descriptor of Object.values(descriptors)) closeWhenRunning(descriptor);
-  endWithParent(); // works even if this process hangs
+  for (const descriptor of Object.values(descriptors)) setCloseOnExec(descriptor);
+  killOnParentExit(); // works even if this process hangs
   const conn = await adoptDescriptor(descriptors.calls, { kind: "unix" }, new Uint8Array());
   let worker: Worker | undefined;
-  const duties = {
+  const handlers = {
     isThere() {},
     async begin(setup: WorkerSetup): Promise<WorkerLoad> {
       worker = await Worker.begin(files, setup, main);
-      Object.assign(duties, worker.duties);
+      Object.assign(handlers, worker.handlers);
       return worker.load;
     },
   };
-  const main: Main = new Calls<MainDuties>(conn, duties, () => {
+  const main: Main = new RpcChannel<MainApi>(conn, handlers, () => {
     worker?.close();
     process.exit(0);
   });
@@ -76,7 +76,7 @@ export async function work(files: WorkerFiles): Promise<void> {
 }
 
 /** Load changes within this interval after a report are coalesced. */
-const LOAD_TOLD_MS = 5;
+const LOAD_REPORT_INTERVAL_MS = 5;
 
 /** For messages that the main process logs already. */
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
@@ -94,25 +94,25 @@ function logWriterOf(main: Main, log: () => Log) {
       lost = 0;
       log().write("WARNING", message, { detail: "the main process did not read them" });
     }
-    main.tell("log", lines, severity);
+    main.notify("log", lines, severity);
   };
 }
 
 class Worker {
-  readonly duties: Omit<WorkerDuties, "begin" | "isThere">;
+  readonly handlers: Omit<WorkerApi, "begin" | "isThere">;
   readonly #main: Main;
   readonly #engine: Engine;
-  readonly #worlds: Worlds;
+  readonly #auth: AuthContext;
   readonly #log: Log;
-  readonly #blockingRequest = new BlockingRequest(descriptors.questions);
+  readonly #blockingRequest = new BlockingRequest(descriptors.requests);
   readonly #holds = new Map<number, { release(): void }>();
   #lastHold = 0;
-  #told: AllReports | undefined;
-  #given = 0;
+  #reports: AllReports | undefined;
+  #receivedClients = 0;
   /** Rate-limits load reports. */
   #loadTimer: ReturnType<typeof setTimeout> | undefined;
   #isLoadOutdated = false;
-  #toldActivity = 0;
+  #reportedActivity = 0;
 
   static async begin(files: WorkerFiles, setup: WorkerSetup, main: Main): Promise<Worker> {
     const settings = { config: setup.config };
@@ -125,8 +125,8 @@ class Worker {
       },
       { processName: "CHILD", applicationName: "child", pid: process.pid },
     );
-    surviveInternalErrors(log);
-    const transport = withKnownNames(await openTransport(setup.config, silent), log);
+    logUncaughtErrors(log);
+    const transport = withDnsCache(await openTransport(setup.config, silent), log);
     const { raw } = transport;
     if (raw === undefined) {
       throw new Error("the kernel's sockets, which clients are handed over by, cannot be opened");
@@ -152,13 +152,13 @@ class Worker {
     /** Updated on reload. */
     readonly settings: { config: Config };
     readonly log: Log;
-    readonly transport: ReturnType<typeof withKnownNames>;
+    readonly transport: ReturnType<typeof withDnsCache>;
     readonly parser: Awaited<ReturnType<typeof loadParser>>;
   }) {
     const confDir = directoryOf(files.configFile);
     this.#main = main;
     this.#log = log;
-    const worlds = new Worlds({
+    const auth = new AuthContext({
       ...files,
       builtInPasswords: setup.builtInPasswords,
       config: () => settings.config,
@@ -166,73 +166,76 @@ class Worker {
       workDir: workDirectory(confDir, setup.config.work_dir),
       processSecret: setup.processSecret,
     });
-    this.#worlds = worlds;
-    worlds.openPasswords(silent, log);
-    if (setup.poolKey !== undefined) worlds.passwords.useKey(setup.poolKey);
-    worlds.serverPasswords = new AuthQuery({
+    this.#auth = auth;
+    auth.openPasswords(silent, log);
+    if (setup.poolKey !== undefined) auth.passwords.useKey(setup.poolKey);
+    auth.serverPasswords = new AuthQuery({
       config: () => settings.config,
-      backendWorld: () => this.#engine.backendWorld,
+      backendDeps: () => this.#engine.backendDeps,
       addressOf: (node) => this.#engine.addressOf(node),
-      credentialOf: (user) => worlds.passwords.credentialOf(user),
-      poolKey: () => worlds.passwords.key,
+      credentialOf: (user) => auth.passwords.credentialOf(user),
+      poolKey: () => auth.passwords.key,
       log,
       primary: () => primaryOrMain(this.#engine.state),
       steadyClock: () => performance.now(),
     });
-    const worldsOf = (files: FilesInForce) => {
-      const { login, backendWorld } = inForce(files);
-      const { tls: withServers, peerTls: withPeers } = backendWorld;
-      const tls = { withClients: login.tls, withServers, withPeers };
+    const depsOf = (files: LoadedFiles) => {
+      const { login, backendDeps } = importLoadedFiles(files);
+      const { tls: backendTls, peerTls } = backendDeps;
+      const tls = { frontendTls: login.tls, backendTls, peerTls };
       return {
-        login: worlds.login(transport, tls, login.hba),
-        backendWorld: worlds.backend(transport, tls, log),
+        login: auth.login(transport, tls, login.hba),
+        backendDeps: auth.backend(transport, tls, log),
       };
     };
-    const { part, state, slots, sharedPlaces } = setup;
-    const redefinitions = new Redefinitions((databases) => main.tell("redefined", databases));
+    const { part, state, slots, borrowedClientSlots } = setup;
+    const redefinitions = new DdlNotifier((databases) => main.notify("redefined", databases));
     const engine = new Engine({
-      ...worldsOf(setup.files),
+      ...depsOf(setup.files),
       config: setup.config,
       state,
       parser,
       control: {
-        connected: (node) => main.tell("connected", node),
-        suspect: (node, why) => main.tell("suspect", node, why),
-        lost: (node, sign, why) => main.tell("lost", node, sign, why),
-        disagreed: (nodes, why) => main.ask("disagreed", [nodes, why]),
-        healthOf: (node) => this.#told?.health[node] ?? { stats: undefined, answers: undefined },
+        connected: (node) => main.notify("connected", node),
+        suspect: (node, reason) => main.notify("suspect", node, reason),
+        lost: (node, sign, reason) => main.notify("lost", node, sign, reason),
+        disagreed: (nodes, reason) => main.call("disagreed", [nodes, reason]),
+        healthOf: (node) =>
+          this.#reports?.health[node] ?? { stats: undefined, isReachable: undefined },
       },
-      answer: (client, facts) => {
+      answer: (client, analysis) => {
         const { user } = client.request;
-        const own = adminView(engine, client);
-        const detail = detailFor(facts);
-        const told = detail && this.#ask(user, detail);
-        const view = told === undefined ? own : joinedView(own, told.reports);
-        return adminAnswer(view, client, facts, () => told?.readsAllStats === true);
+        const local = adminView(engine, client);
+        const detail = detailFor(analysis);
+        const response = detail && this.#fetchReports(user, detail);
+        const view = response === undefined ? local : mergedView(local, response.reports);
+        return adminResponse(view, client, analysis, () => response?.readsAllStats === true);
       },
-      cancelElsewhere: (key) => main.ask("cancel", [key]),
-      console: (text, { signal, ...operator }) => main.ask("console", [text, operator], signal),
-      onRedefined: (database) => redefinitions.note(database),
-      onKeptConcerned: (facts) => main.tell("keptConcerned", facts),
+      cancelElsewhere: (key) => main.call("cancel", [key]),
+      console: (text, { signal, ...operator }) => main.call("console", [text, operator], signal),
+      onDdl: (database) => redefinitions.record(database),
+      onPoolEffects: (analysis) => main.notify("keptConcerned", analysis),
       among: {
         part,
         slots,
-        sharedPlaces,
+        sharedPlaces: borrowedClientSlots,
         others: {
           nodeOfPid: (pid) => {
-            const servers = this.#ask("", "brief")?.reports.flatMap((report) => report.servers);
+            const servers = this.#fetchReports("", "brief")?.reports.flatMap(
+              (report) => report.servers,
+            );
             return servers?.find((server) => server.pid === pid)?.node;
           },
-          loginEnded: (origin, isRight) => main.tell("loginEnded", origin, isRight),
-          findSlot: () => main.ask("findSlot", []),
-          findSharedPlace: () => main.ask("findSharedPlace", []),
-          areSlotsHeldForGood: () => main.ask("areSlotsHeldForGood", []),
+          loginEnded: (origin, succeeded) => main.notify("loginEnded", origin, succeeded),
+          findSlot: () => main.call("findSlot", []),
+          findSharedPlace: () => main.call("findSharedPlace", []),
+          areSlotsHeldForGood: () => main.call("areSlotsHeldForGood", []),
           loadChanged: () => this.#loadChanged(),
-          tick: () => this.#tellCounts(),
+          tick: () => this.#reportCounters(),
         },
       },
       log,
-      clock: engineClock(setup.clockBehindMs),
+      clock: engineClock(setup.clockOffsetMs),
       timeOfDay: Date.now,
       steadyClock: () => performance.now(),
       random: Math.random,
@@ -240,15 +243,15 @@ class Worker {
       redact: redactPasswords,
     });
     this.#engine = engine;
-    this.duties = {
+    this.handlers = {
       cancel: async (key) =>
         engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
       publish: (next) => engine.publish(next),
-      reconfigure: (config, inForceNow) => {
+      reconfigure: (config, activeFiles) => {
         settings.config = config;
-        worlds.renewSecrets(silent, log);
-        const { login, backendWorld } = worldsOf(inForceNow);
-        engine.reconfigure(config, login, backendWorld);
+        auth.reloadSecrets(silent, log);
+        const { login, backendDeps } = depsOf(activeFiles);
+        engine.reconfigure(config, login, backendDeps);
       },
       drain: async (nodes, timeoutMs) => this.#hold(await engine.draining.drain(nodes, timeoutMs)),
       quiesce: async (timeoutMs, signal) =>
@@ -257,7 +260,7 @@ class Worker {
         this.#holds.get(id)?.release();
         this.#holds.delete(id);
       },
-      act: (action, database, signal) => actOnDatabase(engine, action, database, signal),
+      act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
       killClient: (pid) => engine.clients.kill(pid),
       report: (detail) => reportOf(engine, detail),
       giveSlots: (count) => {
@@ -273,14 +276,14 @@ class Worker {
       areSlotsHeldForGood: () => engine.clients.areSlotsHeldForGood(),
       giveSharedPlace: () => engine.clients.giveSharedPlace(),
       takeSlots: (given) => {
-        engine.slots.take(given);
+        engine.slots.adopt(given);
         this.#loadChanged();
       },
-      keptConcerned: (facts) => engine.adjustKept(facts),
+      keptConcerned: (analysis) => engine.adjustKept(analysis),
       redefined: (databases) => {
         for (const database of databases) engine.redefinedElsewhere(database);
       },
-      loginEnded: (origin, isRight) => engine.loginDelays.note(origin, isRight),
+      loginEnded: (origin, succeeded) => engine.loginDelays.recordRemoteResult(origin, succeeded),
       startCold: () => engine.startCold(),
       turnAway: () => engine.clients.turnAway(),
       terminateAll: () => engine.terminateAll(),
@@ -289,14 +292,14 @@ class Worker {
   }
 
   close(): void {
-    this.#worlds.close();
+    this.#auth.close();
   }
 
   #acceptClients(raw: RawSockets): void {
     const main = this.#main;
     const serve = (conn: Conn) => this.#engine.accept(conn);
     const clients = new PassedClients(descriptors.clients, (socket) => {
-      this.#given++;
+      this.#receivedClients++;
       if (socket !== undefined) raw.adopt(socket, serve);
       else this.#log.write("WARNING", "a client was turned away: no file descriptor is left");
       this.#loadChanged();
@@ -306,28 +309,28 @@ class Worker {
   }
 
   /** Reports from all workers. Without a response, only local clients are shown. */
-  #ask(user: string, detail: Detail): AllReports | undefined {
-    this.#told = this.#blockingRequest.ask({
+  #fetchReports(user: string, detail: ReportDetail): AllReports | undefined {
+    this.#reports = this.#blockingRequest.send({
       user,
       detail,
       report: reportOf(this.#engine, detail),
     });
-    if (this.#told === undefined) {
+    if (this.#reports === undefined) {
       const message = "the main process does not say what the other workers do";
       this.#log.write("WARNING", message);
     }
-    return this.#told;
+    return this.#reports;
   }
 
   /** The counters must outlive this process. An idle worker sends nothing, to avoid wakeups. */
-  #tellCounts(): void {
+  #reportCounters(): void {
     const activity = activityOf(this.#engine);
-    if (activity === this.#toldActivity) return;
-    this.#toldActivity = activity;
-    this.#main.tell("counted", countsOf(this.#engine));
+    if (activity === this.#reportedActivity) return;
+    this.#reportedActivity = activity;
+    this.#main.notify("counted", countsOf(this.#engine));
   }
 
-  #hold({ empty, release }: { readonly empty: boolean; release(): void }): Held {
+  #hold({ empty, release }: { readonly empty: boolean; release(): void }): DrainHandle {
     const id = ++this.#lastHold;
     this.#holds.set(id, { release });
     return { id, empty };
@@ -336,32 +339,32 @@ class Worker {
   get load(): WorkerLoad {
     const { clientCount: clients, busyCount: busy, slots } = this.#engine;
     const { freeCount: freeSlots, waitingCount: waiting, waitingSince } = slots;
-    return { clients, busy, freeSlots, waiting, waitingSince, given: this.#given };
+    return { clients, busy, freeSlots, waiting, waitingSince, received: this.#receivedClients };
   }
 
   #loadChanged(): void {
     this.#isLoadOutdated = this.#loadTimer !== undefined;
     if (this.#isLoadOutdated) return;
-    this.#main.tell("loadChanged", this.load);
+    this.#main.notify("loadChanged", this.load);
     this.#loadTimer = setTimeout(() => {
       this.#loadTimer = undefined;
       if (this.#isLoadOutdated) this.#loadChanged();
-    }, LOAD_TOLD_MS);
+    }, LOAD_REPORT_INTERVAL_MS);
   }
 }
 
 /** SHOW commands that need no reports from other workers. */
-const aboutOne: readonly string[] = [
+const localShowCommands: readonly string[] = [
   "pool_version",
   "pool_status",
   "pool_cache",
   "pool_cache_stats",
 ];
 
-const aboutClients: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
+const clientShowCommands: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
 
 /** The report detail needed from other workers, if any. */
-function detailFor({ statement }: StatementFacts): Detail | undefined {
-  if (statement.kind !== "show" || aboutOne.includes(statement.name)) return undefined;
-  return aboutClients.includes(statement.name) ? "full" : "brief";
+function detailFor({ statement }: StatementAnalysis): ReportDetail | undefined {
+  if (statement.kind !== "show" || localShowCommands.includes(statement.name)) return undefined;
+  return clientShowCommands.includes(statement.name) ? "full" : "brief";
 }

@@ -18,8 +18,8 @@ import { join, resolve } from "node:path";
 import { versionLine } from "../../core/base/version.ts";
 import { classicNames } from "../cli/classic_names.ts";
 import { CommandFailure } from "../cli/failure.ts";
-import { type Command, defineCommand, refuse } from "../cli/options.ts";
-import { isCompiled, ownFile } from "../cli/self.ts";
+import { type Command, defineCommand, usageError } from "../cli/options.ts";
+import { executablePath, isCompiled } from "../cli/self.ts";
 
 const flags = {
   prefix: { arg: "DIR", brief: "where to install; made when it is missing" },
@@ -35,8 +35,8 @@ export const installCommand: Command<typeof flags> = defineCommand({
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return refuse(installCommand, call, `unexpected word "${extra}"`);
-    if (values.prefix === undefined) return refuse(installCommand, call, "--prefix is missing");
+    if (extra !== undefined) return usageError(installCommand, call, `unexpected word "${extra}"`);
+    if (values.prefix === undefined) return usageError(installCommand, call, "--prefix is missing");
     if (!isCompiled) {
       throw new CommandFailure("only the compiled binary can install itself", {
         hint: "Run `npm run build`, then `dist/pgpool install --prefix DIR`.",
@@ -46,7 +46,7 @@ export const installCommand: Command<typeof flags> = defineCommand({
     const { sampleFiles, scriptSamples } = await import("./samples.ts");
     const prefix = resolve(values.prefix);
     try {
-      layOut(prefix, ownFile(), sampleFiles(), scriptSamples());
+      installFiles(prefix, executablePath(), sampleFiles(), scriptSamples());
     } catch (error) {
       if (error instanceof CommandFailure) throw error;
       throw new CommandFailure(`could not install into ${prefix}`, {
@@ -66,7 +66,7 @@ type TextFiles = Readonly<Record<string, string>>;
 /**
  * Creates the directories, copies `binary` and writes the samples. Safe while the old binary runs.
  */
-export function layOut(
+export function installFiles(
   prefix: string,
   binary: string,
   samples: TextFiles,
@@ -75,7 +75,7 @@ export function layOut(
   const bin = join(prefix, "bin");
   const etc = join(prefix, "etc");
   const share = join(prefix, "share", "pgpool-II");
-  for (const name of classicNames) refuseForeign(join(bin, name));
+  for (const name of classicNames) rejectForeignFile(join(bin, name));
   for (const dir of [bin, etc, share]) mkdirSync(dir, { recursive: true });
   copyBinary(binary, join(bin, "pgpool"));
   for (const name of classicNames) link(join(bin, name));
@@ -107,7 +107,7 @@ share/pgpool-II does. It belongs to the installation: \`pgpool install\` writes 
 `;
 
 /** Refuses to replace a program of another installation. */
-function refuseForeign(path: string): void {
+function rejectForeignFile(path: string): void {
   const found = lstatSync(path, { throwIfNoEntry: false });
   if (found === undefined || (found.isSymbolicLink() && readlinkSync(path) === "pgpool")) return;
   throw new CommandFailure(`${path} exists and is not a link to pgpool`, {
@@ -117,8 +117,8 @@ function refuseForeign(path: string): void {
 }
 
 function copyBinary(from: string, to: string): void {
-  const [ours, there] = [statSync(from), statSync(to, { throwIfNoEntry: false })];
-  if (there?.ino === ours.ino && there.dev === ours.dev) return;
+  const [source, target] = [statSync(from), statSync(to, { throwIfNoEntry: false })];
+  if (target?.ino === source.ino && target.dev === source.dev) return;
   replace(to, (temporary) => {
     copyFileSync(from, temporary);
     chmodSync(temporary, 0o755);

@@ -6,7 +6,7 @@ import {
   recoveryExtensionSql,
   recoveryFunctionsSql,
 } from "../../core/cluster/recovery_functions.ts";
-import { ownAccount } from "../cli/account.ts";
+import { findAccountSync } from "../cli/account.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { type Command, defineCommand } from "../cli/options.ts";
 import { SqlClient, type SqlLogin, type SqlTarget } from "../cli/sql_client.ts";
@@ -42,7 +42,7 @@ PGSSLCERT, PGSSLKEY.
     const { PGHOST, PGPORT, PGUSER, PGPASSWORD } = process.env;
     const port = portOf(values.port ?? PGPORT ?? "5432");
     const target = targetOf(values.host ?? PGHOST ?? "localhost", port);
-    const user = values.username || PGUSER || ownAccount()?.name;
+    const user = values.username || PGUSER || findAccountSync()?.name;
     if (user === undefined) {
       throw new CommandFailure("could not look up the name of the operating system user", {
         hint: "Specify a user with -U or PGUSER.",

@@ -5,7 +5,7 @@
 import { execFileSync, spawn } from "node:child_process";
 import { accessSync, constants, readFileSync } from "node:fs";
 import { userInfo } from "node:os";
-import { ownAccount } from "../cli/account.ts";
+import { findAccountSync } from "../cli/account.ts";
 import { CommandFailure } from "../cli/failure.ts";
 
 /** `switchesUser` is true for root, which runs the programs as another user. */
@@ -13,7 +13,7 @@ export type Owner = {
   readonly name: string;
   readonly uid: number;
   readonly gid: number;
-  readonly switching: boolean;
+  readonly switchesUser: boolean;
 };
 
 /**
@@ -24,8 +24,8 @@ export type Owner = {
 export function serverOwner(asUser: string | undefined): Owner {
   const { uid, gid } = userInfo();
   if (uid !== 0) {
-    const name = ownName();
-    if (asUser === undefined || asUser === name) return { name, uid, gid, switching: false };
+    const name = currentUserName();
+    if (asUser === undefined || asUser === name) return { name, uid, gid, switchesUser: false };
     throw new CommandFailure(`only root can run the servers as user "${asUser}"`, { exitCode: 1 });
   }
   const passwd = readFileSync("/etc/passwd", "utf8");
@@ -41,11 +41,11 @@ export function serverOwner(asUser: string | undefined): Owner {
       },
     );
   }
-  return { ...entry, switching: true };
+  return { ...entry, switchesUser: true };
 }
 
 /** Bun's `userInfo` returns $USER, which is wrong after `su` and in services. */
-const ownName = (): string => execFileSync("id", ["-un"], { encoding: "utf8" }).trim();
+const currentUserName = (): string => execFileSync("id", ["-un"], { encoding: "utf8" }).trim();
 
 /** A user's entry in the text of /etc/passwd. */
 export function findUser(
@@ -69,7 +69,7 @@ export function canRun(path: string): boolean {
   }
 }
 
-type Ran = { readonly exitCode: number; readonly output: string };
+type RunResult = { readonly exitCode: number; readonly output: string };
 
 type RunOptions = {
   readonly cwd: string;
@@ -86,25 +86,25 @@ export function runAs(
   owner: Owner,
   argv: readonly [string, ...string[]],
   options: RunOptions,
-): Promise<Ran> {
+): Promise<RunResult> {
   const [program, ...args] = argv;
   const child = spawn(program, args, {
     cwd: options.cwd,
     env: { ...cleanEnv(), ...homeOf(owner), ...options.env },
     detached: true,
     stdio: ["ignore", "pipe", "pipe"],
-    ...(owner.switching ? { uid: owner.uid, gid: owner.gid } : {}),
+    ...(owner.switchesUser ? { uid: owner.uid, gid: owner.gid } : {}),
   });
   let output = "";
-  const take = (chunk: Buffer) => {
+  const onData = (chunk: Buffer) => {
     output += chunk.toString();
   };
-  child.stdout.on("data", take);
-  child.stderr.on("data", take);
+  child.stdout.on("data", onData);
+  child.stderr.on("data", onData);
   const { signal } = options;
   const stop = () => killGroup(child.pid, "SIGTERM");
   signal?.addEventListener("abort", stop);
-  return new Promise<Ran>((resolve, reject) => {
+  return new Promise<RunResult>((resolve, reject) => {
     child.once("error", reject);
     // `exit`, not `close`: a server that the program left running holds the pipes open
     child.once("exit", (code) => {
@@ -125,12 +125,12 @@ function killGroup(pid: number | undefined, signal: NodeJS.Signals): void {
 
 /** Servers look for key files in $HOME, and other users cannot access root's. */
 const homeOf = (owner: Owner): Record<string, string> =>
-  owner.switching ? { HOME: ownAccount(owner.uid)?.home ?? "/" } : {};
+  owner.switchesUser ? { HOME: findAccountSync(owner.uid)?.home ?? "/" } : {};
 
 /** The environment without variables that change what PostgreSQL's programs do: PG* and the locale. */
 function cleanEnv(): Record<string, string> {
-  const kept = Object.entries(process.env).filter(
+  const entries = Object.entries(process.env).filter(
     ([name, value]) => value !== undefined && !/^(PG|LC_|LANG)/.test(name),
   );
-  return { ...(Object.fromEntries(kept) as Record<string, string>), LC_ALL: "C" };
+  return { ...(Object.fromEntries(entries) as Record<string, string>), LC_ALL: "C" };
 }

@@ -29,7 +29,7 @@ const architecture = process.arch === "x64" ? "amd64" : process.arch;
 const debianName = "pgpool-ts";
 
 /** Creates the service user. The service is not started, since it has no configuration yet. */
-const afterInstallation = `#!/bin/sh
+const postinst = `#!/bin/sh
 set -e
 if [ "$1" = configure ] && ! getent passwd pgpool > /dev/null; then
   adduser --system --group --home /var/lib/pgpool --no-create-home --quiet pgpool
@@ -47,7 +47,7 @@ try {
     mkdirSync(dirname(file), { recursive: true });
     writeFileSync(file, text, { mode });
   };
-  const made = (what: string) => execFileSync(binary, ["completion", what]);
+  const generate = (what: string) => execFileSync(binary, ["completion", what]);
   const sample = (name: string) => readFileSync(join(root, "samples", name));
   const name = `pgpool-${version}-linux-${architecture}`;
   execFileSync("tar", [
@@ -58,10 +58,10 @@ try {
 
   write("lib/systemd/system/pgpool.service", sample("pgpool.service"));
   write("etc/logrotate.d/pgpool", sample("pgpool.logrotate"));
-  write("usr/share/man/man1/pgpool.1", made("man"));
-  write("usr/share/bash-completion/completions/pgpool", made("bash"));
-  write("usr/share/zsh/vendor-completions/_pgpool", made("zsh"));
-  write("usr/share/fish/vendor_completions.d/pgpool.fish", made("fish"));
+  write("usr/share/man/man1/pgpool.1", generate("man"));
+  write("usr/share/bash-completion/completions/pgpool", generate("bash"));
+  write("usr/share/zsh/vendor-completions/_pgpool", generate("zsh"));
+  write("usr/share/fish/vendor_completions.d/pgpool.fish", generate("fish"));
   // Shells and man look for a file with the name of the command.
   for (const classic of classicNames) {
     write(`usr/share/man/man1/${classic}.1`, ".so man1/pgpool.1\n");
@@ -71,7 +71,7 @@ try {
   write(`usr/share/doc/${debianName}/copyright`, readFileSync(join(root, "LICENSE")));
   write("usr/bin/pgpool", '#!/bin/sh\nexec /opt/pgpool/bin/pgpool "$@"\n', 0o755);
   write("DEBIAN/conffiles", "/etc/logrotate.d/pgpool\n");
-  write("DEBIAN/postinst", afterInstallation, 0o755);
+  write("DEBIAN/postinst", postinst, 0o755);
   write(
     "DEBIAN/control",
     `Package: ${debianName}

@@ -38,7 +38,7 @@ export function findInstaller({ PATH = "" }: NodeJS.ProcessEnv = process.env): s
  *
  * @throws CommandFailure with the last output of the installer
  */
-export async function makeCondaPostgres(
+export async function installCondaPostgres(
   installer: string,
   folder: string,
   {
@@ -47,36 +47,36 @@ export async function makeCondaPostgres(
   }: { readonly signal?: AbortSignal | undefined; readonly major?: number | undefined },
 ): Promise<void> {
   mkdirSync(dirname(folder), { recursive: true, mode: 0o755 });
-  const made = mkdtempSync(`${folder}-`);
+  const installDir = mkdtempSync(`${folder}-`);
   try {
-    chmodSync(made, 0o755);
+    chmodSync(installDir, 0o755);
     const channel = ["--override-channels", "-c", "conda-forge"];
     const wanted = major === undefined ? "postgresql" : `postgresql=${major}`;
-    const argv = [installer, "create", "-y", "-p", made, ...channel, wanted] as const;
+    const argv = [installer, "create", "-y", "-p", installDir, ...channel, wanted] as const;
     const { uid, gid, username: name } = userInfo();
-    const self = { name, uid, gid, switching: false };
+    const self = { name, uid, gid, switchesUser: false };
     const { exitCode, output } = await runAs(self, argv, { cwd: "/", signal });
-    if (exitCode !== 0 || !canRun(join(made, "bin", "initdb"))) {
+    if (exitCode !== 0 || !canRun(join(installDir, "bin", "initdb"))) {
       throw new CommandFailure(`${installer} could not install PostgreSQL from conda-forge`, {
         detail: output.trim().split("\n").slice(-5).join(" "),
         hint: "Install PostgreSQL yourself, or set PGBIN to the directory of initdb.",
         exitCode: 1,
       });
     }
-    link(folder, made);
+    link(folder, installDir);
   } catch (error) {
-    rmSync(made, { recursive: true, force: true });
+    rmSync(installDir, { recursive: true, force: true });
     throw error;
   }
 }
 
 /** If another process created the link first, discards this installation. */
-function link(folder: string, made: string): void {
+function link(folder: string, installDir: string): void {
   if (!existsSync(folder)) rmSync(folder, { force: true }); // dangling symlink
   try {
-    symlinkSync(made, folder);
+    symlinkSync(installDir, folder);
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code !== "EEXIST") throw error;
-    if (readlinkSync(folder) !== made) rmSync(made, { recursive: true, force: true });
+    if (readlinkSync(folder) !== installDir) rmSync(installDir, { recursive: true, force: true });
   }
 }

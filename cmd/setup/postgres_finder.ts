@@ -7,7 +7,7 @@ import { existsSync, readdirSync } from "node:fs";
 import { basename, delimiter, join } from "node:path";
 import { CommandFailure } from "../cli/failure.ts";
 import { canRun } from "./owner.ts";
-import { condaFolder, findInstaller, makeCondaPostgres } from "./postgres_conda.ts";
+import { condaFolder, findInstaller, installCondaPostgres } from "./postgres_conda.ts";
 
 export type PostgresInstall = {
   /** Where initdb, pg_ctl and postgres are. */
@@ -16,7 +16,7 @@ export type PostgresInstall = {
 };
 
 /** Replaced in tests. */
-type PostgresPlaces = {
+type SearchPaths = {
   /** Contains one directory per major version. */
   readonly debianRoot: string;
   /** The link to the PostgreSQL from conda-forge. */
@@ -25,9 +25,9 @@ type PostgresPlaces = {
 
 type PostgresSearch = {
   readonly env?: NodeJS.ProcessEnv;
-  readonly places?: PostgresPlaces;
+  readonly paths?: SearchPaths;
   /** Announces an installation, which is slow. */
-  readonly say?: (line: string) => void;
+  readonly print?: (line: string) => void;
   readonly signal?: AbortSignal;
 };
 
@@ -37,17 +37,17 @@ type PostgresSearch = {
  * @throws CommandFailure, exit 1, when there is none and nothing to install it with
  */
 export async function findPostgres(search: PostgresSearch = {}): Promise<PostgresInstall> {
-  const { env = process.env, places = ownPlaces(env), say = () => {}, signal } = search;
-  const found = installedPostgres(env, places);
+  const { env = process.env, paths = defaultPaths(env), print = () => {}, signal } = search;
+  const found = installedPostgres(env, paths);
   if (found !== undefined) return found;
   const installer = findInstaller(env);
   if (installer === undefined)
     throw new CommandFailure("PostgreSQL is not installed", howToInstall);
-  say(
-    `PostgreSQL is not installed: ${basename(installer)} gets it from conda-forge, once, into ${places.condaFolder}`,
+  print(
+    `PostgreSQL is not installed: ${basename(installer)} gets it from conda-forge, once, into ${paths.condaFolder}`,
   );
-  await makeCondaPostgres(installer, places.condaFolder, { signal });
-  return describe(join(places.condaFolder, "bin"));
+  await installCondaPostgres(installer, paths.condaFolder, { signal });
+  return describe(join(paths.condaFolder, "bin"));
 }
 
 const howToInstall = {
@@ -59,12 +59,12 @@ const howToInstall = {
 
 function installedPostgres(
   env: NodeJS.ProcessEnv,
-  places: PostgresPlaces,
+  paths: SearchPaths,
 ): PostgresInstall | undefined {
   const folders = [
     ...systemFolders(env),
-    ...debianFolders(places.debianRoot),
-    join(places.condaFolder, "bin"),
+    ...debianFolders(paths.debianRoot),
+    join(paths.condaFolder, "bin"),
   ];
   const bin = folders.find((folder) => canRun(join(folder, "initdb")));
   return bin === undefined ? undefined : describe(bin);
@@ -91,7 +91,7 @@ function debianFolders(root: string): readonly string[] {
   return majors.sort((a, b) => Number(b) - Number(a)).map((major) => join(root, major, "bin"));
 }
 
-const ownPlaces = (env: NodeJS.ProcessEnv): PostgresPlaces => ({
+const defaultPaths = (env: NodeJS.ProcessEnv): SearchPaths => ({
   debianRoot: "/usr/lib/postgresql",
   condaFolder: condaFolder(env),
 });

@@ -11,14 +11,14 @@ import {
   type Command,
   defineCommand,
   type Invocation,
-  refuse,
+  usageError,
   type Values,
 } from "../cli/options.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
 import { Progress } from "../cli/progress.ts";
-import { isCompiled, ownFile } from "../cli/self.ts";
+import { executablePath, isCompiled } from "../cli/self.ts";
 import { SqlClient, type SqlResult } from "../cli/sql_client.ts";
-import { tableText } from "../cli/table.ts";
+import { formatTable } from "../cli/table.ts";
 import { canRun, runAs, serverOwner } from "./owner.ts";
 import { sampleScripts } from "./sample_scripts.ts";
 import { type SampleName, sampleFiles } from "./samples.ts";
@@ -81,7 +81,7 @@ The user who runs the servers is the superuser and the pcp user; the password is
   help: { to: "stdout", exitCode: 1 },
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
-    if (operands.length > 0) return refuse(setupCommand, call, undefined);
+    if (operands.length > 0) return usageError(setupCommand, call, undefined);
     const waitPort = values["wait-ready"];
     if (waitPort !== undefined) return await waitReady(portOf(waitPort), values.while);
     return await setUp(values, process.cwd(), call);
@@ -89,7 +89,7 @@ The user who runs the servers is the superuser and the pcp user; the password is
 });
 
 async function setUp(values: SetupValues, dir: string, call: Invocation): Promise<number> {
-  const choice = readChoice(values, process.env);
+  const options = readOptions(values, process.env);
   if (readdirSync(dir).length > 0) {
     call.err(
       `${call.program}: Current directory is not empty. Please remove files and directories then try again.\n`,
@@ -101,16 +101,16 @@ async function setUp(values: SetupValues, dir: string, call: Invocation): Promis
   const onSignal = () => interrupted.abort(new CommandFailure("interrupted", { exitCode: 1 }));
   const signals = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
   for (const signal of signals) process.on(signal, onSignal);
-  const site: cluster.Site = { dir, owner, signal: interrupted.signal };
+  const context: cluster.SetupContext = { dir, owner, signal: interrupted.signal };
   let plan: files.SetupPlan | undefined;
   try {
-    plan = await prepare(site, choice, call);
-    await build(site, plan, values, call);
+    plan = await prepare(context, options, call);
+    await build(context, plan, values, call);
     return 0;
   } catch (error) {
     const { aborted, reason } = interrupted.signal;
-    const log = aborted ? undefined : keepLog(site);
-    await undo({ ...site, signal: new AbortController().signal }, plan);
+    const log = aborted ? undefined : saveLog(context);
+    await rollBack({ ...context, signal: new AbortController().signal }, plan);
     if (log !== undefined) call.err(`${call.program}: see ${log}\n`);
     throw aborted ? reason : error;
   } finally {
@@ -119,7 +119,7 @@ async function setUp(values: SetupValues, dir: string, call: Invocation): Promis
 }
 
 /** Taken from the command line, else from the environment. */
-type SetupChoice = Pick<
+type SetupOptions = Pick<
   files.SetupPlan,
   "mode" | "port" | "useSlots" | "useRewind" | "debug" | "healthCheckTest" | "useSamples"
 > & {
@@ -129,7 +129,7 @@ type SetupChoice = Pick<
 };
 
 /** @throws CommandFailure for an unknown mode and for numbers out of range */
-export function readChoice(values: SetupValues, env: NodeJS.ProcessEnv): SetupChoice {
+export function readOptions(values: SetupValues, env: NodeJS.ProcessEnv): SetupOptions {
   const { BASEPORT, NUMCLUSTERS, PGSOCKET_DIR, ENABLE_TEST, PGPOOLDEBUG } = env;
   const { USE_REPLICATION_SLOT, USE_PG_REWIND, TEST_SAMPLES } = env;
   const port = portOf(values.port ?? BASEPORT ?? "11000");
@@ -168,12 +168,12 @@ function portOf(text: string): number {
 
 /** Locates the programs and creates the directories. */
 async function prepare(
-  site: cluster.Site,
-  choice: SetupChoice,
+  context: cluster.SetupContext,
+  options: SetupOptions,
   call: Invocation,
 ): Promise<files.SetupPlan> {
-  const { dir, owner } = site;
-  if (!files.isPlainPath(dir)) {
+  const { dir, owner } = context;
+  if (!files.isShellSafePath(dir)) {
     throw new CommandFailure(
       `the directory's name "${dir}" has characters that scripts trip over`,
       {
@@ -182,23 +182,23 @@ async function prepare(
       },
     );
   }
-  await requireReachable(site);
-  cluster.give(site, dir);
-  cluster.put(site, cluster.logPath(site), "");
-  const postgres = await cluster.choosePostgres(site, (line) => call.out(`${line}\n`));
-  const pgpoolBin = await cluster.choosePgpool(site, pgpoolBinary(process.env));
+  await requireReachable(context);
+  cluster.chownToOwner(context, dir);
+  cluster.writeFile(context, cluster.logPath(context), "");
+  const postgres = await cluster.choosePostgres(context, (line) => call.out(`${line}\n`));
+  const pgpoolBin = await cluster.choosePgpool(context, pgpoolBinary(process.env));
   for (const name of ["archivedir", "etc", "log", "log/pgpool", "log/pgpool/oiddir", "run"]) {
-    cluster.makeDir(site, join(dir, name));
+    cluster.makeDir(context, join(dir, name));
   }
-  const who = owner.switching ? `, run by user ${owner.name}` : "";
+  const who = owner.switchesUser ? `, run by user ${owner.name}` : "";
   call.out(`PostgreSQL ${postgres.major} of ${postgres.bin}${who}\n`);
   return {
-    ...choice,
+    ...options,
     dir,
     user: owner.name,
-    pcpPort: choice.port + 1,
-    postgresPorts: Array.from({ length: choice.nodeCount }, (_, i) => choice.postgresPort + i),
-    socketDirs: await writableDirs(site, choice.socketDirs),
+    pcpPort: options.port + 1,
+    postgresPorts: Array.from({ length: options.nodeCount }, (_, i) => options.postgresPort + i),
+    socketDirs: await writableDirs(context, options.socketDirs),
     pgpoolBin,
     postgresBin: postgres.bin,
     postgresMajor: postgres.major,
@@ -206,7 +206,7 @@ async function prepare(
 }
 
 /** @throws CommandFailure when the user who runs the servers cannot enter the directory, as below /root */
-async function requireReachable({ dir, owner }: cluster.Site): Promise<void> {
+async function requireReachable({ dir, owner }: cluster.SetupContext): Promise<void> {
   const parent = await runAs(owner, ["test", "-x", dirname(dir)], { cwd: "/" });
   if (parent.exitCode === 0) return;
   throw new CommandFailure(`user "${owner.name}", who will run the servers, cannot enter ${dir}`, {
@@ -217,12 +217,12 @@ async function requireReachable({ dir, owner }: cluster.Site): Promise<void> {
 
 /** The directories where the servers can create sockets. @throws CommandFailure if there is none */
 async function writableDirs(
-  site: cluster.Site,
+  context: cluster.SetupContext,
   dirs: readonly string[],
 ): Promise<readonly string[]> {
   const writable: string[] = [];
   for (const dir of dirs) {
-    if ((await cluster.attempt(site, ["test", "-w", dir])).exitCode === 0) writable.push(dir);
+    if ((await cluster.tryRun(context, ["test", "-w", dir])).exitCode === 0) writable.push(dir);
   }
   if (writable.length > 0) return writable;
   throw new CommandFailure(`no directory for Unix sockets is writable: ${dirs.join(", ")}`, {
@@ -236,7 +236,7 @@ function pgpoolBinary(env: NodeJS.ProcessEnv): string | undefined {
   const { PGPOOL_INSTALL_DIR } = env;
   const installed = PGPOOL_INSTALL_DIR === undefined ? "" : join(PGPOOL_INSTALL_DIR, "bin/pgpool");
   if (installed !== "" && canRun(installed)) return installed;
-  if (isCompiled) return ownFile();
+  if (isCompiled) return executablePath();
   const built = join(dirname(process.argv[1] ?? "."), "../dist/pgpool");
   if (canRun(built)) return built;
   if ("Bun" in globalThis) return undefined; // the npm package has only sources, which Bun can compile
@@ -244,22 +244,23 @@ function pgpoolBinary(env: NodeJS.ProcessEnv): string | undefined {
 }
 
 async function build(
-  site: cluster.Site,
+  context: cluster.SetupContext,
   plan: files.SetupPlan,
   values: SetupValues,
   call: Invocation,
 ): Promise<void> {
   const jobs = [
-    ...(values["no-clusters"] ? [] : clusterJobs(site, plan)),
-    job("writing etc/ and the scripts", async () => writeFiles(site, plan)),
-    ...(values["no-clusters"] ? [] : [startJob(site, plan)]),
+    ...(values["no-clusters"] ? [] : clusterJobs(context, plan)),
+    job("writing etc/ and the scripts", async () => writeFiles(context, plan)),
+    ...(values["no-clusters"] ? [] : [startJob(context, plan)]),
   ];
-  await runJobs(jobs, site, call);
+  await runJobs(jobs, context, call);
   if (values["no-clusters"]) return;
-  call.out(`${tableText(await showPoolNodes(plan))}\n`);
+  call.out(`${formatTable(await showPoolNodes(plan))}\n`);
   if (!values["no-stop"]) {
-    const stop = async () => void (await cluster.must(site, ["sh", join(plan.dir, "shutdownall")]));
-    await runJobs([job("stopping everything", stop)], site, call);
+    const stop = async () =>
+      void (await cluster.runOrThrow(context, ["sh", join(plan.dir, "shutdownall")]));
+    await runJobs([job("stopping everything", stop)], context, call);
   }
   call.out(nextSteps(plan, values["no-stop"] === true));
 }
@@ -268,16 +269,20 @@ type Job = { readonly title: string; readonly work: () => Promise<void> };
 const job = (title: string, work: () => Promise<void>): Job => ({ title, work });
 
 /** Runs the jobs in order, and shows a progress bar on a terminal, elsewhere a line for each job. */
-async function runJobs(jobs: readonly Job[], site: cluster.Site, call: Invocation): Promise<void> {
+async function runJobs(
+  jobs: readonly Job[],
+  context: cluster.SetupContext,
+  call: Invocation,
+): Promise<void> {
   const { isTTY, columns } = process.stdout;
   const bar = isTTY
     ? new Progress({ write: call.out, isTerminal: true, width: columns })
     : undefined;
   for (const [at, { title, work }] of jobs.entries()) {
-    site.signal.throwIfAborted();
+    context.signal.throwIfAborted();
     if (bar === undefined) call.out(`${title} ... `);
     else bar.show(title, at / jobs.length);
-    appendFileSync(cluster.logPath(site), `--- ${title}\n`);
+    appendFileSync(cluster.logPath(context), `--- ${title}\n`);
     try {
       await work();
     } catch (error) {
@@ -290,26 +295,26 @@ async function runJobs(jobs: readonly Job[], site: cluster.Site, call: Invocatio
   bar?.end();
 }
 
-function clusterJobs(site: cluster.Site, plan: files.SetupPlan): readonly Job[] {
+function clusterJobs(context: cluster.SetupContext, plan: files.SetupPlan): readonly Job[] {
   switch (plan.mode) {
     case "raw":
     case "slony":
     case "native_replication":
     case "snapshot_isolation":
-      return standaloneJobs(site, plan);
+      return standaloneJobs(context, plan);
     case "logical_replication":
       return [
-        ...standaloneJobs(site, plan),
+        ...standaloneJobs(context, plan),
         job("subscribing to data0", () => cluster.subscribe(plan)),
       ];
     case "streaming_replication":
-      return streamingJobs(site, plan);
+      return streamingJobs(context, plan);
   }
 }
 
-const startJob = (site: cluster.Site, plan: files.SetupPlan): Job =>
+const startJob = (context: cluster.SetupContext, plan: files.SetupPlan): Job =>
   job(`starting pgpool on port ${plan.port}`, async () => {
-    const { exitCode, output } = await cluster.attempt(site, ["sh", join(plan.dir, "startall")]);
+    const { exitCode, output } = await cluster.tryRun(context, ["sh", join(plan.dir, "startall")]);
     if (exitCode === 0) return;
     const log = join(plan.dir, "log/pgpool.log");
     const detail = cluster.lastLines(log, /(ERROR|FATAL|DETAIL|HINT):/) ?? output;
@@ -317,66 +322,74 @@ const startJob = (site: cluster.Site, plan: files.SetupPlan): Job =>
   });
 
 /** For modes that run initdb for each cluster. */
-const standaloneJobs = (site: cluster.Site, plan: files.SetupPlan): readonly Job[] =>
+const standaloneJobs = (context: cluster.SetupContext, plan: files.SetupPlan): readonly Job[] =>
   plan.postgresPorts.map((port, node) =>
     job(`making data${node} on port ${port}`, async () => {
-      cluster.makeDir(site, join(plan.dir, "archivedir", `data${node}`));
-      await cluster.createCluster(site, plan, node);
-      await cluster.startCluster(site, plan, node);
-      await cluster.fillCluster(plan, node);
+      cluster.makeDir(context, join(plan.dir, "archivedir", `data${node}`));
+      await cluster.createCluster(context, plan, node);
+      await cluster.startCluster(context, plan, node);
+      await cluster.populateCluster(plan, node);
     }),
   );
 
 /** For streaming replication: a primary, and standbys that are copies of it. */
-function streamingJobs(site: cluster.Site, plan: files.SetupPlan): readonly Job[] {
+function streamingJobs(context: cluster.SetupContext, plan: files.SetupPlan): readonly Job[] {
   const [primaryPort, ...standbyPorts] = plan.postgresPorts;
   const primary = job(`making the primary, data0, on port ${primaryPort}`, async () => {
     for (const node of plan.postgresPorts.keys()) {
-      cluster.makeDir(site, join(plan.dir, "archivedir", `data${node}`));
+      cluster.makeDir(context, join(plan.dir, "archivedir", `data${node}`));
     }
-    await cluster.createCluster(site, plan, 0);
-    await cluster.startCluster(site, plan, 0);
-    await cluster.fillCluster(plan, 0);
+    await cluster.createCluster(context, plan, 0);
+    await cluster.startCluster(context, plan, 0);
+    await cluster.populateCluster(plan, 0);
   });
   if (standbyPorts.length === 0) return [primary];
   // The scripts of online recovery call pg_basebackup, which some packages of PostgreSQL do not have.
   const recovers = canRun(join(plan.postgresBin, "pg_basebackup"));
-  const alone = job("starting pgpool with the primary alone", () => startAlone(site, plan));
+  const alone = job("starting pgpool with the primary alone", () =>
+    startPrimaryOnly(context, plan),
+  );
   const how = recovers ? "by online recovery, " : "";
   const standbys = standbyPorts.map((port, at) =>
     job(`making a standby, data${at + 1}, ${how}on port ${port}`, async () => {
-      if (recovers) return await cluster.recoverNode(site, plan, at + 1);
-      await cluster.createStandby(site, plan, at + 1);
-      await cluster.startCluster(site, plan, at + 1);
+      if (recovers) return await cluster.recoverNode(context, plan, at + 1);
+      await cluster.createStandby(context, plan, at + 1);
+      await cluster.startCluster(context, plan, at + 1);
     }),
   );
   const wait = job("waiting for the standbys to stream", async () => {
-    if (recovers) await cluster.must(site, pgpoolCall(plan, "-m", "f", "stop"));
-    await cluster.untilStreaming(site, plan);
+    if (recovers) await cluster.runOrThrow(context, pgpoolArgv(plan, "-m", "f", "stop"));
+    await cluster.waitForStreaming(context, plan);
   });
   return [primary, ...(recovers ? [alone] : []), ...standbys, wait];
 }
 
 /** Starts pgpool with the primary only and adds the standbys by a reload, so that they are down at first. */
-async function startAlone(site: cluster.Site, plan: files.SetupPlan): Promise<void> {
-  writeFiles(site, { ...plan, postgresPorts: plan.postgresPorts.slice(0, 1) });
-  await cluster.must(site, ["sh", join(plan.dir, "startall")]);
-  writeFiles(site, plan);
-  await cluster.must(site, pgpoolCall(plan, "reload"));
+async function startPrimaryOnly(
+  context: cluster.SetupContext,
+  plan: files.SetupPlan,
+): Promise<void> {
+  writeFiles(context, { ...plan, postgresPorts: plan.postgresPorts.slice(0, 1) });
+  await cluster.runOrThrow(context, ["sh", join(plan.dir, "startall")]);
+  writeFiles(context, plan);
+  await cluster.runOrThrow(context, pgpoolArgv(plan, "reload"));
   const count = plan.postgresPorts.length;
-  const known = async () => (await showPoolNodes(plan)).rows.length === count;
-  await cluster.waitFor(`${count} nodes`, known, { deadlineMs: 20_000, signal: site.signal });
+  const hasAllNodes = async () => (await showPoolNodes(plan)).rows.length === count;
+  await cluster.waitFor(`${count} nodes`, hasAllNodes, {
+    timeoutMs: 20_000,
+    signal: context.signal,
+  });
 }
 
-const pgpoolCall = (plan: files.SetupPlan, ...words: string[]): readonly [string, ...string[]] => [
+const pgpoolArgv = (plan: files.SetupPlan, ...args: string[]): readonly [string, ...string[]] => [
   join(plan.pgpoolBin, "pgpool"),
   ...["-f", files.configFile(plan)],
-  ...words,
+  ...args,
 ];
 
-function writeFiles(site: cluster.Site, plan: files.SetupPlan): void {
+function writeFiles(context: cluster.SetupContext, plan: files.SetupPlan): void {
   const put = (name: string, text: string, mode?: number) =>
-    cluster.put(site, join(plan.dir, name), text, mode);
+    cluster.writeFile(context, join(plan.dir, name), text, mode);
   put("etc/pgpool.conf", sample("pgpool.conf.sample") + files.pgpoolSettings(plan));
   put("etc/pool_hba.conf", files.poolHba(sample("pool_hba.conf.sample")));
   put("etc/pcp.conf", sample("pcp.conf.sample") + files.pcpConf(plan), 0o600);
@@ -388,7 +401,7 @@ function writeFiles(site: cluster.Site, plan: files.SetupPlan): void {
     put("etc/follow_primary.sh", follow, 0o755);
     if (plan.useSamples) put("etc/scripts.conf", files.scriptSettings(plan));
   }
-  if (plan.useSamples) put("etc/ssh_here", files.sshHere(), 0o755);
+  if (plan.useSamples) put("etc/ssh_here", files.localSshScript(), 0o755);
   put("startall", files.startAll(plan), 0o755);
   put("shutdownall", files.shutdownAll(plan), 0o755);
   put("pgpool_reload", files.pgpoolReload(plan), 0o755);
@@ -418,23 +431,26 @@ ports:    README.port, or: . ${plan.dir}/bashrc.ports
 `;
 
 /** Stops the servers and empties the directory. */
-async function undo(site: cluster.Site, plan: files.SetupPlan | undefined): Promise<void> {
+async function rollBack(
+  context: cluster.SetupContext,
+  plan: files.SetupPlan | undefined,
+): Promise<void> {
   if (plan !== undefined) {
     await stopPgpool(plan);
-    for (const node of plan.postgresPorts.keys()) await cluster.stopCluster(site, plan, node);
+    for (const node of plan.postgresPorts.keys()) await cluster.stopCluster(context, plan, node);
   }
-  for (const name of readdirSync(site.dir)) {
-    rmSync(join(site.dir, name), { recursive: true, force: true });
+  for (const name of readdirSync(context.dir)) {
+    rmSync(join(context.dir, name), { recursive: true, force: true });
   }
 }
 
 /** Copies the log out of the directory, which is emptied next; undefined when there is no log. */
-function keepLog(site: cluster.Site): string | undefined {
-  const log = cluster.logPath(site);
+function saveLog(context: cluster.SetupContext): string | undefined {
+  const log = cluster.logPath(context);
   if (!existsSync(log)) return undefined;
-  const kept = join(tmpdir(), `${basename(site.dir)}.${process.pid}.pgpool_setup.log`);
-  cluster.put(site, kept, readFileSync(log, "utf8") + serverLogs(site.dir), 0o600);
-  return kept;
+  const savedPath = join(tmpdir(), `${basename(context.dir)}.${process.pid}.pgpool_setup.log`);
+  cluster.writeFile(context, savedPath, readFileSync(log, "utf8") + serverLogs(context.dir), 0o600);
+  return savedPath;
 }
 
 /** The logs of pgpool and of PostgreSQL. */
@@ -451,16 +467,16 @@ async function stopPgpool(plan: files.SetupPlan): Promise<void> {
   if (pid === undefined || !isAlive(pid)) return;
   process.kill(pid, "SIGINT");
   await cluster
-    .waitFor("pgpool to stop", async () => !isAlive(pid), { deadlineMs: 10_000 })
+    .waitFor("pgpool to stop", async () => !isAlive(pid), { timeoutMs: 10_000 })
     .catch(() => process.kill(pid, "SIGKILL"));
 }
 
-const readyDeadlineMs = 30_000;
+const defaultReadyTimeoutMs = 30_000;
 
 /** Slow machines can raise the startup timeout with CHECK_TIME_WAIT. */
-function readyLimitMs({ CHECK_TIME_WAIT }: NodeJS.ProcessEnv): number {
+function readyTimeoutMs({ CHECK_TIME_WAIT }: NodeJS.ProcessEnv): number {
   const seconds = Number(CHECK_TIME_WAIT);
-  return Number.isFinite(seconds) && seconds > 0 ? seconds * 1000 : readyDeadlineMs;
+  return Number.isFinite(seconds) && seconds > 0 ? seconds * 1000 : defaultReadyTimeoutMs;
 }
 
 /** Resolves when pgpool responds on the port. Used by the `startall` script. */
@@ -481,7 +497,7 @@ async function waitReady(port: number, whilePid: string | undefined): Promise<nu
       );
       return rows.length > 0;
     },
-    { deadlineMs: readyLimitMs(process.env) },
+    { timeoutMs: readyTimeoutMs(process.env) },
   );
   return 0;
 }

@@ -40,33 +40,36 @@ import {
 } from "./setup_files.ts";
 
 /** The installation directory, the user who runs the servers, and the abort signal. */
-export type Site = {
+export type SetupContext = {
   readonly dir: string;
   readonly owner: Owner;
   readonly signal: AbortSignal;
 };
 
-export const logPath = (site: Site): string => join(site.dir, "pgpool_setup.log");
+export const logPath = (context: SetupContext): string => join(context.dir, "pgpool_setup.log");
 
 /** Writes a file owned by the server user. */
-export function put(site: Site, path: string, text: string, mode = 0o644): void {
+export function writeFile(context: SetupContext, path: string, text: string, mode = 0o644): void {
   writeFileSync(path, text, { mode });
   chmodSync(path, mode);
-  give(site, path);
+  chownToOwner(context, path);
 }
 
-export function makeDir(site: Site, path: string): void {
+export function makeDir(context: SetupContext, path: string): void {
   mkdirSync(path, { recursive: true });
-  give(site, path);
+  chownToOwner(context, path);
 }
 
-export function give({ owner }: Site, path: string): void {
-  if (owner.switching) chownSync(path, owner.uid, owner.gid);
+export function chownToOwner({ owner }: SetupContext, path: string): void {
+  if (owner.switchesUser) chownSync(path, owner.uid, owner.gid);
 }
 
 /** Runs a program as the owner, with its output in the log. Rejects when it fails. */
-export async function must(site: Site, argv: readonly [string, ...string[]]): Promise<string> {
-  const { exitCode, output } = await attempt(site, argv);
+export async function runOrThrow(
+  context: SetupContext,
+  argv: readonly [string, ...string[]],
+): Promise<string> {
+  const { exitCode, output } = await tryRun(context, argv);
   if (exitCode === 0) return output;
   throw new CommandFailure(`${argv.slice(0, 4).join(" ")} … failed with exit code ${exitCode}`, {
     detail: output.trim().split("\n").slice(-5).join(" "),
@@ -74,31 +77,31 @@ export async function must(site: Site, argv: readonly [string, ...string[]]): Pr
   });
 }
 
-export async function attempt(site: Site, argv: readonly [string, ...string[]]) {
-  site.signal.throwIfAborted();
-  const ran = await runAs(site.owner, argv, { cwd: site.dir, signal: site.signal });
-  appendFileSync(logPath(site), `$ ${argv.join(" ")}\n${ran.output}\n`);
-  return ran;
+export async function tryRun(context: SetupContext, argv: readonly [string, ...string[]]) {
+  context.signal.throwIfAborted();
+  const result = await runAs(context.owner, argv, { cwd: context.dir, signal: context.signal });
+  appendFileSync(logPath(context), `$ ${argv.join(" ")}\n${result.output}\n`);
+  return result;
 }
 
 /** Polls until `condition` returns true. Rejects on timeout, with its last error. */
 export async function waitFor(
   what: string,
-  holds: () => Promise<boolean>,
-  options: { readonly deadlineMs: number; readonly signal?: AbortSignal },
+  condition: () => Promise<boolean>,
+  options: { readonly timeoutMs: number; readonly signal?: AbortSignal },
 ): Promise<void> {
-  const end = performance.now() + options.deadlineMs;
+  const deadline = performance.now() + options.timeoutMs;
   for (;;) {
     let last = "";
     try {
-      if (await holds()) return;
+      if (await condition()) return;
     } catch (error) {
       if (error instanceof CommandFailure) throw error;
       last = error instanceof Error ? error.message : String(error);
     }
-    if (performance.now() >= end) {
+    if (performance.now() >= deadline) {
       const detail = last === "" ? {} : { detail: last };
-      throw new CommandFailure(`waited ${options.deadlineMs / 1000} s in vain for ${what}`, {
+      throw new CommandFailure(`waited ${options.timeoutMs / 1000} s in vain for ${what}`, {
         ...detail,
         exitCode: 1,
       });
@@ -111,13 +114,13 @@ export async function waitFor(
  * Finds a PostgreSQL that the owner can run. `print` announces an installation if one is needed.
  */
 export async function choosePostgres(
-  site: Site,
-  say: (line: string) => void,
+  context: SetupContext,
+  print: (line: string) => void,
 ): Promise<PostgresInstall> {
-  const found = await findPostgres({ say, signal: site.signal });
-  const runs = await attempt(site, ["test", "-x", join(found.bin, "initdb")]);
+  const found = await findPostgres({ print, signal: context.signal });
+  const runs = await tryRun(context, ["test", "-x", join(found.bin, "initdb")]);
   if (runs.exitCode === 0) return found;
-  throw new CommandFailure(`user "${site.owner.name}" cannot run ${found.bin}/initdb`, {
+  throw new CommandFailure(`user "${context.owner.name}" cannot run ${found.bin}/initdb`, {
     hint: "Set PGBIN to a PostgreSQL that this user can reach.",
     exitCode: 1,
   });
@@ -127,23 +130,26 @@ export async function choosePostgres(
  * Returns a directory with a `pgpool` that the owner can run, and its symlinks: that of `binary`,
  * or else a new one. Scripts rely on the name `pgpool`. Compiles one if `binary` is undefined.
  */
-export async function choosePgpool(site: Site, binary: string | undefined): Promise<string> {
+export async function choosePgpool(
+  context: SetupContext,
+  binary: string | undefined,
+): Promise<string> {
   if (binary?.endsWith("/pgpool") && existsSync(join(dirname(binary), "pcp_node_info"))) {
-    if ((await attempt(site, ["test", "-x", binary])).exitCode === 0) return dirname(binary);
+    if ((await tryRun(context, ["test", "-x", binary])).exitCode === 0) return dirname(binary);
   }
-  const bin = join(site.dir, "bin");
-  makeDir(site, bin);
-  if (binary === undefined) await compile(site, join(bin, "pgpool"));
+  const bin = join(context.dir, "bin");
+  makeDir(context, bin);
+  if (binary === undefined) await compile(context, join(bin, "pgpool"));
   else linkOrCopy(binary, join(bin, "pgpool"));
   for (const name of classicNames) symlinkSync("pgpool", join(bin, name));
   return bin;
 }
 
 /** Runs as the invoking user, since the owner may be unable to read the sources. */
-async function compile(site: Site, outfile: string): Promise<void> {
+async function compile(context: SetupContext, outfile: string): Promise<void> {
   const script = join(dirname(process.argv[1] ?? "."), "../build.ts");
-  const owner = { ...site.owner, switching: false };
-  await must({ ...site, owner }, [process.execPath, script, `--outfile=${outfile}`]);
+  const owner = { ...context.owner, switchesUser: false };
+  await runOrThrow({ ...context, owner }, [process.execPath, script, `--outfile=${outfile}`]);
 }
 
 function linkOrCopy(from: string, to: string): void {
@@ -155,9 +161,13 @@ function linkOrCopy(from: string, to: string): void {
 }
 
 /** Runs initdb. Settings go in a file that postgresql.conf includes. */
-export async function createCluster(site: Site, plan: SetupPlan, node: number): Promise<void> {
+export async function createCluster(
+  context: SetupContext,
+  plan: SetupPlan,
+  node: number,
+): Promise<void> {
   const data = dataDir(plan, node);
-  await must(site, [
+  await runOrThrow(context, [
     join(plan.postgresBin, "initdb"),
     ...["-D", data, "-U", plan.user, "-A", "trust"],
     ...["--no-locale", "-E", "UTF_8", "--data-checksums", "--no-sync"],
@@ -165,9 +175,10 @@ export async function createCluster(site: Site, plan: SetupPlan, node: number): 
   const includes = [postgresSettingsName, standbySettingsName];
   const text = includes.map((name) => `include_if_exists = '${name}'\n`).join("");
   appendFileSync(join(data, "postgresql.conf"), `\n# This test installation.\n${text}`);
-  writeClusterFiles(site, plan, node);
-  for (const [name, text] of recoveryScripts(plan)) put(site, join(data, name), text, 0o755);
-  put(site, join(data, "scripts.conf"), scriptSettings(plan));
+  writeClusterFiles(context, plan, node);
+  for (const [name, text] of recoveryScripts(plan))
+    writeFile(context, join(data, name), text, 0o755);
+  writeFile(context, join(data, "scripts.conf"), scriptSettings(plan));
 }
 
 /** The scripts of online recovery, by name. The second stage is always that of samples/. */
@@ -185,17 +196,21 @@ function recoveryScripts(plan: SetupPlan): readonly (readonly [string, string])[
   ];
 }
 
-function writeClusterFiles(site: Site, plan: SetupPlan, node: number): void {
+function writeClusterFiles(context: SetupContext, plan: SetupPlan, node: number): void {
   const path = join(dataDir(plan, node), postgresSettingsName);
-  put(site, path, postgresSettings(plan, node), 0o600);
+  writeFile(context, path, postgresSettings(plan, node), 0o600);
 }
 
 /** Starts a cluster and waits until it accepts connections. */
-export async function startCluster(site: Site, plan: SetupPlan, node: number): Promise<void> {
+export async function startCluster(
+  context: SetupContext,
+  plan: SetupPlan,
+  node: number,
+): Promise<void> {
   const log = join(plan.dir, "log", `data${node}.log`);
   const data = dataDir(plan, node);
   const start = ["-D", data, "-w", "-l", log, "start"] as const;
-  const { exitCode } = await attempt(site, [join(plan.postgresBin, "pg_ctl"), ...start]);
+  const { exitCode } = await tryRun(context, [join(plan.postgresBin, "pg_ctl"), ...start]);
   if (exitCode === 0) return;
   throw new CommandFailure(`data${node} did not start`, {
     detail: lastLines(log, /WARNING|ERROR|FATAL|could not/),
@@ -211,10 +226,14 @@ export function lastLines(path: string, pattern: RegExp): string | undefined {
 }
 
 /** Stops a cluster at once (mode immediate), if it runs. */
-export async function stopCluster(site: Site, plan: SetupPlan, node: number): Promise<void> {
+export async function stopCluster(
+  context: SetupContext,
+  plan: SetupPlan,
+  node: number,
+): Promise<void> {
   const data = dataDir(plan, node);
   if (!existsSync(join(data, "postmaster.pid"))) return;
-  await attempt(site, [join(plan.postgresBin, "pg_ctl"), "-D", data, "-m", "immediate", "stop"]);
+  await tryRun(context, [join(plan.postgresBin, "pg_ctl"), "-D", data, "-m", "immediate", "stop"]);
 }
 
 function connectTo(plan: SetupPlan, port: number, database = "postgres") {
@@ -228,7 +247,7 @@ function connectTo(plan: SetupPlan, port: number, database = "postgres") {
  * Creates the `test` database, the user's password and the online recovery functions, using the
  * extension if available.
  */
-export async function fillCluster(plan: SetupPlan, node: number): Promise<void> {
+export async function populateCluster(plan: SetupPlan, node: number): Promise<void> {
   const sql = await connectTo(plan, plan.postgresPorts[node] ?? 0);
   try {
     await sql.query("CREATE DATABASE test");
@@ -270,20 +289,32 @@ export async function subscribe(plan: SetupPlan): Promise<void> {
 /**
  * Checks the output, because pcp_recovery_node exits with 0 even if the server reports an error.
  */
-export async function recoverNode(site: Site, plan: SetupPlan, node: number): Promise<void> {
+export async function recoverNode(
+  context: SetupContext,
+  plan: SetupPlan,
+  node: number,
+): Promise<void> {
   const call = `${plan.pgpoolBin}/pcp_recovery_node -w -h localhost -p ${plan.pcpPort} -U ${plan.user}`;
-  const said = await must(site, ["sh", "-c", `PCPPASSFILE=${plan.dir}/pcppass ${call} -n ${node}`]);
-  if (said.includes("Command Successful")) return;
+  const output = await runOrThrow(context, [
+    "sh",
+    "-c",
+    `PCPPASSFILE=${plan.dir}/pcppass ${call} -n ${node}`,
+  ]);
+  if (output.includes("Command Successful")) return;
   const log = join(plan.dir, "log", `data${node}.log`);
   throw new CommandFailure(`data${node} could not be recovered`, {
     detail:
-      `${said.trim().replaceAll("\n", " ")} ${lastLines(log, /FATAL|could not/) ?? ""}`.trim(),
+      `${output.trim().replaceAll("\n", " ")} ${lastLines(log, /FATAL|could not/) ?? ""}`.trim(),
     exitCode: 1,
   });
 }
 
 /** Copies the running primary (node 0) into a standby, which is not started yet. */
-export async function createStandby(site: Site, plan: SetupPlan, node: number): Promise<void> {
+export async function createStandby(
+  context: SetupContext,
+  plan: SetupPlan,
+  node: number,
+): Promise<void> {
   const baseBackup = join(plan.postgresBin, "pg_basebackup");
   if (plan.useSlots) {
     const sql = await connectTo(plan, plan.postgresPorts[0] ?? 0);
@@ -292,29 +323,29 @@ export async function createStandby(site: Site, plan: SetupPlan, node: number): 
       .finally(() => sql.close());
   }
   if (existsSync(baseBackup)) {
-    await must(site, [
+    await runOrThrow(context, [
       baseBackup,
       ...["-h", "localhost", "-p", String(plan.postgresPorts[0]), "-U", plan.user],
       ...["-D", dataDir(plan, node), "-X", "stream", "-c", "fast", "--no-sync"],
     ]);
   } else {
-    await copyPrimary(site, plan, node);
+    await copyPrimary(context, plan, node);
   }
   const data = dataDir(plan, node);
-  writeClusterFiles(site, plan, node);
-  put(site, join(data, standbySettingsName), standbySettings(plan, node), 0o600);
-  put(site, join(data, "standby.signal"), "", 0o600);
+  writeClusterFiles(context, plan, node);
+  writeFile(context, join(data, standbySettingsName), standbySettings(plan, node), 0o600);
+  writeFile(context, join(data, "standby.signal"), "", 0o600);
 }
 
 /** Copies the files between pg_backup_start and pg_backup_stop, for installations without pg_basebackup. */
-async function copyPrimary(site: Site, plan: SetupPlan, node: number): Promise<void> {
+async function copyPrimary(context: SetupContext, plan: SetupPlan, node: number): Promise<void> {
   const data = dataDir(plan, node);
   const sql = await connectTo(plan, plan.postgresPorts[0] ?? 0);
   try {
     await sql.query(`SELECT pg_backup_start('pgpool_setup', true)`);
-    await copyLiveFiles(site, dataDir(plan, 0), data);
+    await copyLiveFiles(context, dataDir(plan, 0), data);
     const label = await sql.value("SELECT labelfile FROM pg_backup_stop(false)");
-    put(site, join(data, "backup_label"), label ?? "", 0o600);
+    writeFile(context, join(data, "backup_label"), label ?? "", 0o600);
   } finally {
     sql.close();
   }
@@ -323,15 +354,15 @@ async function copyPrimary(site: Site, plan: SetupPlan, node: number): Promise<v
 }
 
 /** Files may be removed while they are copied, which PostgreSQL's recovery allows for. */
-async function copyLiveFiles(site: Site, from: string, to: string): Promise<void> {
-  const { exitCode, output } = await attempt(site, ["cp", "-a", from, to]);
-  const complaints = output.split("\n").filter((line) => line !== "");
-  if (exitCode === 0 || complaints.every((line) => line.includes("No such file"))) return;
-  throw new CommandFailure(`copying ${from} failed`, { detail: complaints[0], exitCode: 1 });
+async function copyLiveFiles(context: SetupContext, from: string, to: string): Promise<void> {
+  const { exitCode, output } = await tryRun(context, ["cp", "-a", from, to]);
+  const problems = output.split("\n").filter((line) => line !== "");
+  if (exitCode === 0 || problems.every((line) => line.includes("No such file"))) return;
+  throw new CommandFailure(`copying ${from} failed`, { detail: problems[0], exitCode: 1 });
 }
 
 /** Resolves when every standby streams from the primary and has replayed all WAL. */
-export async function untilStreaming(site: Site, plan: SetupPlan): Promise<void> {
+export async function waitForStreaming(context: SetupContext, plan: SetupPlan): Promise<void> {
   const standbys = plan.postgresPorts.length - 1;
   const sql = await connectTo(plan, plan.postgresPorts[0] ?? 0);
   const caughtUp =
@@ -340,7 +371,7 @@ export async function untilStreaming(site: Site, plan: SetupPlan): Promise<void>
     await waitFor(
       "the standbys to stream",
       async () => Number(await sql.value(caughtUp)) >= standbys,
-      { deadlineMs: 60_000, signal: site.signal },
+      { timeoutMs: 60_000, signal: context.signal },
     );
   } finally {
     sql.close();

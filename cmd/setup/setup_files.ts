@@ -42,7 +42,7 @@ export type SetupPlan = {
 };
 
 /** Whether shells, pgpool.conf and postgresql.conf read the path without quotes. */
-export const isPlainPath = (path: string): boolean => /^[A-Za-z0-9_./+,@%=:~-]+$/.test(path);
+export const isShellSafePath = (path: string): boolean => /^[A-Za-z0-9_./+,@%=:~-]+$/.test(path);
 
 export const dataDir = (plan: SetupPlan, node: number): string => `${plan.dir}/data${node}`;
 export const configFile = (plan: SetupPlan): string => `${plan.dir}/etc/pgpool.conf`;
@@ -121,14 +121,14 @@ function backendSettings(plan: SetupPlan, node: number): readonly string[] {
 
 /** Replaces the rules of the sample, so that the two test users need a password. */
 export function poolHba(sample: string): string {
-  const quiet = sample.replace(/^((?:local|host)\s+all\s+all\b.*\btrust\s*)$/gm, "#$1");
+  const commentedOut = sample.replace(/^((?:local|host)\s+all\s+all\b.*\btrust\s*)$/gm, "#$1");
   const rules = [
     ["local", "all", "scram_user", "", "scram-sha-256"],
     ["local", "all", "md5_user", "", "md5"],
     ["local", "all", "all", "", "trust"],
-    ...["0.0.0.0/0", "::/0"].flatMap((everywhere) => [
-      ["host", "all", "scram_user", everywhere, "scram-sha-256"],
-      ["host", "all", "md5_user", everywhere, "md5"],
+    ...["0.0.0.0/0", "::/0"].flatMap((cidr) => [
+      ["host", "all", "scram_user", cidr, "scram-sha-256"],
+      ["host", "all", "md5_user", cidr, "md5"],
     ]),
     ["host", "all", "all", "127.0.0.1/32", "trust"],
     ["host", "all", "all", "::1/128", "trust"],
@@ -140,7 +140,7 @@ export function poolHba(sample: string): string {
       .join("")
       .trimEnd(),
   );
-  return `${quiet.trimEnd()}\n${lines("", "# This test installation.", ...texts)}`;
+  return `${commentedOut.trimEnd()}\n${lines("", "# This test installation.", ...texts)}`;
 }
 
 export const pcpConf = (plan: SetupPlan): string =>
@@ -194,11 +194,11 @@ export function standbySettings(plan: SetupPlan, node: number, primary = 0): str
 
 /** The first lines of each script. Called by root, it runs as the user of the servers instead. */
 function scriptHead(plan: SetupPlan, purpose: string): string {
-  const again = `exec su -s /bin/sh -c 'exec sh "$0" "$@"' -- ${plan.user} "$0" "$@"`;
+  const reexec = `exec su -s /bin/sh -c 'exec sh "$0" "$@"' -- ${plan.user} "$0" "$@"`;
   return lines(
     "#! /bin/sh",
     `# ${purpose}`,
-    `if [ "$(id -u)" = 0 ]; then ${again}; fi`,
+    `if [ "$(id -u)" = 0 ]; then ${reexec}; fi`,
     "unset PGDATA PGHOST PGPORT PGDATABASE PGUSER",
     `cd ${plan.dir} || exit 1`,
   );
@@ -230,9 +230,9 @@ export function shutdownAll(plan: SetupPlan): string {
     .toReversed()
     .map((node) => `${plan.postgresBin}/pg_ctl -D ${dataDir(plan, node)}`)
     .map((ctl) => `! ${ctl} status >/dev/null || ${ctl} -m f stop >/dev/null`);
-  const gone = `while [ -f ${pidFile(plan)} ]; do sleep 1; done`;
+  const waitForExit = `while [ -f ${pidFile(plan)} ]; do sleep 1; done`;
   return `${scriptHead(plan, "Stops pgpool, then the PostgreSQL clusters.")}${lines(
-    `${plan.pgpoolBin}/pgpool -f ${configFile(plan)} -m f stop && ${gone}`,
+    `${plan.pgpoolBin}/pgpool -f ${configFile(plan)} -m f stop && ${waitForExit}`,
     ...stops,
   )}`;
 }
@@ -393,7 +393,7 @@ export const scriptSettings = (plan: SetupPlan): string =>
   );
 
 /** Replaces ssh in the sample scripts: runs the command, which is the last argument, on this machine. */
-export const sshHere = (): string =>
+export const localSshScript = (): string =>
   lines(
     "#! /bin/sh",
     "# Called as ssh is, with a host and a command; every host of this installation is this one.",

@@ -22,12 +22,12 @@ import {
   type Command,
   defineCommand,
   type Invocation,
-  refuse,
+  usageError,
   type Values,
 } from "../cli/options.ts";
 import { selfCommand } from "../cli/self.ts";
 import { serverOwner } from "./owner.ts";
-import { isPlainPath } from "./setup_files.ts";
+import { isShellSafePath } from "./setup_files.ts";
 import {
   type PgpoolPorts,
   portsOf,
@@ -71,13 +71,13 @@ shutdownall for all of them. The clusters are those of pgpool0; the others have 
   help: { to: "stdout", exitCode: 1 },
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
-    if (operands.length > 0) return refuse(watchdogSetupCommand, call, undefined);
-    const choice = readChoice(values, process.env);
-    if (choice === "too few") {
+    if (operands.length > 0) return usageError(watchdogSetupCommand, call, undefined);
+    const options = readOptions(values, process.env);
+    if (options === "too few") {
       call.out("number of Pgpool-II nodes must be greater than 1\n");
       return 1;
     }
-    return await setUp(choice, process.cwd(), call);
+    return await setUp(options, process.cwd(), call);
   },
 });
 
@@ -90,7 +90,7 @@ export function withDelegateIp(args: readonly string[]): readonly string[] {
   });
 }
 
-type WatchdogChoice = {
+type WatchdogSetupOptions = {
   readonly count: number;
   readonly basePort: number;
   readonly postgresPort: number;
@@ -103,10 +103,10 @@ type WatchdogChoice = {
 };
 
 /** @throws CommandFailure for numbers out of range */
-export function readChoice(
+export function readOptions(
   values: Values<typeof flags>,
   env: NodeJS.ProcessEnv,
-): WatchdogChoice | "too few" {
+): WatchdogSetupOptions | "too few" {
   const { W_NUM_PGPOOL, W_BASE_PORT, NUMCLUSTERS, PGPOOLDEBUG } = env;
   const count = numberOf(values.pgpools ?? (W_NUM_PGPOOL || "3"));
   if (count < 2) return "too few";
@@ -138,14 +138,18 @@ function modeOf(letter: string): string {
   });
 }
 
-async function setUp(choice: WatchdogChoice, dir: string, call: Invocation): Promise<number> {
+async function setUp(
+  options: WatchdogSetupOptions,
+  dir: string,
+  call: Invocation,
+): Promise<number> {
   if (readdirSync(dir).length > 0) {
     call.err(
       `${call.program}: Current directory is not empty. Please remove files and directories then try again.\n`,
     );
     return 1;
   }
-  if (!isPlainPath(dir)) {
+  if (!isShellSafePath(dir)) {
     throw new CommandFailure(
       `the directory's name "${dir}" has characters that scripts trip over`,
       {
@@ -155,21 +159,21 @@ async function setUp(choice: WatchdogChoice, dir: string, call: Invocation): Pro
     );
   }
   call.out("Starting set up \n");
-  const pgpools = Array.from({ length: choice.count }, (_, id): PgpoolPorts => {
-    return { id, ...portsOf(choice.basePort, id) };
+  const pgpools = Array.from({ length: options.count }, (_, id): PgpoolPorts => {
+    return { id, ...portsOf(options.basePort, id) };
   });
   // The user who runs the servers must be able to enter the directory.
-  const owner = serverOwner(choice.asUser);
-  const give = (path: string) => {
-    if (owner.switching) lchownSync(path, owner.uid, owner.gid);
+  const owner = serverOwner(options.asUser);
+  const chownToOwner = (path: string) => {
+    if (owner.switchesUser) lchownSync(path, owner.uid, owner.gid);
   };
-  give(dir);
+  chownToOwner(dir);
   let done = false;
   try {
     for (const pgpool of pgpools) {
       call.out(`============= setting up pgpool ${pgpool.id} =============\n`);
-      await setUpOne(choice, dir, pgpool, call);
-      writeWatchdog(choice, dir, pgpools, pgpool, give);
+      await setUpOne(options, dir, pgpool, call);
+      writeWatchdog(options, dir, pgpools, pgpool, chownToOwner);
     }
     const scripts = {
       startall: startAllOf(dir, pgpools),
@@ -178,65 +182,65 @@ async function setUp(choice: WatchdogChoice, dir: string, call: Invocation): Pro
     for (const [name, text] of Object.entries(scripts)) {
       writeFileSync(join(dir, name), text);
       chmodSync(join(dir, name), 0o755);
-      give(join(dir, name));
+      chownToOwner(join(dir, name));
     }
-    if (choice.noStop) await run(["sh", join(dir, "startall")], dir, {}, call);
+    if (options.noStop) await run(["sh", join(dir, "startall")], dir, {}, call);
     done = true;
   } finally {
-    if (!done) await undo(dir, call);
+    if (!done) await rollBack(dir, call);
   }
-  call.out(nextSteps(choice, dir, pgpools));
+  call.out(nextSteps(options, dir, pgpools));
   return 0;
 }
 
 /** Runs pgpool_setup in a subdirectory. Only the first pgpool creates clusters. */
 async function setUpOne(
-  choice: WatchdogChoice,
+  options: WatchdogSetupOptions,
   dir: string,
   { id, port }: PgpoolPorts,
   call: Invocation,
 ): Promise<void> {
   const home = join(dir, `pgpool${id}`);
   mkdirSync(home);
-  const { PGPOOL_SETUP: named } = process.env;
+  const { PGPOOL_SETUP: customSetup } = process.env;
   const self = selfCommand();
-  const program = named ? [named] : [self.file, ...self.args, "setup"];
-  const asUser = choice.asUser === undefined ? [] : ["--as-user", choice.asUser];
+  const program = customSetup ? [customSetup] : [self.file, ...self.args, "setup"];
+  const asUser = options.asUser === undefined ? [] : ["--as-user", options.asUser];
   const args = [
-    ...["-m", choice.mode, "-p", String(port), "-pg", String(choice.postgresPort)],
+    ...["-m", options.mode, "-p", String(port), "-pg", String(options.postgresPort)],
     ...(id === 0 ? [] : ["-e"]),
-    ...(named ? [] : asUser),
+    ...(customSetup ? [] : asUser),
   ];
   const env = {
-    NUMCLUSTERS: String(choice.clusterCount),
-    ...(choice.debug ? { PGPOOLDEBUG: "true" } : {}),
+    NUMCLUSTERS: String(options.clusterCount),
+    ...(options.debug ? { PGPOOLDEBUG: "true" } : {}),
   };
   await run([...program, ...args], home, env, call);
 }
 
 function writeWatchdog(
-  choice: WatchdogChoice,
+  options: WatchdogSetupOptions,
   dir: string,
   pgpools: readonly PgpoolPorts[],
   pgpool: PgpoolPorts,
-  give: (path: string) => void,
+  chownToOwner: (path: string) => void,
 ): void {
   const home = join(dir, `pgpool${pgpool.id}`);
   const config = join(home, "etc/pgpool.conf");
-  appendFileSync(config, watchdogSettings(pgpools, pgpool, choice.delegateIp));
+  appendFileSync(config, watchdogSettings(pgpools, pgpool, options.delegateIp));
   const nodeId = join(home, "etc/pgpool_node_id");
   writeFileSync(nodeId, `${pgpool.id}\n`);
-  give(nodeId);
+  chownToOwner(nodeId);
   if (pgpool.id === 0) return;
   for (const name of ["startall", "shutdownall"]) {
     const path = join(home, name);
     writeFileSync(path, withoutClusters(readFileSync(path, "utf8"), dir));
   }
-  for (let node = 0; node < choice.clusterCount; node++) {
+  for (let node = 0; node < options.clusterCount; node++) {
     const link = join(home, `data${node}`);
     rmSync(link, { recursive: true, force: true });
     symlinkSync(`../pgpool0/data${node}`, link);
-    give(link);
+    chownToOwner(link);
   }
 }
 
@@ -266,7 +270,7 @@ function run(
 }
 
 /** Stops the servers and empties the directory. */
-async function undo(dir: string, call: Invocation): Promise<void> {
+async function rollBack(dir: string, call: Invocation): Promise<void> {
   const quiet = { ...call, out: () => {}, err: () => {} };
   const script = join(dir, "shutdownall");
   if (existsSync(script)) await run(["sh", script], dir, {}, quiet).catch(() => {});
@@ -277,7 +281,7 @@ async function undo(dir: string, call: Invocation): Promise<void> {
 }
 
 const nextSteps = (
-  { noStop }: WatchdogChoice,
+  { noStop }: WatchdogSetupOptions,
   dir: string,
   pgpools: readonly PgpoolPorts[],
 ): string =>

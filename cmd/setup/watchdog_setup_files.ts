@@ -9,10 +9,10 @@ export type PgpoolPorts = {
 };
 
 /** For clients, PCP, the watchdog and heartbeats. */
-const PORTS_EACH = 4;
+const PORTS_PER_PGPOOL = 4;
 
 export const portsOf = (basePort: number, id: number): Omit<PgpoolPorts, "id"> => {
-  const port = basePort + PORTS_EACH * id;
+  const port = basePort + PORTS_PER_PGPOOL * id;
   return { port, wdPort: port + 2, heartbeatPort: port + 3 };
 };
 
@@ -45,10 +45,10 @@ export function watchdogSettings(
 function delegateSettings(address: string): readonly string[] {
   const name = `delegate_ip = '${address}'`;
   if (!address.startsWith("127.")) return [name];
-  const nothing = ["if_up_cmd", "if_down_cmd", "arping_cmd"].map(
+  const noops = ["if_up_cmd", "if_down_cmd", "arping_cmd"].map(
     (command) => `${command} = '/bin/true $_IP_$'`,
   );
-  return [name, ...nothing, "arping_path = '/bin'"];
+  return [name, ...noops, "arping_path = '/bin'"];
 }
 
 /** Removes the lines that start or stop clusters, for all pgpools but the first. */

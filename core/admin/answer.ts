@@ -3,7 +3,7 @@
 import { PgpoolError } from "../base/errors.ts";
 import type { Config } from "../config/schema.ts";
 import { resetParameter, setParameter } from "../config/session.ts";
-import { isToldToClient } from "../log/log.ts";
+import { isSentToClient } from "../log/log.ts";
 import type { PgpoolCommand } from "../sql/syntax/pgpool_command.ts";
 import { commandComplete, noticeResponse, toErrorResponse } from "../wire/backend.ts";
 import { pgpoolShow, pgpoolShowAll } from "./pgpool_show.ts";
@@ -47,7 +47,7 @@ export type AdminCommand =
   // EXPLAIN ROUTE is excluded because it needs session state.
   | Exclude<PgpoolCommand, { kind: "explain_route" }>;
 
-export type AdminAnswer =
+export type AdminResponse =
   | { readonly kind: "table"; readonly table: Table }
   /** `config` is the session's new configuration. `notice` is subject to client_min_messages. */
   | {
@@ -61,16 +61,16 @@ export type AdminAnswer =
   | { readonly kind: "error"; readonly error: PgpoolError };
 
 /** Returns an error response for an invalid command instead of throwing. */
-export function answerAdmin(command: AdminCommand, view: AdminView): AdminAnswer {
+export function executeAdmin(command: AdminCommand, view: AdminView): AdminResponse {
   try {
-    return answer(command, view);
+    return response(command, view);
   } catch (error) {
     if (error instanceof PgpoolError) return { kind: "error", error };
     throw error;
   }
 }
 
-function answer(command: AdminCommand, view: AdminView): AdminAnswer {
+function response(command: AdminCommand, view: AdminView): AdminResponse {
   const { config, base } = view;
   switch (command.kind) {
     case "pool_show":
@@ -95,7 +95,7 @@ function answer(command: AdminCommand, view: AdminView): AdminAnswer {
   }
 }
 
-const done = (tag: "SET" | "RESET", config: Config, notice?: string): AdminAnswer => ({
+const done = (tag: "SET" | "RESET", config: Config, notice?: string): AdminResponse => ({
   kind: "done",
   tag,
   config,
@@ -103,26 +103,26 @@ const done = (tag: "SET" | "RESET", config: Config, notice?: string): AdminAnswe
 });
 
 /** The NoticeResponse, unless client_min_messages suppresses it. */
-function noticeOf(answer: AdminAnswer): Uint8Array | undefined {
-  if (answer.kind !== "done" || answer.notice === undefined) return undefined;
-  if (!isToldToClient("NOTICE", answer.config.client_min_messages)) return undefined;
-  return noticeResponse({ severity: "NOTICE", code: "00000", message: answer.notice });
+function noticeOf(response: AdminResponse): Uint8Array | undefined {
+  if (response.kind !== "done" || response.notice === undefined) return undefined;
+  if (!isSentToClient("NOTICE", response.config.client_min_messages)) return undefined;
+  return noticeResponse({ severity: "NOTICE", code: "00000", message: response.notice });
 }
 
 /** Encodes all messages except ReadyForQuery, whose status is always `I` here. */
-export function encodeAnswer(answer: AdminAnswer): Uint8Array {
-  switch (answer.kind) {
+export function encodeAdminResponse(response: AdminResponse): Uint8Array {
+  switch (response.kind) {
     case "table":
-      return encodeTable(answer.table);
+      return encodeTable(response.table);
     case "error":
-      return toErrorResponse(answer.error);
+      return toErrorResponse(response.error);
     case "done": {
-      const complete = commandComplete(answer.tag);
-      const told = noticeOf(answer);
-      if (told === undefined) return complete;
-      const both = new Uint8Array(told.length + complete.length);
-      both.set(told);
-      both.set(complete, told.length);
+      const complete = commandComplete(response.tag);
+      const notice = noticeOf(response);
+      if (notice === undefined) return complete;
+      const both = new Uint8Array(notice.length + complete.length);
+      both.set(notice);
+      both.set(complete, notice.length);
       return both;
     }
   }

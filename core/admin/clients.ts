@@ -14,7 +14,7 @@ export type Client = {
   readonly tls: string;
   /** Milliseconds since the epoch. */
   readonly connectedAt: number;
-  readonly heardAt: number;
+  readonly lastActivityAt: number;
   readonly status: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: number; readonly text: string }[];
@@ -22,14 +22,14 @@ export type Client = {
   readonly servers: readonly { readonly node: number; readonly pid: number }[];
 };
 
-export const WAITS_FOR_SERVER = "Wait for server connection";
+export const WAITING_FOR_SERVER = "Wait for server connection";
 
 export const clientsOf = (view: AdminView): readonly Client[] => [
-  ...view.processes().flatMap(placed),
-  ...view.sharingClients(),
+  ...view.processes().flatMap(clientsInSlot),
+  ...view.pooledClients(),
 ];
 
-function placed({ pid, status, pools }: ProcessView): readonly Client[] {
+function clientsInSlot({ pid, status, pools }: ProcessView): readonly Client[] {
   const pool = pools.find((each) => each?.connected === true);
   if (pool === undefined) return [];
   const { backends } = pool;
@@ -43,7 +43,7 @@ function placed({ pid, status, pools }: ProcessView): readonly Client[] {
       port: pool.clientPort,
       tls: pool.tls,
       connectedAt: pool.clientConnectedAt ?? 0,
-      heardAt: pool.clientHeardAt,
+      lastActivityAt: pool.clientActivityAt,
       status,
       statements: backends.flatMap((backend, at) =>
         backend === undefined || backend.statement === ""
@@ -71,21 +71,21 @@ export function connectionsOf(view: AdminView): readonly Connections[] {
   let latest: typeof found = [];
   let database: string | undefined;
   let user: string | undefined;
-  const add = (own: { readonly database: string; readonly user: string }, node: number) => {
-    if (own.database !== database || own.user !== user) {
-      ({ database, user } = own);
+  const add = (owner: { readonly database: string; readonly user: string }, node: number) => {
+    if (owner.database !== database || owner.user !== user) {
+      ({ database, user } = owner);
       const users = owners.get(database) ?? new Map<string, typeof found>();
       owners.set(database, users);
       latest = users.get(user) ?? [];
       users.set(user, latest);
     }
-    let known = latest[node];
-    if (known === undefined) {
-      known = { database: own.database, user: own.user, node, inUse: 0, idle: 0 };
-      latest[node] = known;
-      found.push(known);
+    let entry = latest[node];
+    if (entry === undefined) {
+      entry = { database: owner.database, user: owner.user, node, inUse: 0, idle: 0 };
+      latest[node] = entry;
+      found.push(entry);
     }
-    return known;
+    return entry;
   };
   for (const { pools } of view.processes()) {
     for (const pool of pools) {
@@ -93,16 +93,16 @@ export function connectionsOf(view: AdminView): readonly Connections[] {
       const { connected, backends } = pool;
       for (let node = 0; node < backends.length; node++) {
         if (backends[node] === undefined) continue;
-        const known = add(pool, node);
-        if (connected) known.inUse++;
-        else known.idle++;
+        const entry = add(pool, node);
+        if (connected) entry.inUse++;
+        else entry.idle++;
       }
     }
   }
   for (const pool of view.serverPools()) {
-    const known = add(pool, pool.node);
-    known.inUse += pool.inUse;
-    known.idle += pool.idle;
+    const entry = add(pool, pool.node);
+    entry.inUse += pool.inUse;
+    entry.idle += pool.idle;
   }
   return found;
 }

@@ -34,13 +34,15 @@ export class ConsoleError extends PgpoolError {
   override readonly sqlstate = "08P01";
 }
 
-const shape = /^\s*(\w+)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))?\s*(?:;\s*)?$/;
+const COMMAND_PATTERN = /^\s*(\w+)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))?\s*(?:;\s*)?$/;
 
 /** @throws ConsoleError */
-export function consoleCommandOf(text: string): ConsoleCommand {
-  const [, verb = "", word] = shape.exec(text) ?? [];
+export function parseConsoleCommand(text: string): ConsoleCommand {
+  const [, verb = "", rawArgument] = COMMAND_PATTERN.exec(text) ?? [];
   const name = verb.toLowerCase();
-  const argument = word?.startsWith('"') ? word.slice(1, -1).replaceAll('""', '"') : word;
+  const argument = rawArgument?.startsWith('"')
+    ? rawArgument.slice(1, -1).replaceAll('""', '"')
+    : rawArgument;
   const action = databaseActions.find((each) => each === name);
   if (action !== undefined) {
     if (argument === undefined && needsDatabase.includes(action)) {
@@ -48,7 +50,7 @@ export function consoleCommandOf(text: string): ConsoleCommand {
     }
     return { kind: "database", action, database: argument };
   }
-  const command = otherCommand(name, argument?.toLowerCase());
+  const command = parseOtherCommand(name, argument?.toLowerCase());
   if (command !== undefined) return command;
   if (name === "set") {
     throw new ConsoleError("settings are changed in pgpool.conf", {
@@ -58,7 +60,7 @@ export function consoleCommandOf(text: string): ConsoleCommand {
   throw new ConsoleError(`invalid command '${text}', use SHOW HELP;`);
 }
 
-function otherCommand(name: string, argument: string | undefined): ConsoleCommand | undefined {
+function parseOtherCommand(name: string, argument: string | undefined): ConsoleCommand | undefined {
   switch (name) {
     case "show": {
       const what = consoleShows.find((each) => each === argument);

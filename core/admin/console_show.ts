@@ -3,17 +3,17 @@
 import { primaryOrMain } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
 import { productVersion } from "../base/version.ts";
-import { rowOf } from "../config/parameters/params.ts";
+import { findParam } from "../config/parameters/params.ts";
 import { defaultText } from "../config/sample.ts";
 import { poolModeOf } from "../config/schema.ts";
-import { clientsOf, connectionsOf, WAITS_FOR_SERVER, waitersOf } from "./clients.ts";
+import { clientsOf, connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ConsoleShow } from "./console_command.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
 import { INT4, INT8, NUMERIC, type Table, TEXT } from "./table.ts";
 import type { AdminView, DatabaseTraffic } from "./view.ts";
 
 /** Data for SHOW MEM and SHOW DNS_HOSTS that `AdminView` lacks. */
-export type ConsoleFacts = {
+export type ConsoleInfo = {
   readonly now: number;
   /** Used and reserved bytes by category. */
   readonly memory: readonly {
@@ -29,31 +29,31 @@ type Value = string | number | undefined;
 type Row = readonly Value[];
 
 /** Column names and type OIDs. */
-type Shape = readonly (readonly [name: string, type: number])[];
+type Schema = readonly (readonly [name: string, type: number])[];
 
-const table = (shape: Shape, rows: readonly Row[]): Table => ({
-  columns: shape.map(([name]) => name),
-  types: shape.map(([, type]) => type),
+const table = (schema: Schema, rows: readonly Row[]): Table => ({
+  columns: schema.map(([name]) => name),
+  types: schema.map(([, type]) => type),
   rows: rows.map((row) => row.map((value) => value?.toString())),
 });
 
-const texts = (...names: readonly string[]): Shape => names.map((name) => [name, TEXT]);
-const int4s = (...names: readonly string[]): Shape => names.map((name) => [name, INT4]);
-const numerics = (...names: readonly string[]): Shape => names.map((name) => [name, NUMERIC]);
+const texts = (...names: readonly string[]): Schema => names.map((name) => [name, TEXT]);
+const int4s = (...names: readonly string[]): Schema => names.map((name) => [name, INT4]);
+const numerics = (...names: readonly string[]): Schema => names.map((name) => [name, NUMERIC]);
 
 export function consoleTable(
   what: Exclude<ConsoleShow, "help">,
   view: AdminView,
-  facts: ConsoleFacts,
+  info: ConsoleInfo,
 ): Table {
-  return shows[what](view, facts);
+  return shows[what](view, info);
 }
 
 const shows: {
-  readonly [S in Exclude<ConsoleShow, "help">]: (view: AdminView, facts: ConsoleFacts) => Table;
+  readonly [S in Exclude<ConsoleShow, "help">]: (view: AdminView, info: ConsoleInfo) => Table;
 } = {
-  clients: (view, { now }) => table(socketShape, [...clients(view, now), ...waiters(view, now)]),
-  servers: (view) => table(socketShape, servers(view)),
+  clients: (view, { now }) => table(socketSchema, [...clients(view, now), ...waiters(view, now)]),
+  servers: (view) => table(socketSchema, servers(view)),
   pools,
   stats,
   stats_totals: statsTotals,
@@ -63,17 +63,17 @@ const shows: {
   users: (view) =>
     table(
       texts("name", "pool_mode"),
-      distinct(owners(view).map(({ user }) => user)).map((user) => [user, undefined]),
+      distinct(poolKeys(view).map(({ user }) => user)).map((user) => [user, undefined]),
     ),
   lists,
   config: (view) => table(texts("key", "value", "default", "changeable"), settings(view)),
   version: () => table(texts("version"), [[`PgBouncer 1.18.0 (pgpool ${productVersion})`]]),
   state: ({ gate }) => {
     const isPaused = gate.isPaused(undefined);
-    const word = (is: boolean) => (is ? "yes" : "no");
+    const yesNo = (is: boolean) => (is ? "yes" : "no");
     return table(texts("key", "value"), [
-      ["active", word(!isPaused)],
-      ["paused", word(isPaused)],
+      ["active", yesNo(!isPaused)],
+      ["paused", yesNo(isPaused)],
       ["suspended", "no"],
     ]);
   },
@@ -97,7 +97,7 @@ const distinct = (names: readonly string[]): readonly string[] => [...new Set(na
 
 // ---------------------------------------------------------------- connections
 
-const socketShape: Shape = [
+const socketSchema: Schema = [
   ...texts("type", "user", "database", "state", "addr"),
   ...int4s("port"),
   ...texts("local_addr"),
@@ -110,8 +110,8 @@ const socketShape: Shape = [
   ...int4s("prepared_statements", "id"),
 ];
 
-const clientMark = (pid: number): string => `client-${pid}`;
-const serverMark = (node: number, pid: number): string => `server-${node}-${pid}`;
+const clientPtr = (pid: number): string => `client-${pid}`;
+const serverPtr = (node: number, pid: number): string => `server-${node}-${pid}`;
 
 /** The columns wait and wait_us. */
 function waitSince(since: number, now: number): readonly number[] {
@@ -124,12 +124,12 @@ const clients = (view: AdminView, now: number): readonly Row[] =>
     const { user, database, host, pid } = client;
     const [server] = client.servers;
     const address = host === "[local]" ? "unix" : host;
-    const state = client.status === WAITS_FOR_SERVER ? "waiting" : "active";
+    const state = client.status === WAITING_FOR_SERVER ? "waiting" : "active";
     return [
       ...["C", user, database, state, address, Number(client.port), "", view.config.port],
-      ...[formatTime(client.connectedAt), formatTime(client.heardAt)],
-      ...[...waitSince(state === "waiting" ? client.heardAt : now, now), 0, clientMark(pid)],
-      ...[server === undefined ? "" : serverMark(server.node, server.pid), 0, client.tls],
+      ...[formatTime(client.connectedAt), formatTime(client.lastActivityAt)],
+      ...[...waitSince(state === "waiting" ? client.lastActivityAt : now, now), 0, clientPtr(pid)],
+      ...[server === undefined ? "" : serverPtr(server.node, server.pid), 0, client.tls],
       ...[client.applicationName, 0, pid],
     ];
   });
@@ -160,38 +160,38 @@ type Server = {
 
 /** All server connections, active or idle. */
 const servers = (view: AdminView): readonly Row[] =>
-  [...ownServers(view), ...sharedServers(view)].map((server) => {
+  [...sessionServers(view), ...pooledServers(view)].map((server) => {
     const { user, database, node, pid, client, applicationName = "" } = server;
     const { hostname = "", port = 0 } = view.cluster.nodes[node] ?? {};
     const opened = formatTime(server.openedAt);
     return [
       ...["S", user, database, server.isIdle ? "idle" : "active", hostname, port, "", 0],
-      ...[opened, opened, 0, 0, 0, serverMark(node, pid)],
-      ...[client === undefined ? "" : clientMark(client), pid, "", applicationName, 0, 0],
+      ...[opened, opened, 0, 0, 0, serverPtr(node, pid)],
+      ...[client === undefined ? "" : clientPtr(client), pid, "", applicationName, 0, 0],
     ];
   });
 
-const ownServers = (view: AdminView): readonly Server[] =>
+const sessionServers = (view: AdminView): readonly Server[] =>
   view.processes().flatMap(({ pid: client, pools: all }) =>
     all.flatMap((pool) =>
       (pool?.backends ?? []).flatMap((backend, node): readonly Server[] => {
         if (pool === undefined || backend === undefined) return [];
         const { user, database, openedAt, applicationName, connected } = pool;
         const { pid } = backend;
-        const own = { user, database, node, pid, openedAt, applicationName };
-        return [connected ? { ...own, isIdle: false, client } : { ...own, isIdle: true }];
+        const matching = { user, database, node, pid, openedAt, applicationName };
+        return [connected ? { ...matching, isIdle: false, client } : { ...matching, isIdle: true }];
       }),
     ),
   );
 
-function sharedServers(view: AdminView): readonly Server[] {
+function pooledServers(view: AdminView): readonly Server[] {
   const holders = new Map<string, Pick<Server, "client" | "applicationName">>();
-  for (const { pid: client, applicationName, servers: held } of view.sharingClients())
+  for (const { pid: client, applicationName, servers: held } of view.pooledClients())
     for (const { node, pid } of held)
-      holders.set(serverMark(node, pid), { client, applicationName });
+      holders.set(serverPtr(node, pid), { client, applicationName });
   return view.serverPools().flatMap(({ user, database, node, connections }) =>
     connections.map((connection) => {
-      const holder = holders.get(serverMark(node, connection.pid));
+      const holder = holders.get(serverPtr(node, connection.pid));
       return { user, database, node, ...connection, ...holder };
     }),
   );
@@ -199,49 +199,57 @@ function sharedServers(view: AdminView): readonly Server[] {
 
 // ---------------------------------------------------------------- pools
 
-type Owner = { readonly database: string; readonly user: string };
+type PoolKey = { readonly database: string; readonly user: string };
 
 /** Every database/user pair with connections or clients. PgBouncer calls such a pair a pool. */
-function owners(view: AdminView): readonly Owner[] {
-  const found = new Map<string, Owner>();
+function poolKeys(view: AdminView): readonly PoolKey[] {
+  const found = new Map<string, PoolKey>();
   const all = [...connectionsOf(view), ...clientsOf(view), ...view.waiting()];
   for (const { database, user } of all) found.set(`${database}\0${user}`, { database, user });
-  return [...found.keys()].sort().map((key) => found.get(key) as Owner);
+  return [...found.keys()].sort().map((key) => found.get(key) as PoolKey);
 }
 
-function pools(view: AdminView, { now }: ConsoleFacts): Table {
+function pools(view: AdminView, { now }: ConsoleInfo): Table {
   const connections = connectionsOf(view);
   const all = clientsOf(view);
   const waiting = waitersOf(view, now);
-  const rows = owners(view).map(({ database, user }): Row => {
-    const isOwn = (each: Owner) => each.database === database && each.user === user;
-    const own = connections.filter(isOwn);
-    const sum = (counts: readonly number[]) => counts.reduce((so, count) => so + count, 0);
-    const waits = waiting.filter(isOwn);
+  const rows = poolKeys(view).map(({ database, user }): Row => {
+    const isInPool = (each: PoolKey) => each.database === database && each.user === user;
+    const matching = connections.filter(isInPool);
+    const sum = (counts: readonly number[]) => counts.reduce((total, count) => total + count, 0);
+    const waits = waiting.filter(isInPool);
     const longest = Math.max(0, ...waits.map(({ longestMs }) => longestMs));
-    const served = all.filter((each) => isOwn(each) && each.status !== WAITS_FOR_SERVER);
+    const served = all.filter((each) => isInPool(each) && each.status !== WAITING_FOR_SERVER);
     return [
       ...[database, user, served.length, sum(waits.map(({ count }) => count)), 0, 0],
-      ...[sum(own.map(({ inUse }) => inUse)), 0, 0, sum(own.map(({ idle }) => idle)), 0, 0, 0],
+      ...[
+        sum(matching.map(({ inUse }) => inUse)),
+        0,
+        0,
+        sum(matching.map(({ idle }) => idle)),
+        0,
+        0,
+        0,
+      ],
       ...[Math.floor(longest / 1000), Math.round(longest % 1000) * 1000],
       poolModeOf(view.config, { database, user }),
     ];
   });
-  const shape: Shape = [
+  const schema: Schema = [
     ...texts("database", "user"),
     ...int4s("cl_active", "cl_waiting", "cl_active_cancel_req", "cl_waiting_cancel_req"),
     ...int4s("sv_active", "sv_active_cancel", "sv_being_canceled", "sv_idle", "sv_used"),
     ...int4s("sv_tested", "sv_login", "maxwait", "maxwait_us"),
     ...texts("pool_mode"),
   ];
-  return table(shape, rows);
+  return table(schema, rows);
 }
 
 /** Databases used since startup, or paused or disabled by an operator. */
 const databaseNames = (view: AdminView): readonly string[] =>
   distinct([
     ...view.times().databases.keys(),
-    ...owners(view).map(({ database }) => database),
+    ...poolKeys(view).map(({ database }) => database),
     ...view.gate.named,
   ]);
 
@@ -251,8 +259,8 @@ function databases(view: AdminView): Table {
   const { hostname, port } = (target === undefined ? undefined : cluster.nodes[target]) ?? {};
   const all = connectionsOf(view);
   const rows = databaseNames(view).map((name): Row => {
-    const own = all.filter(({ database }) => database === name);
-    const connections = own.reduce((sum, { inUse, idle }) => sum + inUse + idle, 0);
+    const matching = all.filter(({ database }) => database === name);
+    const connections = matching.reduce((sum, { inUse, idle }) => sum + inUse + idle, 0);
     const mode = config.poolModes.database.get(name);
     const size =
       (mode ?? config.pool_mode) === "session"
@@ -270,7 +278,7 @@ function databases(view: AdminView): Table {
       config.reserve_pool_size,
     ];
   });
-  const shape: Shape = [
+  const schema: Schema = [
     ...texts("name", "host"),
     ...int4s("port"),
     ...texts("database", "force_user"),
@@ -280,14 +288,14 @@ function databases(view: AdminView): Table {
     // For old exporters, which read this column of PgBouncer 1.7 and earlier.
     ...int4s("reserve_pool_size"),
   ];
-  return table(shape, rows);
+  return table(schema, rows);
 }
 
 function lists(view: AdminView): Table {
   const processes = view.processes();
   const used = processes.filter(({ status }) => status !== "Wait for connection").length;
-  const places = processes.length * view.config.max_pool * view.cluster.nodes.length;
-  const placedServers = ownServers(view).length;
+  const slots = processes.length * view.config.max_pool * view.cluster.nodes.length;
+  const sessionServerCount = sessionServers(view).length;
   return table(
     [
       ["list", TEXT],
@@ -295,13 +303,13 @@ function lists(view: AdminView): Table {
     ],
     [
       ["databases", databaseNames(view).length],
-      ["users", distinct(owners(view).map(({ user }) => user)).length],
-      ["pools", owners(view).length],
+      ["users", distinct(poolKeys(view).map(({ user }) => user)).length],
+      ["pools", poolKeys(view).length],
       ["free_clients", processes.length - used],
-      ["used_clients", used + view.sharingClients().length],
+      ["used_clients", used + view.pooledClients().length],
       ["login_clients", processes.filter(({ status }) => status === "Connecting").length],
-      ["free_servers", places - placedServers],
-      ["used_servers", placedServers + sharedServers(view).length],
+      ["free_servers", slots - sessionServerCount],
+      ["used_servers", sessionServerCount + pooledServers(view).length],
       ["dns_names", distinct(view.cluster.nodes.map(({ hostname }) => hostname)).length],
       ["dns_zones", 0],
       ["dns_queries", 0],
@@ -338,7 +346,7 @@ const byDatabase = (view: AdminView): readonly (readonly [string, DatabaseTraffi
 
 function stats(view: AdminView): Table {
   const { perSecond } = view.times();
-  const shape: Shape = [
+  const schema: Schema = [
     ...texts("database"),
     ...numerics("total_xact_count", "total_query_count", "total_received", "total_sent"),
     ...numerics("total_xact_time", "total_query_time", "total_wait_time"),
@@ -352,10 +360,10 @@ function stats(view: AdminView): Table {
     const [, queries = 0, , , , queryTime = 0] = averages;
     return [name, ...totalsOf(traffic), ...averages, traffic.queries, queries, queryTime];
   });
-  return table(shape, rows);
+  return table(schema, rows);
 }
 
-const statShape: Shape = [
+const statsSchema: Schema = [
   ...texts("database"),
   ...numerics("xact_count", "query_count", "bytes_received", "bytes_sent"),
   ...numerics("xact_time", "query_time", "wait_time"),
@@ -363,7 +371,7 @@ const statShape: Shape = [
 
 function statsTotals(view: AdminView): Table {
   return table(
-    statShape,
+    statsSchema,
     byDatabase(view).map(([name, traffic]) => [name, ...totalsOf(traffic)]),
   );
 }
@@ -371,7 +379,7 @@ function statsTotals(view: AdminView): Table {
 function statsAverages(view: AdminView): Table {
   const { perSecond } = view.times();
   return table(
-    statShape,
+    statsSchema,
     byDatabase(view).map(([name]) => [name, ...averagesOf(perSecond.get(name))]),
   );
 }
@@ -387,16 +395,16 @@ function totals(view: AdminView): Table {
   const averages = averagesOf(sumOf([...perSecond.values()]));
   const rows = (prefix: string, values: readonly number[]) =>
     totalNames.map((name, at): Row => [`${prefix}_${name}`, values[at] ?? 0]);
-  const shape: Shape = [
+  const schema: Schema = [
     ["name", TEXT],
     ["value", NUMERIC],
   ];
-  return table(shape, [...rows("total", sums), ...rows("avg", averages)]);
+  return table(schema, [...rows("total", sums), ...rows("avg", averages)]);
 }
 
 function sumOf(all: readonly DatabaseTraffic[]): DatabaseTraffic {
   const sum = (of: (traffic: DatabaseTraffic) => number) =>
-    all.reduce((so, traffic) => so + of(traffic), 0);
+    all.reduce((total, traffic) => total + of(traffic), 0);
   return {
     queries: sum((each) => each.queries),
     transactions: sum((each) => each.transactions),
@@ -413,7 +421,7 @@ function sumOf(all: readonly DatabaseTraffic[]): DatabaseTraffic {
 /** Uses pgpool's parameter names, most of which match PgBouncer's. */
 const settings = (view: AdminView): readonly Row[] =>
   pgpoolShowAll(view.config).rows.map(([name = "", value]): Row => {
-    const row = rowOf(name.replace(/\d+$/, "")) ?? rowOf(name);
+    const row = findParam(name.replace(/\d+$/, "")) ?? findParam(name);
     const initial = row === undefined ? undefined : defaultText(row).replace(/^'(.*)'$/, "$1");
     return [name, value, initial, row?.context === "restart" ? "no" : "yes"];
   });

@@ -18,9 +18,9 @@ export function eventsBetween(
 ): readonly ClusterEvent[] {
   const events: ClusterEvent[] = [];
   for (const node of after.nodes) {
-    const was = before.nodes[node.id]?.status;
-    if (was === node.status) continue;
-    const text = `${nameOf(node)} is ${node.status}${was === undefined ? "" : `, was ${was}`}`;
+    const oldStatus = before.nodes[node.id]?.status;
+    if (oldStatus === node.status) continue;
+    const text = `${nameOf(node)} is ${node.status}${oldStatus === undefined ? "" : `, was ${oldStatus}`}`;
     events.push({ at, node: node.id, text });
   }
   if (before.primary !== after.primary) {
@@ -64,15 +64,15 @@ export class EventHistory {
   }
 
   /** Records the differences from the previous state. */
-  note(state: ClusterState, at: number): void {
+  record(state: ClusterState, at: number): void {
     const events = eventsBetween(this.#state, state, at);
     const { lost } = changeOf(this.#state, state);
-    const former = this.#lastPrimary;
-    this.#lastPrimary = state.primary ?? former;
+    const previous = this.#lastPrimary;
+    this.#lastPrimary = state.primary ?? previous;
     const { lostNodes, primaries } = this.#changes;
     this.#changes = {
       lostNodes: lostNodes + lost.length,
-      primaries: primaries + (former === undefined || former === this.#lastPrimary ? 0 : 1),
+      primaries: primaries + (previous === undefined || previous === this.#lastPrimary ? 0 : 1),
     };
     this.#state = state;
     if (events.length > 0) this.#events = [...this.#events, ...events].slice(-EVENTS_MAX);

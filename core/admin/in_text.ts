@@ -5,70 +5,70 @@
  * transaction.
  */
 
-import type { StatementFacts } from "../sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../sql/analysis/facts.ts";
 import { statementRanges } from "../sql/syntax/query_string.ts";
 import { literal, quoteName } from "../sql/syntax/quoting.ts";
 import { isPoolShow } from "../sql/syntax/statement.ts";
 import { isLongerThan } from "../wire/encodings.ts";
-import { type AdminAnswer, encodeAnswer } from "./answer.ts";
+import { type AdminResponse, encodeAdminResponse } from "./answer.ts";
 import type { Table } from "./table.ts";
 
 /** One statement of the query string. */
-export type TextPart = {
+export type QueryStringPart = {
   readonly sql: string;
-  readonly facts: StatementFacts;
+  readonly analysis: StatementAnalysis;
   /** Whether pgpool executes it. */
-  readonly isOwn: boolean;
+  readonly isInternal: boolean;
 };
 
 /** Longer query strings are not searched for admin commands. */
-const TEXT_LENGTH_MAX = 1024 * 1024;
+const QUERY_LENGTH_MAX = 1024 * 1024;
 const names = /pgpool|pool_/i;
 
 /** True for SHOW pool_nodes and the like, and for PGPOOL commands. */
-export const isAnsweredByPgpool = ({ statement, multiStatement }: StatementFacts): boolean =>
+export const isAdminStatement = ({ statement, multiStatement }: StatementAnalysis): boolean =>
   statement.kind === "pgpool" || (!multiStatement && isPoolShow(statement));
 
 /** Cheap check that runs on every statement before `splitAdminQuery`. */
-export const mayHoldOwn = ({ statement, multiStatement }: StatementFacts): boolean =>
+export const mayContainAdmin = ({ statement, multiStatement }: StatementAnalysis): boolean =>
   multiStatement || statement.kind === "unparsable" || statement.kind === "pgpool";
 
 /** Splits a multi-statement query. Returns undefined unless it contains an admin command. */
-export function partsToAnswer(
+export function splitAdminQuery(
   sql: string,
-  { statement }: StatementFacts,
-  reader: { readonly standardStrings: boolean; facts(sql: string): StatementFacts },
-): readonly TextPart[] | undefined {
-  if (isLongerThan(sql, TEXT_LENGTH_MAX) || !names.test(sql)) return undefined;
+  { statement }: StatementAnalysis,
+  reader: { readonly standardStrings: boolean; analysis(sql: string): StatementAnalysis },
+): readonly QueryStringPart[] | undefined {
+  if (isLongerThan(sql, QUERY_LENGTH_MAX) || !names.test(sql)) return undefined;
   // EXPLAIN ROUTE explains the whole rest of the query string.
   if (statement.kind === "pgpool" && statement.command.kind === "explain_route") return undefined;
   const ranges = statementRanges(sql, reader.standardStrings);
   if (ranges.length < 2) return undefined;
   const parts = ranges.map(({ from, to }) => {
     const text = sql.slice(from, to).trim();
-    const facts = reader.facts(text);
-    return { sql: text, facts, isOwn: isAnsweredByPgpool(facts) };
+    const analysis = reader.analysis(text);
+    return { sql: text, analysis, isInternal: isAdminStatement(analysis) };
   });
-  return parts.some(({ isOwn }) => isOwn) ? parts : undefined;
+  return parts.some(({ isInternal }) => isInternal) ? parts : undefined;
 }
 
 /**
  * Encodes the responses up to the first error, without ReadyForQuery. Returns undefined if any
  * statement needs a server.
  */
-export function answersAlone(
-  answers: readonly (AdminAnswer | undefined)[],
+export function encodeAdminOnly(
+  responses: readonly (AdminResponse | undefined)[],
 ): Uint8Array | undefined {
-  const told: Uint8Array[] = [];
-  let isOver = false;
-  for (const answer of answers) {
-    if (answer === undefined) return undefined;
-    if (!isOver) told.push(encodeAnswer(answer));
-    isOver ||= answer.kind === "error";
+  const encoded: Uint8Array[] = [];
+  let hasFailed = false;
+  for (const response of responses) {
+    if (response === undefined) return undefined;
+    if (!hasFailed) encoded.push(encodeAdminResponse(response));
+    hasFailed ||= response.kind === "error";
   }
-  const all = new Uint8Array(told.reduce((size, each) => size + each.length, 0));
+  const all = new Uint8Array(encoded.reduce((size, each) => size + each.length, 0));
   let at = 0;
-  for (const each of told) {
+  for (const each of encoded) {
     all.set(each, at);
     at += each.length;
   }
@@ -76,30 +76,30 @@ export function answersAlone(
 }
 
 /** Builds the query string for the servers. `responses` has an entry for each admin command. */
-export function textForServers(
-  parts: readonly TextPart[],
-  answers: readonly (AdminAnswer | undefined)[],
+export function rewriteForServers(
+  parts: readonly QueryStringPart[],
+  responses: readonly (AdminResponse | undefined)[],
 ): string {
   return parts
     .map(({ sql }, index) => {
-      const answer = answers[index];
-      return answer === undefined ? sql : sameAnswer(answer);
+      const response = responses[index];
+      return response === undefined ? sql : equivalentSql(response);
     })
     .join(";\n");
 }
 
 /** SQL that makes a server produce this response. */
-function sameAnswer(answer: AdminAnswer): string {
-  switch (answer.kind) {
+function equivalentSql(response: AdminResponse): string {
+  switch (response.kind) {
     case "table":
-      return selectOf(answer.table);
+      return selectOf(response.table);
     case "done":
       // A dummy setting that lasts only for the transaction.
-      return answer.tag === "RESET"
+      return response.tag === "RESET"
         ? "RESET pgpool.command"
-        : `SET LOCAL pgpool.command = ${literal(answer.tag)}`;
+        : `SET LOCAL pgpool.command = ${literal(response.tag)}`;
     case "error": {
-      const { message, sqlstate, detail, hint } = answer.error;
+      const { message, sqlstate, detail, hint } = response.error;
       const options = [
         `MESSAGE = ${literal(message)}`,
         `ERRCODE = ${literal(sqlstate)}`,
@@ -113,11 +113,11 @@ function sameAnswer(answer: AdminAnswer): string {
 
 function selectOf({ columns, rows }: Table): string {
   const names = columns.map(quoteName).join(", ");
-  const given = rows.length > 0 ? rows : [columns.map(() => "")];
-  const values = given.map((row) => `(${row.map(shown).join(", ")})`);
-  const none = rows.length > 0 ? "" : " WHERE false";
-  return `SELECT * FROM (VALUES ${values.join(", ")}) AS pgpool (${names})${none}`;
+  const sourceRows = rows.length > 0 ? rows : [columns.map(() => "")];
+  const values = sourceRows.map((row) => `(${row.map(sqlValue).join(", ")})`);
+  const filter = rows.length > 0 ? "" : " WHERE false";
+  return `SELECT * FROM (VALUES ${values.join(", ")}) AS pgpool (${names})${filter}`;
 }
 
-const shown = (value: string | undefined): string =>
+const sqlValue = (value: string | undefined): string =>
   value === undefined ? "NULL" : literal(value);

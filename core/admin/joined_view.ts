@@ -8,10 +8,10 @@ import type {
   LoginDelayView,
   NodeCountersView,
   NodeView,
+  PooledClientView,
   ProcessUsage,
   ProcessView,
   ServerPoolView,
-  SharingClientView,
   TimesView,
   WaitingView,
 } from "./view.ts";
@@ -19,12 +19,12 @@ import type {
 /** A serializable snapshot of one worker's view. */
 export type WorkerReport = {
   /** `index` is the slot number across all workers. */
-  readonly places: readonly { readonly index: number; readonly process: ProcessView }[];
-  readonly sharingClients: readonly SharingClientView[];
+  readonly slots: readonly { readonly index: number; readonly process: ProcessView }[];
+  readonly pooledClients: readonly PooledClientView[];
   readonly serverPools: readonly ServerPoolView[];
   readonly waiting: readonly WaitingView[];
   readonly times: TimesView;
-  readonly refusals: ReadonlyMap<string, number>;
+  readonly loginFailures: ReadonlyMap<string, number>;
   readonly loginDelays: LoginDelaysView;
   /** By node id. */
   readonly nodes: readonly Pick<NodeView, "counters" | "reasons" | "waits">[];
@@ -34,65 +34,65 @@ export type WorkerReport = {
 };
 
 /** Extends the local view with the clients of all workers. `reports` includes the local process. */
-export function joinedView(own: AdminView, reports: readonly WorkerReport[]): AdminView {
+export function mergedView(local: AdminView, reports: readonly WorkerReport[]): AdminView {
   const all = <T>(of: (report: WorkerReport) => readonly T[]) => reports.flatMap(of);
   return {
-    ...own,
+    ...local,
     workers: sumOf<ProcessUsage>(reports.map(({ usage }) => usage)),
     node: (id) => {
-      const node = own.node(id);
-      return { ...node, ...countedAt(node, id, reports) };
+      const node = local.node(id);
+      return { ...node, ...mergeNodeStats(node, id, reports) };
     },
     processes: () =>
-      all(({ places }) => places)
+      all(({ slots }) => slots)
         .sort((a, b) => a.index - b.index)
         .map(({ process }) => process),
-    sharingClients: () => all(({ sharingClients }) => sharingClients),
-    serverPools: () => joinedPools(all(({ serverPools }) => serverPools)),
+    pooledClients: () => all(({ pooledClients }) => pooledClients),
+    serverPools: () => mergePools(all(({ serverPools }) => serverPools)),
     waiting: () => all(({ waiting }) => waiting),
-    times: () => joinedTimes(reports.map(({ times }) => times)),
-    refusals: () => joinedRefusals(reports),
-    loginDelays: () => joinedDelays(reports.map(({ loginDelays }) => loginDelays)),
+    times: () => mergeTimes(reports.map(({ times }) => times)),
+    loginFailures: () => mergeLoginFailures(reports),
+    loginDelays: () => mergeDelays(reports.map(({ loginDelays }) => loginDelays)),
   };
 }
 
 /** Combines the counters of exited workers into one report. */
-export function formerReport(reports: readonly WorkerReport[]): WorkerReport {
+export function exitedWorkersReport(reports: readonly WorkerReport[]): WorkerReport {
   const usage = sumOf<ProcessUsage>(reports.map((report) => report.usage));
-  const [most = []] = reports.map(({ nodes }) => nodes).sort((a, b) => b.length - a.length);
+  const [longest = []] = reports.map(({ nodes }) => nodes).sort((a, b) => b.length - a.length);
   return {
-    ...{ places: [], sharingClients: [], serverPools: [], waiting: [], servers: [] },
-    times: { ...joinedTimes(reports.map(({ times }) => times)), perSecond: new Map() },
-    refusals: joinedRefusals(reports),
+    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
+    times: { ...mergeTimes(reports.map(({ times }) => times)), perSecond: new Map() },
+    loginFailures: mergeLoginFailures(reports),
     loginDelays: {
       delayedCount: reports.reduce((sum, { loginDelays }) => sum + loginDelays.delayedCount, 0),
       ...{ waitingCount: 0, origins: [] },
     },
-    nodes: most.map((own, id) => countedAt(own, id, reports)),
+    nodes: longest.map((local, id) => mergeNodeStats(local, id, reports)),
     usage: { cpuSeconds: usage?.cpuSeconds ?? 0, residentBytes: 0 },
   };
 }
 
-type Counted = WorkerReport["nodes"][number];
+type NodeStats = WorkerReport["nodes"][number];
 
-function countedAt(own: Counted, id: number, reports: readonly WorkerReport[]): Counted {
+function mergeNodeStats(local: NodeStats, id: number, reports: readonly WorkerReport[]): NodeStats {
   const parts = reports.flatMap(({ nodes }) => nodes[id] ?? []);
   return {
-    counters: sumOf<NodeCountersView>(parts.map(({ counters }) => counters)) ?? own.counters,
-    reasons: added(parts.map(({ reasons }) => reasons)),
-    waits: added(parts.map(({ waits }) => waits)),
+    counters: sumOf<NodeCountersView>(parts.map(({ counters }) => counters)) ?? local.counters,
+    reasons: sumByIndex(parts.map(({ reasons }) => reasons)),
+    waits: sumByIndex(parts.map(({ waits }) => waits)),
   };
 }
 
-const joinedRefusals = (reports: readonly WorkerReport[]): ReadonlyMap<string, number> =>
-  joinedMaps(
-    reports.map(({ refusals }) => refusals),
+const mergeLoginFailures = (reports: readonly WorkerReport[]): ReadonlyMap<string, number> =>
+  mergeMaps(
+    reports.map(({ loginFailures }) => loginFailures),
     (a, b) => a + b,
   );
 
 type Numbers = { readonly [index: number]: number };
 
-function added(lists: readonly Numbers[]): Numbers {
+function sumByIndex(lists: readonly Numbers[]): Numbers {
   const sums: number[] = [];
   for (const list of lists) {
     for (const [at, value] of Object.entries(list)) {
@@ -111,27 +111,27 @@ function sumOf<T extends { readonly [K in keyof T]: number }>(parts: readonly T[
   }, undefined);
 }
 
-function joinedMaps<V>(
+function mergeMaps<V>(
   maps: readonly ReadonlyMap<string, V>[],
   join: (a: V, b: V) => V,
 ): ReadonlyMap<string, V> {
-  const joined = new Map<string, V>();
+  const merged = new Map<string, V>();
   for (const [name, value] of maps.flatMap((map) => [...map])) {
-    const known = joined.get(name);
-    joined.set(name, known === undefined ? value : join(known, value));
+    const existing = merged.get(name);
+    merged.set(name, existing === undefined ? value : join(existing, value));
   }
-  return joined;
+  return merged;
 }
 
 /** Each worker has a separate pool for the same user, database and node. */
-function joinedPools(pools: readonly ServerPoolView[]): readonly ServerPoolView[] {
+function mergePools(pools: readonly ServerPoolView[]): readonly ServerPoolView[] {
   const named = pools.map((pool) => {
     return new Map([[JSON.stringify([pool.node, pool.database, pool.user]), pool]]);
   });
-  return [...joinedMaps(named, joinedPool).values()];
+  return [...mergeMaps(named, mergePool).values()];
 }
 
-const joinedPool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
+const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   ...a,
   clients: a.clients + b.clients,
   inUse: a.inUse + b.inUse,
@@ -142,25 +142,25 @@ const joinedPool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   connections: [...a.connections, ...b.connections],
 });
 
-const joinedTimes = (all: readonly TimesView[]): TimesView => ({
-  requests: joinedHistogram(all.map(({ requests }) => requests)),
-  own: joinedHistogram(all.map(({ own }) => own)),
-  waits: joinedHistogram(all.map(({ waits }) => waits)),
-  databases: joinedTraffic(all.map(({ databases }) => databases)),
-  perSecond: joinedTraffic(all.map(({ perSecond }) => perSecond)),
+const mergeTimes = (all: readonly TimesView[]): TimesView => ({
+  requests: mergeHistograms(all.map(({ requests }) => requests)),
+  overhead: mergeHistograms(all.map(({ overhead }) => overhead)),
+  waits: mergeHistograms(all.map(({ waits }) => waits)),
+  databases: mergeTraffic(all.map(({ databases }) => databases)),
+  perSecond: mergeTraffic(all.map(({ perSecond }) => perSecond)),
 });
 
-const joinedTraffic = (maps: readonly TimesView["databases"][]): TimesView["databases"] =>
-  joinedMaps(maps, (a, b) => sumOf<DatabaseTraffic>([a, b]) ?? a);
+const mergeTraffic = (maps: readonly TimesView["databases"][]): TimesView["databases"] =>
+  mergeMaps(maps, (a, b) => sumOf<DatabaseTraffic>([a, b]) ?? a);
 
-const joinedHistogram = (all: readonly Histogram[]): Histogram => ({
+const mergeHistograms = (all: readonly Histogram[]): Histogram => ({
   bounds: all[0]?.bounds ?? [],
-  counts: added(all.map(({ counts }) => counts)),
+  counts: sumByIndex(all.map(({ counts }) => counts)),
   sum: all.reduce((total, { sum }) => total + sum, 0),
 });
 
 /** Each worker sees all failed logins, but only its own waiting clients. */
-function joinedDelays(all: readonly LoginDelaysView[]): LoginDelaysView {
+function mergeDelays(all: readonly LoginDelaysView[]): LoginDelaysView {
   const origins = all.map((view) => {
     return new Map(view.origins.map((each) => [JSON.stringify([each.user, each.address]), each]));
   });
@@ -170,6 +170,6 @@ function joinedDelays(all: readonly LoginDelaysView[]): LoginDelaysView {
   return {
     delayedCount: all.reduce((sum, { delayedCount }) => sum + delayedCount, 0),
     waitingCount: all.reduce((sum, { waitingCount }) => sum + waitingCount, 0),
-    origins: [...joinedMaps(origins, later).values()],
+    origins: [...mergeMaps(origins, later).values()],
   };
 }

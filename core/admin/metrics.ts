@@ -2,37 +2,37 @@
 
 import { isLive, roleOf } from "../base/state.ts";
 import { routeReasons } from "../routing/reasons.ts";
-import { connectionsOf, WAITS_FOR_SERVER, waitersOf } from "./clients.ts";
+import { connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ClusterChanges } from "./events.ts";
 import type { Labels, Metric, Sample } from "./metric.ts";
 import { exporterMetrics } from "./metrics_exporter.ts";
-import { type WatchdogFacts, watchdogMetrics } from "./metrics_watchdog.ts";
+import { type WatchdogMetricsInfo, watchdogMetrics } from "./metrics_watchdog.ts";
 import type { AdminView, Histogram } from "./view.ts";
 
-export type ProcessFacts = {
+export type ProcessInfo = {
   /** Milliseconds since the epoch. */
   readonly now: number;
   readonly cpuSeconds: number;
   readonly residentBytes: number;
   /** Expiry of the client-facing certificate, if any, in milliseconds since the epoch. */
-  readonly certificateEnds: number | undefined;
+  readonly certificateExpiresAt: number | undefined;
   readonly changes: ClusterChanges;
   /** Undefined without a watchdog. */
-  readonly watchdog?: WatchdogFacts | undefined;
+  readonly watchdog?: WatchdogMetricsInfo | undefined;
 };
 
-export function metricsOf(view: AdminView, facts: ProcessFacts): readonly Metric[] {
+export function metricsOf(view: AdminView, info: ProcessInfo): readonly Metric[] {
   const processes = view.processes();
-  const seen = { ...view, processes: () => processes };
+  const snapshot = { ...view, processes: () => processes };
   return [
-    ...exporterMetrics(seen),
-    ...clientMetrics(seen, facts.now),
-    ...timeMetrics(seen),
-    connectionMetric(seen),
-    ...nodeMetrics(seen),
-    ...cacheMetrics(seen),
-    ...(facts.watchdog === undefined ? [] : watchdogMetrics(facts.watchdog)),
-    ...processMetrics(seen, facts),
+    ...exporterMetrics(snapshot),
+    ...clientMetrics(snapshot, info.now),
+    ...timeMetrics(snapshot),
+    connectionMetric(snapshot),
+    ...nodeMetrics(snapshot),
+    ...cacheMetrics(snapshot),
+    ...(info.watchdog === undefined ? [] : watchdogMetrics(info.watchdog)),
+    ...processMetrics(snapshot, info),
   ].filter(({ samples }) => samples.length > 0);
 }
 
@@ -57,13 +57,13 @@ const STATES: { readonly [activity: string]: string } = {
   "Execute command": "active",
   Idle: "idle",
   "Idle in transaction": "idle_in_transaction",
-  [WAITS_FOR_SERVER]: "waiting",
+  [WAITING_FOR_SERVER]: "waiting",
 };
 
 function clientMetrics(view: AdminView, now: number): readonly Metric[] {
   const counts = new Map(Object.values(STATES).map((state) => [state, 0]));
-  const sharing = view.sharingClients();
-  for (const all of [view.processes(), sharing]) {
+  const pooled = view.pooledClients();
+  for (const all of [view.processes(), pooled]) {
     for (const { status } of all) {
       const state = STATES[status];
       if (state !== undefined) counts.set(state, (counts.get(state) ?? 0) + 1);
@@ -72,7 +72,7 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
   const waiting = waitersOf(view, now);
   const longest = Math.max(0, ...waiting.map(({ longestMs }) => longestMs));
   const delays = view.loginDelays();
-  const refusals = [...view.refusals()].map(([sqlstate, value]): Sample => {
+  const loginFailures = [...view.loginFailures()].map(([sqlstate, value]): Sample => {
     return { labels: { cause: CAUSES[sqlstate] ?? "other", sqlstate }, value };
   });
   return [
@@ -94,7 +94,7 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
       "How long the first of them has waited",
       one(longest / 1000),
     ),
-    counter("pgpool_login_failures_total", "Log-ins that were refused, by cause", refusals),
+    counter("pgpool_login_failures_total", "Log-ins that were refused, by cause", loginFailures),
     counter(
       "pgpool_login_delays_total",
       "Log-ins that waited because others of that user and address had failed",
@@ -119,13 +119,17 @@ const CAUSES: { readonly [sqlstate: string]: string } = {
 };
 
 function timeMetrics(view: AdminView): readonly Metric[] {
-  const { requests, own, waits, databases } = view.times();
+  const { requests, overhead, waits, databases } = view.times();
   const all = [...databases];
   const byDatabase = (value: (traffic: (typeof all)[number][1]) => number): readonly Sample[] =>
     all.map(([database, traffic]) => ({ labels: { database }, value: value(traffic) }));
   return [
     histogram("pgpool_request_seconds", "From a client's request until it is answered", requests),
-    histogram("pgpool_request_own_seconds", "The part of that in which pgpool was at work", own),
+    histogram(
+      "pgpool_request_own_seconds",
+      "The part of that in which pgpool was at work",
+      overhead,
+    ),
     histogram("pgpool_client_wait_seconds", "How long clients waited for their place", waits),
     counter(
       "pgpool_queries_total",
@@ -226,7 +230,7 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
 function cacheMetrics(view: AdminView): readonly Metric[] {
   const cache = view.cache();
   if (cache === undefined) return [];
-  const lost: readonly (readonly [string, number])[] = [
+  const dropped: readonly (readonly [string, number])[] = [
     ["evicted", cache.evicted],
     ["expired", cache.expired],
     ...Object.entries(cache.forgotten),
@@ -239,28 +243,28 @@ function cacheMetrics(view: AdminView): readonly Metric[] {
     counter(
       "pgpool_cache_dropped_total",
       "Results given up, by cause",
-      lost.map(([cause, value]) => ({ labels: { cause }, value })),
+      dropped.map(([cause, value]) => ({ labels: { cause }, value })),
     ),
   ];
 }
 
-function processMetrics(view: AdminView, facts: ProcessFacts): readonly Metric[] {
-  const { certificateEnds } = facts;
+function processMetrics(view: AdminView, info: ProcessInfo): readonly Metric[] {
+  const { certificateExpiresAt } = info;
   return [
     counter(
       "pgpool_node_losses_total",
       "How often a server was detached or lost",
-      one(facts.changes.lostNodes),
+      one(info.changes.lostNodes),
     ),
     counter(
       "pgpool_primary_changes_total",
       "How often another server became the primary",
-      one(facts.changes.primaries),
+      one(info.changes.primaries),
     ),
     gauge(
       "pgpool_tls_certificate_expiry_timestamp_seconds",
       "When the certificate shown to clients ends",
-      certificateEnds === undefined ? [] : one(certificateEnds / 1000),
+      certificateExpiresAt === undefined ? [] : one(certificateExpiresAt / 1000),
     ),
     gauge("pgpool_info", "Always 1; the version is its label", one(1, { version: view.version })),
     gauge(
@@ -271,12 +275,12 @@ function processMetrics(view: AdminView, facts: ProcessFacts): readonly Metric[]
     counter(
       "process_cpu_seconds_total",
       "Processor time used",
-      one(facts.cpuSeconds + (view.workers?.cpuSeconds ?? 0)),
+      one(info.cpuSeconds + (view.workers?.cpuSeconds ?? 0)),
     ),
     gauge(
       "process_resident_memory_bytes",
       "Memory in use",
-      one(facts.residentBytes + (view.workers?.residentBytes ?? 0)),
+      one(info.residentBytes + (view.workers?.residentBytes ?? 0)),
     ),
   ];
 }

@@ -12,7 +12,7 @@ import type { AdminView, ProcessView } from "./view.ts";
 const NODE = ["hostname", "port", "role"] as const;
 const STATUS = "Backend node status (1 for up or waiting, 0 for down or unused)";
 
-type Shown = {
+type ExportedTable = {
   readonly name: string;
   readonly table: (view: AdminView) => Table;
   readonly labels: readonly string[];
@@ -22,7 +22,7 @@ type Shown = {
 
 const counts = (things: string): string => `${things} since the start`;
 
-const shown: readonly Shown[] = [
+const exportedTables: readonly ExportedTable[] = [
   {
     name: "pool_nodes",
     table: showPoolNodes,
@@ -89,16 +89,19 @@ const shown: readonly Shown[] = [
 export function exporterMetrics(view: AdminView): readonly Metric[] {
   return [
     { name: "pgpool2_up", help: "Always 1", type: "untyped", samples: [{ labels: {}, value: 1 }] },
-    ...shown.flatMap((each) => metricsOfTable(each, each.table(view))),
+    ...exportedTables.flatMap((each) => metricsOfTable(each, each.table(view))),
     ...frontendMetrics(view),
     ...backendMetrics(view),
   ];
 }
 
-function metricsOfTable({ name, labels, helps }: Shown, { columns, rows }: Table): Metric[] {
-  const labelPlaces = labels.map((label) => [label, columns.indexOf(label)] as const);
+function metricsOfTable(
+  { name, labels, helps }: ExportedTable,
+  { columns, rows }: Table,
+): Metric[] {
+  const labelIndexes = labels.map((label) => [label, columns.indexOf(label)] as const);
   const labelsOf = (row: Table["rows"][number]): Labels =>
-    Object.fromEntries(labelPlaces.map(([label, at]) => [label, row[at] ?? ""]));
+    Object.fromEntries(labelIndexes.map(([label, at]) => [label, row[at] ?? ""]));
   const all = rows.map((row) => ({ row, labels: labelsOf(row) }));
   return Object.entries(helps).map(([column, help]) => {
     const at = columns.indexOf(column);
@@ -129,7 +132,7 @@ function frontendMetrics(view: AdminView): readonly Metric[] {
   let used = 0;
   let latest: Pick<Sample, "labels"> & { value: number } = { labels: {}, value: 0 };
   let name: string | undefined;
-  let place: string | undefined;
+  let lastDatabase: string | undefined;
   const found = new Map<string, typeof latest>();
   for (const { pools } of processes) {
     for (const pool of pools) {
@@ -137,8 +140,8 @@ function frontendMetrics(view: AdminView): readonly Metric[] {
       const { user: username, database } = pool;
       used++;
       // Most connections have the same user and database as the one before.
-      if (username !== name || database !== place) {
-        [name, place] = [username, database];
+      if (username !== name || database !== lastDatabase) {
+        [name, lastDatabase] = [username, database];
         const key = `${username}\0${database}`;
         latest = found.get(key) ?? { labels: { username, database }, value: 0 };
         found.set(key, latest);
@@ -158,7 +161,7 @@ function frontendMetrics(view: AdminView): readonly Metric[] {
  * Per-slot metrics are omitted above this many used slots. Their cardinality and churn would
  * dominate the cost, both here and in Prometheus.
  */
-const SINGLE_PLACES_MAX = 200;
+const PER_SLOT_METRICS_MAX = 200;
 
 /** Server connection usage. Capacity is `max_pool` per client slot and node. */
 function backendMetrics(view: AdminView): readonly Metric[] {
@@ -169,8 +172,8 @@ function backendMetrics(view: AdminView): readonly Metric[] {
   let used = 0;
   for (const { pools } of busy) for (const pool of pools) if (pool !== undefined) used += nodes;
   const total = perProcess * processes.length;
-  const few = busy.length > SINGLE_PLACES_MAX ? [] : busy;
-  const ofOne = few.map(({ pid, pools }) => {
+  const listed = busy.length > PER_SLOT_METRICS_MAX ? [] : busy;
+  const slotRatios = listed.map(({ pid, pools }) => {
     const count = pools.filter((pool) => pool !== undefined).length * nodes;
     return { labels: { pool_pid: pid }, value: count / perProcess };
   });
@@ -178,14 +181,14 @@ function backendMetrics(view: AdminView): readonly Metric[] {
     untyped(
       "backend_by_process_used",
       "Connections of a place of clients",
-      few.flatMap(placesOf(nodes)),
+      listed.flatMap(slotSamples(nodes)),
     ),
     untyped(
       "backend_by_process_total",
       "Connections that it may have",
-      ofOne.map(({ labels }) => ({ labels, value: perProcess })),
+      slotRatios.map(({ labels }) => ({ labels, value: perProcess })),
     ),
-    untyped("backend_by_process_used_ratio", "Share of these in use", ofOne),
+    untyped("backend_by_process_used_ratio", "Share of these in use", slotRatios),
     untyped("backend_total", "Connections that there may be", single(total)),
     untyped("backend_used", "Connections that there are", single(used)),
     untyped("backend_used_ratio", "Share of these in use", single(used / total)),
@@ -193,7 +196,7 @@ function backendMetrics(view: AdminView): readonly Metric[] {
 }
 
 /** One sample per connection of a client slot. */
-const placesOf =
+const slotSamples =
   (nodes: number) =>
   ({ pid, pools }: ProcessView): readonly Sample[] =>
     pools.flatMap((pool, poolId) => {

@@ -3,7 +3,7 @@
 import type { Metric, Sample } from "./metric.ts";
 
 /** The subset of the PCP watchdog response that the metrics use. */
-export type WatchdogFacts = {
+export type WatchdogMetricsInfo = {
   /** The local node is first. */
   readonly nodes: readonly {
     readonly id: number;
@@ -18,9 +18,9 @@ export type WatchdogFacts = {
   readonly leaderNodeName: string;
 };
 
-export function watchdogMetrics(info: WatchdogFacts): readonly Metric[] {
+export function watchdogMetrics(info: WatchdogMetricsInfo): readonly Metric[] {
   const { nodes, aliveNodeCount, quorumStatus, escalated, leaderNodeName } = info;
-  const [own] = nodes;
+  const [local] = nodes;
   const one = (value: number): readonly Sample[] => [{ labels: {}, value }];
   const gauge = (name: string, help: string, samples: readonly Sample[]): Metric => ({
     name: `pgpool_watchdog_${name}`,
@@ -42,7 +42,7 @@ export function watchdogMetrics(info: WatchdogFacts): readonly Metric[] {
     gauge(
       "leader",
       "Whether this pgpool leads the cluster",
-      one(Number(own !== undefined && own.nodeName === leaderNodeName)),
+      one(Number(local !== undefined && local.nodeName === leaderNodeName)),
     ),
     gauge(
       "escalated",

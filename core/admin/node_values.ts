@@ -1,8 +1,18 @@
 /** Reads a parameter value from a Config by name and optional node index. */
 
 import { formatBackendFlag } from "../config/flag.ts";
-import { INDEX_MAX, type IndexKind, type Row, type Value } from "../config/parameters/param.ts";
-import { type PerNodeName, params, rowOf, type ScalarName } from "../config/parameters/params.ts";
+import {
+  INDEX_MAX,
+  type IndexKind,
+  type ParamDef,
+  type Value,
+} from "../config/parameters/param.ts";
+import {
+  findParam,
+  type PerNodeName,
+  params,
+  type ScalarName,
+} from "../config/parameters/params.ts";
 import {
   type BackendConfig,
   type Config,
@@ -54,7 +64,7 @@ export const indexMax = (name: NodeParamName): number => INDEX_MAX[params[name].
 
 /** Returns the default for an unused slot. */
 export function nodeValue(config: Config, name: NodeParamName, index: number): Value {
-  const row: Row = params[name];
+  const row: ParamDef = params[name];
   switch (params[name].perNode) {
     case "backend":
       return read(backendValues, name, config.backends[index]) ?? row.initial;
@@ -87,7 +97,7 @@ export function usedIndexes(config: Config, kind: IndexKind): readonly number[] 
 
 /** The value of a global parameter; undefined for other names. */
 export function scalarValue(config: Config, name: string): Value | undefined {
-  const row = rowOf(name);
+  const row = findParam(name);
   if (row === undefined || (row.perNode !== undefined && row.indexFree !== true)) return undefined;
   return config[name as ScalarName];
 }

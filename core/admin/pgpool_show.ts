@@ -2,10 +2,10 @@
 
 import { PgpoolError } from "../base/errors.ts";
 import { RENAMED } from "../config/legacy.ts";
-import type { Row } from "../config/parameters/param.ts";
-import { paramNames, params, rowOf } from "../config/parameters/params.ts";
+import type { ParamDef } from "../config/parameters/param.ts";
+import { findParam, paramNames, params } from "../config/parameters/params.ts";
 import type { Config } from "../config/schema.ts";
-import { refusing } from "../config/session.ts";
+import { withSessionError } from "../config/session.ts";
 import { targetOf } from "../config/settings.ts";
 import { formatValue } from "../config/value.ts";
 import {
@@ -57,9 +57,11 @@ export function pgpoolShow(config: Config, name: string): Table {
 /** Every group, then every other parameter. */
 export function pgpoolShowAll(config: Config): Table {
   const rows = Object.values(GROUPS).flatMap((group) => groupRows(config, group));
-  const ours = paramNames.filter((name) => !isNodeParam(name) && !SHOW_ALL_ORDER.includes(name));
-  const scalars = [...SHOW_ALL_ORDER, ...ours].flatMap((name): readonly ItemRow[] => {
-    const row = rowOf(name);
+  const extraNames = paramNames.filter(
+    (name) => !isNodeParam(name) && !SHOW_ALL_ORDER.includes(name),
+  );
+  const scalars = [...SHOW_ALL_ORDER, ...extraNames].flatMap((name): readonly ItemRow[] => {
+    const row = findParam(name);
     if (row !== undefined) return [[name, scalarText(config, name, row), row.brief]];
     // Old files may set this parameter, but Config has backend_clustering_mode instead.
     return name === "replication_mode" ? [[name, replicationMode(config), REPLICATION_BRIEF]] : [];
@@ -80,13 +82,13 @@ const items = (rows: readonly ItemRow[]): Table => ({
 /** Unindexed defaults first, then the values for each index. */
 function groupRows(config: Config, names: readonly NodeParamName[]): readonly ItemRow[] {
   const indexFree = names.flatMap((name): readonly ItemRow[] => {
-    const row: Row = params[name];
+    const row: ParamDef = params[name];
     return row.indexFree === true ? [[name, scalarText(config, name, row), row.brief]] : [];
   });
   const kind = names[0] === undefined ? "backend" : params[names[0]].perNode;
   const indexed = usedIndexes(config, kind).flatMap((index) =>
     names.map((name): ItemRow => {
-      const row: Row = params[name];
+      const row: ParamDef = params[name];
       return [`${name}${index}`, formatValue(row, nodeValue(config, name, index)), row.brief];
     }),
   );
@@ -94,7 +96,7 @@ function groupRows(config: Config, names: readonly NodeParamName[]): readonly It
 }
 
 function oneValue(config: Config, name: string): string {
-  const row = rowOf(name);
+  const row = findParam(name);
   if (row !== undefined) return scalarText(config, name, row);
   if (name === "replication_mode") return replicationMode(config);
   const renamed = RENAMED[name]?.to;
@@ -113,11 +115,11 @@ function indexedValue(config: Config, name: string): string {
       detail: `allowed index is between 0 and ${indexMax(base)}`,
     });
   }
-  refusing(() => targetOf(name)); // throws for a per-node name with a non-numeric suffix
+  withSessionError(() => targetOf(name)); // throws for a per-node name with a non-numeric suffix
   throw new NoSuchParameter(`config variable "${name}" not found`);
 }
 
-function scalarText(config: Config, name: string, row: Row): string {
+function scalarText(config: Config, name: string, row: ParamDef): string {
   const asWritten = row.type === "list" ? config.listsAsWritten[name] : undefined;
   if (asWritten !== undefined && row.secret !== true) return asWritten;
   return formatValue(row, scalarValue(config, name) ?? row.initial);

@@ -2,28 +2,28 @@
  * Redacts other users' sessions. As in pg_stat_activity, statements and addresses are visible only
  * to superusers, members of pg_read_all_stats, and the session's user.
  */
-import type { LoginDelaysView, PoolView, ProcessView, SharingClientView } from "./view.ts";
+import type { LoginDelaysView, PooledClientView, PoolView, ProcessView } from "./view.ts";
 
 /** The text that pg_stat_activity shows. */
 const HIDDEN = "<insufficient privilege>";
 
-export const seenBy = (user: string, process: ProcessView): ProcessView => ({
+export const redactProcess = (user: string, process: ProcessView): ProcessView => ({
   ...process,
   pools: process.pools.map((pool) =>
-    pool === undefined || pool.user === user ? pool : veiled(pool),
+    pool === undefined || pool.user === user ? pool : redactPool(pool),
   ),
 });
 
-export const clientSeenBy = (user: string, client: SharingClientView): SharingClientView =>
+export const redactClient = (user: string, client: PooledClientView): PooledClientView =>
   client.user === user ? client : { ...client, host: "", port: "", statements: [] };
 
-export const loginDelaysSeenBy = (user: string, delays: LoginDelaysView): LoginDelaysView => ({
+export const redactLoginDelays = (user: string, delays: LoginDelaysView): LoginDelaysView => ({
   ...delays,
   origins: delays.origins.filter((origin) => origin.user === user),
 });
 
 /** Copies only the public fields. */
-const veiled = (pool: PoolView): PoolView => ({
+const redactPool = (pool: PoolView): PoolView => ({
   database: pool.database,
   user: pool.user,
   openedAt: pool.openedAt,
@@ -37,7 +37,7 @@ const veiled = (pool: PoolView): PoolView => ({
   connected: pool.connected,
   loadBalanceNode: pool.loadBalanceNode,
   applicationName: pool.applicationName,
-  clientHeardAt: pool.clientHeardAt,
+  clientActivityAt: pool.clientActivityAt,
   tls: pool.tls,
   clientHost: "",
   clientPort: "",

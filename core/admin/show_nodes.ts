@@ -9,25 +9,26 @@ import { routeReasons } from "../routing/reasons.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, HealthCheckView, NodeCountersView } from "./view.ts";
 
-type Seen = { readonly node: BackendNode; readonly view: AdminView };
+type NodeRow = { readonly node: BackendNode; readonly view: AdminView };
 
-const all = (view: AdminView): readonly Seen[] =>
+const allNodes = (view: AdminView): readonly NodeRow[] =>
   view.cluster.nodes.map((node) => ({ node, view }));
 
-const seen = (view: AdminView): readonly Seen[] => all(view).filter(({ node }) => node.port !== 0);
+const configuredNodes = (view: AdminView): readonly NodeRow[] =>
+  allNodes(view).filter(({ node }) => node.port !== 0);
 
-const role = ({ node, view }: Seen): string => roleOf(view.cluster, node.id);
-const counters = ({ node, view }: Seen): NodeCountersView => view.node(node.id).counters;
-const since = ({ node }: Seen): string => formatTime(node.lastStatusChange);
+const role = ({ node, view }: NodeRow): string => roleOf(view.cluster, node.id);
+const counters = ({ node, view }: NodeRow): NodeCountersView => view.node(node.id).counters;
+const since = ({ node }: NodeRow): string => formatTime(node.lastStatusChange);
 
-const identity: readonly Column<Seen>[] = [
+const identity: readonly Column<NodeRow>[] = [
   ["node_id", ({ node }) => node.id],
   ["hostname", ({ node }) => node.hostname],
   ["port", ({ node }) => node.port],
   ["status", ({ node }) => node.status],
 ];
 
-const nodeColumns: readonly Column<Seen>[] = [
+const nodeColumns: readonly Column<NodeRow>[] = [
   ...identity,
   ["pg_status", ({ node, view }) => view.node(node.id).pgStatus],
   ["lb_weight", ({ node }) => node.weight.toFixed(6)],
@@ -42,10 +43,11 @@ const nodeColumns: readonly Column<Seen>[] = [
   ["wal_position", ({ node }) => node.walPosition],
 ];
 
-export const showPoolNodes = (view: AdminView): Table => tableOf(nodeColumns, seen(view));
+export const showPoolNodes = (view: AdminView): Table =>
+  tableOf(nodeColumns, configuredNodes(view));
 
 /** The role reported by the server. It can differ from pgpool's only in streaming replication. */
-function serverRole(row: Seen): string {
+function serverRole(row: NodeRow): string {
   const { node, view } = row;
   if (view.cluster.mode !== "streaming_replication") return role(row);
   return view.config.sr_check_period === 0 || !isLive(node) ? "unknown" : node.serverRole;
@@ -55,14 +57,14 @@ function serverRole(row: Seen): string {
  * A bare number, for monitoring tools: bytes, or seconds when measured by time. NULL if unknown, 0
  * for the primary.
  */
-function delay(row: Seen): string | undefined {
+function delay(row: NodeRow): string | undefined {
   const { node } = row;
   if (role(row) === "primary") return "0";
   if (node.delay === Number.POSITIVE_INFINITY) return undefined;
   return node.delayByTime ? (node.delay / 1_000_000).toFixed(6) : String(node.delay);
 }
 
-const statsColumns: readonly Column<Seen>[] = [
+const statsColumns: readonly Column<NodeRow>[] = [
   ...identity,
   ["role", role],
   ["select_cnt", (row) => counters(row).select],
@@ -76,16 +78,17 @@ const statsColumns: readonly Column<Seen>[] = [
   ["error_cnt", (row) => counters(row).error],
 ];
 
-export const showPoolBackendStats = (view: AdminView): Table => tableOf(statsColumns, seen(view));
+export const showPoolBackendStats = (view: AdminView): Table =>
+  tableOf(statsColumns, configuredNodes(view));
 
 /** How often a node was chosen for a reason, and the total routing wait in milliseconds. */
-type Chosen = Seen & {
+type RouteStatsRow = NodeRow & {
   readonly reason: string;
   readonly count: number;
   readonly waited: number;
 };
 
-const routeColumns: readonly Column<Chosen>[] = [
+const routeColumns: readonly Column<RouteStatsRow>[] = [
   ["node_id", ({ node }) => node.id],
   ["hostname", ({ node }) => node.hostname],
   ["port", ({ node }) => node.port],
@@ -97,10 +100,10 @@ const routeColumns: readonly Column<Chosen>[] = [
 
 /** Omits reasons with a zero count. */
 export function showPoolRouteStats(view: AdminView): Table {
-  const rows = seen(view).flatMap((row) => {
+  const rows = configuredNodes(view).flatMap((row) => {
     const { reasons, waits } = view.node(row.node.id);
     return routeReasons.map(
-      (reason, index): Chosen => ({
+      (reason, index): RouteStatsRow => ({
         ...row,
         reason,
         count: reasons[index] ?? 0,
@@ -131,7 +134,7 @@ export const NEVER_CHECKED: HealthCheckView = {
   lastFail: undefined,
 };
 
-const check = ({ node, view }: Seen): HealthCheckView =>
+const check = ({ node, view }: NodeRow): HealthCheckView =>
   view.node(node.id).healthCheck ?? NEVER_CHECKED;
 
 /** Skipped checks do not count. */
@@ -141,7 +144,7 @@ function average(sum: number, { total, skip }: HealthCheckView): string {
 
 const timeOrEmpty = (ms: number | undefined): string => (ms === undefined ? "" : formatTime(ms));
 
-const healthColumns: readonly Column<Seen>[] = [
+const healthColumns: readonly Column<NodeRow>[] = [
   ...identity,
   ["role", role],
   ["last_status_change", since],
@@ -162,7 +165,8 @@ const healthColumns: readonly Column<Seen>[] = [
 ];
 
 export const showPoolHealthCheckStats = (view: AdminView): Table =>
-  tableOf(healthColumns, seen(view));
+  tableOf(healthColumns, configuredNodes(view));
 
 /** Includes unused node ids, because PCP indexes the rows by id. */
-export const healthCheckStatsById = (view: AdminView): Table => tableOf(healthColumns, all(view));
+export const healthCheckStatsById = (view: AdminView): Table =>
+  tableOf(healthColumns, allNodes(view));

@@ -1,6 +1,6 @@
 /** SHOW pool_processes and pool_pools: client slots and their cached connections. */
 
-import { cutBytes } from "../base/cut.ts";
+import { truncateBytes } from "../base/cut.ts";
 import type { NodeId } from "../base/state.ts";
 import { nodeId } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
@@ -9,9 +9,9 @@ import { type Column, type Table, tableOf } from "./table.ts";
 import type {
   AdminView,
   PooledBackendView,
+  PooledClientView,
   PoolView,
   ProcessView,
-  SharingClientView,
 } from "./view.ts";
 
 type ProcessRow = {
@@ -38,14 +38,14 @@ export function showPoolProcesses(view: AdminView): Table {
     process,
     active: process.pools.find((pool) => pool?.connected === true),
   }));
-  const holders = view.sharingClients().filter(({ nodes }) => nodes.length > 0);
+  const holders = view.pooledClients().filter(({ nodes }) => nodes.length > 0);
   return tableOf(processColumns, [...rows, ...holders.map(holderRow)]);
 }
 
-function holderRow(client: SharingClientView): ProcessRow {
-  const { pid, connectedAt: startedAt, database, user, bond } = client;
+function holderRow(client: PooledClientView): ProcessRow {
+  const { pid, connectedAt: startedAt, database, user, pinReason } = client;
   const status =
-    bond === undefined ? client.status : `${client.status} (keeps connection: ${bond})`;
+    pinReason === undefined ? client.status : `${client.status} (keeps connection: ${pinReason})`;
   return {
     process: { pid, startedAt, clientCount: 1, status, secondsToRestart: undefined },
     active: { database, user },
@@ -84,7 +84,7 @@ const poolColumns: readonly Column<PoolRow>[] = [
   ["load_balance_node", ({ pool, id }) => Number(balancesTo(pool, id))],
   ["client_host", ({ pool }) => (pool?.connected ? pool.clientHost : "")],
   ["client_port", ({ pool }) => (pool?.connected ? pool.clientPort : "")],
-  ["statement", ({ backend }) => shownStatement(backend?.statement ?? "")],
+  ["statement", ({ backend }) => displayStatement(backend?.statement ?? "")],
 ];
 
 /** One row per slot, pool and backend, used or not. */
@@ -108,7 +108,8 @@ const range = (count: number): readonly number[] => Array.from({ length: count }
 const timeOf = (ms: number | undefined): string => (ms === undefined ? "" : formatTime(ms));
 
 /** Redacts passwords, since other clients can see the statement. */
-const shownStatement = (sql: string): string => cutBytes(redactPasswords(sql), STATEMENT_SIZE_MAX);
+const displayStatement = (sql: string): string =>
+  truncateBytes(redactPasswords(sql), STATEMENT_SIZE_MAX);
 
 const balancesTo = (pool: PoolView | undefined, id: NodeId): boolean =>
   pool?.connected === true && pool.loadBalanceNode === id;

@@ -8,7 +8,7 @@ export type RouteExplanation = {
   /** The statement class, in SQL terms. */
   readonly class: string;
   /** Where this class of statement may be routed. */
-  readonly mayGo: "primary" | "either" | "both" | "pgpool";
+  readonly allowedTarget: "primary" | "either" | "both" | "pgpool";
   readonly why: RouteReason | ProxyReason;
   /** The deciding setting or condition. Empty if the reason is self-explanatory. */
   readonly rule: string;
@@ -21,9 +21,9 @@ type RouteTarget = {
   readonly node: number;
   readonly role: string;
   /** Sent instead of the statement. */
-  readonly instead: string | undefined;
+  readonly rewrittenSql: string | undefined;
   /** Sent before the statement. */
-  readonly first: string | undefined;
+  readonly precedingSql: string | undefined;
 };
 
 type Row = { readonly target: RouteTarget | undefined; readonly why: RouteExplanation };
@@ -32,7 +32,7 @@ const columns: readonly Column<Row>[] = [
   ["node_id", ({ target }) => target?.node ?? ""],
   ["role", ({ target }) => target?.role ?? "pgpool"],
   ["class", ({ why }) => why.class],
-  ["may_go_to", ({ why }) => why.mayGo],
+  ["may_go_to", ({ why }) => why.allowedTarget],
   ["reason", ({ why }) => why.why],
   ["rule", ({ why }) => why.rule],
   ["looked_up", ({ why }) => why.lookedUp.join("\n")],
@@ -55,7 +55,8 @@ export function routeTable(why: RouteExplanation, targets: readonly RouteTarget[
 
 function explanationOf({ target, why }: Row): string {
   let text = REASON_TEXTS[why.why];
-  if (target?.first !== undefined) text += ` Sent before it: ${target.first}`;
-  if (target?.instead !== undefined) text += ` This node is sent instead: ${target.instead}`;
+  if (target?.precedingSql !== undefined) text += ` Sent before it: ${target.precedingSql}`;
+  if (target?.rewrittenSql !== undefined)
+    text += ` This node is sent instead: ${target.rewrittenSql}`;
   return text;
 }

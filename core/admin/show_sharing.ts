@@ -4,9 +4,9 @@
  */
 import { formatTime } from "../base/time.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
-import type { AdminView, ServerPoolView, SharingClientView } from "./view.ts";
+import type { AdminView, PooledClientView, ServerPoolView } from "./view.ts";
 
-const clientColumns: readonly Column<SharingClientView>[] = [
+const clientColumns: readonly Column<PooledClientView>[] = [
   ["pool_pid", (client) => client.pid],
   ["database", (client) => client.database],
   ["username", (client) => client.user],
@@ -18,11 +18,11 @@ const clientColumns: readonly Column<SharingClientView>[] = [
   ["status", (client) => client.status],
   ["client_idle_duration", (client) => client.idleSeconds],
   ["backend_ids", (client) => client.nodes.join(",")],
-  ["keeps_connection_for", (client) => client.bond ?? ""],
+  ["keeps_connection_for", (client) => client.pinReason ?? ""],
 ];
 
 export const showPoolClients = (view: AdminView): Table =>
-  tableOf(clientColumns, view.sharingClients());
+  tableOf(clientColumns, view.pooledClients());
 
 const poolColumns: readonly Column<ServerPoolView>[] = [
   ["node_id", (pool) => pool.node],

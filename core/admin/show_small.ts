@@ -56,6 +56,6 @@ const statsColumns: readonly Column<CacheView>[] = [
 ];
 
 function hitRatio({ hits, selects }: CacheView): string {
-  const asked = hits + selects;
-  return (asked === 0 ? 0 : hits / asked).toFixed(2);
+  const lookups = hits + selects;
+  return (lookups === 0 ? 0 : hits / lookups).toFixed(2);
 }

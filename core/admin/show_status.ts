@@ -3,10 +3,10 @@
  * numbers.
  */
 
-import { cutBytes } from "../base/cut.ts";
+import { truncateBytes } from "../base/cut.ts";
 import { formatBackendFlag } from "../config/flag.ts";
-import type { Row } from "../config/parameters/param.ts";
-import { rowOf } from "../config/parameters/params.ts";
+import type { ParamDef } from "../config/parameters/param.ts";
+import { findParam } from "../config/parameters/params.ts";
 import type { BackendConfig, Config } from "../config/schema.ts";
 import { formatValue } from "../config/value.ts";
 import { LEVEL_NUMBER } from "../log/log.ts";
@@ -26,9 +26,9 @@ const DESCRIPTION_SIZE_MAX = 79;
 export function showPoolStatus(view: AdminView): Table {
   const items = STATUS_ORDER.flatMap((name) => itemsOf(view, name));
   const rows = items.map(([name, value, description]) => [
-    cutBytes(name, NAME_SIZE_MAX),
-    cutBytes(value, VALUE_SIZE_MAX),
-    cutBytes(description, DESCRIPTION_SIZE_MAX),
+    truncateBytes(name, NAME_SIZE_MAX),
+    truncateBytes(value, VALUE_SIZE_MAX),
+    truncateBytes(description, DESCRIPTION_SIZE_MAX),
   ]);
   return { columns: ["item", "value", "description"], rows };
 }
@@ -63,7 +63,7 @@ function itemsOf(view: AdminView, name: string): readonly Item[] {
 /** C's ctime, without its newline. */
 const CTIME = "%a %b %e %H:%M:%S %Y";
 
-const brief = (name: string): string => rowOf(name)?.brief ?? "";
+const brief = (name: string): string => findParam(name)?.brief ?? "";
 
 /** Lists that print `(null)` when unset. */
 const NULL_WHEN_UNSET = [
@@ -74,7 +74,7 @@ const NULL_WHEN_UNSET = [
 ];
 
 function statusValue(config: Config, name: string): string {
-  const row = rowOf(name);
+  const row = findParam(name);
   const value = scalarValue(config, name);
   if (row === undefined || value === undefined) return "";
   // The value of pool_passwd is a file name, not a secret.
@@ -88,7 +88,7 @@ function statusValue(config: Config, name: string): string {
   return value.join(row.type === "list" ? row.separator : ",");
 }
 
-const statusNumber = (row: Row, value: number): string =>
+const statusNumber = (row: ParamDef, value: number): string =>
   "shown" in row && row.shown === "octal" ? value.toString(8).padStart(4, "0") : String(value);
 
 const numbered = (values: readonly string[], first = 1): { readonly [value: string]: number } =>

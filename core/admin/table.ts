@@ -13,12 +13,12 @@ export type Table = {
 };
 
 /** A column name and its formatter. */
-export type Column<T> = readonly [name: string, print: (thing: T) => string | number | undefined];
+export type Column<T> = readonly [name: string, print: (item: T) => string | number | undefined];
 
-export function tableOf<T>(columns: readonly Column<T>[], things: readonly T[]): Table {
+export function tableOf<T>(columns: readonly Column<T>[], items: readonly T[]): Table {
   return {
     columns: columns.map(([name]) => name),
-    rows: things.map((thing) => columns.map(([, print]) => print(thing)?.toString())),
+    rows: items.map((item) => columns.map(([, print]) => print(item)?.toString())),
   };
 }
 

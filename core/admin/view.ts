@@ -22,7 +22,7 @@ export type AdminView = {
   /** One per client slot, in order. */
   readonly processes: () => readonly ProcessView[];
   /** Clients in transaction or statement pooling, which occupy no slot. */
-  readonly sharingClients: () => readonly SharingClientView[];
+  readonly pooledClients: () => readonly PooledClientView[];
   readonly serverPools: () => readonly ServerPoolView[];
   /** Undefined while the query cache is off. */
   readonly cache: () => CacheView | undefined;
@@ -30,7 +30,7 @@ export type AdminView = {
   readonly waiting: () => readonly WaitingView[];
   readonly times: () => TimesView;
   /** Failed logins since startup, by SQLSTATE. */
-  readonly refusals: () => ReadonlyMap<string, number>;
+  readonly loginFailures: () => ReadonlyMap<string, number>;
   /** Login throttling state. */
   readonly loginDelays: () => LoginDelaysView;
   /** Resource usage of the workers; undefined without workers. */
@@ -98,7 +98,7 @@ export type TimesView = {
   /** Latency from request to response. */
   readonly requests: Histogram;
   /** The part of that latency spent in pgpool. */
-  readonly own: Histogram;
+  readonly overhead: Histogram;
   /** Time spent waiting for a client slot. */
   readonly waits: Histogram;
   readonly databases: ReadonlyMap<string, DatabaseTraffic>;
@@ -197,7 +197,7 @@ export type PoolView = {
   readonly loadBalanceNode: NodeId | undefined;
   readonly applicationName: string;
   /** When the client last sent something; 0 without a client. */
-  readonly clientHeardAt: number;
+  readonly clientActivityAt: number;
   /** The TLS version of the client's connection, such as `TLSv1.3`; empty without encryption. */
   readonly tls: string;
   readonly clientHost: string;
@@ -213,7 +213,7 @@ export type PooledBackendView = {
 };
 
 /** A client in transaction or statement pooling. */
-export type SharingClientView = {
+export type PooledClientView = {
   readonly pid: number;
   readonly database: string;
   readonly user: string;
@@ -230,13 +230,13 @@ export type SharingClientView = {
   readonly nodes: readonly NodeId[];
   /** The server processes of these connections. */
   readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
-  readonly heardAt: number;
+  readonly lastActivityAt: number;
   /** "" without encryption. */
   readonly tls: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: NodeId; readonly text: string }[];
   /** Why the client is pinned to its server connection. */
-  readonly bond: string | undefined;
+  readonly pinReason: string | undefined;
 };
 
 /** The connection pool for one node, database and user. */

@@ -10,13 +10,13 @@
  */
 import { AuthenticationFailed } from "../base/errors.ts";
 import { equalSecrets, sha256 } from "./bytes.ts";
-import { noValidPassword, otherKindOfPassword } from "./client.ts";
+import { noValidPassword, passwordTypeMismatch } from "./client.ts";
 import type {
-  AuthDialogue,
-  BackendDemand,
+  AuthExchange,
   BackendSecret,
-  ClientVoice,
-  PasswordDemand,
+  PassThroughClient,
+  PasswordAuthMethod,
+  RequestedAuth,
 } from "./dialogue.ts";
 import type { HbaMethod } from "./hba_options.ts";
 import type { Credential } from "./password.ts";
@@ -26,7 +26,7 @@ import {
   authenticateScram,
   type ClientLogin,
   type ClientProof,
-  refused,
+  invalidPassword,
   undecryptable,
 } from "./server.ts";
 
@@ -37,7 +37,7 @@ export type ClientAccess = {
   /** The parameter `allow_clear_text_frontend_auth`. */
   readonly allowClearText: boolean;
   /** Set when there is only one server, which allows pass-through authentication. */
-  readonly client?: ClientVoice | undefined;
+  readonly client?: PassThroughClient | undefined;
 };
 
 /**
@@ -45,65 +45,71 @@ export type ClientAccess = {
  * `proof` is undefined until the client has been prompted. Pass the returned proof to the next
  * server's call so that the client is prompted only once.
  */
-export function* secretForDemand(
-  demand: BackendDemand,
+export function* secretForMethod(
+  authMethod: RequestedAuth,
   access: ClientAccess,
   proof: ClientProof | undefined,
-): AuthDialogue<{ readonly proof: ClientProof; readonly secret: BackendSecret }> {
-  if (demand === "oauth") return passedThrough(demand, access, proof) ?? refuseToken();
+): AuthExchange<{ readonly proof: ClientProof; readonly secret: BackendSecret }> {
+  if (authMethod === "oauth") return tryPassThrough(authMethod, access, proof) ?? refuseToken();
   const { credential } = access.login;
-  if (credential === undefined) return yield* secretOfClient(demand, access, proof);
-  if (!isUsable(credential, demand, proof)) {
-    return passedThrough(demand, access, proof) ?? refuseEntry(credential, demand, access.login);
+  if (credential === undefined) return yield* secretFromClient(authMethod, access, proof);
+  if (!isUsable(credential, authMethod, proof)) {
+    return (
+      tryPassThrough(authMethod, access, proof) ?? refuseEntry(credential, authMethod, access.login)
+    );
   }
   // A verifier's client key is available only from a SCRAM exchange with the client, even under a
   // `trust` rule.
-  const owesKeys = credential.kind === "scram" && proof?.kind === "trusted";
-  const shown =
-    proof === undefined || owesKeys ? yield* authenticateBy(demand, access.login) : proof;
-  const secret = secretOf(credential, shown, demand);
-  if (secret !== undefined) return { proof: shown, secret };
-  return passedThrough(demand, access, shown) ?? refuseEntry(credential, demand, access.login);
+  const needsKeys = credential.kind === "scram" && proof?.kind === "trusted";
+  const clientProof =
+    proof === undefined || needsKeys ? yield* authenticateBy(authMethod, access.login) : proof;
+  const secret = secretOf(credential, clientProof, authMethod);
+  if (secret !== undefined) return { proof: clientProof, secret };
+  return (
+    tryPassThrough(authMethod, access, clientProof) ??
+    refuseEntry(credential, authMethod, access.login)
+  );
 }
 
 /** Without a pool_passwd entry, only the client can supply the password. */
-function* secretOfClient(
-  demand: PasswordDemand,
+function* secretFromClient(
+  authMethod: PasswordAuthMethod,
   access: ClientAccess,
   proof: ClientProof | undefined,
-): AuthDialogue<{ readonly proof: ClientProof; readonly secret: BackendSecret }> {
-  const known = proof !== undefined && proof.kind !== "trusted" ? proof.password : undefined;
-  if (proof !== undefined && known !== undefined) {
-    return { proof, secret: { kind: "clear", password: known } };
+): AuthExchange<{ readonly proof: ClientProof; readonly secret: BackendSecret }> {
+  const knownPassword =
+    proof !== undefined && proof.kind !== "trusted" ? proof.password : undefined;
+  if (proof !== undefined && knownPassword !== undefined) {
+    return { proof, secret: { kind: "clear", password: knownPassword } };
   }
-  if (mayAskClearText(demand, access)) {
+  if (mayRequestClearText(authMethod, access)) {
     const claimed = yield* authenticateClear(access.login);
-    if (claimed.kind !== "claimed") throw noValidPassword(demand);
+    if (claimed.kind !== "claimed") throw noValidPassword(authMethod);
     const secret = { kind: "clear", password: claimed.password } as const;
     // Keep any proof from the HBA rule; then only the server needs the password.
     return { proof: proof ?? claimed, secret };
   }
-  const passed = passedThrough(demand, access, proof);
+  const passed = tryPassThrough(authMethod, access, proof);
   if (passed !== undefined) return passed;
   // With `auth_user`, existing users are prompted even under a `trust` rule. Unknown users must be
   // indistinguishable.
-  const looksAsked = proof === undefined || access.login.storedAtServer === true;
-  if (looksAsked && access.login.unknownUsers === "mock") {
-    yield* authenticateBy(demand, access.login); // fails like a wrong password
+  const shouldPrompt = proof === undefined || access.login.fromAuthQuery === true;
+  if (shouldPrompt && access.login.unknownUsers === "mock") {
+    yield* authenticateBy(authMethod, access.login); // fails like a wrong password
   }
-  throw noValidPassword(demand, missingEntry(access.login));
+  throw noValidPassword(authMethod, missingEntry(access.login));
 }
 
 /**
  * Lets the client authenticate directly with the only server. Undefined if it was already prompted.
  */
-function passedThrough(
-  demand: BackendDemand,
+function tryPassThrough(
+  authMethod: RequestedAuth,
   { client }: ClientAccess,
   proof: ClientProof | undefined,
 ): { readonly proof: ClientProof; readonly secret: BackendSecret } | undefined {
-  const wasAsked = proof !== undefined && proof.kind !== "trusted";
-  if (client === undefined || wasAsked || demand === "password") return undefined;
+  const wasPrompted = proof !== undefined && proof.kind !== "trusted";
+  if (client === undefined || wasPrompted || authMethod === "password") return undefined;
   // The server's AuthenticationOk proves the password. The client receives nothing before that.
   return { proof: proof ?? { kind: "verified" }, secret: { kind: "client", client } };
 }
@@ -118,18 +124,18 @@ function refuseToken(): never {
   });
 }
 
-function mayAskClearText(demand: PasswordDemand, access: ClientAccess): boolean {
-  if (demand !== "password") return access.hbaMethod === undefined && access.allowClearText;
+function mayRequestClearText(authMethod: PasswordAuthMethod, access: ClientAccess): boolean {
+  if (authMethod !== "password") return access.hbaMethod === undefined && access.allowClearText;
   return access.hbaMethod === undefined || access.hbaMethod === "password" || access.allowClearText;
 }
 
 /** Authenticates the client by the method that the server uses. */
 function* authenticateBy(
-  demand: PasswordDemand,
+  authMethod: PasswordAuthMethod,
   login: ClientLogin,
   from: "pool_passwd" | "pooled" = "pool_passwd",
-): AuthDialogue<ClientProof> {
-  switch (demand) {
+): AuthExchange<ClientProof> {
+  switch (authMethod) {
     case "password":
       return yield* authenticateClear(login, from);
     case "md5":
@@ -145,7 +151,7 @@ function* authenticateBy(
  */
 function isUsable(
   credential: Credential,
-  demand: PasswordDemand,
+  authMethod: PasswordAuthMethod,
   proof: ClientProof | undefined,
 ): boolean {
   if (proof?.kind === "verified" && proof.password !== undefined) return true;
@@ -153,26 +159,30 @@ function isUsable(
     case "clear":
       return true;
     case "md5":
-      return demand === "md5";
+      return authMethod === "md5";
     case "scram":
-      return demand !== "md5";
+      return authMethod !== "md5";
     case "unusable":
     case "undecryptable":
       return false;
   }
 }
 
-function refuseEntry(credential: Credential, demand: PasswordDemand, login: ClientLogin): never {
-  if (credential.kind === "undecryptable") throw undecryptable(methodName(demand), credential);
-  const { user, storedAtServer = false } = login;
-  const entry = `the entry of "${user}" ${storedAtServer ? "from auth_query" : "in pool_passwd"}`;
+function refuseEntry(
+  credential: Credential,
+  authMethod: PasswordAuthMethod,
+  login: ClientLogin,
+): never {
+  if (credential.kind === "undecryptable") throw undecryptable(methodName(authMethod), credential);
+  const { user, fromAuthQuery = false } = login;
+  const entry = `the entry of "${user}" ${fromAuthQuery ? "from auth_query" : "in pool_passwd"}`;
   const reason =
     credential.kind === "unusable"
       ? `${entry} is no valid password`
-      : `${entry} is of kind ${credential.kind}, which cannot answer a server that asks for ${demand}`;
-  if (storedAtServer && credential.kind !== "unusable" && demand !== "password")
-    throw otherKindOfPassword(demand, reason);
-  throw noValidPassword(demand, reason);
+      : `${entry} is of kind ${credential.kind}, which cannot answer a server that asks for ${authMethod}`;
+  if (fromAuthQuery && credential.kind !== "unusable" && authMethod !== "password")
+    throw passwordTypeMismatch(authMethod, reason);
+  throw noValidPassword(authMethod, reason);
 }
 
 const missingEntry = ({ user, passwordProblem }: ClientLogin): string =>
@@ -182,39 +192,40 @@ const missingEntry = ({ user, passwordProblem }: ClientLogin): string =>
 function secretOf(
   credential: Credential,
   proof: ClientProof,
-  demand: PasswordDemand,
+  authMethod: PasswordAuthMethod,
 ): BackendSecret | undefined {
   if (proof.kind === "verified" && proof.password !== undefined) {
     return { kind: "clear", password: proof.password };
   }
   if (credential.kind === "clear" || credential.kind === "md5") return credential;
   if (proof.kind !== "verified") return undefined;
-  return proof.scram && demand !== "password" ? { kind: "scram", ...proof.scram } : undefined;
+  return proof.scram && authMethod !== "password" ? { kind: "scram", ...proof.scram } : undefined;
 }
 
 /**
  * The final proof after all servers have accepted the login. A claimed password is verified if any
  * server requested it. Otherwise it was never checked, and the client is rejected.
  */
-export function concludeLogin(
-  demands: readonly (BackendDemand | "trust")[],
+export function finishLogin(
+  authMethods: readonly (RequestedAuth | "trust")[],
   proof: ClientProof | undefined,
   login: ClientLogin,
 ): ClientProof {
   if (proof === undefined) return { kind: "trusted" };
   if (proof.kind !== "claimed") return proof;
-  if (demands.some((demand) => demand !== "trust")) return { ...proof, kind: "verified" };
-  const truth = new AuthenticationFailed("clear text password authentication failed", {
+  if (authMethods.some((authMethod) => authMethod !== "trust"))
+    return { ...proof, kind: "verified" };
+  const actualError = new AuthenticationFailed("clear text password authentication failed", {
     detail: `unable to get the password for user: "${login.user}"`,
     hint: 'a "password" rule needs an entry in pool_passwd when the backend does not ask for a password',
   });
-  if (login.unknownUsers === "tell") throw truth;
-  throw uncheckedPassword(truth);
+  if (login.unknownUsers === "tell") throw actualError;
+  throw uncheckedPassword(actualError);
 }
 
 /** Reports a wrong password to the client and the real cause to the log. */
-export const uncheckedPassword = (truth: AuthenticationFailed): AuthenticationFailed =>
-  refused("clear text authentication failed", "password does not match", truth);
+export const uncheckedPassword = (actualError: AuthenticationFailed): AuthenticationFailed =>
+  invalidPassword("clear text authentication failed", "password does not match", actualError);
 
 /**
  * Authenticates a client for a pooled connection. `authMethod` and `secret` are those used to open
@@ -222,27 +233,32 @@ export const uncheckedPassword = (truth: AuthenticationFailed): AuthenticationFa
  */
 export function* reauthenticate(
   pooled: {
-    readonly demand: BackendDemand | "trust";
+    readonly authMethod: RequestedAuth | "trust";
     readonly secret: BackendSecret | undefined;
   },
   access: ClientAccess,
   proof: ClientProof | undefined,
-): AuthDialogue<ClientProof> {
-  const { demand, secret } = pooled;
+): AuthExchange<ClientProof> {
+  const { authMethod, secret } = pooled;
   const { login } = access;
-  if (demand === "trust") return concludeLogin(["trust"], proof, login);
-  if (demand === "oauth") return refuseToken();
-  if (proof?.kind === "claimed") return confirmClaim(demand, secret, proof.password, login.user);
+  if (authMethod === "trust") return finishLogin(["trust"], proof, login);
+  if (authMethod === "oauth") return refuseToken();
+  if (proof?.kind === "claimed")
+    return verifyPooledPassword(authMethod, secret, proof.password, login.user);
   // A `trusted` client is unverified, so it must not get a connection opened with another client's
   // password.
   const { credential } = login;
   const isKnown = credential !== undefined && credential.kind !== "scram";
   if (proof !== undefined && (proof.kind !== "trusted" || isKnown)) return proof;
   if (credential !== undefined) {
-    if (!isUsable(credential, demand, proof)) refuseEntry(credential, demand, login);
-    return yield* authenticateBy(demand, login);
+    if (!isUsable(credential, authMethod, proof)) refuseEntry(credential, authMethod, login);
+    return yield* authenticateBy(authMethod, login);
   }
-  return yield* authenticateBy(demand, { ...login, credential: credentialOf(secret) }, "pooled");
+  return yield* authenticateBy(
+    authMethod,
+    { ...login, credential: credentialOf(secret) },
+    "pooled",
+  );
 }
 
 /** The next client must know the secret that opened the connection. */
@@ -260,8 +276,8 @@ function credentialOf(secret: BackendSecret | undefined): Credential {
 }
 
 /** The client must give the password that opened the connection. */
-function confirmClaim(
-  demand: PasswordDemand,
+function verifyPooledPassword(
+  authMethod: PasswordAuthMethod,
   secret: BackendSecret | undefined,
   password: Uint8Array,
   user: string,
@@ -269,21 +285,21 @@ function confirmClaim(
   if (secret?.kind === "clear" && equalSecrets(secret.password, password)) {
     return { kind: "verified", password };
   }
-  switch (demand) {
+  switch (authMethod) {
     case "md5":
-      throw refused("md5 authentication failed", "password does not match");
+      throw invalidPassword("md5 authentication failed", "password does not match");
     case "scram-sha-256":
-      throw refused(
+      throw invalidPassword(
         "authentication failed",
         `username "${user}" or password does not exist in backend`,
       );
     case "password":
-      throw refused("clear text password authentication failed", "password does not match");
+      throw invalidPassword("clear text password authentication failed", "password does not match");
   }
 }
 
-function methodName(demand: PasswordDemand): string {
-  switch (demand) {
+function methodName(authMethod: PasswordAuthMethod): string {
+  switch (authMethod) {
     case "md5":
       return "md5";
     case "scram-sha-256":

@@ -20,13 +20,13 @@ export const fromLatin1 = (text: string): Uint8Array =>
   Uint8Array.from(text, (character) => character.charCodeAt(0));
 
 export function concatBytes(...parts: readonly Uint8Array[]): Uint8Array {
-  const whole = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
+  const result = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
   let at = 0;
   for (const part of parts) {
-    whole.set(part, at);
+    result.set(part, at);
     at += part.length;
   }
-  return whole;
+  return result;
 }
 
 /** The inputs must have equal length. */
@@ -42,11 +42,11 @@ export const hmacSha256 = (key: Uint8Array, data: Uint8Array): Uint8Array =>
 export const equalSecrets = (left: Uint8Array, right: Uint8Array): boolean =>
   timingSafeEqual(sha256(left), sha256(right));
 
-const base64Shape = /^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$/;
+const BASE64_PATTERN = /^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$/;
 
 /** Strict Base64: no whitespace, padding required, unused bits zero. Undefined if invalid. */
 export function decodeBase64(text: string): Uint8Array | undefined {
-  if (!base64Shape.test(text)) return undefined;
+  if (!BASE64_PATTERN.test(text)) return undefined;
   try {
     return Uint8Array.fromBase64(text, { lastChunkHandling: "strict" });
   } catch {

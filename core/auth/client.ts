@@ -12,33 +12,33 @@ import { decodeFrontend, encodeFrontend } from "../wire/frontend.ts";
 import { decodeText, encodeText } from "../wire/text.ts";
 import { equalSecrets } from "./bytes.ts";
 import {
-  type AuthDialogue,
-  askClient,
-  type BackendDemand,
+  type AuthExchange,
   type BackendSecret,
-  type ClientVoice,
-  carryScram,
-  type PasswordDemand,
+  type PassThroughClient,
+  type PasswordAuthMethod,
+  promptClient,
+  type RequestedAuth,
   receive,
+  runScram,
   secretFor,
   send,
 } from "./dialogue.ts";
 import { md5Hash, md5Response } from "./password.ts";
 import {
-  boundMechanism,
   chooseMechanism,
   offeredMechanisms,
   type ScramClientSecret,
   saslMessageSizeMax,
   scramClient,
   scramMechanism,
+  scramPlusMechanism,
 } from "./scram.ts";
 
 type BackendLogin = {
   /** The method the server requested; `trust` if none. */
-  readonly demand: BackendDemand | "trust";
+  readonly authMethod: RequestedAuth | "trust";
   /** Copies of messages received before AuthenticationOk, to forward to the client in order. */
-  readonly relayed: readonly Uint8Array[];
+  readonly forwarded: readonly Uint8Array[];
 };
 
 /** The server rejected the login. `response` is a copy of its ErrorResponse, for forwarding. */
@@ -59,12 +59,12 @@ export class BackendRefused extends AuthenticationFailed {
   /** Whether a retry may succeed: the server is starting, stopping or out of connections. */
   get isTemporary(): boolean {
     const { code } = this;
-    return code !== undefined && temporary.has(code);
+    return code !== undefined && TEMPORARY_SQLSTATES.has(code);
   }
 }
 
 /** cannot_connect_now, too_many_connections, admin_shutdown, crash_shutdown. */
-const temporary = new Set(["57P03", "53300", "57P01", "57P02"]);
+const TEMPORARY_SQLSTATES = new Set(["57P03", "53300", "57P01", "57P02"]);
 
 /**
  * Responds to the server's authentication request, collecting NegotiateProtocolVersion and notices.
@@ -75,46 +75,49 @@ export function* loginToBackend(login: {
   readonly scramNonce: string;
   /** Hash of the server's certificate, if TLS is in use. */
   readonly endPoint?: Uint8Array | undefined;
-}): AuthDialogue<BackendLogin> {
-  const relayed: Uint8Array[] = [];
-  const first = yield* receiveAuthentication(relayed, undefined);
-  if (first.kind === "AuthenticationOk") return { demand: "trust", relayed };
-  const demand = demandOf(first);
-  const secret = yield* secretFor(demand);
-  if (demand === "oauth") {
+}): AuthExchange<BackendLogin> {
+  const forwarded: Uint8Array[] = [];
+  const first = yield* receiveAuthentication(forwarded, undefined);
+  if (first.kind === "AuthenticationOk") return { authMethod: "trust", forwarded };
+  const authMethod = authMethodOf(first);
+  const secret = yield* secretFor(authMethod);
+  if (authMethod === "oauth") {
     if (secret.kind !== "client") throw noKnownMechanism();
-    return yield* loginByToken(secret.client, relayed);
+    return yield* loginByOauth(secret.client, forwarded);
   }
   if (secret.kind === "client") {
-    yield* answerByClient(first, secret.client, { relayed, endPoint: login.endPoint });
-    return yield* concluded(demand, relayed);
+    yield* passThroughAuth(first, secret.client, { forwarded, endPoint: login.endPoint });
+    return yield* expectAuthOk(authMethod, forwarded);
   }
   switch (first.kind) {
     case "AuthenticationCleartextPassword":
-      yield* sendPassword(clearTextOf(secret, demand));
+      yield* sendPassword(clearTextOf(secret, authMethod));
       break;
     case "AuthenticationMD5Password":
       yield* sendPassword(encodeText(md5Response(md5HashFor(secret, login.user), first.salt)));
       break;
     case "AuthenticationSASL":
-      yield* loginByScram(scramSecretOf(secret), login, first.mechanisms, relayed);
+      yield* loginByScram(scramSecretOf(secret), login, first.mechanisms, forwarded);
       break;
     default:
       throw unsupported(first.kind);
   }
-  return yield* concluded(demand, relayed);
+  return yield* expectAuthOk(authMethod, forwarded);
 }
 
 /** Rejects a second authentication request, which could be an attempt to harvest passwords. */
-function* concluded(demand: BackendDemand, relayed: Uint8Array[]): AuthDialogue<BackendLogin> {
-  const last = yield* receiveAuthentication(relayed, demand);
-  if (last.kind === "AuthenticationOk") return { demand, relayed };
-  throw outOfTurn(last.kind);
+function* expectAuthOk(
+  authMethod: RequestedAuth,
+  forwarded: Uint8Array[],
+): AuthExchange<BackendLogin> {
+  const last = yield* receiveAuthentication(forwarded, authMethod);
+  if (last.kind === "AuthenticationOk") return { authMethod, forwarded };
+  throw unexpectedMessage(last.kind);
 }
 
 type AuthenticationRequest = Extract<BackendMessage, { readonly kind: `Authentication${string}` }>;
 
-function demandOf(request: AuthenticationRequest): BackendDemand {
+function authMethodOf(request: AuthenticationRequest): RequestedAuth {
   switch (request.kind) {
     case "AuthenticationCleartextPassword":
       return "password";
@@ -122,7 +125,7 @@ function demandOf(request: AuthenticationRequest): BackendDemand {
       return "md5";
     case "AuthenticationSASL":
       if (request.mechanisms.includes(scramMechanism)) return "scram-sha-256";
-      if (request.mechanisms.includes(tokenMechanism)) return "oauth";
+      if (request.mechanisms.includes(oauthMechanism)) return "oauth";
       throw noKnownMechanism();
     default:
       throw unsupported(request.kind);
@@ -142,13 +145,13 @@ function* loginByScram(
   secret: ScramClientSecret,
   login: { readonly scramNonce: string; readonly endPoint?: Uint8Array | undefined },
   offered: readonly string[],
-  relayed: Uint8Array[],
-): AuthDialogue<void> {
+  forwarded: Uint8Array[],
+): AuthExchange<void> {
   const { scramNonce: nonce, endPoint } = login;
   const mechanism = chooseMechanism(offered, endPoint) ?? scramMechanism;
   let isFirst = true;
   const scram = scramClient({ secret, nonce, mechanism, endPoint });
-  yield* carryScram(scram, function* exchange(text) {
+  yield* runScram(scram, function* exchange(text) {
     const data = encodeText(text);
     const expected = isFirst ? "AuthenticationSASLContinue" : "AuthenticationSASLFinal";
     yield* send(
@@ -159,9 +162,9 @@ function* loginByScram(
       ),
     );
     isFirst = false;
-    const answer = yield* receiveAuthentication(relayed, "scram-sha-256");
-    if (answer.kind !== expected) throw outOfTurn(answer.kind);
-    return saslText(answer.data);
+    const response = yield* receiveAuthentication(forwarded, "scram-sha-256");
+    if (response.kind !== expected) throw unexpectedMessage(response.kind);
+    return saslText(response.data);
   });
 }
 
@@ -173,51 +176,55 @@ function saslText(data: Uint8Array): string {
 // --- Pass-through ---
 
 /** Forwards the exchange between client and server, up to but excluding AuthenticationOk. */
-function* answerByClient(
+function* passThroughAuth(
   first: AuthenticationRequest,
-  client: ClientVoice,
-  server: { readonly relayed: Uint8Array[]; readonly endPoint: Uint8Array | undefined },
-): AuthDialogue<void> {
-  const { relayed } = server;
+  client: PassThroughClient,
+  server: { readonly forwarded: Uint8Array[]; readonly endPoint: Uint8Array | undefined },
+): AuthExchange<void> {
+  const { forwarded } = server;
   if (first.kind === "AuthenticationMD5Password") {
-    yield* passAnswer(yield* askClient(client, encodeBackend(first)), "password");
+    yield* forwardResponse(yield* promptClient(client, encodeBackend(first)), "password");
     return;
   }
   if (first.kind !== "AuthenticationSASL") throw unsupported(first.kind);
   // With channel binding the client must have seen the server's certificate.
   const isSame = isSameCertificate(client.endPoint, server.endPoint);
-  const known = isSame ? offeredMechanisms(client.endPoint) : [scramMechanism];
-  const mechanisms = first.mechanisms.filter((each) => known.includes(each));
-  const opening = yield* askClient(
+  const supported = isSame ? offeredMechanisms(client.endPoint) : [scramMechanism];
+  const mechanisms = first.mechanisms.filter((each) => supported.includes(each));
+  const initialResponse = yield* promptClient(
     client,
     encodeBackend({ kind: "AuthenticationSASL", mechanisms }),
   );
-  if (!isSame && first.mechanisms.includes(boundMechanism)) refuseDowngradeAlarm(opening);
-  yield* passAnswer(opening, "sasl_initial");
+  if (!isSame && first.mechanisms.includes(scramPlusMechanism))
+    checkBindingDowngrade(initialResponse);
+  yield* forwardResponse(initialResponse, "sasl_initial");
   for (let round = 0; round < saslRoundsMax; round++) {
-    const message = yield* receiveAuthentication(relayed, "scram-sha-256");
-    if (message.kind === "AuthenticationSASLFinal") return client.tell(encodeBackend(message));
-    if (message.kind !== "AuthenticationSASLContinue") throw outOfTurn(message.kind);
-    yield* passAnswer(yield* askClient(client, encodeBackend(message)), "sasl");
+    const message = yield* receiveAuthentication(forwarded, "scram-sha-256");
+    if (message.kind === "AuthenticationSASLFinal") return client.send(encodeBackend(message));
+    if (message.kind !== "AuthenticationSASLContinue") throw unexpectedMessage(message.kind);
+    yield* forwardResponse(yield* promptClient(client, encodeBackend(message)), "sasl");
   }
-  throw outOfTurn("AuthenticationSASLContinue");
+  throw unexpectedMessage("AuthenticationSASLContinue");
 }
 
-const tokenMechanism = "OAUTHBEARER";
+const oauthMechanism = "OAUTHBEARER";
 
 /**
  * Forwards the client's token (RFC 7628). If it is invalid, the server sends discovery information,
  * the client acknowledges it, and the server rejects the login.
  */
-function* loginByToken(client: ClientVoice, relayed: Uint8Array[]): AuthDialogue<BackendLogin> {
-  const demand = "oauth";
-  const offer = encodeBackend({ kind: "AuthenticationSASL", mechanisms: [tokenMechanism] });
-  yield* passAnswer(yield* askClient(client, offer), "sasl_initial");
-  const answer = yield* receiveAuthentication(relayed, demand);
-  if (answer.kind === "AuthenticationOk") return { demand, relayed };
-  if (answer.kind !== "AuthenticationSASLContinue") throw outOfTurn(answer.kind);
-  yield* passAnswer(yield* askClient(client, encodeBackend(answer)), "sasl");
-  return yield* concluded(demand, relayed);
+function* loginByOauth(
+  client: PassThroughClient,
+  forwarded: Uint8Array[],
+): AuthExchange<BackendLogin> {
+  const authMethod = "oauth";
+  const offer = encodeBackend({ kind: "AuthenticationSASL", mechanisms: [oauthMechanism] });
+  yield* forwardResponse(yield* promptClient(client, offer), "sasl_initial");
+  const response = yield* receiveAuthentication(forwarded, authMethod);
+  if (response.kind === "AuthenticationOk") return { authMethod, forwarded };
+  if (response.kind !== "AuthenticationSASLContinue") throw unexpectedMessage(response.kind);
+  yield* forwardResponse(yield* promptClient(client, encodeBackend(response)), "sasl");
+  return yield* expectAuthOk(authMethod, forwarded);
 }
 
 const isSameCertificate = (ours: Uint8Array | undefined, theirs: Uint8Array | undefined) =>
@@ -227,11 +234,11 @@ const isSameCertificate = (ours: Uint8Array | undefined, theirs: Uint8Array | un
 const saslRoundsMax = 2;
 
 /** Forwards only authentication responses, since the client has no session yet. */
-function* passAnswer(
-  answer: Frame,
+function* forwardResponse(
+  response: Frame,
   phase: "password" | "sasl_initial" | "sasl",
-): AuthDialogue<void> {
-  const message = decodeFrontend(answer, phase);
+): AuthExchange<void> {
+  const message = decodeFrontend(response, phase);
   switch (message.kind) {
     case "PasswordMessage":
     case "SASLInitialResponse":
@@ -247,8 +254,8 @@ function* passAnswer(
  * A TLS client that supports channel binding but was not offered it sends the flag `y`. A server
  * that did offer it to pgpool would treat the flag as a downgrade attack.
  */
-function refuseDowngradeAlarm(opening: Frame): void {
-  const message = decodeFrontend(opening, "sasl_initial");
+function checkBindingDowngrade(initialResponse: Frame): void {
+  const message = decodeFrontend(initialResponse, "sasl_initial");
   if (message.kind !== "SASLInitialResponse" || message.response?.[0] !== 0x79) return;
   throw new AuthenticationFailed("failed to authenticate with backend using SCRAM", {
     detail:
@@ -259,26 +266,26 @@ function refuseDowngradeAlarm(opening: Frame): void {
 
 // --- Messages --------------------------------------------------------------------------------
 
-function* sendPassword(password: Uint8Array): AuthDialogue<void> {
+function* sendPassword(password: Uint8Array): AuthExchange<void> {
   yield* send(encodeFrontend({ kind: "PasswordMessage", password: decodeText(password) }));
 }
 
 /** Returns the next Authentication message. Messages for the client are appended to `forwarded`. */
 function* receiveAuthentication(
-  relayed: Uint8Array[],
-  answered: BackendDemand | undefined,
-): AuthDialogue<AuthenticationRequest> {
+  forwarded: Uint8Array[],
+  attemptedMethod: RequestedAuth | undefined,
+): AuthExchange<AuthenticationRequest> {
   for (;;) {
     const frame = yield* receive();
     switch (frame.type) {
       case BACKEND.Authentication:
         return decodeAuthentication(frame);
       case BACKEND.ErrorResponse:
-        throw refusal(frame, answered);
+        throw refusal(frame, attemptedMethod);
       case BACKEND.NoticeResponse:
       case BACKEND.NegotiateProtocolVersion:
-        if (relayed.length >= relayedMax) throw outOfTurn("NoticeResponse");
-        relayed.push(frame.raw.slice());
+        if (forwarded.length >= FORWARDED_MAX) throw unexpectedMessage("NoticeResponse");
+        forwarded.push(frame.raw.slice());
         break;
       default:
         throw unexpectedKind(frame.type);
@@ -287,14 +294,14 @@ function* receiveAuthentication(
 }
 
 /** Limit on messages for the client before AuthenticationOk. */
-const relayedMax = 16;
+const FORWARDED_MAX = 16;
 
 function decodeAuthentication(frame: Frame): AuthenticationRequest {
   const code = frame.body.length < 4 ? -1 : int32At(frame.body, 0);
   if (!knownCodes.has(code)) throw unsupportedCode(code);
   const message = decodeBackend(frame);
   if (isAuthentication(message)) return message;
-  throw outOfTurn(message.kind);
+  throw unexpectedMessage(message.kind);
 }
 
 const knownCodes: ReadonlySet<number> = new Set(Object.values(AUTHENTICATION));
@@ -304,9 +311,9 @@ const isAuthentication = (message: BackendMessage): message is AuthenticationReq
 
 // --- Secrets ---------------------------------------------------------------------------------
 
-function clearTextOf(secret: BackendSecret, demand: PasswordDemand): Uint8Array {
+function clearTextOf(secret: BackendSecret, authMethod: PasswordAuthMethod): Uint8Array {
   if (secret.kind === "clear") return secret.password;
-  throw noValidPassword(demand);
+  throw noValidPassword(authMethod);
 }
 
 function md5HashFor(secret: BackendSecret, user: string): string {
@@ -317,7 +324,7 @@ function md5HashFor(secret: BackendSecret, user: string): string {
       return md5Hash(secret.password, user);
     case "scram":
     case "client":
-      throw otherKindOfPassword("md5");
+      throw passwordTypeMismatch("md5");
   }
 }
 
@@ -329,7 +336,7 @@ function scramSecretOf(secret: BackendSecret): ScramClientSecret {
       return { ...secret, kind: "keys" };
     case "md5":
     case "client":
-      throw otherKindOfPassword("scram-sha-256");
+      throw passwordTypeMismatch("scram-sha-256");
   }
 }
 
@@ -340,16 +347,16 @@ function scramSecretOf(secret: BackendSecret): ScramClientSecret {
  * log.
  */
 export function noValidPassword(
-  demand: PasswordDemand,
+  authMethod: PasswordAuthMethod,
   reason?: string,
   sqlstate = "XX000",
 ): AuthenticationFailed {
-  const truth = "there is no password to log in to the server with";
+  const actualError = "there is no password to log in to the server with";
   const cause =
-    reason === undefined ? undefined : new AuthenticationFailed(truth, { detail: reason });
+    reason === undefined ? undefined : new AuthenticationFailed(actualError, { detail: reason });
   const refuse = (message: string, detail: string) =>
     new AuthenticationFailed(message, { detail, severity: "ERROR", sqlstate, cause });
-  switch (demand) {
+  switch (authMethod) {
     case "md5":
       return refuse("failed to authenticate with backend using md5", "valid password not found");
     case "scram-sha-256":
@@ -363,16 +370,17 @@ export function noValidPassword(
  * pgpool has an MD5 hash and the server requests SCRAM, or vice versa. This happens after a
  * password change, and PostgreSQL would report a wrong password.
  */
-export const otherKindOfPassword = (
-  demand: PasswordDemand,
+export const passwordTypeMismatch = (
+  authMethod: PasswordAuthMethod,
   reason?: string,
-): AuthenticationFailed => noValidPassword(demand, reason, "28P01");
+): AuthenticationFailed => noValidPassword(authMethod, reason, "28P01");
 
-function refusal(frame: Frame, answered: BackendDemand | undefined): BackendRefused {
+function refusal(frame: Frame, attemptedMethod: RequestedAuth | undefined): BackendRefused {
   const message = decodeBackend(frame);
   const text = message.kind === "ErrorResponse" ? (errorField(message, "M") ?? "") : "";
   const response = frame.raw.slice();
-  const what = answered === undefined ? "backend authentication failed" : "authentication failed";
+  const what =
+    attemptedMethod === undefined ? "backend authentication failed" : "authentication failed";
   return new BackendRefused(what, text, response);
 }
 
@@ -394,5 +402,5 @@ const unsupportedCode = (code: number): AuthenticationFailed =>
     severity: "ERROR",
   });
 
-const outOfTurn = (kind: string): ProtocolViolation =>
+const unexpectedMessage = (kind: string): ProtocolViolation =>
   new ProtocolViolation(`unexpected ${kind} message from backend during authentication`);

@@ -3,12 +3,12 @@
  * `runExchange` executes the effects on sockets; tests use a list of frames.
  */
 import type { Frame } from "../wire/frame.ts";
-import type { ScramDialogue, ScramEffect, ScramReply } from "./scram.ts";
+import type { ScramEffect, ScramExchange, ScramReply } from "./scram.ts";
 import type { Derivation, ScramKeys } from "./scram_keys.ts";
 
 /** The authentication methods of a server, by their names in pool_hba.conf. */
-export type BackendDemand = PasswordDemand | "oauth";
-export type PasswordDemand = "password" | "md5" | "scram-sha-256";
+export type RequestedAuth = PasswordAuthMethod | "oauth";
+export type PasswordAuthMethod = "password" | "md5" | "scram-sha-256";
 
 /** The secret used to authenticate to a server. */
 export type BackendSecret =
@@ -23,16 +23,16 @@ export type BackendSecret =
       readonly iterations: number;
     }
   /** Pass-through: pgpool does not know the password, so the client responds to the server. */
-  | { readonly kind: "client"; readonly client: ClientVoice };
+  | { readonly kind: "client"; readonly client: PassThroughClient };
 
 /** A client that authenticates to a server through pgpool. */
-export interface ClientVoice {
+export interface PassThroughClient {
   /** Hash of the certificate presented to the client, if TLS is in use. */
   readonly endPoint?: Uint8Array | undefined;
   /** Forwards the server's message and resolves to the client's response. */
-  ask(request: Uint8Array): Promise<Frame>;
+  prompt(request: Uint8Array): Promise<Frame>;
   /** Sends a message that needs no response. */
-  tell(message: Uint8Array): void;
+  send(message: Uint8Array): void;
 }
 
 type AuthEffect =
@@ -43,9 +43,13 @@ type AuthEffect =
   /** Compute PBKDF2, or take the result from the cache (`ScramKeyCache.keysOf`). */
   | ({ readonly kind: "derive" } & Derivation)
   /** Server login only: get the secret, which may require prompting the client. */
-  | { readonly kind: "secret"; readonly demand: BackendDemand }
+  | { readonly kind: "secret"; readonly authMethod: RequestedAuth }
   /** Server login only: forward a message to the client and wait for its response. */
-  | { readonly kind: "ask_client"; readonly client: ClientVoice; readonly request: Uint8Array };
+  | {
+      readonly kind: "ask_client";
+      readonly client: PassThroughClient;
+      readonly request: Uint8Array;
+    };
 
 export type AuthReply =
   | { readonly kind: "sent" }
@@ -53,36 +57,36 @@ export type AuthReply =
   | { readonly kind: "derived"; readonly keys: ScramKeys }
   | { readonly kind: "secret"; readonly secret: BackendSecret };
 
-export type AuthDialogue<Result> = Generator<AuthEffect, Result, AuthReply>;
+export type AuthExchange<Result> = Generator<AuthEffect, Result, AuthReply>;
 
-export function* send(bytes: Uint8Array): AuthDialogue<void> {
+export function* send(bytes: Uint8Array): AuthExchange<void> {
   yield { kind: "send", bytes };
 }
 
-export function* receive(): AuthDialogue<Frame> {
+export function* receive(): AuthExchange<Frame> {
   const reply = yield { kind: "receive" };
   if (reply.kind === "received") return reply.frame;
   throw new TypeError(`a login dialogue expected a frame and got "${reply.kind}"`);
 }
 
-export function* secretFor(demand: BackendDemand): AuthDialogue<BackendSecret> {
-  const reply = yield { kind: "secret", demand };
+export function* secretFor(authMethod: RequestedAuth): AuthExchange<BackendSecret> {
+  const reply = yield { kind: "secret", authMethod };
   if (reply.kind === "secret") return reply.secret;
   throw new TypeError(`a login dialogue expected a secret and got "${reply.kind}"`);
 }
 
 /** Returns the client's response to a server message. */
-export function* askClient(client: ClientVoice, request: Uint8Array): AuthDialogue<Frame> {
+export function* promptClient(client: PassThroughClient, request: Uint8Array): AuthExchange<Frame> {
   const reply = yield { kind: "ask_client", client, request };
   if (reply.kind === "received") return reply.frame;
   throw new TypeError(`a login dialogue expected a client's answer and got "${reply.kind}"`);
 }
 
 /** Runs SCRAM within a login. `exchange` sends one SCRAM message and returns the peer's next. */
-export function* carryScram<Result>(
-  scram: ScramDialogue<Result>,
-  exchange: (text: string) => AuthDialogue<string>,
-): AuthDialogue<Result> {
+export function* runScram<Result>(
+  scram: ScramExchange<Result>,
+  exchange: (text: string) => AuthExchange<string>,
+): AuthExchange<Result> {
   let step = scram.next();
   while (!step.done) step = scram.next(yield* scramReply(step.value, exchange));
   return step.value;
@@ -90,8 +94,8 @@ export function* carryScram<Result>(
 
 function* scramReply(
   effect: ScramEffect,
-  exchange: (text: string) => AuthDialogue<string>,
-): AuthDialogue<ScramReply> {
+  exchange: (text: string) => AuthExchange<string>,
+): AuthExchange<ScramReply> {
   if (effect.kind === "scram_message") {
     return { kind: "scram_message", text: yield* exchange(effect.text) };
   }
@@ -101,37 +105,37 @@ function* scramReply(
 }
 
 /** Executes the effects of an exchange. An exception aborts the exchange. */
-export interface AuthActor {
+export interface AuthIo {
   send(bytes: Uint8Array): void | Promise<void>;
   /** Rejects on close or timeout. */
   receive(): Frame | Promise<Frame>;
   derive(work: Derivation): ScramKeys | Promise<ScramKeys>;
   /** Never called when authenticating a client. */
-  secretFor(demand: BackendDemand): BackendSecret | Promise<BackendSecret>;
+  secretFor(authMethod: RequestedAuth): BackendSecret | Promise<BackendSecret>;
 }
 
 /** Runs an exchange to completion, propagating errors from it or from `io`. */
-export async function runDialogue<Result>(
-  dialogue: AuthDialogue<Result>,
-  actor: AuthActor,
+export async function runExchange<Result>(
+  authExchange: AuthExchange<Result>,
+  io: AuthIo,
 ): Promise<Result> {
-  let step = dialogue.next();
-  while (!step.done) step = dialogue.next(await carryOut(step.value, actor));
+  let step = authExchange.next();
+  while (!step.done) step = authExchange.next(await executeEffect(step.value, io));
   return step.value;
 }
 
-async function carryOut(effect: AuthEffect, actor: AuthActor): Promise<AuthReply> {
+async function executeEffect(effect: AuthEffect, io: AuthIo): Promise<AuthReply> {
   switch (effect.kind) {
     case "send":
-      await actor.send(effect.bytes);
+      await io.send(effect.bytes);
       return { kind: "sent" };
     case "receive":
-      return { kind: "received", frame: await actor.receive() };
+      return { kind: "received", frame: await io.receive() };
     case "derive":
-      return { kind: "derived", keys: await actor.derive(effect) };
+      return { kind: "derived", keys: await io.derive(effect) };
     case "secret":
-      return { kind: "secret", secret: await actor.secretFor(effect.demand) };
+      return { kind: "secret", secret: await io.secretFor(effect.authMethod) };
     case "ask_client":
-      return { kind: "received", frame: await effect.client.ask(effect.request) };
+      return { kind: "received", frame: await effect.client.prompt(effect.request) };
   }
 }

@@ -22,7 +22,7 @@ export type LoginFailures = LoginOrigin & {
   /** Monotonic time in milliseconds. */
   readonly lastAt: number;
   /** Logins in progress, including delayed ones. */
-  readonly underWay: number;
+  readonly inProgress: number;
 };
 
 /** A login in progress. Call exactly one of `fail`, `succeed` or `abandon`. */
@@ -32,19 +32,19 @@ export type LoginAttempt = {
   readonly failures: LoginFailures | undefined;
   readonly waitMs: number;
   /** Too many concurrent logins: call `begin` again after the delay. */
-  readonly isOneTooMany: boolean;
+  readonly isOverLimit: boolean;
 };
 
 const FIRST_DELAY_MS = 100;
 /** Entries expire this long after the last failure. */
-const FORGOTTEN_AFTER_MS = 600_000;
+const EXPIRY_MS = 600_000;
 /** Each entry takes about 300 bytes. */
-const REMEMBERED_MAX = 10_000;
+const ENTRIES_MAX = 10_000;
 /**
  * Limits concurrent logins per origin, so that parallel connections do not speed up guessing. High
  * enough for an application's connection pool.
  */
-const UNDER_WAY_MAX = 20;
+const IN_PROGRESS_MAX = 20;
 /** PostgreSQL's limit on user names. */
 const NAME_BYTES_MAX = 63;
 
@@ -59,11 +59,11 @@ export class FailedLogins {
   /** Ordered by the time of the last failure. */
   readonly #entries = new Map<string, Entry>();
 
-  constructor(sizeMax = REMEMBERED_MAX) {
+  constructor(sizeMax = ENTRIES_MAX) {
     this.#sizeMax = sizeMax;
   }
 
-  delays(origin: LoginOrigin, now: number, limits: LoginDelayLimits): boolean {
+  isDelayed(origin: LoginOrigin, now: number, limits: LoginDelayLimits): boolean {
     const failures = this.#find(origin, now);
     return failures !== undefined && loginDelayMs(failures.count, limits) > 0;
   }
@@ -77,62 +77,62 @@ export class FailedLogins {
     const failures = this.#find(origin, now);
     const delayMs = failures === undefined ? 0 : loginDelayMs(failures.count, limits);
     if (failures === undefined || delayMs === 0) {
-      return { origin, failures: undefined, waitMs: 0, isOneTooMany: false };
+      return { origin, failures: undefined, waitMs: 0, isOverLimit: false };
     }
-    const isOneTooMany = failures.underWay >= UNDER_WAY_MAX;
-    const waitMs = isOneTooMany ? delayMs : Math.max(0, failures.lastAt + delayMs - now);
-    if (!isOneTooMany) failures.underWay++;
-    return { origin, failures, waitMs, isOneTooMany };
+    const isOverLimit = failures.inProgress >= IN_PROGRESS_MAX;
+    const waitMs = isOverLimit ? delayMs : Math.max(0, failures.lastAt + delayMs - now);
+    if (!isOverLimit) failures.inProgress++;
+    return { origin, failures, waitMs, isOverLimit };
   }
 
   /** Records a wrong password. */
   fail(attempt: LoginAttempt, now: number): LoginFailures {
-    this.leave(attempt);
+    this.abandon(attempt);
     const { origin } = attempt;
     const key = keyOf(origin);
     const entry = this.#find(origin, now) ?? {
-      ...{ user: shortened(origin.user), address: origin.address },
-      ...{ count: 0, lastAt: now, underWay: 0 },
+      ...{ user: truncateName(origin.user), address: origin.address },
+      ...{ count: 0, lastAt: now, inProgress: 0 },
     };
     entry.count++;
     entry.lastAt = now;
     this.#entries.delete(key);
     this.#entries.set(key, entry);
-    this.#dropOldest();
+    this.#evictOldest();
     return entry;
   }
 
   /** Records a success. Clears and returns the previous failures. */
   succeed(attempt: LoginAttempt, now: number): LoginFailures | undefined {
-    this.leave(attempt);
+    this.abandon(attempt);
     const failures = this.#find(attempt.origin, now);
     if (failures !== undefined) this.#entries.delete(keyOf(attempt.origin));
     return failures;
   }
 
   /** The client disconnected without responding, as psql does before prompting for a password. */
-  leave({ failures, isOneTooMany }: LoginAttempt): void {
-    if (failures !== undefined && !isOneTooMany) (failures as Entry).underWay--;
+  abandon({ failures, isOverLimit }: LoginAttempt): void {
+    if (failures !== undefined && !isOverLimit) (failures as Entry).inProgress--;
   }
 
   #find(origin: LoginOrigin, now: number): Entry | undefined {
     if (this.#entries.size === 0) return undefined;
     const key = keyOf(origin);
-    const known = this.#entries.get(key);
-    if (known === undefined || now - known.lastAt < FORGOTTEN_AFTER_MS) return known;
+    const existing = this.#entries.get(key);
+    if (existing === undefined || now - existing.lastAt < EXPIRY_MS) return existing;
     this.#entries.delete(key);
     return undefined;
   }
 
-  #dropOldest(): void {
+  #evictOldest(): void {
     if (this.#entries.size <= this.#sizeMax) return;
     const oldest = this.#entries.keys().next();
     if (!oldest.done) this.#entries.delete(oldest.value);
   }
 }
 
-const keyOf = ({ user, address }: LoginOrigin): string => `${address}\0${shortened(user)}`;
+const keyOf = ({ user, address }: LoginOrigin): string => `${address}\0${truncateName(user)}`;
 
 /** Copies, because a slice would retain the full string. */
-const shortened = (user: string): string =>
+const truncateName = (user: string): string =>
   decodeText(encodeText(user).subarray(0, NAME_BYTES_MAX));

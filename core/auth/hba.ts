@@ -68,11 +68,11 @@ export type HbaSource = {
 };
 
 /** Features that rules may need. */
-export type HbaMachine = {
+export type HbaCapabilities = {
   /** The `ssl` parameter. If it is off, `hostssl` rules get a warning. */
   readonly tlsEnabled: boolean;
   /** False without `auth_user`. */
-  readonly knowsRoles?: boolean | undefined;
+  readonly canLookUpRoles?: boolean | undefined;
   /** Called for `pam` rules. Returns the reason if PAM is unavailable. */
   readonly pamProblem?: (() => string | undefined) | undefined;
 };
@@ -81,7 +81,7 @@ export type HbaMachine = {
  * Reads `text`, which is the content of the file at `path`. `readFile` and `listFiles` are called for
  * included files.
  */
-export function parseHba(text: string, options: HbaSource & HbaMachine): HbaFile {
+export function parseHba(text: string, options: HbaSource & HbaCapabilities): HbaFile {
   const { path } = options;
   const messages: HbaMessage[] = [];
   const lines = tokenizeHba(text, { ...options, messages, depth: 0 });
@@ -101,9 +101,9 @@ export function parseHba(text: string, options: HbaSource & HbaMachine): HbaFile
 }
 
 /** An error message may quote a misplaced option. */
-const withoutPassword = (said: HbaMessage): HbaMessage => ({
-  ...said,
-  message: said.message.replace(/(ldapbindpasswd=).*/s, '$1…"'),
+const withoutPassword = (entry: HbaMessage): HbaMessage => ({
+  ...entry,
+  message: entry.message.replace(/(ldapbindpasswd=).*/s, '$1…"'),
 });
 
 /** Parses one record's fields from left to right, stopping at the first error. */
@@ -119,14 +119,14 @@ class RecordReader {
     this.#context = hbaContext(line.path, line.number);
   }
 
-  read({ tlsEnabled, knowsRoles, pamProblem }: HbaMachine): HbaRule | undefined {
+  read({ tlsEnabled, canLookUpRoles, pamProblem }: HbaCapabilities): HbaRule | undefined {
     const type = this.#readType(tlsEnabled);
     const databases = type && this.#field("end-of-line before database specification");
     const users = databases && this.#field("end-of-line before role specification");
     if (type === undefined || databases === undefined || users === undefined) return undefined;
-    if (knowsRoles === false) this.#remarkGroups(databases, users);
-    const broken = [...databases, ...users].find(isBrokenPattern);
-    if (broken !== undefined) return this.#refuse(`invalid regular expression "${broken.text}"`);
+    if (canLookUpRoles === false) this.#warnGroups(databases, users);
+    const invalid = [...databases, ...users].find(isInvalidPattern);
+    if (invalid !== undefined) return this.#fail(`invalid regular expression "${invalid.text}"`);
     const address = type === "local" ? undefined : this.#readAddress();
     if (type !== "local" && address === undefined) return undefined;
     const written = this.#readMethod();
@@ -135,12 +135,12 @@ class RecordReader {
     const options = method && this.#readOptions(method);
     if (method === undefined || options === undefined) return undefined;
     if (method === "peer" && type !== "local") {
-      return this.#refuse("peer authentication is only supported on local sockets");
+      return this.#fail("peer authentication is only supported on local sockets");
     }
     const noPam = method === "pam" ? pamProblem?.() : undefined;
-    if (noPam !== undefined) return this.#refuse(`authentication method "pam": ${noPam}`);
+    if (noPam !== undefined) return this.#fail(`authentication method "pam": ${noPam}`);
     const problem = certificateProblem(options, { type, method });
-    if (problem !== undefined) return this.#refuse(problem);
+    if (problem !== undefined) return this.#fail(problem);
     const { path, number } = this.#line;
     return { path, line: number, type, databases, users, address, method, options };
   }
@@ -156,7 +156,7 @@ class RecordReader {
         return "host"; // pgpool has no GSSAPI encryption
       case "hostssl":
         if (!tlsEnabled) {
-          this.#remark(
+          this.#warn(
             "hostssl record cannot match because SSL is disabled",
             "Set ssl = on in pgpool.conf.",
           );
@@ -165,11 +165,11 @@ class RecordReader {
       case undefined:
         return undefined;
       default:
-        return this.#refuse(`invalid connection type "${token?.text}"`);
+        return this.#fail(`invalid connection type "${token?.text}"`);
     }
   }
 
-  #remarkGroups(databases: HbaField, users: HbaField): void {
+  #warnGroups(databases: HbaField, users: HbaField): void {
     const groups = [
       ...databases.filter(({ text }) => isSameRole(text)),
       ...users.filter(({ text }) => text.startsWith("+")),
@@ -177,7 +177,7 @@ class RecordReader {
     for (const { text, quoted } of groups) {
       if (quoted) continue;
       const hint = "Whoever may be meant by this line is refused until auth_user is set.";
-      this.#remark(`nobody knows who belongs to "${text}"`, hint);
+      this.#warn(`nobody knows who belongs to "${text}"`, hint);
     }
   }
 
@@ -195,30 +195,30 @@ class RecordReader {
     const address = parseIpAsWritten(host);
     if (address === undefined) {
       if (bits === undefined) return this.#readHostName(host);
-      return this.#refuse(`specifying both host name and CIDR mask is invalid: "${token.text}"`);
+      return this.#fail(`specifying both host name and CIDR mask is invalid: "${token.text}"`);
     }
     if (bits === undefined) return this.#readMask(address);
     const mask = /^\+?[0-9]+$/.test(bits) ? maskOfBits(Number(bits), address.length) : undefined;
-    if (mask === undefined) return this.#refuse(`invalid CIDR mask in address "${token.text}"`);
-    this.#remarkShortNetwork(host, Number(bits), address);
+    if (mask === undefined) return this.#fail(`invalid CIDR mask in address "${token.text}"`);
+    this.#warnShortNetwork(host, Number(bits), address);
     return { kind: "range", range: { address, mask } };
   }
 
   #readHostName(name: string): HbaAddress {
     if (name.includes("*")) {
       const hint = 'Write "all" for every address, or a range such as 10.0.0.0/8.';
-      this.#remark(`address "${name}" is taken for a host name and matches nobody`, hint);
+      this.#warn(`address "${name}" is taken for a host name and matches nobody`, hint);
     }
     return { kind: "name", name };
   }
 
   /** Like PostgreSQL, pgpool reads `127/8` as 0.0.0.127/8. Its author probably means 127.0.0.0/8. */
-  #remarkShortNetwork(host: string, bits: number, address: Uint8Array): void {
+  #warnShortNetwork(host: string, bits: number, address: Uint8Array): void {
     if (bits === 0 || bits === 32 || address.length !== 4 || host.split(".").length === 4) return;
-    const meant = [...host.split("."), "0", "0", "0"].slice(0, 4).join(".");
-    this.#remark(
+    const intended = [...host.split("."), "0", "0", "0"].slice(0, 4).join(".");
+    this.#warn(
       `address "${host}/${bits}" means ${address.join(".")}/${bits}`,
-      `For the network that begins with ${host} write ${meant}/${bits}.`,
+      `For the network that begins with ${host} write ${intended}/${bits}.`,
     );
   }
 
@@ -231,9 +231,9 @@ class RecordReader {
     if (token === undefined) return undefined;
     const mask = parseIpAsWritten(token.text);
     if (mask === undefined) {
-      return this.#refuse(`invalid IP mask "${token.text}": Name or service not known`);
+      return this.#fail(`invalid IP mask "${token.text}": Name or service not known`);
     }
-    if (mask.length !== address.length) return this.#refuse("IP address and mask do not match");
+    if (mask.length !== address.length) return this.#fail("IP address and mask do not match");
     return { kind: "range", range: { address, mask } };
   }
 
@@ -245,8 +245,8 @@ class RecordReader {
     );
     if (token === undefined) return undefined;
     const method = hbaMethods.find((name) => name === token.text);
-    const hint = token.text === "oauth" ? useTrustForTokens : undefined;
-    return method ?? this.#refuse(`invalid authentication method "${token.text}"`, hint);
+    const hint = token.text === "oauth" ? OAUTH_HINT : undefined;
+    return method ?? this.#fail(`invalid authentication method "${token.text}"`, hint);
   }
 
   #readOptions(method: HbaMethod): HbaOptions | undefined {
@@ -255,54 +255,57 @@ class RecordReader {
       const option = readHbaOption(token.text);
       if (options.has("ldapbindpasswd") && !isHbaOption(option?.name)) {
         // Do not quote the token: it may be the rest of a password that contains a space.
-        return this.#refuse("what stands behind ldapbindpasswd is no authentication option", quote);
+        return this.#fail(
+          "what stands behind ldapbindpasswd is no authentication option",
+          QUOTE_HINT,
+        );
       }
       if (option === undefined) {
-        return this.#refuse(`authentication option not in name=value format: ${token.text}`);
+        return this.#fail(`authentication option not in name=value format: ${token.text}`);
       }
       const problem = hbaOptionProblem(option, method);
-      if (problem?.fatal === true) return this.#refuse(problem.message);
-      if (problem !== undefined) this.#remark(problem.message);
+      if (problem?.fatal === true) return this.#fail(problem.message);
+      if (problem !== undefined) this.#warn(problem.message);
       options.set(option.name, option.value);
     }
     if (method !== "ldap") return options;
     const unusable = ldapUrlProblem(options);
     if (unusable !== undefined) {
-      this.#remark(unusable, "The clients of this line are refused.");
+      this.#warn(unusable, "The clients of this line are refused.");
       return options;
     }
     const missing = ldapProblem(options);
-    return missing === undefined ? options : this.#refuse(missing);
+    return missing === undefined ? options : this.#fail(missing);
   }
 
   #field(whenMissing: string): HbaField | undefined {
     const field = this.#line.fields[this.#at++];
-    return field ?? this.#refuse(whenMissing);
+    return field ?? this.#fail(whenMissing);
   }
 
   #single(whenMissing: string, whenSeveral: string, hint?: string): HbaToken | undefined {
     const field = this.#line.fields[this.#at++];
-    if (field === undefined) return this.#refuse(whenMissing, hint);
-    return field.length === 1 ? field[0] : this.#refuse(whenSeveral, hint);
+    if (field === undefined) return this.#fail(whenMissing, hint);
+    return field.length === 1 ? field[0] : this.#fail(whenSeveral, hint);
   }
 
-  #refuse(message: string, hint?: string): undefined {
+  #fail(message: string, hint?: string): undefined {
     this.#messages.push({ message, hint, context: this.#context, fatal: true });
   }
 
-  #remark(message: string, hint?: string): void {
+  #warn(message: string, hint?: string): void {
     this.#messages.push({ message, hint, context: this.#context, fatal: false });
   }
 }
 
-const quote = "A password with blanks, commas or # in it stands in double quotes.";
-const useTrustForTokens =
+const QUOTE_HINT = "A password with blanks, commas or # in it stands in double quotes.";
+const OAUTH_HINT =
   'Tokens are judged by PostgreSQL: with "trust" here a single server asks the client for its token.';
 
 /**
  * `/pattern` is an unanchored regular expression. It may be quoted, since it may contain commas.
  */
-const isBrokenPattern = ({ text }: HbaToken): boolean =>
+const isInvalidPattern = ({ text }: HbaToken): boolean =>
   text.startsWith("/") && searchPattern(text.slice(1)) === undefined;
 
 function splitOnce(text: string, separator: string): [string, string | undefined] {

@@ -6,7 +6,7 @@
 import { AuthenticationFailed } from "../base/errors.ts";
 import type { HbaAddress, HbaRule } from "./hba.ts";
 import type { HbaRules } from "./hba_index.ts";
-import { isNamed, type Membership } from "./hba_names.ts";
+import { type Membership, matchesName } from "./hba_names.ts";
 import { type IpAddress, isInRange, parseIp, sameIp } from "./ip.ts";
 
 /** A local interface address from `os.networkInterfaces()`. */
@@ -24,15 +24,15 @@ export type HbaClient = {
 };
 
 /** The result is a list of names or addresses, empty if the lookup fails. */
-export type HostQuestion =
+export type HostLookup =
   | { readonly kind: "reverse_lookup"; readonly address: string }
   | { readonly kind: "forward_lookup"; readonly name: string };
 
 /** `roles` returns all roles the user is a member of, including the user itself. */
-export type HbaQuestion = HostQuestion | { readonly kind: "roles" };
+export type HbaLookup = HostLookup | { readonly kind: "roles" };
 
 /** Only a `roles` lookup can return a problem. */
-export type HbaAnswer = readonly string[] | { readonly problem: string };
+export type HbaLookupResult = readonly string[] | { readonly problem: string };
 
 export type HbaDecision =
   | { readonly kind: "rule"; readonly rule: HbaRule }
@@ -40,30 +40,30 @@ export type HbaDecision =
   | { readonly kind: "unknown"; readonly rule: HbaRule; readonly problem: string }
   | { readonly kind: "no_match" };
 
-type Asking<Result> = Generator<HbaQuestion, Result, HbaAnswer>;
+type LookupSteps<Result> = Generator<HbaLookup, Result, HbaLookupResult>;
 
-export function* matchHba(rules: HbaRules, client: HbaClient): Asking<HbaDecision> {
+export function* matchHba(rules: HbaRules, client: HbaClient): LookupSteps<HbaDecision> {
   const { user, database, peer } = client;
   const address = peer.kind === "tcp" ? parseIp(peer.address) : undefined;
   const names = new HostNames(client);
   // Pgpool-II has no such keyword, so a file without it still matches these clients by database.
   const needsKeyword = client.physicalReplication && rules.usesReplicationKeyword;
-  let roles: HbaAnswer | undefined;
+  let roles: HbaLookupResult | undefined;
   for (const { rule, databases, users } of rules.candidates({ user, database, address })) {
     if (!typeMatches(rule, client)) continue;
-    const isFor = (belongsTo: Membership) =>
-      (needsKeyword ? databases.replication : isNamed(databases, database, user, belongsTo)) &&
-      isNamed(users, user, user, belongsTo);
-    if (!isFor(anyRole)) continue;
+    const matchesNames = (belongsTo: Membership) =>
+      (needsKeyword ? databases.replication : matchesName(databases, database, user, belongsTo)) &&
+      matchesName(users, user, user, belongsTo);
+    if (!matchesNames(anyRole)) continue;
     if (rule.address !== undefined) {
       if (address === undefined) continue;
       if (!(yield* addressMatches(rule.address, address, client, names))) continue;
     }
-    if (!isFor(noRole)) {
+    if (!matchesNames(noRole)) {
       roles ??= yield { kind: "roles" };
       if ("problem" in roles) return { kind: "unknown", rule, problem: roles.problem };
-      const own = roles;
-      if (!isFor((role) => own.includes(role))) continue;
+      const userRoles = roles;
+      if (!matchesNames((role) => userRoles.includes(role))) continue;
     }
     return { kind: "rule", rule };
   }
@@ -91,16 +91,16 @@ export function hbaRefusal(client: HbaClient, decision: HbaDecision): Authentica
 function causeOf(decision: HbaDecision): string {
   switch (decision.kind) {
     case "rule":
-      return `${placeOf(decision.rule)} rejects this client`;
+      return `${ruleLocation(decision.rule)} rejects this client`;
     case "unknown":
-      return `${placeOf(decision.rule)} asks for the user's roles: ${decision.problem}`;
+      return `${ruleLocation(decision.rule)} asks for the user's roles: ${decision.problem}`;
     case "no_match":
       return "no line of pool_hba.conf is for this client";
   }
 }
 
 /** File and line, for the log. */
-export function placeOf({ path, line }: HbaRule): string {
+export function ruleLocation({ path, line }: HbaRule): string {
   const file = path.endsWith("/pool_hba.conf") ? "pool_hba.conf" : `"${path}"`;
   return `line ${line} of ${file}`;
 }
@@ -123,7 +123,7 @@ function* addressMatches(
   address: IpAddress,
   client: HbaClient,
   names: HostNames,
-): Asking<boolean> {
+): LookupSteps<boolean> {
   switch (wanted.kind) {
     case "all":
       return true;
@@ -151,16 +151,16 @@ function isLocal(kind: "samehost" | "samenet", address: IpAddress, local: LocalI
 class HostNames {
   readonly #client: HbaClient;
   #confirmed: string | undefined;
-  #asked = false;
+  #isResolved = false;
 
   constructor(client: HbaClient) {
     this.#client = client;
   }
 
-  *match(wanted: string, address: IpAddress): Asking<boolean> {
-    if (!this.#asked) {
-      this.#asked = true;
-      this.#confirmed = yield* this.#ask(address);
+  *match(wanted: string, address: IpAddress): LookupSteps<boolean> {
+    if (!this.#isResolved) {
+      this.#isResolved = true;
+      this.#confirmed = yield* this.#resolve(address);
     }
     const name = this.#confirmed?.toLowerCase();
     const pattern = wanted.toLowerCase();
@@ -168,12 +168,12 @@ class HostNames {
     return pattern.startsWith(".") ? name.endsWith(pattern) : name === pattern;
   }
 
-  *#ask(address: IpAddress): Asking<string | undefined> {
+  *#resolve(address: IpAddress): LookupSteps<string | undefined> {
     const { peer } = this.#client;
     if (peer.kind !== "tcp") return undefined;
-    const [name] = found(yield { kind: "reverse_lookup", address: peer.address });
+    const [name] = valuesOf(yield { kind: "reverse_lookup", address: peer.address });
     if (name === undefined) return undefined;
-    const addresses = found(yield { kind: "forward_lookup", name });
+    const addresses = valuesOf(yield { kind: "forward_lookup", name });
     const isConfirmed = addresses.some((text) => {
       const one = parseIp(text);
       return one !== undefined && sameIp(one, address);
@@ -182,4 +182,5 @@ class HostNames {
   }
 }
 
-const found = (answer: HbaAnswer): readonly string[] => ("problem" in answer ? [] : answer);
+const valuesOf = (result: HbaLookupResult): readonly string[] =>
+  "problem" in result ? [] : result;

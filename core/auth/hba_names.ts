@@ -7,7 +7,7 @@ import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaToken } from "./hba_tokens.ts";
 
 /** A compiled database or user field. */
-export type NameTest = {
+export type NameMatcher = {
   readonly all: boolean;
   readonly sameUser: boolean;
   readonly sameRole: boolean;
@@ -19,9 +19,11 @@ export type NameTest = {
   readonly patterns: readonly RegExp[];
 };
 
-export const databaseTest = (tokens: readonly HbaToken[]): NameTest => nameTest(tokens, "database");
-export const userTest = (tokens: readonly HbaToken[]): NameTest => nameTest(tokens, "user");
-function nameTest(tokens: readonly HbaToken[], of: "database" | "user"): NameTest {
+export const databaseMatcher = (tokens: readonly HbaToken[]): NameMatcher =>
+  nameMatcher(tokens, "database");
+export const userMatcher = (tokens: readonly HbaToken[]): NameMatcher =>
+  nameMatcher(tokens, "user");
+function nameMatcher(tokens: readonly HbaToken[], of: "database" | "user"): NameMatcher {
   const names = new Set<string>();
   const groups: string[] = [];
   const patterns: RegExp[] = [];
@@ -48,8 +50,8 @@ export const isSameRole = (word: string | undefined): boolean =>
 export type Membership = (role: string) => boolean;
 
 /** Whether a name matches. `belongsTo` is called only when the names themselves do not decide. */
-export const isNamed = (
-  test: NameTest,
+export const matchesName = (
+  test: NameMatcher,
   name: string,
   user: string,
   belongsTo: Membership = () => false,

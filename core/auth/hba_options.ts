@@ -18,9 +18,9 @@ export type HbaMethod = (typeof hbaMethods)[number];
 /** Options by name. The last duplicate wins. */
 export type HbaOptions = ReadonlyMap<string, string>;
 
-type Row = { readonly methods: readonly HbaMethod[]; readonly values?: RegExp };
+type OptionSpec = { readonly methods: readonly HbaMethod[]; readonly values?: RegExp };
 
-const rows: ReadonlyMap<string, Row> = new Map<string, Row>([
+const optionSpecs: ReadonlyMap<string, OptionSpec> = new Map<string, OptionSpec>([
   ["pamservice", { methods: ["pam"] }],
   ["pam_use_hostname", { methods: ["pam"] }],
   ["ldapserver", { methods: ["ldap"] }],
@@ -42,7 +42,7 @@ const rows: ReadonlyMap<string, Row> = new Map<string, Row>([
 ]);
 
 export const isHbaOption = (name: string | undefined): boolean =>
-  name !== undefined && rows.has(name);
+  name !== undefined && optionSpecs.has(name);
 
 type HbaOption = { readonly name: string; readonly value: string };
 
@@ -58,16 +58,16 @@ export function hbaOptionProblem(
   method: HbaMethod,
 ): { readonly message: string; readonly fatal: boolean } | undefined {
   const { name, value } = option;
-  const row = rows.get(name);
-  if (row === undefined) {
+  const spec = optionSpecs.get(name);
+  if (spec === undefined) {
     return { message: `unrecognized authentication option name: "${name}"`, fatal: true };
   }
-  if (!row.methods.includes(method)) {
-    const message = `authentication option "${name}" is only valid for authentication methods ${row.methods.join(", ")}`;
+  if (!spec.methods.includes(method)) {
+    const message = `authentication option "${name}" is only valid for authentication methods ${spec.methods.join(", ")}`;
     // As in Pgpool-II, a misplaced ldap option is an error and a misplaced pam option is a warning.
-    return { message, fatal: !row.methods.includes("pam") };
+    return { message, fatal: !spec.methods.includes("pam") };
   }
-  if (row.values?.test(value) === false) {
+  if (spec.values?.test(value) === false) {
     return { message: `invalid LDAP port number: "${value}"`, fatal: true };
   }
   if (name === "ldapscheme" && value !== "ldap" && value !== "ldaps") {
@@ -81,10 +81,10 @@ export function hbaOptionProblem(
 
 /** Validates `clientcert` and `clientname`. Returns undefined if valid. */
 export function certificateProblem(
-  given: HbaOptions,
+  options: HbaOptions,
   { type, method }: { readonly type: string; readonly method: HbaMethod },
 ): string | undefined {
-  const [wanted, name] = [given.get("clientcert"), given.get("clientname")];
+  const [wanted, name] = [options.get("clientcert"), options.get("clientname")];
   if (wanted !== undefined) {
     if (type !== "hostssl") return 'clientcert can only be configured for "hostssl" rows';
     if (wanted !== "verify-ca" && wanted !== "verify-full") {
@@ -102,28 +102,28 @@ export function certificateProblem(
 const searchOptions = ["ldapbinddn", "ldapbindpasswd", "ldapsearchattribute"];
 
 /** Validates `ldapurl`. On failure the file still loads, but the rule rejects its clients. */
-export function ldapUrlProblem(given: HbaOptions): string | undefined {
-  const text = given.get("ldapurl");
+export function ldapUrlProblem(options: HbaOptions): string | undefined {
+  const text = options.get("ldapurl");
   if (text === undefined) return undefined;
   const url = readLdapUrl(text);
   if (url === undefined) return `could not parse LDAP URL "${text}"`;
-  return url.filter !== "" && given.has("ldapsearchattribute") ? twoSearches : undefined;
+  return url.filter !== "" && options.has("ldapsearchattribute") ? SEARCH_CONFLICT : undefined;
 }
 
-const twoSearches = "cannot use ldapsearchattribute together with ldapsearchfilter";
+const SEARCH_CONFLICT = "cannot use ldapsearchattribute together with ldapsearchfilter";
 
 /** Checks an `ldap` rule for missing or conflicting options. Returns undefined if valid. */
-export function ldapProblem(given: HbaOptions): string | undefined {
-  const url = readLdapUrl(given.get("ldapurl") ?? "");
-  const hasBase = given.has("ldapbasedn") || Boolean(url?.base);
-  const hasFilter = given.has("ldapsearchfilter") || Boolean(url?.filter);
-  const searches = hasBase || hasFilter || searchOptions.some((name) => given.has(name));
-  if (given.has("ldapprefix") || given.has("ldapsuffix")) {
+export function ldapProblem(options: HbaOptions): string | undefined {
+  const url = readLdapUrl(options.get("ldapurl") ?? "");
+  const hasBase = options.has("ldapbasedn") || Boolean(url?.base);
+  const hasFilter = options.has("ldapsearchfilter") || Boolean(url?.filter);
+  const searches = hasBase || hasFilter || searchOptions.some((name) => options.has(name));
+  if (options.has("ldapprefix") || options.has("ldapsuffix")) {
     if (!searches) return undefined;
     return "cannot use ldapbasedn, ldapbinddn, ldapbindpasswd, ldapsearchattribute, ldapsearchfilter, or ldapurl together with ldapprefix";
   }
   if (!hasBase) {
     return 'authentication method "ldap" requires argument "ldapbasedn", "ldapprefix", or "ldapsuffix" to be set';
   }
-  return given.has("ldapsearchattribute") && hasFilter ? twoSearches : undefined;
+  return options.has("ldapsearchattribute") && hasFilter ? SEARCH_CONFLICT : undefined;
 }

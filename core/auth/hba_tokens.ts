@@ -56,8 +56,8 @@ export function tokenizeHba(text: string, source: Source): readonly HbaLine[] {
     let line = lines[at] ?? "";
     while (line.endsWith("\\") && at + 1 < lines.length) line = line.slice(0, -1) + lines[++at];
     const fields = tokenizeLine(line, number, source);
-    const inclusion = inclusionIn(fields);
-    if (inclusion !== undefined) found.push(...included(inclusion, number, source));
+    const inclusion = parseInclude(fields);
+    if (inclusion !== undefined) found.push(...readIncluded(inclusion, number, source));
     else if (fields.length > 0) found.push({ path, number, fields });
   }
   return found;
@@ -66,20 +66,20 @@ export function tokenizeHba(text: string, source: Source): readonly HbaLine[] {
 type Inclusion = { readonly kind: string; readonly name: string };
 
 /** An `include` line has exactly two fields, so that a map in pool_ident.conf may be called `include`. */
-function inclusionIn(fields: readonly HbaField[]): Inclusion | undefined {
+function parseInclude(fields: readonly HbaField[]): Inclusion | undefined {
   const [kind, name] = [fields[0]?.[0]?.text ?? "", fields[1]?.[0]?.text ?? ""];
-  const isOne = fields.length === 2 && /^include(?:_if_exists|_dir)?$/.test(kind);
-  return isOne ? { kind, name } : undefined;
+  const isInclude = fields.length === 2 && /^include(?:_if_exists|_dir)?$/.test(kind);
+  return isInclude ? { kind, name } : undefined;
 }
 
-function included({ kind, name }: Inclusion, line: number, source: Source): readonly HbaLine[] {
-  const path = besideFile(source.path, name);
-  const complain = (reason: string, hint?: string, fatal = true) => {
+function readIncluded({ kind, name }: Inclusion, line: number, source: Source): readonly HbaLine[] {
+  const path = resolveSibling(source.path, name);
+  const report = (reason: string, hint?: string, fatal = true) => {
     const message = fatal ? `could not open file "${path}": ${reason}` : reason;
     source.messages.push({ message, hint, context: hbaContext(source.path, line), fatal });
   };
   if (source.depth >= hbaIncludeDepthMax) {
-    complain("maximum nesting depth exceeded");
+    report("maximum nesting depth exceeded");
     return [];
   }
   const read = (each: string): readonly HbaLine[] => {
@@ -88,18 +88,18 @@ function included({ kind, name }: Inclusion, line: number, source: Source): read
       return tokenizeHba(file.text, { ...source, path: each, depth: source.depth + 1 });
     }
     const isSkipped = kind === "include_if_exists" && file.reason === "No such file or directory";
-    if (isSkipped) complain(`skipping missing authentication file "${each}"`, undefined, false);
-    else complain(file.reason, file.hint);
+    if (isSkipped) report(`skipping missing authentication file "${each}"`, undefined, false);
+    else report(file.reason, file.hint);
     return [];
   };
   if (kind !== "include_dir") return read(path);
   const names = source.listFiles?.(path) ?? { reason: "No such file or directory" };
   if ("reason" in names) {
-    complain(names.reason);
+    report(names.reason);
     return [];
   }
-  const taken = names.filter((each) => each.endsWith(".conf") && !each.startsWith("."));
-  return taken.sort().flatMap((each) => read(`${path}/${each}`));
+  const confFiles = names.filter((each) => each.endsWith(".conf") && !each.startsWith("."));
+  return confFiles.sort().flatMap((each) => read(`${path}/${each}`));
 }
 
 export const hbaContext = (path: string, line: number): string =>
@@ -107,14 +107,14 @@ export const hbaContext = (path: string, line: number): string =>
 
 function tokenizeLine(line: string, number: number, source: Source): readonly HbaField[] {
   const context = hbaContext(source.path, number);
-  const complain = (message: string, hint?: string) => {
+  const report = (message: string, hint?: string) => {
     source.messages.push({ message, hint, context, fatal: true });
   };
   if (line.length > hbaLineSizeMax) {
-    complain("authentication file line too long");
+    report("authentication file line too long");
     return [];
   }
-  const complaintsBefore = source.messages.length;
+  const messagesBefore = source.messages.length;
   const scanner = new LineScanner(line);
   const fields: HbaField[] = [];
   for (;;) {
@@ -126,32 +126,32 @@ function tokenizeLine(line: string, number: number, source: Source): readonly Hb
       more = found.commaFollows;
       if (found.token.text.length > hbaTokenSizeMax) {
         const start = found.token.text.slice(0, hbaTokenSizeMax);
-        complain(`authentication file token too long, skipping: "${start}"`);
+        report(`authentication file token too long, skipping: "${start}"`);
         return [];
       }
-      tokens.push(...expand(found.token, source, complain));
+      tokens.push(...expand(found.token, source, report));
     }
     if (tokens.length > 0) fields.push(tokens);
     if (scanner.atEnd) break;
   }
   // Without the included file the fields are incomplete, and would cause a second error.
-  return source.messages.length > complaintsBefore ? [] : fields;
+  return source.messages.length > messagesBefore ? [] : fields;
 }
 
 /** Expands `@name` to the tokens of that file. */
 function expand(
   token: HbaToken,
   source: Source,
-  complain: (message: string, hint?: string) => void,
+  report: (message: string, hint?: string) => void,
 ): readonly HbaToken[] {
   if (token.quoted || !token.text.startsWith("@") || token.text === "@") return [token];
-  const path = besideFile(source.path, token.text.slice(1));
+  const path = resolveSibling(source.path, token.text.slice(1));
   const file: FileText =
     source.depth < hbaIncludeDepthMax
       ? source.readFile(path)
       : { reason: "maximum nesting depth exceeded" };
   if ("reason" in file) {
-    complain(
+    report(
       `could not open secondary authentication file "${token.text}" as "${path}": ${file.reason}`,
       file.hint,
     );
@@ -162,7 +162,7 @@ function expand(
 }
 
 /** A relative path refers to the directory of the file that includes it. */
-function besideFile(path: string, name: string): string {
+function resolveSibling(path: string, name: string): string {
   if (name.startsWith("/")) return name;
   return path.slice(0, path.lastIndexOf("/") + 1) + name;
 }
@@ -178,7 +178,7 @@ class LineScanner {
 
   /** Whether only whitespace or a comment remains. */
   get atEnd(): boolean {
-    this.#skipBlanks();
+    this.#skipWhitespace();
     return this.#at >= this.#line.length || this.#line[this.#at] === "#";
   }
 
@@ -197,8 +197,8 @@ class LineScanner {
     return undefined;
   }
 
-  #skipBlanks(): void {
-    while (isBlank(this.#line[this.#at])) this.#at++;
+  #skipWhitespace(): void {
+    while (isWhitespace(this.#line[this.#at])) this.#at++;
   }
 
   #readText(): string {
@@ -206,7 +206,7 @@ class LineScanner {
     let inQuotes = false;
     for (; this.#at < this.#line.length; this.#at++) {
       const character = this.#line[this.#at] ?? "";
-      if (!inQuotes && (isBlank(character) || character === "," || character === "#")) break;
+      if (!inQuotes && (isWhitespace(character) || character === "," || character === "#")) break;
       if (character !== '"') {
         text += character;
       } else if (inQuotes && this.#line[this.#at + 1] === '"') {
@@ -221,5 +221,5 @@ class LineScanner {
 }
 
 /** Text copied from web pages may contain no-break spaces. */
-const isBlank = (character: string | undefined): boolean =>
+const isWhitespace = (character: string | undefined): boolean =>
   character === " " || character === "\t" || character === "\r" || character === "\u00a0";

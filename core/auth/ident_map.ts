@@ -4,7 +4,7 @@
  */
 import { searchPattern } from "../base/posix_regex.ts";
 import type { HbaSource } from "./hba.ts";
-import { isNamed, type Membership, userTest } from "./hba_names.ts";
+import { type Membership, matchesName, userMatcher } from "./hba_names.ts";
 import {
   type HbaField,
   type HbaMessage,
@@ -55,14 +55,14 @@ function readLine(fields: readonly HbaField[]): IdentLine | string {
   if (user.text.startsWith("/") && searchPattern(user.text.slice(1)) === undefined) {
     return `invalid regular expression "${user.text}"`;
   }
-  if (pattern !== undefined && takesGroup(user) && !hasGroup(pattern)) {
+  if (pattern !== undefined && hasBackreference(user) && !hasGroup(pattern)) {
     return `regular expression "${system.text}" has no subexpressions as requested by backreference in "${user.text}"`;
   }
   return { map: map.text, systemUser: system.text, pattern, user };
 }
 
 /** `\1` is replaced by the first capture group. */
-const takesGroup = ({ text, quoted }: HbaToken): boolean =>
+const hasBackreference = ({ text, quoted }: HbaToken): boolean =>
   text.includes("\\1") && !text.startsWith("/") && (quoted || !text.startsWith("+"));
 
 const hasGroup = (pattern: RegExp): boolean =>
@@ -75,17 +75,17 @@ type IdentClaim = {
 };
 
 /** Whether `systemUser` may log in as the database user `user`. Without a map both names must be equal. */
-export function mayBe(
+export function identMapAllows(
   lines: readonly IdentLine[],
   { map, systemUser, user }: IdentClaim,
   belongsTo?: Membership,
 ): boolean {
   if (map === "") return systemUser === user;
-  const isUser = (line: IdentLine) => isNamed(userTest([line.user]), user, user, belongsTo);
-  return lines.some((line) => line.map === map && meets(line, systemUser, user, isUser));
+  const isUser = (line: IdentLine) => matchesName(userMatcher([line.user]), user, user, belongsTo);
+  return lines.some((line) => line.map === map && matchesLine(line, systemUser, user, isUser));
 }
 
-function meets(
+function matchesLine(
   line: IdentLine,
   systemUser: string,
   user: string,
@@ -95,6 +95,7 @@ function meets(
   const found = line.pattern.exec(systemUser);
   if (found === null) return false;
   // The captured text comes from the client, so never treat it as a keyword or pattern.
-  if (takesGroup(line.user)) return line.user.text.replace("\\1", () => found[1] ?? "") === user;
+  if (hasBackreference(line.user))
+    return line.user.text.replace("\\1", () => found[1] ?? "") === user;
   return isUser(line);
 }

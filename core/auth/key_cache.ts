@@ -42,18 +42,18 @@ export class ScramKeyCache {
 
   /** Executes a `derive` effect. */
   keysOf(work: Derivation): Promise<ScramKeys> {
-    const name = this.#nameOf(work);
-    const known = this.#entries.get(name);
-    if (known !== undefined) {
-      this.#entries.delete(name);
-      this.#entries.set(name, known);
-      return known;
+    const cacheKey = this.#cacheKey(work);
+    const cached = this.#entries.get(cacheKey);
+    if (cached !== undefined) {
+      this.#entries.delete(cacheKey);
+      this.#entries.set(cacheKey, cached);
+      return cached;
     }
     const keys = this.#derive(work);
-    this.#entries.set(name, keys);
-    this.#dropOldest();
+    this.#entries.set(cacheKey, keys);
+    this.#evictOldest();
     // Waiters get the error, but it is not cached.
-    keys.catch(() => this.#entries.delete(name));
+    keys.catch(() => this.#entries.delete(cacheKey));
     return keys;
   }
 
@@ -62,14 +62,14 @@ export class ScramKeyCache {
     this.#entries.clear();
   }
 
-  #dropOldest(): void {
+  #evictOldest(): void {
     if (this.#entries.size <= this.#sizeMax) return;
     const oldest = this.#entries.keys().next();
     if (!oldest.done) this.#entries.delete(oldest.value);
   }
 
   /** Hashing gives the parts a fixed length, so the concatenation is unambiguous. */
-  #nameOf(work: Derivation): string {
+  #cacheKey(work: Derivation): string {
     const parts = concatBytes(
       sha256(work.password),
       sha256(work.salt),

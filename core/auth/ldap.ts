@@ -32,7 +32,7 @@ export type LdapLookup =
 
 export function ldapSettings(options: HbaOptions): LdapSettings {
   const url = readLdapUrl(options.get("ldapurl") ?? "");
-  const value = (name: string, otherwise = "") => options.get(name) ?? otherwise;
+  const value = (name: string, fallback = "") => options.get(name) ?? fallback;
   const scheme = value("ldapscheme", url?.scheme ?? "ldap");
   const port = value("ldapport", url?.port || (scheme === "ldaps" ? "636" : "389"));
   const servers = value("ldapserver", url?.host || "localhost").split(/\s+/);
@@ -67,8 +67,8 @@ function domainOf(dn: string): string {
 /** The bind name. Escapes DN special characters in the user name. */
 export function ldapName({ prefix, suffix }: { prefix: string; suffix: string }, user: string) {
   const isDistinguished = prefix.endsWith("=");
-  const own = isDistinguished ? user.replace(/[,+"\\<>;=#]|^ | $/g, "\\$&") : user;
-  return prefix + own + suffix;
+  const escaped = isDistinguished ? user.replace(/[,+"\\<>;=#]|^ | $/g, "\\$&") : user;
+  return prefix + escaped + suffix;
 }
 
 /** Returns undefined if the user name has special characters, to prevent filter injection. */
@@ -78,14 +78,14 @@ export function ldapFilter(
 ): string | undefined {
   if (/[*()\\/\0]/.test(user)) return undefined;
   if (filter === "") return `(${attribute}=${user})`;
-  const whole = withLetters(filter).replaceAll("$username", () => user);
-  return whole.startsWith("(") ? whole : `(${whole})`;
+  const expanded = decodeUtf8Escapes(filter).replaceAll("$username", () => user);
+  return expanded.startsWith("(") ? expanded : `(${expanded})`;
 }
 
 /**
  * Decodes escaped UTF-8 such as `\c3\bc`. The LDAP library would treat each byte as a character.
  */
-function withLetters(filter: string): string {
+function decodeUtf8Escapes(filter: string): string {
   return filter.replace(/(?:\\[89a-f][0-9a-f])+/gi, (bytes) =>
     percentDecoded(bytes.replaceAll("\\", "%")).replaceAll("%", "\\"),
   );

@@ -2,22 +2,22 @@
 import { hasAuthUser } from "../config/auth_query.ts";
 import type { ConfigMessage } from "../config/conf_file.ts";
 import { type Config, isUsed } from "../config/schema.ts";
-import type { BackendDemand } from "./dialogue.ts";
+import type { RequestedAuth } from "./dialogue.ts";
 import type { HbaRule } from "./hba.ts";
 
-export type LoginFacts = {
+export type LoginSetup = {
   /** Undefined when enable_pool_hba is off. */
   readonly rules: readonly Pick<HbaRule, "method" | "options">[] | undefined;
   /** Whether pool_passwd has a usable entry. */
   readonly hasPasswords: boolean;
   /** The methods that the servers required for pgpool's internal logins. */
-  readonly serverMethods: readonly (BackendDemand | "trust")[];
+  readonly serverMethods: readonly (RequestedAuth | "trust")[];
 };
 
 const isChallenge = (method: string): boolean => method === "md5" || method === "scram-sha-256";
 
-export function loginObstacle(config: Config, facts: LoginFacts): ConfigMessage | undefined {
-  const rules = facts.rules?.filter(({ method }) => method !== "reject");
+export function findLoginBlocker(config: Config, setup: LoginSetup): ConfigMessage | undefined {
+  const rules = setup.rules?.filter(({ method }) => method !== "reject");
   if (rules?.length === 0) {
     return {
       severity: "ERROR",
@@ -25,7 +25,7 @@ export function loginObstacle(config: Config, facts: LoginFacts): ConfigMessage 
       hint: "Add an entry for your clients.",
     };
   }
-  if (facts.hasPasswords || hasAuthUser(config)) return undefined;
+  if (setup.hasPasswords || hasAuthUser(config)) return undefined;
   const noPasswords = (detail: string): ConfigMessage => ({
     severity: "ERROR",
     message: "clients cannot log in: pool_passwd has no usable entry, and auth_user is not set",
@@ -34,7 +34,7 @@ export function loginObstacle(config: Config, facts: LoginFacts): ConfigMessage 
   });
   if (rules?.every(({ method }) => isChallenge(method)))
     return noPasswords("Every entry of pool_hba.conf requires a stored password.");
-  const { serverMethods } = facts;
+  const { serverMethods } = setup;
   if (serverMethods.length === 0 || !serverMethods.every(isChallenge)) return undefined;
   const receivesClearText =
     rules?.some(

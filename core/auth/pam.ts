@@ -3,7 +3,7 @@
 /** The default service of a rule: /etc/pam.d/pgpool. */
 export const defaultPamService = "pgpool";
 
-export type PamQuestion = {
+export type PamRequest = {
   readonly service: string;
   readonly user: string;
   /** In Base64, because a password may contain any bytes. */
@@ -12,7 +12,7 @@ export type PamQuestion = {
   readonly host: string | undefined;
 };
 
-export type PamAnswer =
+export type PamResponse =
   | { readonly ok: true }
   | {
       readonly ok: false;

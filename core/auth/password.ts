@@ -44,7 +44,7 @@ export const md5Response = (hash: string, salt: Uint8Array): string =>
  * (`latin1`).
  */
 export function parseStoredPassword(written: string): StoredPassword {
-  const text = HASH_BEFORE_BLANKS.exec(written)?.[0] ?? written;
+  const text = HASH_BEFORE_SPACES.exec(written)?.[0] ?? written;
   if (text.startsWith("md5") && text.length === 35) return { kind: "md5", hash: text.slice(3) };
   if (text.startsWith("AES")) return { kind: "aes", base64: text.slice(3) };
   if (text.startsWith("SCRAM-SHA-256$")) {
@@ -55,7 +55,7 @@ export function parseStoredPassword(written: string): StoredPassword {
 }
 
 /** Hashes and encrypted passwords contain no whitespace, so trailing whitespace is accidental. */
-const HASH_BEFORE_BLANKS = /^(?:md5[0-9a-f]{32}|AES\S+|SCRAM-SHA-256\$\S+)(?=[ \t]+$)/;
+const HASH_BEFORE_SPACES = /^(?:md5[0-9a-f]{32}|AES\S+|SCRAM-SHA-256\$\S+)(?=[ \t]+$)/;
 
 /** Parses a password parameter such as `sr_check_password`, which is an ordinary string. */
 export const parseConfiguredPassword = (value: string): StoredPassword =>
@@ -67,7 +67,10 @@ function clearPassword(password: Uint8Array): StoredPassword & Credential {
 }
 
 /** Decrypts an AES entry, and returns others as they are. `key` is undefined when there is no key file. */
-export function openStoredPassword(stored: StoredPassword, key: PoolKey | undefined): Credential {
+export function decryptStoredPassword(
+  stored: StoredPassword,
+  key: PoolKey | undefined,
+): Credential {
   if (stored.kind !== "aes") return stored;
   const password = key === undefined ? undefined : decryptPassword(stored.base64, key);
   return password === undefined ? { kind: "undecryptable" } : clearPassword(password);

@@ -39,7 +39,7 @@ export function keyTextOfFile(content: Uint8Array): Uint8Array | undefined {
  * Describes bytes that an editor or Windows may have added by accident. As in pg_enc they remain
  * part of the key, so entries created with the same file still decrypt.
  */
-export function oddityOfKey(keyText: Uint8Array): string | undefined {
+export function keyAnomaly(keyText: Uint8Array): string | undefined {
   if (keyText[0] === 0xef && keyText[1] === 0xbb && keyText[2] === 0xbf) {
     return "begins with a byte order mark";
   }

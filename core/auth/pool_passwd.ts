@@ -8,14 +8,14 @@ import { fromLatin1, latin1 } from "./bytes.ts";
 import { parseStoredPassword, type StoredPassword } from "./password.ts";
 
 /** A warning about a suspicious line. Never contains a password. */
-type PasswordRemark = {
+type PasswordWarning = {
   readonly line: number;
   readonly message: string;
   readonly hint?: string | undefined;
 };
 
 /** A file may have thousands of bad lines. */
-const remarksMax = 20;
+const WARNINGS_MAX = 20;
 
 /**
  * Entries by user, parsed once per file change. A user's first entry with a password wins. There is
@@ -23,21 +23,21 @@ const remarksMax = 20;
  * fields are ignored.
  */
 export class PasswordEntries {
-  readonly remarks: readonly PasswordRemark[];
+  readonly warnings: readonly PasswordWarning[];
   readonly #passwords = new Map<string, string>();
 
   constructor(file: Uint8Array) {
-    const remarks: PasswordRemark[] = [];
+    const warnings: PasswordWarning[] = [];
     for (const [at, line] of linesOf(file).entries()) {
       const fields = entryFields(line);
       const [user = "", password = ""] = fields;
       const isFirst = !this.#passwords.has(user);
       if (password !== "" && isFirst) this.#passwords.set(user, password);
-      if (line === "" || remarks.length >= remarksMax) continue;
-      const remark = isFirst ? remarkOn(line, fields) : anotherEntry;
-      if (remark !== undefined) remarks.push({ line: at + 1, ...remark });
+      if (line === "" || warnings.length >= WARNINGS_MAX) continue;
+      const warning = isFirst ? lineWarning(line, fields) : duplicateEntry;
+      if (warning !== undefined) warnings.push({ line: at + 1, ...warning });
     }
-    this.remarks = remarks;
+    this.warnings = warnings;
   }
 
   get size(): number {
@@ -81,16 +81,16 @@ export const linesOf = (file: Uint8Array): readonly string[] =>
 /** One character for each byte. A byte order mark is removed, and UTF-16 becomes UTF-8. */
 function textOf(file: Uint8Array): string {
   const [first, second] = file;
-  const isWide = (first === 0xff && second === 0xfe) || (first === 0xfe && second === 0xff);
-  const text = latin1(isWide ? encodeText(decodeConfText(file)) : file);
+  const isUtf16 = (first === 0xff && second === 0xfe) || (first === 0xfe && second === 0xff);
+  const text = latin1(isUtf16 ? encodeText(decodeConfText(file)) : file);
   return text.startsWith(byteOrderMark) ? text.slice(byteOrderMark.length) : text;
 }
 
 const byteOrderMark = "\xef\xbb\xbf";
 
-type Remark = Omit<PasswordRemark, "line">;
+type Warning = Omit<PasswordWarning, "line">;
 
-const anotherEntry: Remark = {
+const duplicateEntry: Warning = {
   message: "duplicate user; the first entry is used",
   hint: "Remove one of the two lines.",
 };
@@ -99,10 +99,10 @@ const anotherEntry: Remark = {
  * Warns about a colon, backslash or trailing space in a cleartext password, which may not be read
  * as intended.
  */
-export function remarkOnClearPassword(
+export function clearPasswordWarning(
   line: string,
   { hasMoreFields }: { readonly hasMoreFields: boolean },
-): Remark | undefined {
+): Warning | undefined {
   if (hasMoreFields) {
     const hint = "Write \\: for a colon in a password.";
     return { message: "the password ends at its first colon", hint };
@@ -121,7 +121,7 @@ export function remarkOnClearPassword(
   };
 }
 
-function remarkOn(line: string, fields: readonly string[]): Remark | undefined {
+function lineWarning(line: string, fields: readonly string[]): Warning | undefined {
   const [user = "", password] = fields;
   if (line.startsWith("#")) return undefined;
   if (password === undefined) {
@@ -138,23 +138,23 @@ function remarkOn(line: string, fields: readonly string[]): Remark | undefined {
   }
   const stored = parseStoredPassword(password);
   if (stored.kind === "unusable") {
-    return { message: "invalid password format", hint: makeAnew };
+    return { message: "invalid password format", hint: RECREATE_HINT };
   }
   if (stored.kind === "md5" && !/^[0-9a-f]{32}$/.test(stored.hash)) {
     const message = "an md5 hash must have 32 lowercase hexadecimal digits";
-    return { message, hint: makeAnew };
+    return { message, hint: RECREATE_HINT };
   }
   if (stored.kind !== "clear") return undefined;
-  const remark = remarkOnClearPassword(line, { hasMoreFields: fields.length > 2 });
-  if (remark !== undefined) return remark;
+  const warning = clearPasswordWarning(line, { hasMoreFields: fields.length > 2 });
+  if (warning !== undefined) return warning;
   if (/^md5[0-9a-f]{16,}$/i.test(password)) {
     const message = "this is taken for the password itself, as an md5 hash has 32 digits";
-    return { message, hint: makeAnew };
+    return { message, hint: RECREATE_HINT };
   }
   return undefined;
 }
 
-const makeAnew = "Recreate the entry with pg_enc -m or pg_md5 -m.";
+const RECREATE_HINT = "Recreate the entry with pg_enc -m or pg_md5 -m.";
 
 /**
  * Returns the file with `user` set to `value`, given in stored form (`md5…`, `AES…`). Replaces the

@@ -21,21 +21,21 @@ import {
   type Derivation,
   type ScramKeys,
   type ScramVerifier,
-  sameSalting,
+  sameSaltParams,
   scramIterationsMax,
   scramKeySize,
 } from "./scram_keys.ts";
 
 export const scramMechanism = "SCRAM-SHA-256";
 /** With channel binding. */
-export const boundMechanism = "SCRAM-SHA-256-PLUS";
+export const scramPlusMechanism = "SCRAM-SHA-256-PLUS";
 
 /**
  * The mechanisms that a server offers. `endPoint` is the hash of its certificate when the connection is
  * encrypted.
  */
 export const offeredMechanisms = (endPoint: Uint8Array | undefined): readonly string[] =>
-  endPoint === undefined ? [scramMechanism] : [boundMechanism, scramMechanism];
+  endPoint === undefined ? [scramMechanism] : [scramPlusMechanism, scramMechanism];
 
 /** In bytes. PostgreSQL's messages are under 200. */
 export const saslMessageSizeMax = 2048;
@@ -50,19 +50,19 @@ export type ScramReply =
   | { readonly kind: "scram_message"; readonly text: string }
   | { readonly kind: "derived"; readonly keys: ScramKeys };
 
-export type ScramDialogue<Result> = Generator<ScramEffect, Result, ScramReply>;
+export type ScramExchange<Result> = Generator<ScramEffect, Result, ScramReply>;
 
-function* ask(text: string): ScramDialogue<string> {
+function* roundTrip(text: string): ScramExchange<string> {
   const reply = yield { kind: "scram_message", text };
   if (reply.kind !== "scram_message") throw new TypeError("SCRAM expected the peer's message");
   return reply.text;
 }
 
 /** Requests key derivation for a raw password. Applies SASLprep. */
-export function* askKeys(
+export function* requestKeys(
   password: Uint8Array,
   salting: { readonly salt: Uint8Array; readonly iterations: number },
-): ScramDialogue<ScramKeys> {
+): ScramExchange<ScramKeys> {
   const { salt, iterations } = salting;
   const reply = yield { kind: "derive", password: saslprep(password), salt, iterations };
   if (reply.kind !== "derived") throw new TypeError("SCRAM expected derived keys");
@@ -93,14 +93,14 @@ export function* scramServer(options: {
   /** The mechanism that the client has chosen from `offeredMechanisms`. */
   readonly mechanism?: string;
   readonly endPoint?: Uint8Array | undefined;
-}): ScramDialogue<ScramServerResult> {
+}): ScramExchange<ScramServerResult> {
   const { verifier, endPoint, mechanism = scramMechanism } = options;
-  const isBound = mechanism === boundMechanism;
+  const isBound = mechanism === scramPlusMechanism;
   const first = readClientFirst(options.clientFirst, { isBound, mayBind: endPoint !== undefined });
   const nonce = first.nonce + options.nonce;
   const serverFirst = `r=${nonce},s=${encodeBase64(verifier.salt)},i=${verifier.iterations}`;
 
-  const clientFinal = yield* ask(serverFirst);
+  const clientFinal = yield* roundTrip(serverFirst);
   const binding = bindingOf(first.gs2Header, isBound ? endPoint : undefined);
   const final = readClientFinal(clientFinal, { nonce, binding });
   const authMessage = encodeText(`${first.bare},${serverFirst},${final.withoutProof}`);
@@ -191,7 +191,7 @@ export function chooseMechanism(
   offered: readonly string[],
   endPoint: Uint8Array | undefined,
 ): string | undefined {
-  if (endPoint !== undefined && offered.includes(boundMechanism)) return boundMechanism;
+  if (endPoint !== undefined && offered.includes(scramPlusMechanism)) return scramPlusMechanism;
   return offered.includes(scramMechanism) ? scramMechanism : undefined;
 }
 
@@ -205,12 +205,12 @@ export function* scramClient(options: {
   /** The result of `chooseMechanism`. */
   readonly mechanism?: string;
   readonly endPoint?: Uint8Array | undefined;
-}): ScramDialogue<void> {
+}): ScramExchange<void> {
   const { endPoint } = options;
-  const isBound = options.mechanism === boundMechanism;
+  const isBound = options.mechanism === scramPlusMechanism;
   const gs2Header = isBound ? "p=tls-server-end-point,," : endPoint === undefined ? "n,," : "y,,";
   const bare = `n=,r=${options.nonce}`;
-  const serverFirst = yield* ask(gs2Header + bare);
+  const serverFirst = yield* roundTrip(gs2Header + bare);
   const challenge = readServerFirst(serverFirst, options.nonce);
 
   const keys = yield* clientKeys(options.secret, challenge);
@@ -220,7 +220,7 @@ export function* scramClient(options: {
   const storedKey = sha256(keys.clientKey);
   const proof = xorBytes(keys.clientKey, hmacSha256(storedKey, authMessage));
 
-  const serverFinal = yield* ask(`${withoutProof},p=${encodeBase64(proof)}`);
+  const serverFinal = yield* roundTrip(`${withoutProof},p=${encodeBase64(proof)}`);
   const signature = readServerFinal(serverFinal);
   if (!equalSecrets(signature, hmacSha256(keys.serverKey, authMessage))) {
     throw new AuthenticationFailed("SCRAM authentication failed", {
@@ -233,14 +233,14 @@ export function* scramClient(options: {
 function* clientKeys(
   secret: ScramClientSecret,
   challenge: { readonly salt: Uint8Array; readonly iterations: number },
-): ScramDialogue<{ readonly clientKey: Uint8Array; readonly serverKey: Uint8Array }> {
-  if (secret.kind === "password") return yield* askKeys(secret.password, challenge);
-  if (sameSalting(secret, challenge)) return secret;
-  throw new OtherVerifier();
+): ScramExchange<{ readonly clientKey: Uint8Array; readonly serverKey: Uint8Array }> {
+  if (secret.kind === "password") return yield* requestKeys(secret.password, challenge);
+  if (sameSaltParams(secret, challenge)) return secret;
+  throw new VerifierMismatch();
 }
 
 /** The keys do not match the server's verifier, for example after a password change. */
-export class OtherVerifier extends AuthenticationFailed {
+export class VerifierMismatch extends AuthenticationFailed {
   constructor(options: { readonly server?: string; readonly user?: string } = {}) {
     const { server = "the backend", user = "user" } = options;
     super("failed to authenticate with backend using SCRAM", {
@@ -255,12 +255,12 @@ export class OtherVerifier extends AuthenticationFailed {
 /** `r=nonce,s=salt,i=iterations` and nothing else, as libpq reads it. */
 function readServerFirst(
   text: string,
-  ownNonce: string,
+  clientNonce: string,
 ): { readonly nonce: string; readonly salt: Uint8Array; readonly iterations: number } {
   const attributes = splitAttributes(text, "server-first-message");
   const nonce = expectAttribute(attributes[0], "r");
   checkNonce(nonce);
-  if (!nonce.startsWith(ownNonce) || nonce.length === ownNonce.length) {
+  if (!nonce.startsWith(clientNonce) || nonce.length === clientNonce.length) {
     throw malformed("invalid SCRAM response (nonce mismatch)");
   }
   const salt = decodeBase64(expectAttribute(attributes[1], "s"));

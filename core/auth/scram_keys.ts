@@ -57,16 +57,16 @@ export function keysOfSaltedPassword(salted: Uint8Array): ScramKeys {
   return { clientKey, storedKey: sha256(clientKey), serverKey };
 }
 
-export const sameSalting = (
+export const sameSaltParams = (
   left: { readonly salt: Uint8Array; readonly iterations: number },
   right: { readonly salt: Uint8Array; readonly iterations: number },
 ): boolean => left.iterations === right.iterations && equalSecrets(left.salt, right.salt);
 
-const verifierShape = /^SCRAM-SHA-256\$([0-9]{1,7}):([^$:]+)\$([^$:]+):([^$:]+)$/;
+const VERIFIER_PATTERN = /^SCRAM-SHA-256\$([0-9]{1,7}):([^$:]+)\$([^$:]+):([^$:]+)$/;
 
 /** Undefined if PostgreSQL would not accept the verifier. */
 export function parseVerifier(text: string): ScramVerifier | undefined {
-  const match = verifierShape.exec(text);
+  const match = VERIFIER_PATTERN.exec(text);
   const iterations = Number(match?.[1]);
   const [salt, storedKey, serverKey] = [2, 3, 4].map((at) => decodeBase64(match?.[at] ?? ""));
   if (salt === undefined || storedKey === undefined || serverKey === undefined) return undefined;

@@ -9,10 +9,10 @@ import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeBackend } from "../wire/backend.ts";
 import { FRONTEND } from "../wire/codes.ts";
 import type { Frame } from "../wire/frame.ts";
-import { type AuthenticationAnswer, decodeFrontend } from "../wire/frontend.ts";
+import { type AuthenticationResponse, decodeFrontend } from "../wire/frontend.ts";
 import { decodeText, encodeText } from "../wire/text.ts";
 import { equalSecrets, hmacSha256 } from "./bytes.ts";
-import { type AuthDialogue, carryScram, receive, send } from "./dialogue.ts";
+import { type AuthExchange, receive, runScram, send } from "./dialogue.ts";
 import type { HbaMethod } from "./hba_options.ts";
 import {
   type Credential,
@@ -21,7 +21,7 @@ import {
   md5HashOf,
   md5Response,
 } from "./password.ts";
-import { askKeys, offeredMechanisms, saslMessageSizeMax, scramServer } from "./scram.ts";
+import { offeredMechanisms, requestKeys, saslMessageSizeMax, scramServer } from "./scram.ts";
 import { type ScramVerifier, scramDefaultIterations } from "./scram_keys.ts";
 
 /** A client's authentication state. */
@@ -58,7 +58,7 @@ export type ClientLogin = {
    * The password was looked up by `auth_user`. Unknown users must be indistinguishable from
    * existing ones.
    */
-  readonly storedAtServer?: boolean | undefined;
+  readonly fromAuthQuery?: boolean | undefined;
   /** Random per login: a 4-byte MD5 salt and an 18-byte Base64 SCRAM nonce. */
   readonly md5Salt: Uint8Array;
   readonly scramNonce: string;
@@ -73,7 +73,7 @@ export type ClientLogin = {
    * The iteration count for unknown users, which must match that of existing users. Defaults to
    * PostgreSQL's.
    */
-  readonly iterationsOfOthers?: number | undefined;
+  readonly mockIterations?: number | undefined;
   /**
    * `mock`: an unknown user or unusable entry fails like a wrong password, with the reason only in
    * the error's `cause`, for the log. `tell`: the client gets Pgpool-II's messages, which reveal
@@ -89,7 +89,7 @@ export function* authenticateClient(
   method: HbaMethod,
   login: ClientLogin,
   commonName: string | undefined,
-): AuthDialogue<ClientProof> {
+): AuthExchange<ClientProof> {
   switch (method) {
     case "trust":
       return { kind: "trusted" };
@@ -128,8 +128,8 @@ export function* authenticateClient(
 }
 
 /** As in PostgreSQL, an `md5` rule uses SCRAM if the stored password is a SCRAM verifier. */
-const looksLikeScram = ({ credential, storedAtServer }: ClientLogin): boolean =>
-  credential === undefined ? storedAtServer === true : credential.kind === "scram";
+const looksLikeScram = ({ credential, fromAuthQuery }: ClientLogin): boolean =>
+  credential === undefined ? fromAuthQuery === true : credential.kind === "scram";
 
 // --- Clear text ------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ const looksLikeScram = ({ credential, storedAtServer }: ClientLogin): boolean =>
 export function* authenticateClear(
   login: Pick<ClientLogin, "user" | "credential">,
   from: "pool_passwd" | "pooled" = "pool_passwd",
-): AuthDialogue<ClientProof> {
+): AuthExchange<ClientProof> {
   const { user, credential } = login;
   yield* send(encodeBackend({ kind: "AuthenticationCleartextPassword" }));
   const password = yield* receivePassword();
@@ -155,25 +155,25 @@ export function* authenticateClear(
       throw undecryptable("clear text", credential);
     case "scram": {
       const { verifier } = credential;
-      const keys = yield* carryScram(askKeys(password, verifier), exchangeSasl);
+      const keys = yield* runScram(requestKeys(password, verifier), exchangeSasl);
       if (equalSecrets(keys.storedKey, verifier.storedKey)) return { kind: "verified", password };
-      throw refused(failure, "password does not match");
+      throw invalidPassword(failure, "password does not match");
     }
     case "unusable":
-      throw refused(
+      throw invalidPassword(
         failure,
         "password type stored in pool_passwd can't be used for clear text authentication",
       );
     case "md5":
     case "clear":
       if (matchesClear(credential, user, password)) return { kind: "verified", password };
-      throw refused(failure, "password does not match");
+      throw invalidPassword(failure, "password does not match");
   }
 }
 
 // --- MD5 -------------------------------------------------------------------------------------
 
-export function* authenticateMd5(login: ClientLogin): AuthDialogue<ClientProof> {
+export function* authenticateMd5(login: ClientLogin): AuthExchange<ClientProof> {
   const { user, credential, md5Salt } = login;
   if (credential?.kind === "undecryptable") throw undecryptable("md5", credential);
   const hash = credential && md5HashOf(credential, user);
@@ -181,11 +181,11 @@ export function* authenticateMd5(login: ClientLogin): AuthDialogue<ClientProof> 
   if (missing !== undefined && login.unknownUsers === "tell") throw missing;
 
   yield* send(encodeBackend({ kind: "AuthenticationMD5Password", salt: md5Salt }));
-  const answer = yield* receivePassword();
+  const message = yield* receivePassword();
   const expected = md5Response(hash ?? mockMd5Hash(login), md5Salt);
-  const matches = equalSecrets(answer, encodeText(expected));
+  const matches = equalSecrets(message, encodeText(expected));
   if (!matches || missing !== undefined) {
-    throw refused("md5 authentication failed", "password does not match", missing);
+    throw invalidPassword("md5 authentication failed", "password does not match", missing);
   }
   const password = credential?.kind === "clear" ? credential.password : undefined;
   return { kind: "verified", password };
@@ -194,7 +194,10 @@ export function* authenticateMd5(login: ClientLogin): AuthDialogue<ClientProof> 
 function md5Missing(login: ClientLogin): AuthenticationFailed {
   const { user, credential } = login;
   if (credential === undefined) return noEntry("md5", login);
-  return refused("md5 authentication failed", `username "${user}" has invalid password type`);
+  return invalidPassword(
+    "md5 authentication failed",
+    `username "${user}" has invalid password type`,
+  );
 }
 
 const mockMd5Hash = (login: ClientLogin): string =>
@@ -202,7 +205,7 @@ const mockMd5Hash = (login: ClientLogin): string =>
 
 // --- SCRAM -----------------------------------------------------------------------------------
 
-export function* authenticateScram(login: ClientLogin): AuthDialogue<ClientProof> {
+export function* authenticateScram(login: ClientLogin): AuthExchange<ClientProof> {
   const { user, credential } = login;
   if (credential?.kind === "undecryptable") throw undecryptable("SCRAM", credential);
   const missing = scramMissing(login);
@@ -213,11 +216,11 @@ export function* authenticateScram(login: ClientLogin): AuthDialogue<ClientProof
   yield* send(encodeBackend({ kind: "AuthenticationSASL", mechanisms }));
   const { mechanism, clientFirst } = yield* receiveClientFirst(mechanisms);
   const verifier = yield* verifierOf(login);
-  const dialogue = scramServer({ clientFirst, verifier, nonce, mechanism, endPoint });
-  const result = yield* carryScram(dialogue, exchangeSasl);
+  const exchange = scramServer({ clientFirst, verifier, nonce, mechanism, endPoint });
+  const result = yield* runScram(exchange, exchangeSasl);
   if (!result.ok || missing !== undefined) {
     const detail = `username "${user}" or password does not exist in backend`;
-    throw refused("authentication failed", detail, missing);
+    throw invalidPassword("authentication failed", detail, missing);
   }
   const data = encodeText(result.serverFinal);
   yield* send(encodeBackend({ kind: "AuthenticationSASLFinal", data }));
@@ -252,40 +255,40 @@ function scramMissing(login: ClientLogin): AuthenticationFailed | undefined {
  * keys are derived once and cached. Unknown users get distinct salts but share one derivation, so a
  * flood of bogus names neither runs PBKDF2 nor evicts real users.
  */
-function* verifierOf(login: ClientLogin): AuthDialogue<ScramVerifier> {
+function* verifierOf(login: ClientLogin): AuthExchange<ScramVerifier> {
   const { credential } = login;
   if (credential?.kind === "scram") return credential.verifier;
   const iterations = scramDefaultIterations;
   const salt = mockBytes(login, "scram salt").slice(0, 16);
-  const known = credential?.kind === "clear" ? credential.password : undefined;
-  const anyone = { ...login, user: "" };
-  const derivation = askKeys(known ?? mockBytes(anyone, "scram password"), {
-    salt: known === undefined ? mockBytes(anyone, "scram salt") : salt,
+  const password = credential?.kind === "clear" ? credential.password : undefined;
+  const mockLogin = { ...login, user: "" };
+  const derivation = requestKeys(password ?? mockBytes(mockLogin, "scram password"), {
+    salt: password === undefined ? mockBytes(mockLogin, "scram salt") : salt,
     iterations,
   });
-  const keys = yield* carryScram(derivation, exchangeSasl);
-  const shown = known === undefined ? login.iterationsOfOthers : undefined;
-  return { salt, iterations: shown ?? iterations, ...keys };
+  const keys = yield* runScram(derivation, exchangeSasl);
+  const advertised = password === undefined ? login.mockIterations : undefined;
+  return { salt, iterations: advertised ?? iterations, ...keys };
 }
 
 function* receiveClientFirst(
   offered: readonly string[],
-): AuthDialogue<{ readonly mechanism: string; readonly clientFirst: string }> {
-  const answer = decodeAnswer(yield* receive(), "sasl_initial");
-  if (answer.kind !== "SASLInitialResponse" || !offered.includes(answer.mechanism)) {
+): AuthExchange<{ readonly mechanism: string; readonly clientFirst: string }> {
+  const message = decodeAuthResponse(yield* receive(), "sasl_initial");
+  if (message.kind !== "SASLInitialResponse" || !offered.includes(message.mechanism)) {
     throw new AuthenticationFailed("client selected an invalid SASL authentication mechanism");
   }
-  const { mechanism, response } = answer;
+  const { mechanism, response } = message;
   if (response !== undefined) return { mechanism, clientFirst: saslText(response) };
   // RFC 4422: send an empty challenge if the client sent no initial response.
   return { mechanism, clientFirst: yield* exchangeSasl("") };
 }
 
-function* exchangeSasl(text: string): AuthDialogue<string> {
+function* exchangeSasl(text: string): AuthExchange<string> {
   const data = encodeText(text);
   yield* send(encodeBackend({ kind: "AuthenticationSASLContinue", data }));
-  const answer = decodeAnswer(yield* receive(), "sasl");
-  return saslText(answer.kind === "SASLResponse" ? answer.data : new Uint8Array(0));
+  const message = decodeAuthResponse(yield* receive(), "sasl");
+  return saslText(message.kind === "SASLResponse" ? message.data : new Uint8Array(0));
 }
 
 function saslText(data: Uint8Array): string {
@@ -295,7 +298,7 @@ function saslText(data: Uint8Array): string {
 
 // --- Helpers ---
 
-function* receivePassword(): AuthDialogue<Uint8Array> {
+function* receivePassword(): AuthExchange<Uint8Array> {
   const frame = yield* receive();
   const invalid = (why: string) =>
     new AuthenticationFailed("authentication failed", {
@@ -306,14 +309,14 @@ function* receivePassword(): AuthDialogue<Uint8Array> {
   }
   const { length } = frame.body;
   if (length === 0) throw invalid(`invalid password length. password length is ${length}`);
-  const answer = decodeAnswer(frame, "password");
-  return encodeText(answer.kind === "PasswordMessage" ? answer.password : "");
+  const message = decodeAuthResponse(frame, "password");
+  return encodeText(message.kind === "PasswordMessage" ? message.password : "");
 }
 
-function decodeAnswer(
+function decodeAuthResponse(
   frame: Frame,
   phase: "password" | "sasl_initial" | "sasl",
-): AuthenticationAnswer {
+): AuthenticationResponse {
   const message = decodeFrontend(frame, phase);
   switch (message.kind) {
     case "PasswordMessage":
@@ -330,7 +333,11 @@ const mockBytes = (login: ClientLogin, purpose: string): Uint8Array =>
   new Uint8Array(hmacSha256(login.processSecret, encodeText(`${purpose}\0${login.user}`)));
 
 /** The error for a wrong password, with PostgreSQL's SQLSTATE. `hidden` is for the log only. */
-export const refused = (message: string, detail: string, hidden?: Error): AuthenticationFailed =>
+export const invalidPassword = (
+  message: string,
+  detail: string,
+  hidden?: Error,
+): AuthenticationFailed =>
   new AuthenticationFailed(message, {
     detail,
     severity: "ERROR",

@@ -3,7 +3,7 @@
 const encoder = new TextEncoder();
 
 /** Returns at most `sizeMax` bytes of UTF-8 without splitting a character. */
-export function cutBytes(text: string, sizeMax: number): string {
+export function truncateBytes(text: string, sizeMax: number): string {
   if (text.length * 3 <= sizeMax) return text;
   const { read } = encoder.encodeInto(text, new Uint8Array(sizeMax));
   return text.slice(0, read);

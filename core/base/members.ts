@@ -11,7 +11,7 @@ export type Member = {
   readonly port: number;
 };
 
-export type Place = Member & {
+export type MemberEntry = Member & {
   /** `leaving`: no longer listed, but sessions may still use it. `gone`: no session uses it. */
   readonly state: "member" | "leaving" | "gone";
   /** When it was last listed, in epoch milliseconds. */
@@ -19,95 +19,104 @@ export type Place = Member & {
 };
 
 /** By node id; undefined for an id that was never used. */
-export type Places = readonly (Place | undefined)[];
+export type MemberTable = readonly (MemberEntry | undefined)[];
 
 /**
  * Once this many ids exist, a new server reuses the id of the server that has been gone longest.
  */
-const KEPT_PLACES = 16;
+const RETAINED_IDS = 16;
 
 /** Assigns an id to each listed server and marks the others `leaving`. */
-export function placesAfter(before: Places, members: readonly Member[], now: number): Places {
-  const places: (Place | undefined)[] = [...before];
-  const told = new Set<number>();
-  const isFree = (at: number) => !told.has(at) && places[at]?.state !== "leaving";
-  const find = (fits: (place: Place) => boolean) =>
-    places.findIndex((place, at) => place !== undefined && !told.has(at) && fits(place));
-  const homeless: Member[] = [];
+export function assignNodeIds(
+  before: MemberTable,
+  members: readonly Member[],
+  now: number,
+): MemberTable {
+  const entries: (MemberEntry | undefined)[] = [...before];
+  const assigned = new Set<number>();
+  const isFree = (at: number) => !assigned.has(at) && entries[at]?.state !== "leaving";
+  const find = (matches: (entry: MemberEntry) => boolean) =>
+    entries.findIndex((entry, at) => entry !== undefined && !assigned.has(at) && matches(entry));
+  const unassigned: Member[] = [];
   for (const member of members) {
     const byName = find(({ name }) => name === member.name);
-    const at = byName >= 0 ? byName : find((place) => place.name === "" && isAt(place, member));
+    const at =
+      byName >= 0 ? byName : find((entry) => entry.name === "" && hasSameAddress(entry, member));
     if (at < 0) {
-      homeless.push(member);
+      unassigned.push(member);
       continue;
     }
-    told.add(at);
+    assigned.add(at);
     // The server must drain before it can be reused.
-    if (places[at]?.state !== "leaving") places[at] = { ...member, state: "member", seenAt: now };
+    if (entries[at]?.state !== "leaving") entries[at] = { ...member, state: "member", seenAt: now };
   }
-  for (const [at, place] of places.entries()) {
-    if (place?.state === "member" && !told.has(at)) places[at] = { ...place, state: "leaving" };
+  for (const [at, entry] of entries.entries()) {
+    if (entry?.state === "member" && !assigned.has(at))
+      entries[at] = { ...entry, state: "leaving" };
   }
-  for (const member of homeless) {
-    const at = placeForNew(places, isFree);
-    told.add(at);
-    places[at] = { ...member, state: "member", seenAt: now };
+  for (const member of unassigned) {
+    const at = allocateId(entries, isFree);
+    assigned.add(at);
+    entries[at] = { ...member, state: "member", seenAt: now };
   }
-  return places;
+  return entries;
 }
 
-const isAt = (one: Member, other: Member): boolean =>
+const hasSameAddress = (one: Member, other: Member): boolean =>
   one.host === other.host && one.port === other.port;
 
-function placeForNew(places: Places, isFree: (at: number) => boolean): number {
-  const unused = places.indexOf(undefined);
+function allocateId(entries: MemberTable, isFree: (at: number) => boolean): number {
+  const unused = entries.indexOf(undefined);
   if (unused >= 0) return unused;
-  if (places.length < KEPT_PLACES) return places.length;
-  let oldest = places.length;
-  for (const [at, place] of places.entries()) {
-    if (place?.state !== "gone" || !isFree(at)) continue;
-    if (place.seenAt < (places[oldest]?.seenAt ?? Number.POSITIVE_INFINITY)) oldest = at;
+  if (entries.length < RETAINED_IDS) return entries.length;
+  let oldest = entries.length;
+  for (const [at, entry] of entries.entries()) {
+    if (entry?.state !== "gone" || !isFree(at)) continue;
+    if (entry.seenAt < (entries[oldest]?.seenAt ?? Number.POSITIVE_INFINITY)) oldest = at;
   }
   return oldest;
 }
 
 /** `members` plus all other active members. */
-export function withPresent(places: Places, members: readonly Member[]): readonly Member[] {
-  const isTold = (place: Place) =>
-    members.some((member) => member.name === place.name || isAt(member, place));
-  const others = places.filter((place) => place?.state === "member" && !isTold(place));
-  return [...members, ...others.filter((place) => place !== undefined)];
+export function withActiveMembers(
+  entries: MemberTable,
+  members: readonly Member[],
+): readonly Member[] {
+  const isListed = (entry: MemberEntry) =>
+    members.some((member) => member.name === entry.name || hasSameAddress(member, entry));
+  const others = entries.filter((entry) => entry?.state === "member" && !isListed(entry));
+  return [...members, ...others.filter((entry) => entry !== undefined)];
 }
 
 /** Call when no session uses a leaving server any more. */
-export const withoutLeft = (places: Places, id: number): Places =>
-  places.map((place, at) =>
-    at === id && place?.state === "leaving" ? { ...place, state: "gone" } : place,
+export const markGone = (entries: MemberTable, id: number): MemberTable =>
+  entries.map((entry, at) =>
+    at === id && entry?.state === "leaving" ? { ...entry, state: "gone" } : entry,
   );
 
-export const withoutAllLeft = (places: Places): Places =>
-  places.reduce((all, _, id) => withoutLeft(all, id), places);
+export const markAllGone = (entries: MemberTable): MemberTable =>
+  entries.reduce((all, _, id) => markGone(all, id), entries);
 
 /** Whether both lists have the same servers in use, at the same addresses. */
-export const isSameUse = (one: Places, other: Places): boolean =>
+export const hasSameServers = (one: MemberTable, other: MemberTable): boolean =>
   one.length === other.length &&
-  one.every((place, at) => {
+  one.every((entry, at) => {
     const now = other[at];
-    if (place === undefined || now === undefined) return place === now;
-    return isAt(place, now) && (place.state === "gone") === (now.state === "gone");
+    if (entry === undefined || now === undefined) return entry === now;
+    return hasSameAddress(entry, now) && (entry.state === "gone") === (now.state === "gone");
   });
 
 // ------------------------------------------------------------------ the file pgpool_members
 
-export type Remembered = {
+export type MembersFile = {
   /**
    * Patroni endpoints or the DNS name. A mismatch means that the file belongs to another cluster.
    */
   readonly sources: readonly string[];
-  readonly places: Places;
+  readonly entries: MemberTable;
 };
 
-const placeFile = z.object({
+const membersFileSchema = z.object({
   sources: z.array(z.string()),
   servers: z.array(
     z
@@ -122,22 +131,22 @@ const placeFile = z.object({
   ),
 });
 
-export function formatPlaces({ sources, places }: Remembered): string {
-  const servers = places.map((place) => {
-    if (place === undefined) return null;
-    const { state, ...rest } = place;
+export function formatMembersFile({ sources, entries }: MembersFile): string {
+  const servers = entries.map((entry) => {
+    if (entry === undefined) return null;
+    const { state, ...rest } = entry;
     return { ...rest, gone: state !== "member" };
   });
   return `${JSON.stringify({ sources, servers }, undefined, 1)}\n`;
 }
 
 /** @throws Error if the text is not output of `formatMembersFile` */
-export function parsePlaces(text: string): Remembered {
-  const { sources, servers } = placeFile.parse(JSON.parse(text));
-  const places = servers.map((server) => {
+export function parseMembersFile(text: string): MembersFile {
+  const { sources, servers } = membersFileSchema.parse(JSON.parse(text));
+  const entries = servers.map((server) => {
     if (server === null) return undefined;
     const { gone, ...rest } = server;
     return { ...rest, state: gone ? "gone" : "member" } as const;
   });
-  return { sources, places };
+  return { sources, entries };
 }

@@ -1,36 +1,36 @@
 /** Suggests a correction for a misspelled word. */
 
 /** The candidate with the smallest case-insensitive edit distance; undefined if none is close. */
-export function nearest(word: string, candidates: Iterable<string>): string | undefined {
+export function closestMatch(word: string, candidates: Iterable<string>): string | undefined {
   const typed = word.toLowerCase();
-  let slipsMax = Math.min(3, Math.floor(typed.length / 3));
+  let maxDistance = Math.min(3, Math.floor(typed.length / 3));
   let found: string | undefined;
   for (const candidate of candidates) {
-    if (Math.abs(candidate.length - typed.length) > slipsMax) continue;
-    const slips = slipsBetween(typed, candidate.toLowerCase());
-    if (slips > slipsMax || (found !== undefined && slips === slipsMax)) continue;
+    if (Math.abs(candidate.length - typed.length) > maxDistance) continue;
+    const distance = editDistance(typed, candidate.toLowerCase());
+    if (distance > maxDistance || (found !== undefined && distance === maxDistance)) continue;
     found = candidate;
-    slipsMax = slips;
+    maxDistance = distance;
   }
   return found;
 }
 
 /** The optimal string alignment distance, of which only the last three rows are kept. */
-function slipsBetween(a: string, b: string): number {
+function editDistance(a: string, b: string): number {
   let beforeLast: number[] = [];
   let last = Array.from({ length: b.length + 1 }, (_, at) => at);
   for (let i = 1; i <= a.length; i++) {
     const row = [i];
     for (let j = 1; j <= b.length; j++) {
       const same = a[i - 1] === b[j - 1];
-      let slips = Math.min(
+      let distance = Math.min(
         (last[j] ?? 0) + 1,
         (row[j - 1] ?? 0) + 1,
         (last[j - 1] ?? 0) + (same ? 0 : 1),
       );
       const swapped = i > 1 && j > 1 && a[i - 1] === b[j - 2] && a[i - 2] === b[j - 1];
-      if (swapped) slips = Math.min(slips, (beforeLast[j - 2] ?? 0) + 1);
-      row.push(slips);
+      if (swapped) distance = Math.min(distance, (beforeLast[j - 2] ?? 0) + 1);
+      row.push(distance);
     }
     beforeLast = last;
     last = row;

@@ -99,5 +99,5 @@ export interface Log {
 
 export interface LogOwner {
   /** Undefined while the session has not changed them by PGPOOL SET. */
-  readonly ownLogSettings: LogSettings | undefined;
+  readonly sessionLogSettings: LogSettings | undefined;
 }

@@ -19,8 +19,9 @@ export const emptyMap: Map<never, never> = new SharedEmptyMap();
 export const emptySet: Set<never> = new SharedEmptySet();
 
 /** Replaces the shared empty map with a new one. */
-export const ownMap = <K, V>(map: Map<K, V>): Map<K, V> => (map === emptyMap ? new Map() : map);
-export const ownSet = <T>(set: Set<T>): Set<T> => (set === emptySet ? new Set() : set);
+export const writableMap = <K, V>(map: Map<K, V>): Map<K, V> =>
+  map === emptyMap ? new Map() : map;
+export const writableSet = <T>(set: Set<T>): Set<T> => (set === emptySet ? new Set() : set);
 
 /** Appends to a lazily allocated list; an empty array takes 64 bytes. */
 export function withItem<T>(list: T[] | undefined, item: T): T[] {

@@ -70,7 +70,7 @@ export type BackendNode = {
 };
 
 /** The transition in progress, as named in PCP error messages. */
-export type Ongoing = "failover" | "failback" | "promote node operation";
+export type OngoingTransition = "failover" | "failback" | "promote node operation";
 
 export type ClusterState = {
   readonly version: number;
@@ -82,7 +82,7 @@ export type ClusterState = {
    * Undefined if no transition is in progress. A session without a primary may wait for it to
    * finish.
    */
-  readonly ongoing?: Ongoing | undefined;
+  readonly ongoing?: OngoingTransition | undefined;
   /** The lost primary, until there is a new one or the search for it has ended. */
   readonly lostPrimary?: NodeId | undefined;
   /** The primary that is in quarantine, and is the primary again afterwards. */

@@ -1,12 +1,12 @@
 /** The format of times in the log and in SHOW, in the local time zone. */
 
-const two = (value: number): string => String(value).padStart(2, "0");
+const pad2 = (value: number): string => String(value).padStart(2, "0");
 
 /** `YYYY-MM-DD HH:MM:SS` of milliseconds since the epoch. */
 export function formatTime(ms: number): string {
   const t = new Date(ms);
-  const date = `${t.getFullYear()}-${two(t.getMonth() + 1)}-${two(t.getDate())}`;
-  return `${date} ${two(t.getHours())}:${two(t.getMinutes())}:${two(t.getSeconds())}`;
+  const date = `${t.getFullYear()}-${pad2(t.getMonth() + 1)}-${pad2(t.getDate())}`;
+  return `${date} ${pad2(t.getHours())}:${pad2(t.getMinutes())}:${pad2(t.getSeconds())}`;
 }
 
 /** The same with milliseconds. */

@@ -11,14 +11,19 @@ export type Roles = {
 };
 
 /** Expands fence_command, which shuts down the lost primary before `successor` is promoted. */
-export const fenceText = (
+export const fenceCommand = (
   rules: Pick<Config, "backends" | "fence_command">,
   lost: NodeId,
-  heir: NodeId,
+  nextPrimary: NodeId,
 ): string =>
-  textOf(rules.fence_command, lost, { newMain: heir, oldMain: lost, oldPrimary: lost }, rules);
+  expandCommand(
+    rules.fence_command,
+    lost,
+    { newMain: nextPrimary, oldMain: lost, oldPrimary: lost },
+    rules,
+  );
 
-export function textOf(
+export function expandCommand(
   template: string,
   node: NodeId,
   roles: Roles,

@@ -35,9 +35,9 @@ function parseUri(text: string): Conninfo | undefined {
     const colon = userinfo.indexOf(":");
     put("user", colon < 0 ? userinfo : userinfo.slice(0, colon));
     if (colon >= 0) put("password", userinfo.slice(colon + 1));
-    const places = hosts.split(",").map((host) => /^(\[[^\]]*\]|[^:]*)(?::(\d*))?$/.exec(host));
-    put("host", places.map((place) => place?.[1]?.replace(/^\[|\]$/g, "") ?? "").join(","));
-    const ports = places.map((place) => place?.[2] ?? "");
+    const addresses = hosts.split(",").map((host) => /^(\[[^\]]*\]|[^:]*)(?::(\d*))?$/.exec(host));
+    put("host", addresses.map((address) => address?.[1]?.replace(/^\[|\]$/g, "") ?? "").join(","));
+    const ports = addresses.map((address) => address?.[2] ?? "");
     if (ports.some((port) => port !== "")) put("port", ports.join(","));
     put("dbname", database);
     for (const option of query.split("&").filter((each) => each !== "")) {
@@ -68,7 +68,7 @@ export function formatConninfo(conninfo: Conninfo): string {
 }
 
 /** The same connection string for another server. `hostaddr` is removed, as it belongs to the old one. */
-export function redirected(conninfo: Conninfo, host: string, port: number): Conninfo {
+export function withServerAddress(conninfo: Conninfo, host: string, port: number): Conninfo {
   const changed = new Map([...conninfo].filter(([keyword]) => keyword !== "hostaddr"));
   changed.set("host", host);
   changed.set("port", String(port));

@@ -9,7 +9,7 @@ import type { FailoverRequest } from "./failover_request.ts";
 import type { NodeHealth } from "./health.ts";
 
 /** The result of an admin command. `why` is shown to the operator. */
-export type OrderResult =
+export type AdminResult =
   | { readonly kind: "done" }
   | { readonly kind: "refused"; readonly why: string; readonly detail?: string | undefined };
 
@@ -27,14 +27,14 @@ export interface ClusterControl {
   readonly state: ClusterState;
   healthOf(node: NodeId): NodeHealth;
   /** These resolve once the command is executed or refused. They never reject. */
-  detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<OrderResult>;
-  attachNode(node: NodeId): Promise<OrderResult>;
-  promoteNode(node: NodeId, options: PromoteOptions): Promise<OrderResult>;
+  detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<AdminResult>;
+  attachNode(node: NodeId): Promise<AdminResult>;
+  promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult>;
   /**
    * Resolves once no transition is in progress. Requests are queued until `release`; only the lock
    * holder can attach a node.
    */
-  hold(): Promise<Hold>;
+  lockTransitions(): Promise<TransitionLock>;
 }
 
 /** New clients wait until `release`. `empty` is true when all sessions have ended. */
@@ -43,7 +43,7 @@ export type Quiesced = {
   /**
    * Checks that all peers kept their clients blocked. Resolves to the reason if one may not have.
    */
-  doubt(): Promise<string | undefined>;
+  verify(): Promise<string | undefined>;
   release(): void;
 };
 
@@ -54,15 +54,15 @@ export type Quiesced = {
 export type Drained = { readonly empty: boolean; release(): void };
 
 /** Held by online recovery to block transitions. */
-export interface Hold {
+export interface TransitionLock {
   /** Attaches the recovered node ahead of queued requests. */
-  attach(node: NodeId): Promise<OrderResult>;
+  attach(node: NodeId): Promise<AdminResult>;
   /** Idempotent. */
   release(): void;
 }
 
 /** The decision of the watchdog cluster on a request of this pgpool. */
-export type Verdict =
+export type ClusterDecision =
   | "proceed"
   /** Only this pgpool stops using the node, until it responds or the peers agree. */
   | "quarantine"
@@ -78,7 +78,7 @@ export type RequestDetails = {
   /** Sessions that do not use the node stay connected. */
   readonly switchover: boolean;
   /** The request repeats a vote on a node in quarantine. */
-  readonly again: boolean;
+  readonly isRevote: boolean;
   /**
    * The node stays drained until the response, which the operator treats as the end of the
    * transition.
@@ -93,19 +93,19 @@ export type RequestDetails = {
  * timeout, since a failover may wait minutes for a primary. `gracefully` disables the timeout: the
  * operator will stop PostgreSQL next and must know that no client uses it.
  */
-export const ORDER_WAIT_MS = 10_000;
+export const ADMIN_WAIT_MS = 10_000;
 
 /** The other pgpools of a watchdog cluster, which vote on failovers. */
-export interface OtherPgpools {
+export interface WatchdogPeers {
   /** Resolves to the decision. Never rejects. */
-  judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict>;
+  decide(request: FailoverRequest, details: RequestDetails): Promise<ClusterDecision>;
   /**
    * Notifies peers that follow_primary_command started or finished here. They must not search for a
    * primary while it runs.
    */
-  follow(begins: boolean): Promise<void>;
+  notifyFollowPrimary(begins: boolean): Promise<void>;
   /** Resolves once the peers have stopped using the detached primary, or after a short timeout. */
-  awaitOthers(): Promise<void>;
+  waitForPeers(): Promise<void>;
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
   /**

@@ -14,7 +14,7 @@ export type DelayTarget = {
 
 /** The command with `host:port` of each standby as arguments, for `/bin/sh -c`. */
 export function delayCommandLine(command: string, targets: readonly DelayTarget[]): string {
-  return [command, ...targets.map((target) => shellWord(addressOf(target)))].join(" ");
+  return [command, ...targets.map((target) => shellQuote(addressOf(target)))].join(" ");
 }
 
 function addressOf({ id, hostname, port }: DelayTarget): string {
@@ -22,55 +22,55 @@ function addressOf({ id, hostname, port }: DelayTarget): string {
 }
 
 /** Quotes the host name for the shell. Pgpool-II does not quote it. */
-const shellWord = (text: string): string =>
+const shellQuote = (text: string): string =>
   /^[\w.:/@%+-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 type DelayOutput = {
   /** Microseconds; Infinity when unknown. A node that is missing here keeps its last delay. */
   readonly delays: ReadonlyMap<NodeId, number>;
-  readonly complaints: readonly { readonly severity: LogSeverity; readonly message: string }[];
+  readonly warnings: readonly { readonly severity: LogSeverity; readonly message: string }[];
 };
 
 /** A longer delay is accepted but logged as a likely error. */
 const PLAUSIBLE_MAX_MS = 3_600_000;
 
 export function parseDelays(output: string, targets: readonly DelayTarget[]): DelayOutput {
-  const words = output.split(/[ \t\r\n]+/).filter((word) => word !== "");
+  const tokens = output.split(/[ \t\r\n]+/).filter((token) => token !== "");
   const delays = new Map<NodeId, number>();
-  const complaints: { severity: LogSeverity; message: string }[] = [];
-  if (words.length !== targets.length) {
-    const found = words.length === 0 ? "produced no output" : `printed ${words.length} values`;
+  const warnings: { severity: LogSeverity; message: string }[] = [];
+  if (tokens.length !== targets.length) {
+    const found = tokens.length === 0 ? "produced no output" : `printed ${tokens.length} values`;
     const message = `replication delay command ${found}, expected ${targets.length} values`;
-    complaints.push({ severity: "WARNING", message });
+    warnings.push({ severity: "WARNING", message });
   }
   for (const [index, { id }] of targets.entries()) {
-    const word = words[index];
-    if (word === undefined) continue;
-    const { delayMs, complaint } = delayOf(word);
+    const token = tokens[index];
+    if (token === undefined) continue;
+    const { delayMs, warning } = parseDelay(token);
     if (delayMs !== undefined) delays.set(id, Math.round(delayMs * 1000));
-    if (complaint === undefined) continue;
+    if (warning === undefined) continue;
     const severity = delayMs === undefined ? "LOG" : "WARNING";
-    complaints.push({ severity, message: `node ${id}: ${complaint}` });
+    warnings.push({ severity, message: `node ${id}: ${warning}` });
   }
-  return { delays, complaints };
+  return { delays, warnings };
 }
 
-type Read = { readonly delayMs: number | undefined; readonly complaint?: string };
+type ParsedDelay = { readonly delayMs: number | undefined; readonly warning?: string };
 
-function delayOf(word: string): Read {
-  const delayMs = /^[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:e[+-]?\d+)?$/i.test(word)
-    ? Number(word)
+function parseDelay(token: string): ParsedDelay {
+  const delayMs = /^[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:e[+-]?\d+)?$/i.test(token)
+    ? Number(token)
     : undefined;
   if (delayMs === -1) {
-    const complaint = "reported as down by external command (delay -1), relying on health check";
-    return { delayMs: undefined, complaint };
+    const warning = "reported as down by external command (delay -1), relying on health check";
+    return { delayMs: undefined, warning };
   }
   if (delayMs === undefined || !Number.isFinite(delayMs) || delayMs < 0) {
-    const complaint = `invalid replication delay "${word.slice(0, 64)}", taken as not known`;
-    return { delayMs: Number.POSITIVE_INFINITY, complaint };
+    const warning = `invalid replication delay "${token.slice(0, 64)}", taken as not known`;
+    return { delayMs: Number.POSITIVE_INFINITY, warning };
   }
   if (delayMs > PLAUSIBLE_MAX_MS) {
-    return { delayMs, complaint: `replication delay of ${delayMs} ms is very long` };
+    return { delayMs, warning: `replication delay of ${delayMs} ms is very long` };
   }
   return { delayMs };
 }

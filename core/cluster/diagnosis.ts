@@ -4,7 +4,7 @@ import { replicates } from "../base/state.ts";
 import { type Config, isUsed } from "../config/schema.ts";
 
 /** In descending order of severity. */
-const harms = [
+const impacts = [
   "outage",
   "data",
   "failover",
@@ -14,17 +14,17 @@ const harms = [
   "blindness",
   "note",
 ] as const;
-export type Harm = (typeof harms)[number];
+export type Impact = (typeof impacts)[number];
 
 export type Advice = {
-  readonly harm: Harm;
+  readonly harm: Impact;
   readonly message: string;
   /** The suggested fix. */
   readonly cure: string;
 };
 
 /** One server's state, queried as sr_check_user. */
-export type ServerFacts = {
+export type ServerInfo = {
   /** Such as `backend 0 (db0:5432)`. */
   readonly name: string;
   /** As server_version_num. */
@@ -34,7 +34,7 @@ export type ServerFacts = {
   /** The sum of superuser_reserved_connections and reserved_connections. */
   readonly reservedConnections: number;
   /** Whether the user can read all columns of pg_stat_replication. */
-  readonly readsStatistics: boolean;
+  readonly canReadStats: boolean;
   /** The system identifier, which is the same for a primary and its standbys. Undefined if unreadable. */
   readonly systemId: string | undefined;
   /** The postmaster start time, which identifies a server that has several addresses. */
@@ -45,35 +45,35 @@ export type ServerFacts = {
   readonly idleSessionTimeout: number;
   readonly walLevel: string;
   /** For a standby: false if its WAL receiver is known not to run. */
-  readonly receives: boolean;
+  readonly isReceivingWal: boolean;
   /** For a standby: how many seconds it lags in replaying the received WAL. */
   readonly delaySeconds: number;
 };
 
-export function diagnose(config: Config, servers: readonly ServerFacts[]): readonly Advice[] {
+export function diagnose(config: Config, servers: readonly ServerInfo[]): readonly Advice[] {
   const advice = [
     ...rolesAdvice(config, servers),
     ...servers.flatMap((server) => serverAdvice(config, server)),
     ...versionAdvice(servers),
     ...failoverAdvice(config),
-    ...sharesAdvice(config),
+    ...weightAdvice(config),
     ...watchdogAdvice(config),
     ...partitionAdvice(config),
   ];
-  return inOrder(advice);
+  return sortBySeverity(advice);
 }
 
-export const inOrder = (advice: readonly Advice[]): readonly Advice[] =>
-  advice.toSorted((a, b) => harms.indexOf(a.harm) - harms.indexOf(b.harm));
+export const sortBySeverity = (advice: readonly Advice[]): readonly Advice[] =>
+  advice.toSorted((a, b) => impacts.indexOf(a.harm) - impacts.indexOf(b.harm));
 
-const streams = ({ backend_clustering_mode: mode }: Config): boolean =>
+const isStreamingMode = ({ backend_clustering_mode: mode }: Config): boolean =>
   mode === "streaming_replication";
 
 const hasStandbys = (config: Config): boolean =>
-  streams(config) && config.backends.filter(isUsed).length > 1;
+  isStreamingMode(config) && config.backends.filter(isUsed).length > 1;
 
-function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly Advice[] {
-  if (!streams(config) || servers.length === 0) return [];
+function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly Advice[] {
+  if (!isStreamingMode(config) || servers.length === 0) return [];
   const advice: Advice[] = [];
   const primaries = servers.filter(({ inRecovery }) => !inRecovery);
   const names = primaries.map(({ name }) => name).join(" and ");
@@ -102,7 +102,7 @@ function rolesAdvice(config: Config, servers: readonly ServerFacts[]): readonly 
 }
 
 /** Per server. */
-function connectionsWanted(config: Config): number {
+function maxBackendConnections(config: Config): number {
   const { num_init_children, max_pool, pool_mode, default_pool_size } = config;
   return pool_mode === "session" ? num_init_children * max_pool : default_pool_size;
 }
@@ -110,36 +110,38 @@ function connectionsWanted(config: Config): number {
 const CLOCK_TOLERANCE_MS = 2000;
 const DELAY_TOLERANCE_SECONDS = 30;
 
-function serverAdvice(config: Config, server: ServerFacts): readonly Advice[] {
+function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
   const { name, maxConnections, reservedConnections, clockAheadMs } = server;
   const advice: Advice[] = [];
-  const room = maxConnections - reservedConnections;
-  const wanted = connectionsWanted(config);
-  const { num_init_children: places, max_pool: kept } = config;
-  if (config.pool_mode === "session" && places > room) {
+  const available = maxConnections - reservedConnections;
+  const required = maxBackendConnections(config);
+  const { num_init_children: maxClients, max_pool: maxPool } = config;
+  if (config.pool_mode === "session" && maxClients > available) {
     advice.push({
       harm: "outage",
-      message: `${name} allows ${room} connections, but pgpool accepts ${places} clients`,
-      cure: `Raise max_connections above ${places + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
+      message: `${name} allows ${available} connections, but pgpool accepts ${maxClients} clients`,
+      cure: `Raise max_connections above ${maxClients + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
     });
-  } else if (wanted > room) {
-    const sum =
-      config.pool_mode === "session" ? ` (num_init_children × max_pool = ${places} × ${kept})` : "";
+  } else if (required > available) {
+    const formula =
+      config.pool_mode === "session"
+        ? ` (num_init_children × max_pool = ${maxClients} × ${maxPool})`
+        : "";
     advice.push({
       harm: "load",
-      message: `${name} allows ${room} connections, but pgpool may open ${wanted}${sum}`,
-      cure: `Raise max_connections above ${wanted + reservedConnections}, or lower ${config.pool_mode === "session" ? "num_init_children or max_pool" : "default_pool_size"}.`,
+      message: `${name} allows ${available} connections, but pgpool may open ${required}${formula}`,
+      cure: `Raise max_connections above ${required + reservedConnections}, or lower ${config.pool_mode === "session" ? "num_init_children or max_pool" : "default_pool_size"}.`,
     });
   }
-  if (hasStandbys(config) && !server.inRecovery && !server.readsStatistics) {
+  if (hasStandbys(config) && !server.inRecovery && !server.canReadStats) {
     advice.push({
       harm: "blindness",
       message: `user "${config.sr_check_user}" cannot read pg_stat_replication on ${name}`,
       cure: `To see replication state and time-based lag, run: GRANT pg_monitor TO "${config.sr_check_user}";`,
     });
   }
-  if (streams(config) && server.inRecovery) {
-    if (!server.receives) {
+  if (isStreamingMode(config) && server.inRecovery) {
+    if (!server.isReceivingWal) {
       advice.push({
         harm: "failover",
         message: `${name} is a standby that is not streaming WAL`,
@@ -178,14 +180,14 @@ function serverAdvice(config: Config, server: ServerFacts): readonly Advice[] {
   return advice;
 }
 
-function versionAdvice(servers: readonly ServerFacts[]): readonly Advice[] {
+function versionAdvice(servers: readonly ServerInfo[]): readonly Advice[] {
   const versions = [...new Set(servers.map(({ version }) => version))].sort((a, b) => a - b);
   if (versions.length < 2) return [];
-  const told = versions.map((version) => `${Math.floor(version / 10_000)}.${version % 10_000}`);
+  const labels = versions.map((version) => `${Math.floor(version / 10_000)}.${version % 10_000}`);
   return [
     {
       harm: "note",
-      message: `the servers have different versions: ${told.join(", ")}`,
+      message: `the servers have different versions: ${labels.join(", ")}`,
       cure: "Upgrade them to the same minor release, standbys first.",
     },
   ];
@@ -193,19 +195,19 @@ function versionAdvice(servers: readonly ServerFacts[]): readonly Advice[] {
 
 function failoverAdvice(config: Config): readonly Advice[] {
   const used = config.backends.filter(isUsed);
-  if (used.length < 2 || !streams(config)) return [];
+  if (used.length < 2 || !isStreamingMode(config)) return [];
   const advice: Advice[] = [];
-  const isOurs = config.cluster_source === "static";
-  if (isOurs && config.failover_method === "command" && config.failover_command === "") {
+  const isStatic = config.cluster_source === "static";
+  if (isStatic && config.failover_method === "command" && config.failover_command === "") {
     advice.push({
       harm: "failover",
       message: "no standby is promoted when the primary fails: failover_command is empty",
       cure: "Set failover_method = promote, or a failover_command. If a managed service or another tool promotes, set failover_method = external.",
     });
   }
-  const unwatched = used.filter(({ health_check_period }) => health_check_period === 0);
-  if (unwatched.length > 0) {
-    const ids = unwatched.map(({ id }) => id).join(", ");
+  const unchecked = used.filter(({ health_check_period }) => health_check_period === 0);
+  if (unchecked.length > 0) {
+    const ids = unchecked.map(({ id }) => id).join(", ");
     advice.push({
       harm: "failover",
       message: `health checks are disabled for backends ${ids}`,
@@ -233,7 +235,7 @@ function failoverAdvice(config: Config): readonly Advice[] {
   return advice;
 }
 
-function sharesAdvice({ load_balance_mode, backends }: Config): readonly Advice[] {
+function weightAdvice({ load_balance_mode, backends }: Config): readonly Advice[] {
   const used = backends.filter(isUsed);
   if (!load_balance_mode || used.length < 2 || used.some(({ weight }) => weight > 0)) return [];
   return [
@@ -249,7 +251,8 @@ function sharesAdvice({ load_balance_mode, backends }: Config): readonly Advice[
 function partitionAdvice(config: Config): readonly Advice[] {
   if (config.use_watchdog || config.backends.filter(isUsed).length < 2) return [];
   const promotes =
-    streams(config) && (config.failover_method === "promote" || config.failover_command !== "");
+    isStreamingMode(config) &&
+    (config.failover_method === "promote" || config.failover_command !== "");
   if (!promotes && !replicates({ mode: config.backend_clustering_mode })) return [];
   return [
     {

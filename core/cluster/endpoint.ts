@@ -3,7 +3,7 @@
  * another server or balance over several, and only new connections show where it leads.
  */
 
-import { type Lineage, succeeds } from "./primary.ts";
+import { type Lineage, supersedes } from "./primary.ts";
 
 /** The server that one new connection reached. */
 export type ServerIdentity = {
@@ -47,10 +47,10 @@ export class Endpoint {
    */
   observe(
     identity: ServerIdentity,
-    takesWrites: boolean,
+    isWriteNode: boolean,
     now: number,
   ): { readonly server: EndpointServer; readonly hasRetired: boolean } {
-    if (takesWrites && this.isSuperseded(identity))
+    if (isWriteNode && this.isSuperseded(identity))
       return { server: { retiredAt: now }, hasRetired: false };
     const server = this.#entryOf(identity);
     if (server.retiredAt !== undefined) {
@@ -61,7 +61,7 @@ export class Endpoint {
     }
     server.identity = identity;
     server.lastSeen = ++this.#observations;
-    const isPrimary = takesWrites && !identity.inRecovery;
+    const isPrimary = isWriteNode && !identity.inRecovery;
     this.#hadPrimary ||= isPrimary;
     const missesMax = MISSES_PER_SERVER * this.#servers.size;
     let hasRetired = false;
@@ -69,7 +69,7 @@ export class Endpoint {
       if (other === server) continue;
       const isGone = this.#observations - other.lastSeen >= missesMax;
       if (isGone) this.#servers.delete(id);
-      const isReplaced = !other.hasReturned || succeeds(identity.lineage, other.identity.lineage);
+      const isReplaced = !other.hasReturned || supersedes(identity.lineage, other.identity.lineage);
       if (other.retiredAt === undefined && (isGone || (isPrimary && isReplaced))) {
         other.retiredAt = now;
         hasRetired = true;
@@ -83,7 +83,7 @@ export class Endpoint {
   isSuperseded({ lineage, startedAt }: ServerIdentity): boolean {
     return [...this.#servers.values()].some(
       ({ identity: other }) =>
-        succeeds(other.lineage, lineage) && startedAt - other.startedAt < ROLLBACK_AFTER_MS,
+        supersedes(other.lineage, lineage) && startedAt - other.startedAt < ROLLBACK_AFTER_MS,
     );
   }
 
@@ -101,11 +101,11 @@ export class Endpoint {
   }
 
   /** Whether a server in use is missing from the DNS answer, or the writes now go to a standby. */
-  mayHaveMoved(addresses: readonly string[], takesWrites: boolean): boolean {
+  mayHaveMoved(addresses: readonly string[], isWriteNode: boolean): boolean {
     return [...this.#servers.values()].some(
       ({ retiredAt, identity: { address, inRecovery } }) =>
         retiredAt === undefined &&
-        (!addresses.includes(address) || (takesWrites && this.#hadPrimary && inRecovery)),
+        (!addresses.includes(address) || (isWriteNode && this.#hadPrimary && inRecovery)),
     );
   }
 }

@@ -15,17 +15,17 @@ import {
   mainNode,
   type NodeId,
   type NodeStatus,
-  type Ongoing,
+  type OngoingTransition,
   primaryOrMain,
   replicates,
   withNode,
 } from "../base/state.ts";
 import { isFailoverExternal } from "../config/external_failover.ts";
 import type { Config } from "../config/schema.ts";
-import { type Roles, textOf } from "./command_text.ts";
+import { expandCommand, type Roles } from "./command_text.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import { REFUSALS } from "./outcome.ts";
-import type { Succession } from "./succession.ts";
+import type { PrimaryChange } from "./succession.ts";
 
 /** The subset of `Config` that transitions use. */
 export type FailoverRules = Pick<
@@ -56,7 +56,7 @@ export type FailoverEffect =
       readonly primary?: { readonly is: NodeId | undefined };
       readonly lostPrimary?: NodeId | undefined;
       readonly quarantinedPrimary?: { readonly is: NodeId | undefined };
-      readonly ongoing?: { readonly is: Ongoing | undefined };
+      readonly ongoing?: { readonly is: OngoingTransition | undefined };
     }
   /** Writes pgpool_status. */
   | { readonly kind: "record" }
@@ -79,9 +79,9 @@ export type FailoverEffect =
    */
   | { readonly kind: "ask_former"; readonly node: NodeId }
   /** Runs these commands sequentially in the background. */
-  | { readonly kind: "follow"; readonly runs: readonly FollowRun[] };
+  | { readonly kind: "follow"; readonly runs: readonly FollowCommand[] };
 
-export type FollowRun = { readonly node: NodeId; readonly text: string };
+export type FollowCommand = { readonly node: NodeId; readonly text: string };
 
 export type LostPrimary = {
   readonly node: NodeId;
@@ -89,7 +89,7 @@ export type LostPrimary = {
   readonly mayReturn: boolean;
 };
 
-export type FailoverFacts = {
+export type EffectResult = {
   readonly state: ClusterState;
   /** The result of find_primary, find_successor and ask_former. */
   readonly primary: NodeId | undefined;
@@ -97,9 +97,9 @@ export type FailoverFacts = {
 
 type Outcome = "done" | keyof typeof REFUSALS;
 
-type Steps<T> = Generator<FailoverEffect, T, FailoverFacts>;
+type Steps<T> = Generator<FailoverEffect, T, EffectResult>;
 
-export function* carryOut(
+export function* executeTransition(
   request: FailoverRequest,
   state: ClusterState,
   rules: FailoverRules,
@@ -117,36 +117,51 @@ export function* carryOut(
       return yield* promote(request.node, state, rules);
     case "switchover": {
       // The node may have been lost or promoted while the request was in the queue.
-      const heir = state.nodes[request.node];
-      if (!heir || !isDetachable(heir) || heir.id === state.primary) return "nothing_to_do";
+      const nextPrimary = state.nodes[request.node];
+      if (!nextPrimary || !isDetachable(nextPrimary) || nextPrimary.id === state.primary)
+        return "nothing_to_do";
       const nodes = state.primary === undefined ? [] : [state.primary];
       const why = `switchover to node ${request.node}`;
-      return yield* degenerate({ nodes, state, rules, why, heir: request.node, byOperator: true });
+      return yield* degenerate({
+        nodes,
+        state,
+        rules,
+        why,
+        nextPrimary: request.node,
+        byOperator: true,
+      });
     }
     case "adopt":
-      return yield* adopt(request, state);
+      return yield* syncStatus(request, state);
     case "resume":
       return yield* resume(request, state, rules);
     case "succeed":
-      return yield* succeed(request, state, rules);
+      return yield* applyPrimaryChange(request, state, rules);
     case "find":
-      return yield* find(request.lost, state, rules);
+      return yield* searchPrimary(request.lost, state, rules);
   }
 }
 
 // ------------------------------------------------------------------ failover
 
-type Loss = {
+type DetachParams = {
   readonly nodes: readonly NodeId[];
   readonly state: ClusterState;
   readonly rules: FailoverRules;
   readonly why: string;
   readonly byOperator?: boolean;
   /** For a switchover: the new primary. */
-  readonly heir?: NodeId;
+  readonly nextPrimary?: NodeId;
 };
 
-function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Loss): Steps<Outcome> {
+function* degenerate({
+  nodes,
+  state: before,
+  rules,
+  why,
+  nextPrimary,
+  byOperator,
+}: DetachParams): Steps<Outcome> {
   // Some of the nodes may have been detached meanwhile, or have the flag DISALLOW_TO_FAILOVER.
   const lost = before.nodes.filter(
     ({ id }) => nodes.includes(id) && mayBeDetached(id, before, rules),
@@ -156,7 +171,7 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
     return "nothing_to_do";
   }
   for (const node of lost) {
-    yield log(`=== Starting degeneration. shutdown host ${placeOf(node)} ===`, why);
+    yield log(`=== Starting degeneration. shutdown host ${formatAddress(node)} ===`, why);
   }
   // failover_command must see the lost primary even if it was quarantined.
   const oldPrimary = before.primary ?? lost.find(({ id }) => id === before.quarantinedPrimary)?.id;
@@ -173,21 +188,22 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
   if (primaryLost) yield { kind: "await_others" };
   const main = mainNode(state);
   if (main === undefined) yield log("failover: no valid backend node found");
-  const mayBeSucceeded =
+  const mayHaveSuccessor =
     primaryLost && byOperator !== true && state.mode === "streaming_replication";
   const successor =
-    mayBeSucceeded && oldPrimary !== undefined && main !== undefined
+    mayHaveSuccessor && oldPrimary !== undefined && main !== undefined
       ? (yield { kind: "find_successor", lost: oldPrimary }).primary
       : undefined;
   for (const { id } of lost) {
     if (id === oldPrimary && successor !== undefined) continue;
-    const newMain = heir ?? main;
+    const newMain = nextPrimary ?? main;
     const roles = { newMain, oldMain: mainNode(before), oldPrimary };
     yield* run(rules.failover_command, id, roles, rules);
   }
   if (oldPrimary !== undefined && successor !== undefined) {
-    yield* takeOver(successor, oldPrimary);
-    for (const node of lost) yield log(`=== Failover done. shutdown host ${placeOf(node)} ===`);
+    yield* usePromotedPrimary(successor, oldPrimary);
+    for (const node of lost)
+      yield log(`=== Failover done. shutdown host ${formatAddress(node)} ===`);
     return "done";
   }
   let primary = oldPrimary;
@@ -198,11 +214,11 @@ function* degenerate({ nodes, state: before, rules, why, heir, byOperator }: Los
       : { kind: "find_primary" });
   }
   if (primaryLost || (oldPrimary === undefined && primary !== undefined)) {
-    yield* follow(primary, oldPrimary, rules, state);
+    yield* followPrimary(primary, oldPrimary, rules, state);
   }
   if (primaryLost) yield* awaitStandby(oldPrimary, primary, rules, state);
-  yield* conclude(primary);
-  for (const node of lost) yield log(`=== Failover done. shutdown host ${placeOf(node)} ===`);
+  yield* finishTransition(primary);
+  for (const node of lost) yield log(`=== Failover done. shutdown host ${formatAddress(node)} ===`);
   return "done";
 }
 
@@ -220,21 +236,21 @@ function* resume(
   yield { kind: "change", ongoing: { is: "failover" } };
   const { state, primary } = yield { kind: "find_primary" };
   if (byOperator) {
-    yield* conclude(primary);
+    yield* finishTransition(primary);
     return "done";
   }
   // In logical replication every server reports itself as primary.
-  const streams = state.mode === "streaming_replication";
-  if (streams && primary !== undefined) {
-    yield* takeOver(primary, node);
+  const isStreaming = state.mode === "streaming_replication";
+  if (isStreaming && primary !== undefined) {
+    yield* usePromotedPrimary(primary, node);
     return "done";
   }
-  const mayPromote = streams && rules.failover_command !== "";
+  const mayPromote = isStreaming && rules.failover_command !== "";
   if (mayPromote && (yield { kind: "ask_former", node }).primary === node) {
     const message = `the failover of node ${node} is not repeated, because it answers again`;
     const detail = "Attach it if no standby is being promoted, or promote a standby.";
     yield { kind: "log", severity: "WARNING", message, detail };
-    yield* conclude(undefined);
+    yield* finishTransition(undefined);
     return "done";
   }
   const former = { ...withNode(state, node, { status: "up" }, 0), primary: node };
@@ -249,7 +265,7 @@ function* quarantine(nodes: readonly NodeId[], before: ClusterState, why: string
     return "nothing_to_do";
   }
   for (const node of lost) {
-    yield log(`=== Starting quarantine. shutdown host ${placeOf(node)} ===`, why);
+    yield log(`=== Starting quarantine. shutdown host ${formatAddress(node)} ===`, why);
   }
   const primaryLost = lost.some(({ id }) => id === before.primary);
   const { state } = yield {
@@ -261,8 +277,9 @@ function* quarantine(nodes: readonly NodeId[], before: ClusterState, why: string
       : {}),
   };
   if (mainNode(state) === undefined) yield log("failover: no valid backend node found");
-  yield* conclude(primaryLost ? undefined : before.primary);
-  for (const node of lost) yield log(`=== Quarantine done. shutdown host ${placeOf(node)} ===`);
+  yield* finishTransition(primaryLost ? undefined : before.primary);
+  for (const node of lost)
+    yield log(`=== Quarantine done. shutdown host ${formatAddress(node)} ===`);
   return "done";
 }
 
@@ -275,7 +292,7 @@ function* failback(
 ): Steps<Outcome> {
   const node = before.nodes[id];
   if (node === undefined || node.port === 0 || isLive(node)) return yield* refuseFailback(id, node);
-  yield log(`=== Starting fail back. reconnect host ${placeOf(node)} ===`);
+  yield log(`=== Starting fail back. reconnect host ${formatAddress(node)} ===`);
   yield {
     kind: "change",
     statuses: new Map([[id, "waiting"]]),
@@ -290,29 +307,29 @@ function* failback(
   yield* run(rules.failback_command, id, roles, rules);
   let primary = before.primary;
   if (hasPrimary(before)) {
-    const facts = yield { kind: "find_primary" };
-    state = facts.state;
+    const result = yield { kind: "find_primary" };
+    state = result.state;
     // If the search fails, the old primary stays the primary.
-    primary = facts.primary ?? before.primary;
-    if (rules.failover_method === "promote" && isRival(state.nodes[id], primary)) {
-      return yield* turnAway(node, primary);
+    primary = result.primary ?? before.primary;
+    if (rules.failover_method === "promote" && isSecondPrimary(state.nodes[id], primary)) {
+      return yield* detachSecondPrimary(node, primary);
     }
   }
   const isNew = before.primary === undefined && !(asBefore === true && primary === id);
   if (isNew && primary !== undefined) {
-    yield* follow(primary, undefined, rules, state);
+    yield* followPrimary(primary, undefined, rules, state);
   }
   const former = state.nodes.find((each) => each.id === before.primary);
   // The attached node may have been promoted while it was down.
-  if (primary !== undefined && isDeposed(former, primary, state, rules))
-    yield* takeOver(primary, before.primary);
-  else yield* conclude(primary);
-  yield log(`=== Failback done. reconnect host ${placeOf(node)} ===`);
+  if (primary !== undefined && isStalePrimary(former, primary, state, rules))
+    yield* usePromotedPrimary(primary, before.primary);
+  else yield* finishTransition(primary);
+  yield log(`=== Failback done. reconnect host ${formatAddress(node)} ===`);
   return "done";
 }
 
 /** Whether the former primary must be detached. With ALWAYS_PRIMARY both nodes may be the same server. */
-function isDeposed(
+function isStalePrimary(
   former: BackendNode | undefined,
   primary: NodeId,
   state: ClusterState,
@@ -320,22 +337,22 @@ function isDeposed(
 ): boolean {
   if (former === undefined || state.mode !== "streaming_replication") return false;
   if (rules.backends[primary]?.flag.alwaysPrimary) return false;
-  return isRival(former, primary) && mayBeDetached(former.id, state, rules);
+  return isSecondPrimary(former, primary) && mayBeDetached(former.id, state, rules);
 }
 
-const isRival = (node: BackendNode | undefined, primary: NodeId | undefined): boolean =>
+const isSecondPrimary = (node: BackendNode | undefined, primary: NodeId | undefined): boolean =>
   primary !== undefined && node?.id !== primary && node?.serverRole === "primary";
 
 /**
  * Detaches an old primary that was restarted without pg_rewind, since its data has diverged. With
  * failover_method = promote, no operator can have converted it to a standby first.
  */
-function* turnAway(node: BackendNode, primary: NodeId | undefined): Steps<Outcome> {
+function* detachSecondPrimary(node: BackendNode, primary: NodeId | undefined): Steps<Outcome> {
   const message = `node ${node.id} is detached again: beside the primary, node ${primary}, it is another`;
   yield { kind: "log", severity: "WARNING", message };
   yield { kind: "change", statuses: new Map([[node.id, "down"]]) };
   yield { kind: "record" };
-  yield* conclude(primary);
+  yield* finishTransition(primary);
   return "rival";
 }
 
@@ -347,28 +364,28 @@ function* restore(id: NodeId, before: ClusterState): Steps<Outcome> {
     yield log(`node ${id} stays in quarantine: ${REFUSALS.behind}`);
     return "behind";
   }
-  yield log(`=== Starting fail back. reconnect host ${placeOf(node)} ===`);
-  const returns = before.primary === undefined && before.quarantinedPrimary === id;
-  const primary = returns ? id : before.primary;
+  yield log(`=== Starting fail back. reconnect host ${formatAddress(node)} ===`);
+  const restoresPrimary = before.primary === undefined && before.quarantinedPrimary === id;
+  const primary = restoresPrimary ? id : before.primary;
   yield {
     kind: "change",
     statuses: new Map([[id, "waiting"]]),
-    quarantinedPrimary: { is: returns ? undefined : before.quarantinedPrimary },
+    quarantinedPrimary: { is: restoresPrimary ? undefined : before.quarantinedPrimary },
     ongoing: { is: "failback" },
   };
-  yield* conclude(primary);
-  yield log(`=== Failback done. reconnect host ${placeOf(node)} ===`);
+  yield* finishTransition(primary);
+  yield log(`=== Failback done. reconnect host ${formatAddress(node)} ===`);
   return "done";
 }
 
-function* adopt(
+function* syncStatus(
   { statuses, primary, lostPrimary, ongoing }: Extract<FailoverRequest, { readonly kind: "adopt" }>,
   before: ClusterState,
 ): Steps<Outcome> {
-  const changed = [...statuses].filter(([id, told]) => {
+  const changed = [...statuses].filter(([id, reported]) => {
     const node = before.nodes[id];
-    if (node === undefined || node.status === "unused" || told === "unused") return false;
-    return told === "down" ? node.status !== "down" : !isLive(node);
+    if (node === undefined || node.status === "unused" || reported === "unused") return false;
+    return reported === "down" ? node.status !== "down" : !isLive(node);
   });
   const isQuarantined = before.quarantinedPrimary !== undefined;
   const isKnown =
@@ -407,13 +424,13 @@ function* promote(id: NodeId, before: ClusterState, rules: FailoverRules): Steps
     primary: { is: id },
     ongoing: { is: "promote node operation" },
   };
-  yield* follow(id, before.primary, rules, state, "whether or not there is a command");
-  yield* conclude(id);
-  yield log(`=== Promotion done. promoted host ${placeOf(node)} ===`);
+  yield* followPrimary(id, before.primary, rules, state, "whether or not there is a command");
+  yield* finishTransition(id);
+  yield log(`=== Promotion done. promoted host ${formatAddress(node)} ===`);
   return "done";
 }
 
-function* find(
+function* searchPrimary(
   lost: NodeId | undefined,
   before: ClusterState,
   rules: FailoverRules,
@@ -424,16 +441,16 @@ function* find(
     yield { kind: "change", primary: { is: primary } };
     return "done";
   }
-  yield* follow(primary, lost, rules, state);
+  yield* followPrimary(primary, lost, rules, state);
   yield* awaitStandby(lost, primary, rules, state);
-  yield* conclude(primary);
+  yield* finishTransition(primary);
   return "done";
 }
 
 // ------------------------------------------------------------------ external promotion
 
-function* succeed(
-  { primary, deposed }: Succession,
+function* applyPrimaryChange(
+  { primary, deposed }: PrimaryChange,
   before: ClusterState,
   rules: FailoverRules,
 ): Steps<Outcome> {
@@ -442,14 +459,14 @@ function* succeed(
   if (primary !== undefined) {
     // The new primary may have been lost meanwhile.
     if (!before.nodes.some((node) => node.id === primary && isLive(node))) return "nothing_to_do";
-    const leaves = deposed !== undefined && mayBeDetached(deposed, before, rules);
-    yield* takeOver(primary, leaves ? deposed : undefined);
+    const shouldDetach = deposed !== undefined && mayBeDetached(deposed, before, rules);
+    yield* usePromotedPrimary(primary, shouldDetach ? deposed : undefined);
     return "done";
   }
   yield log(`node ${former} has become a standby: the next primary is awaited`);
   yield { kind: "change", primary: { is: undefined } };
   const found = yield { kind: "find_primary" };
-  if (found.primary !== undefined) yield* conclude(found.primary);
+  if (found.primary !== undefined) yield* finishTransition(found.primary);
   return "done";
 }
 
@@ -457,15 +474,15 @@ function* succeed(
  * Switches to an externally promoted primary. Runs no command, since the external tool also
  * repoints the standbys.
  */
-function* takeOver(primary: NodeId, deposed: NodeId | undefined): Steps<void> {
+function* usePromotedPrimary(primary: NodeId, deposed: NodeId | undefined): Steps<void> {
   yield log(`node ${primary} was promoted by others`);
-  const led = { kind: "change", primary: { is: primary } } as const;
-  if (deposed === undefined) yield led;
+  const change = { kind: "change", primary: { is: primary } } as const;
+  if (deposed === undefined) yield change;
   else {
-    yield { ...led, statuses: new Map([[deposed, "down"]]), awaited: true };
+    yield { ...change, statuses: new Map([[deposed, "down"]]), awaited: true };
     yield { kind: "record" };
   }
-  yield* conclude(primary);
+  yield* finishTransition(primary);
 }
 
 /**
@@ -479,8 +496,8 @@ function* awaitStandby(
   { mode, nodes }: ClusterState,
 ): Steps<void> {
   if (mode !== "streaming_replication") return;
-  const isOurs = rules.failover_command !== "" || rules.failover_method === "promote";
-  if (isOurs || lost === undefined || primary === undefined || lost === primary) return;
+  const promotesInternally = rules.failover_command !== "" || rules.failover_method === "promote";
+  if (promotesInternally || lost === undefined || primary === undefined || lost === primary) return;
   const node = nodes[lost];
   if (node?.status !== "down" || node.isRetired === true) return;
   yield { kind: "change", statuses: new Map([[lost, "down"]]), awaited: true };
@@ -489,7 +506,7 @@ function* awaitStandby(
 // ------------------------------------------------------------------ shared steps
 
 /** Detaches the standbys, then runs follow_primary_command for every down node in id order. */
-function* follow(
+function* followPrimary(
   primary: NodeId | undefined,
   oldPrimary: NodeId | undefined,
   rules: FailoverRules,
@@ -501,7 +518,7 @@ function* follow(
   if (template === "" && always === undefined) return;
   const others = state.nodes.filter((node) => isLive(node) && node.id !== primary);
   for (const node of others) {
-    yield log(`starting follow degeneration. shutdown host ${placeOf(node)}`);
+    yield log(`starting follow degeneration. shutdown host ${formatAddress(node)}`);
   }
   const after = yield {
     kind: "change",
@@ -514,11 +531,11 @@ function* follow(
   const roles = { newMain: primary, oldMain: oldPrimary, oldPrimary };
   const runs = after.state.nodes
     .filter(({ status }) => status === "down")
-    .map(({ id }) => ({ node: id, text: textOf(template, id, roles, rules) }));
+    .map(({ id }) => ({ node: id, text: expandCommand(template, id, roles, rules) }));
   if (runs.length > 0) yield { kind: "follow", runs };
 }
 
-function* conclude(primary: NodeId | undefined): Steps<void> {
+function* finishTransition(primary: NodeId | undefined): Steps<void> {
   const { state } = yield { kind: "change", primary: { is: primary }, ongoing: { is: undefined } };
   if (hasPrimary(state)) yield log(`failover: set new primary node: ${primary ?? -1}`);
   yield log(`failover: set new main node: ${mainNode(state) ?? -1}`);
@@ -526,7 +543,7 @@ function* conclude(primary: NodeId | undefined): Steps<void> {
 
 function* run(template: string, node: NodeId, roles: Roles, rules: FailoverRules): Steps<void> {
   if (template === "") return;
-  yield { kind: "run", text: textOf(template, node, roles, rules) };
+  yield { kind: "run", text: expandCommand(template, node, roles, rules) };
 }
 
 const mayBeDetached = (id: NodeId, state: ClusterState, { backends }: FailoverRules): boolean => {
@@ -535,9 +552,9 @@ const mayBeDetached = (id: NodeId, state: ClusterState, { backends }: FailoverRu
   return backends[id]?.flag.allowToFailover !== false;
 };
 
-const placeOf = ({ hostname, port }: BackendNode): string => `${hostname}(${port})`;
+const formatAddress = ({ hostname, port }: BackendNode): string => `${hostname}(${port})`;
 
 function log(message: string, detail?: string): FailoverEffect {
-  const words = { kind: "log", severity: "LOG", message } as const;
-  return detail === undefined ? words : { ...words, detail };
+  const effect = { kind: "log", severity: "LOG", message } as const;
+  return detail === undefined ? effect : { ...effect, detail };
 }

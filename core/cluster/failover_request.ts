@@ -1,7 +1,7 @@
 /** Cluster transition requests, implemented in failover.ts. */
 
-import type { NodeId, Ongoing } from "../base/state.ts";
-import type { Succession } from "./succession.ts";
+import type { NodeId, OngoingTransition } from "../base/state.ts";
+import type { PrimaryChange } from "./succession.ts";
 
 export type FailoverRequest =
   /** Stops using the nodes. */
@@ -39,12 +39,12 @@ export type FailoverRequest =
       /** The primary being replaced. A newly started pgpool did not see it fail. */
       readonly lostPrimary?: NodeId;
       /** The leader's transition, treated as in progress here until the next request completes. */
-      readonly ongoing?: Ongoing;
+      readonly ongoing?: OngoingTransition;
     }
   /** Resumes a failover of this primary that a previous leader started. */
   | { readonly kind: "resume"; readonly node: NodeId; readonly byOperator: boolean }
   /** An external tool such as Patroni changed the primary; see `PrimaryChange`. */
-  | ({ readonly kind: "succeed" } & Succession)
+  | ({ readonly kind: "succeed" } & PrimaryChange)
   /**
    * Searches for the primary at startup, or resumes an interrupted search. `lost` is the previous
    * primary.

@@ -18,7 +18,7 @@ type HealthSettings = Pick<
   | "health_check_retry_delay"
 >;
 
-export type HealthFacts = {
+export type HealthInput = {
   readonly node: NodeId;
   readonly settings: HealthSettings;
   readonly status: NodeStatus;
@@ -88,9 +88,9 @@ type Round<N extends string> = {
 export type HealthState = {
   readonly phase: HealthPhase;
   /** Result of the last probe, for the `pg_status` column. Undefined before the first. */
-  readonly answers: boolean | undefined;
+  readonly isReachable: boolean | undefined;
   /** The local resource error of the last probe, if any. */
-  readonly lack: string | undefined;
+  readonly resourceError: string | undefined;
   /** The earliest time of the next auto_failback. */
   readonly nextFailbackAt: number;
   readonly stats: HealthCheckView;
@@ -101,128 +101,135 @@ export type NodeHealth = {
   /** Undefined while the node is not checked. */
   readonly stats: HealthCheckView | undefined;
   /** Result of the last probe; undefined while the node is not checked. */
-  readonly answers: boolean | undefined;
+  readonly isReachable: boolean | undefined;
 };
 
 type Step = readonly [HealthState, readonly HealthEffect[]];
 
 /** How often to check whether a reload enabled health checks. */
-const OFF_MS = 30_000;
+const DISABLED_POLL_MS = 30_000;
 
 /** Probe interval for a quarantined node when health checks are disabled. */
-const QUARANTINE_MS = 1000;
+const QUARANTINE_INTERVAL_MS = 1000;
 
-const LACK_MS = 1000;
+const RESOURCE_RETRY_MS = 1000;
 
 /** Timeout for probing a down node when health_check_timeout is 0. */
-const LOOK_MS = 10_000;
+const DOWN_PROBE_TIMEOUT_MS = 10_000;
 
 /** The first step starts a check immediately. */
-export const healthAtStart: HealthState = {
+export const initialHealth: HealthState = {
   phase: { name: "resting", wakeAt: 0 },
-  answers: undefined,
-  lack: undefined,
+  isReachable: undefined,
+  resourceError: undefined,
   nextFailbackAt: 0,
   stats: NEVER_CHECKED,
 };
 
-export function stepHealth(state: HealthState, event: HealthEvent, facts: HealthFacts): Step {
+export function stepHealth(state: HealthState, event: HealthEvent, input: HealthInput): Step {
   const { phase } = state;
   switch (phase.name) {
     case "resting":
-      if (event.kind !== "tick" || facts.now < phase.wakeAt) return [state, []];
-      return beginRound(state, facts);
+      if (event.kind !== "tick" || input.now < phase.wakeAt) return [state, []];
+      return beginRound(state, input);
     case "pausing":
-      if (event.kind !== "tick" || facts.now < phase.wakeAt) return [state, []];
-      return [{ ...state, phase: trying(phase) }, [tryOnce(facts, phase.purpose)]];
+      if (event.kind !== "tick" || input.now < phase.wakeAt) return [state, []];
+      return [{ ...state, phase: retryPhase(phase) }, [tryOnce(input, phase.purpose)]];
     case "trying":
-      if (event.kind === "lacking") return lacking(state, phase, event.why, facts);
-      if (event.kind === "answered") return answered(unhindered(state), phase, facts);
-      if (event.kind === "failed") return failed(unhindered(state), phase, event, facts);
+      if (event.kind === "lacking") return onResourceError(state, phase, event.why, input);
+      if (event.kind === "answered") return onSuccess(clearResourceError(state), phase, input);
+      if (event.kind === "failed") return onFailure(clearResourceError(state), phase, event, input);
       return [state, []];
   }
 }
 
 /** Called when the node or its settings change. */
-export const hurried = (state: HealthState): HealthState =>
+export const scheduleNow = (state: HealthState): HealthState =>
   state.phase.name === "resting" ? { ...state, phase: { name: "resting", wakeAt: 0 } } : state;
 
 /** Overrides the last successful check after a client's connection was refused. */
-export const refuted = (state: HealthState): HealthState =>
-  state.answers === true ? { ...state, answers: false } : state;
+export const markUnreachable = (state: HealthState): HealthState =>
+  state.isReachable === true ? { ...state, isReachable: false } : state;
 
 /** Time of the next "tick" event; undefined while a probe is in progress. */
 export const wakeAt = ({ phase }: HealthState): number | undefined =>
   phase.name === "trying" ? undefined : phase.wakeAt;
 
-function beginRound(state: HealthState, facts: HealthFacts): Step {
-  const { settings, status, now } = facts;
-  const endsQuarantine = status === "quarantine" && facts.mayRestore;
+function beginRound(state: HealthState, input: HealthInput): Step {
+  const { settings, status, now } = input;
+  const endsQuarantine = status === "quarantine" && input.mayRestore;
   if ((settings.health_check_period <= 0 && !endsQuarantine) || status === "unused") {
-    return [{ ...state, answers: undefined, phase: { name: "resting", wakeAt: now + OFF_MS } }, []];
+    return [
+      {
+        ...state,
+        isReachable: undefined,
+        phase: { name: "resting", wakeAt: now + DISABLED_POLL_MS },
+      },
+      [],
+    ];
   }
-  const purpose = purposeOf(state, facts);
+  const purpose = purposeOf(state, input);
   const total = state.stats.total + 1;
-  const counted = { ...state.stats, total, lastCheck: facts.timeOfDay };
+  const counted = { ...state.stats, total, lastCheck: input.timeOfDay };
   const stats =
     purpose === "check"
       ? counted
-      : { ...counted, skip: counted.skip + 1, lastSkip: facts.timeOfDay };
+      : { ...counted, skip: counted.skip + 1, lastSkip: input.timeOfDay };
   const phase = { name: "trying", since: now, retries: 0, purpose } as const;
-  return [{ ...state, stats, phase }, [tryOnce(facts, purpose)]];
+  return [{ ...state, stats, phase }, [tryOnce(input, purpose)]];
 }
 
-function purposeOf(state: HealthState, { status, streamsAgain, now }: HealthFacts): Purpose {
+function purposeOf(state: HealthState, { status, streamsAgain, now }: HealthInput): Purpose {
   if (status !== "down") return "check";
   return streamsAgain && now >= state.nextFailbackAt ? "failback" : "look";
 }
 
-function answered(state: HealthState, phase: Round<"trying">, facts: HealthFacts): Step {
-  const { node, now, status } = facts;
+function onSuccess(state: HealthState, phase: Round<"trying">, input: HealthInput): Step {
+  const { node, now, status } = input;
   const effects: HealthEffect[] = [];
   if (phase.retries > 0) {
     effects.push(log("LOG", `health check retrying on DB node: ${node} succeeded`));
   }
-  const well = { ...state, answers: true };
-  if (phase.purpose === "look") return [ended(well, phase, facts), effects];
+  const healthy = { ...state, isReachable: true };
+  if (phase.purpose === "look") return [finishRound(healthy, phase, input), effects];
   if (phase.purpose === "failback") {
-    if (status !== "down") return [rest(well, facts), effects]; // it was attached meanwhile
+    if (status !== "down") return [scheduleNext(healthy, input), effects]; // it was attached meanwhile
     effects.push(log("LOG", `request auto failback, node id:${node}`));
     effects.push({ kind: "attach", restore: false });
-    const nextFailbackAt = now + facts.autoFailbackIntervalMs;
-    return [rest({ ...well, nextFailbackAt }, facts), effects];
+    const nextFailbackAt = now + input.autoFailbackIntervalMs;
+    return [scheduleNext({ ...healthy, nextFailbackAt }, input), effects];
   }
   if (status === "quarantine") effects.push({ kind: "attach", restore: true });
-  const stats = timed(state.stats, phase, now);
-  const counted = { ...stats, success: stats.success + 1, lastSuccess: facts.timeOfDay };
-  return [ended({ ...well, stats: counted }, phase, facts), effects];
+  const stats = recordDuration(state.stats, phase, now);
+  const counted = { ...stats, success: stats.success + 1, lastSuccess: input.timeOfDay };
+  return [finishRound({ ...healthy, stats: counted }, phase, input), effects];
 }
 
 /** Tries again soon. This does not count as a retry, and is logged once for each reason. */
-function lacking(
+function onResourceError(
   state: HealthState,
   phase: Round<"trying">,
   why: string,
-  { node, now }: HealthFacts,
+  { node, now }: HealthInput,
 ): Step {
-  const pausing: HealthPhase = { ...phase, name: "pausing", wakeAt: now + LACK_MS };
+  const pausing: HealthPhase = { ...phase, name: "pausing", wakeAt: now + RESOURCE_RETRY_MS };
   const message = `health check of node ${node} could not be made`;
-  const told = why === state.lack ? [] : [log("WARNING", message, why)];
-  return [{ ...state, lack: why, phase: pausing }, told];
+  const effects = why === state.resourceError ? [] : [log("WARNING", message, why)];
+  return [{ ...state, resourceError: why, phase: pausing }, effects];
 }
 
-const unhindered = (state: HealthState): HealthState =>
-  state.lack === undefined ? state : { ...state, lack: undefined };
+const clearResourceError = (state: HealthState): HealthState =>
+  state.resourceError === undefined ? state : { ...state, resourceError: undefined };
 
-function failed(
+function onFailure(
   state: HealthState,
   phase: Round<"trying">,
   event: HealthEvent & { readonly kind: "failed" },
-  facts: HealthFacts,
+  input: HealthInput,
 ): Step {
-  const { node, now, settings } = facts;
-  const ill = { ...state, answers: false };
-  if (phase.purpose === "look") return [ended(ill, phase, facts), []];
+  const { node, now, settings } = input;
+  const unhealthy = { ...state, isReachable: false };
+  if (phase.purpose === "look") return [finishRound(unhealthy, phase, input), []];
   // With health checks disabled, a probe can only end a quarantine, even if the node was attached
   // meanwhile.
   const isOn = settings.health_check_period > 0;
@@ -236,18 +243,21 @@ function failed(
         : { ...stats, retry: stats.retry + 1, maxRetry: Math.max(stats.maxRetry, retries) };
     const message = `health check retrying on DB node: ${node} (round:${retries})`;
     const pausing: HealthPhase = { ...phase, name: "pausing", retries, wakeAt };
-    return [{ ...ill, stats: counted, phase: pausing }, [log("LOG", message, event.why)]];
+    return [{ ...unhealthy, stats: counted, phase: pausing }, [log("LOG", message, event.why)]];
   }
-  if (phase.purpose === "failback") return [rest(ill, facts), []];
-  const stats = timed(state.stats, phase, now);
-  const counted = { ...stats, fail: stats.fail + 1, lastFail: facts.timeOfDay };
-  return [rest({ ...ill, stats: counted }, facts), isOn ? verdict(event, facts) : []];
+  if (phase.purpose === "failback") return [scheduleNext(unhealthy, input), []];
+  const stats = recordDuration(state.stats, phase, now);
+  const counted = { ...stats, fail: stats.fail + 1, lastFail: input.timeOfDay };
+  return [
+    scheduleNext({ ...unhealthy, stats: counted }, input),
+    isOn ? failureEffects(event, input) : [],
+  ];
 }
 
 /** Effects after the final retry fails. */
-function verdict(
+function failureEffects(
   { why, timedOut }: HealthEvent & { readonly kind: "failed" },
-  { node, status, allowToFailover }: HealthFacts,
+  { node, status, allowToFailover }: HealthInput,
 ): readonly HealthEffect[] {
   if (status !== "up" && status !== "waiting") return []; // in quarantine, or detached meanwhile
   if (!allowToFailover) {
@@ -258,36 +268,50 @@ function verdict(
   return [log("LOG", message, why), { kind: "detach", switchover: !timedOut, why }];
 }
 
-const trying = ({ since, retries, purpose }: Round<"pausing">): Round<"trying"> => ({
+const retryPhase = ({ since, retries, purpose }: Round<"pausing">): Round<"trying"> => ({
   name: "trying",
   since,
   retries,
   purpose,
 });
 
-const rest = (state: HealthState, { settings, now }: HealthFacts): HealthState => ({
+const scheduleNext = (state: HealthState, { settings, now }: HealthInput): HealthState => ({
   ...state,
-  phase: { name: "resting", wakeAt: now + (settings.health_check_period * 1000 || QUARANTINE_MS) },
+  phase: {
+    name: "resting",
+    wakeAt: now + (settings.health_check_period * 1000 || QUARANTINE_INTERVAL_MS),
+  },
 });
 
 /**
  * Starts the next round immediately if the node was attached or resumed streaming during this one.
  */
-function ended(state: HealthState, { purpose }: Round<"trying">, facts: HealthFacts): HealthState {
-  const next = purposeOf(state, facts);
+function finishRound(
+  state: HealthState,
+  { purpose }: Round<"trying">,
+  input: HealthInput,
+): HealthState {
+  const next = purposeOf(state, input);
   return next === purpose || next === "look"
-    ? rest(state, facts)
-    : { ...state, phase: { name: "resting", wakeAt: facts.now } };
+    ? scheduleNext(state, input)
+    : { ...state, phase: { name: "resting", wakeAt: input.now } };
 }
 
 /** An informational probe always has a timeout, so it cannot block the next check. */
-function tryOnce({ settings }: HealthFacts, purpose: Purpose): HealthEffect {
+function tryOnce({ settings }: HealthInput, purpose: Purpose): HealthEffect {
   const timeoutMs = settings.health_check_timeout * 1000;
-  return { kind: "try", timeoutMs: purpose === "look" && timeoutMs === 0 ? LOOK_MS : timeoutMs };
+  return {
+    kind: "try",
+    timeoutMs: purpose === "look" && timeoutMs === 0 ? DOWN_PROBE_TIMEOUT_MS : timeoutMs,
+  };
 }
 
 /** A round's duration includes its retries and retry delays. */
-function timed(stats: HealthCheckView, { since }: Round<"trying">, now: number): HealthCheckView {
+function recordDuration(
+  stats: HealthCheckView,
+  { since }: Round<"trying">,
+  now: number,
+): HealthCheckView {
   const ms = now - since;
   const first = stats.success + stats.fail === 0;
   return {

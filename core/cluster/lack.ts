@@ -4,7 +4,7 @@
  */
 
 /** Client and log messages by errno code. */
-const lacks: { readonly [code: string]: string } = {
+const resourceErrors: { readonly [code: string]: string } = {
   EMFILE: "pgpool has no file descriptors left (see ulimit -n)",
   ENFILE: "this machine has no file descriptors left",
   EADDRNOTAVAIL: "this machine has no local port left for the connection",
@@ -15,12 +15,12 @@ const lacks: { readonly [code: string]: string } = {
 const unresolved = "its host name could not be resolved";
 
 /** Describes a local error. Returns undefined if the error concerns the server. */
-export function lackOf(error: unknown): string | undefined {
+export function resourceErrorOf(error: unknown): string | undefined {
   for (let each = error, depth = 0; each instanceof Error && depth < CAUSES_MAX; depth++) {
     const { code, syscall } = each as { readonly code?: unknown; readonly syscall?: unknown };
     if (typeof code === "string") {
       if (syscall === "getaddrinfo" || /^(EAI_|DNS_|ENOTFOUND$)/.test(code)) return unresolved;
-      if (Object.hasOwn(lacks, code)) return lacks[code];
+      if (Object.hasOwn(resourceErrors, code)) return resourceErrors[code];
     }
     each = each.cause;
   }

@@ -1,11 +1,11 @@
 /** Parses and formats LSNs in PostgreSQL's notation. */
 
 /** Converts "X/Y" to a byte position; undefined if invalid. */
-export function lsnOf(text: string | null | undefined): bigint | undefined {
+export function parseLsn(text: string | null | undefined): bigint | undefined {
   const match = /^([0-9A-F]+)\/([0-9A-F]+)$/i.exec(text ?? "");
   if (match === null) return undefined;
   return (BigInt(`0x${match[1]}`) << 32n) + BigInt(`0x${match[2]}`);
 }
 
-export const lsnText = (lsn: bigint): string =>
+export const formatLsn = (lsn: bigint): string =>
   `${(lsn >> 32n).toString(16)}/${(lsn & 0xffff_ffffn).toString(16)}`.toUpperCase();

@@ -2,7 +2,7 @@
 import { z } from "zod";
 import type { Member } from "../base/members.ts";
 
-const answer = z.object({
+const responseSchema = z.object({
   members: z.array(
     z.object({
       name: z.string(),
@@ -21,7 +21,7 @@ const answer = z.object({
   pause: z.boolean().optional(),
 });
 
-type PatroniMember = z.infer<typeof answer>["members"][number];
+type PatroniMember = z.infer<typeof responseSchema>["members"][number];
 
 const RUNNING_STATES = ["running", "streaming", "in archive recovery"];
 
@@ -39,7 +39,7 @@ function exclusionOf(
 }
 
 /** The cluster as reported by Patroni or DNS. */
-export type Told = {
+export type Topology = {
   readonly members: readonly Member[];
   /**
    * The name of the member that is or becomes the primary; undefined when there is none or it is unknown.
@@ -54,8 +54,8 @@ export type Told = {
 };
 
 /** @throws Error if the response is invalid */
-export function readPatroni(text: string): Told {
-  const { data, error } = answer.safeParse(JSON.parse(text));
+export function parsePatroniCluster(text: string): Topology {
+  const { data, error } = responseSchema.safeParse(JSON.parse(text));
   if (data === undefined) {
     throw new Error(`it does not answer as Patroni does: ${z.prettifyError(error)}`);
   }

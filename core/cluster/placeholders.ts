@@ -25,21 +25,21 @@ export type CommandValues = {
 };
 
 /** Substituted for a missing host, port or directory. */
-const NOTHING = '""';
+const EMPTY_ARG = '""';
 
-const PLACEHOLDERS: { readonly [letter: string]: (values: CommandValues) => string } = {
+const PLACEHOLDERS: { readonly [char: string]: (values: CommandValues) => string } = {
   d: ({ node }) => String(node.id),
   h: ({ node }) => node.hostname,
   p: ({ node }) => String(node.port),
   D: ({ node }) => node.dataDirectory,
   m: ({ newMain }) => idOf(newMain?.id),
-  H: ({ newMain }) => newMain?.hostname ?? NOTHING,
-  r: ({ newMain }) => (newMain === undefined ? NOTHING : String(newMain.port)),
-  R: ({ newMain }) => newMain?.dataDirectory ?? NOTHING,
+  H: ({ newMain }) => newMain?.hostname ?? EMPTY_ARG,
+  r: ({ newMain }) => (newMain === undefined ? EMPTY_ARG : String(newMain.port)),
+  R: ({ newMain }) => newMain?.dataDirectory ?? EMPTY_ARG,
   M: ({ oldMain }) => idOf(oldMain),
   P: ({ oldPrimary }) => idOf(oldPrimary?.id),
-  N: ({ oldPrimary }) => oldPrimary?.hostname ?? NOTHING,
-  S: ({ oldPrimary }) => (oldPrimary === undefined ? NOTHING : String(oldPrimary.port)),
+  N: ({ oldPrimary }) => oldPrimary?.hostname ?? EMPTY_ARG,
+  S: ({ oldPrimary }) => (oldPrimary === undefined ? EMPTY_ARG : String(oldPrimary.port)),
   "%": () => "%",
 };
 
@@ -50,7 +50,7 @@ const idOf = (id: NodeId | undefined): string => String(id ?? -1);
  * left out.
  */
 export function commandLine(template: string, values: CommandValues): string {
-  return template.replace(/%([\s\S]?)/g, (_, letter: string) =>
-    Object.hasOwn(PLACEHOLDERS, letter) ? (PLACEHOLDERS[letter]?.(values) ?? "") : "",
+  return template.replace(/%([\s\S]?)/g, (_, char: string) =>
+    Object.hasOwn(PLACEHOLDERS, char) ? (PLACEHOLDERS[char]?.(values) ?? "") : "",
   );
 }

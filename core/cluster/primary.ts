@@ -2,7 +2,7 @@
 
 import type { NodeId } from "../base/state.ts";
 
-export type RoleAnswer = {
+export type RoleReport = {
   readonly node: NodeId;
   readonly inRecovery: boolean;
   /** A standby's upstream node. Undefined if unknown, not a configured node, or not queried. */
@@ -15,7 +15,7 @@ export type RoleAnswer = {
 export type Lineage = { readonly systemIdentifier: string; readonly timeline: number };
 
 /** Whether `one` was promoted after `other` was the primary of the same cluster. */
-export const succeeds = (one: Lineage | undefined, other: Lineage | undefined): boolean =>
+export const supersedes = (one: Lineage | undefined, other: Lineage | undefined): boolean =>
   one !== undefined &&
   other !== undefined &&
   one.systemIdentifier === other.systemIdentifier &&
@@ -28,7 +28,7 @@ export function whyIneligible(
   requireSameCluster: boolean,
 ): string | undefined {
   if (candidate === undefined || last === undefined) return undefined;
-  if (succeeds(last, candidate))
+  if (supersedes(last, candidate))
     return `it is a former primary on timeline ${candidate.timeline}, and the cluster is on timeline ${last.timeline}`;
   if (requireSameCluster && candidate.systemIdentifier !== last.systemIdentifier)
     return "its system identifier differs from the primary's";
@@ -43,71 +43,77 @@ export type PrimaryRules = {
    * The current primary, preferred when there are several. If undefined, the lowest id wins, as in
    * Pgpool-II.
    */
-  readonly present: NodeId | undefined;
+  readonly current: NodeId | undefined;
   /**
    * The current primary's last known lineage. Prevents an older primary from replacing it while it
    * is unreachable.
    */
-  readonly presentLineage?: Lineage | undefined;
+  readonly currentLineage?: Lineage | undefined;
 };
 
-export type PrimaryVerdict = {
+export type PrimarySelection = {
   readonly primary: NodeId | undefined;
   /** False primaries: their servers are primaries, but the standbys follow another one. */
   readonly invalid: readonly NodeId[];
 };
 
-export function judgePrimary(answers: readonly RoleAnswer[], rules: PrimaryRules): PrimaryVerdict {
+export function selectPrimary(
+  reports: readonly RoleReport[],
+  rules: PrimaryRules,
+): PrimarySelection {
   if (rules.alwaysPrimary !== undefined) return { primary: rules.alwaysPrimary, invalid: [] };
-  const silent = answers.some(({ node }) => node === rules.present)
+  const unreachableLineage = reports.some(({ node }) => node === rules.current)
     ? undefined
-    : rules.presentLineage;
-  const calling = answers.filter(
-    ({ inRecovery, lineage }) => !inRecovery && !succeeds(silent, lineage),
+    : rules.currentLineage;
+  const claimants = reports.filter(
+    ({ inRecovery, lineage }) => !inRecovery && !supersedes(unreachableLineage, lineage),
   );
-  const primaries = calling.map(({ node }) => node);
-  const standbys = answers.filter((answer) => answer.inRecovery);
+  const primaries = claimants.map(({ node }) => node);
+  const standbys = reports.filter((report) => report.inRecovery);
   if (primaries.length > 1 && standbys.length === 0) {
-    const newest = unsucceeded(calling, primaries);
-    const primary = staying(primaries, newest, rules) ?? newest[0];
+    const newest = notSuperseded(claimants, primaries);
+    const primary = retainedPrimary(primaries, newest, rules) ?? newest[0];
     const others = primaries.filter((node) => node !== primary);
     return { primary, invalid: rules.detachFalsePrimary ? others : [] };
   }
   const invalid =
-    rules.detachFalsePrimary && standbys.length > 0 ? falseOnes(primaries, standbys) : [];
+    rules.detachFalsePrimary && standbys.length > 0 ? falsePrimaries(primaries, standbys) : [];
   const valid = primaries.filter((node) => !invalid.includes(node));
-  const candidates = unsucceeded(calling, valid);
-  return { primary: staying(valid, candidates, rules) ?? candidates.at(-1), invalid };
+  const candidates = notSuperseded(claimants, valid);
+  return { primary: retainedPrimary(valid, candidates, rules) ?? candidates.at(-1), invalid };
 }
 
 /**
  * With detach_false_primary the current primary is retained, and a second promoted server is the
  * false one.
  */
-const staying = (
+const retainedPrimary = (
   valid: readonly NodeId[],
   newest: readonly NodeId[],
-  { present, detachFalsePrimary }: PrimaryRules,
-): NodeId | undefined => (detachFalsePrimary ? valid : newest).find((node) => node === present);
+  { current, detachFalsePrimary }: PrimaryRules,
+): NodeId | undefined => (detachFalsePrimary ? valid : newest).find((node) => node === current);
 
 /** The nodes in `among` that no other node in it supersedes. */
-function unsucceeded(answers: readonly RoleAnswer[], among: readonly NodeId[]): readonly NodeId[] {
-  const lineageOf = (node: NodeId) => answers.find((answer) => answer.node === node)?.lineage;
+function notSuperseded(
+  reports: readonly RoleReport[],
+  among: readonly NodeId[],
+): readonly NodeId[] {
+  const lineageOf = (node: NodeId) => reports.find((report) => report.node === node)?.lineage;
   return among.filter(
-    (node) => !among.some((other) => succeeds(lineageOf(other), lineageOf(node))),
+    (node) => !among.some((other) => supersedes(lineageOf(other), lineageOf(node))),
   );
 }
 
 /**
  * If all standbys follow one primary, the other primaries are false. Otherwise none is known to be.
  */
-function falseOnes(
+function falsePrimaries(
   primaries: readonly NodeId[],
-  standbys: readonly RoleAnswer[],
+  standbys: readonly RoleReport[],
 ): readonly NodeId[] {
-  const owned = primaries.map(
+  const standbyCounts = primaries.map(
     (node) => standbys.filter(({ streamsFrom }) => streamsFrom === node).length,
   );
-  if (!owned.includes(standbys.length)) return [];
-  return primaries.filter((_, i) => owned[i] !== standbys.length);
+  if (!standbyCounts.includes(standbys.length)) return [];
+  return primaries.filter((_, i) => standbyCounts[i] !== standbys.length);
 }

@@ -5,16 +5,16 @@
  */
 
 import type { NodeId } from "../base/state.ts";
-import { lsnText } from "./lsn.ts";
+import { formatLsn } from "./lsn.ts";
 import type { Lineage } from "./primary.ts";
 import type {
   DetachedStandby,
   OtherPrimary,
-  PrimaryMemory,
-  PromotionFacts,
+  PrimaryInfo,
+  PromotionInput,
   StandbyReport,
 } from "./promotion_facts.ts";
-import { uncovered } from "./synchronous.ts";
+import { dataLossRisk } from "./synchronous.ts";
 
 type PromotionDecision =
   /** `isContested`: another pgpool may prefer a standby that must stay detached here. */
@@ -33,81 +33,88 @@ type PromotionDecision =
   /** No promotion yet. `soon`: a quick retry will probably succeed. */
   | { readonly kind: "wait"; readonly why: string; readonly soon: boolean };
 
-export function decidePromotion(facts: PromotionFacts): PromotionDecision {
-  const decision = decideUnfenced(facts);
-  const mustFence = facts.fence === "possible" && facts.oldPrimary.kind !== "standby";
+export function decidePromotion(input: PromotionInput): PromotionDecision {
+  const decision = decideUnfenced(input);
+  const mustFence = input.fence === "possible" && input.oldPrimary.kind !== "standby";
   // The old primary is shut down only when there is a standby to promote.
   return decision.kind === "promote" && mustFence
     ? { kind: "fence", node: decision.node }
     : decision;
 }
 
-function decideUnfenced(facts: PromotionFacts): PromotionDecision {
-  const { lost, oldPrimary, fence, memory, standbys, told } = facts;
+function decideUnfenced(input: PromotionInput): PromotionDecision {
+  const { lost, oldPrimary, fence, primaryInfo, standbys, pendingPromotion } = input;
   if (oldPrimary.kind === "primary") {
-    if (facts.mayReturn) return { kind: "return" };
+    if (input.mayReturn) return { kind: "return" };
     return wait(`node ${lost} was detached by order and still serves as the primary`);
   }
   if (oldPrimary.kind === "unseen" && fence !== "done") {
     return wait(`it is not known whether node ${lost} is gone: ${oldPrimary.why}`);
   }
-  if (oldPrimary.kind === "unclear" && (fence === "none" || oldPrimary.lives)) {
+  if (oldPrimary.kind === "unclear" && (fence === "none" || oldPrimary.isAlive)) {
     return wait(`it is not certain that node ${lost} is gone: ${oldPrimary.why}`);
   }
-  if (told !== undefined && told.found.kind !== "refused" && told.found.kind !== "standby") {
+  if (
+    pendingPromotion !== undefined &&
+    pendingPromotion.found.kind !== "refused" &&
+    pendingPromotion.found.kind !== "standby"
+  ) {
     return wait(
-      `it is not certain what became of node ${told.node}, which was told to be promoted`,
+      `it is not certain what became of node ${pendingPromotion.node}, which was told to be promoted`,
     );
   }
   if (standbys.length === 0) return wait("no standby answers");
-  const unlike = strangers(standbys, memory);
-  if (unlike !== undefined) return wait(unlike);
-  const timeline = memory?.timeline ?? Math.max(...standbys.map((each) => each.timeline));
+  const mismatch = systemIdMismatch(standbys, primaryInfo);
+  if (mismatch !== undefined) return wait(mismatch);
+  const timeline = primaryInfo?.timeline ?? Math.max(...standbys.map((each) => each.timeline));
   // Other clusters, and servers left behind by an earlier failover, do not affect this one.
   const isCurrent = (server: Lineage) =>
     server.systemIdentifier === standbys[0]?.systemIdentifier && server.timeline >= timeline;
-  const primary = facts.primaries.find(isCurrent);
+  const primary = input.primaries.find(isCurrent);
   if (primary !== undefined) return decideOnPrimary(primary, standbys, timeline);
-  const detached = facts.detached.filter(isCurrent);
-  const still = [...standbys, ...detached.filter((each) => each.timeline === timeline)].find(
-    ({ streaming }) => streaming,
-  );
+  const detached = input.detached.filter(isCurrent);
+  const stillStreaming = [
+    ...standbys,
+    ...detached.filter((each) => each.timeline === timeline),
+  ].find(({ streaming }) => streaming);
   // When the primary's machine hangs or is gone, the walreceiver notices that only after
   // wal_receiver_timeout.
-  if (still !== undefined && fence === "none") {
-    const why = still.isSourceHidden
-      ? `node ${still.node} may still receive from the old primary: our user must be in pg_read_all_stats to know`
-      : `node ${still.node} still receives from the old primary`;
+  if (stillStreaming !== undefined && fence === "none") {
+    const why = stillStreaming.isSourceHidden
+      ? `node ${stillStreaming.node} may still receive from the old primary: our user must be in pg_read_all_stats to know`
+      : `node ${stillStreaming.node} still receives from the old primary`;
     return wait(why, "soon");
   }
-  const fit = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
+  const eligible = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
   // The pending promotion may still complete, and a second one would cause split brain.
-  const asked = fit.find(({ node }) => node === told?.node);
-  const best = asked ?? bestOf(fit);
+  const requested = eligible.find(({ node }) => node === pendingPromotion?.node);
+  const best = requested ?? bestOf(eligible);
   // It or its upstream was promoted externally, and the lost primary may have accepted writes long
   // after that.
-  if (asked === undefined && best !== undefined && best.timeline > timeline) {
+  if (requested === undefined && best !== undefined && best.timeline > timeline) {
     return wait(`node ${best.node} is on timeline ${best.timeline}, which node ${lost} never had`);
   }
   // If the primary was never queried, more WAL on an older timeline indicates such a promotion.
   const longer = standbys.find((each) => each.timeline < timeline && best && each.lsn > best.lsn);
-  if (memory === undefined && asked === undefined && longer !== undefined) {
+  if (primaryInfo === undefined && requested === undefined && longer !== undefined) {
     return wait(`node ${longer.node} has more WAL than node ${best?.node}, on an older timeline`);
   }
-  const gap = uncovered(facts, best);
+  const gap = dataLossRisk(input, best);
   if (gap !== undefined) return wait(gap);
   if (best === undefined) {
     const limited = standbys.find((each) => each.timeline >= timeline);
     if (limited !== undefined) return wait(`node ${limited.node} has a recovery target`);
     return wait(`no standby has followed to timeline ${timeline}`);
   }
-  if (told?.found.kind === "standby" && asked === undefined) {
-    return wait(`node ${told.node} was told to be promoted, and does not say how far it is`);
+  if (pendingPromotion?.found.kind === "standby" && requested === undefined) {
+    return wait(
+      `node ${pendingPromotion.node} was told to be promoted, and does not say how far it is`,
+    );
   }
   if (!best.mayPromote) {
     return wait(`node ${best.node} has received most, but the user may not run pg_promote() there`);
   }
-  return decideOnCandidate(best, asked === undefined ? detached : [], lost);
+  return decideOnCandidate(best, requested === undefined ? detached : [], lost);
 }
 
 /** A primary exists already. It may have been promoted long ago, so it is used only if the standbys follow it. */
@@ -134,7 +141,7 @@ function decideOnCandidate(
   if (timeline > best.timeline) {
     return wait(`node ${node} is on timeline ${timeline}, which node ${lost} never had`);
   }
-  const why = `most WAL received: ${lsnText(lsn)} on timeline ${timeline}`;
+  const why = `most WAL received: ${formatLsn(lsn)} on timeline ${timeline}`;
   if (node !== best.node) return { kind: "attach", node, why };
   return { kind: "promote", node, why, isContested: preferred.length > 0 };
 }
@@ -154,11 +161,11 @@ function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
 }
 
 /** Rejects standbys that belong to another cluster. */
-function strangers(
+function systemIdMismatch(
   standbys: readonly StandbyReport[],
-  memory: PrimaryMemory | undefined,
+  primaryInfo: PrimaryInfo | undefined,
 ): string | undefined {
-  const expected = memory?.systemIdentifier ?? standbys[0]?.systemIdentifier;
-  const stranger = standbys.find(({ systemIdentifier }) => systemIdentifier !== expected);
-  return stranger && `node ${stranger.node} is a copy of another cluster`;
+  const expected = primaryInfo?.systemIdentifier ?? standbys[0]?.systemIdentifier;
+  const foreign = standbys.find(({ systemIdentifier }) => systemIdentifier !== expected);
+  return foreign && `node ${foreign.node} is a copy of another cluster`;
 }

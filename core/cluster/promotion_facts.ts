@@ -11,7 +11,7 @@ export type OldPrimary =
   /** pgpool could not connect because of local resource exhaustion. */
   | { readonly kind: "unseen"; readonly why: string }
   /** No usable response. `isAlive` is true if a server rejected the login. */
-  | { readonly kind: "unclear"; readonly why: string; readonly lives: boolean };
+  | { readonly kind: "unclear"; readonly why: string; readonly isAlive: boolean };
 
 /** Whether `fence_command` is unset, available, or has succeeded. */
 export type Fence = "none" | "possible" | "done";
@@ -49,7 +49,7 @@ export type OtherPrimary = Pick<
 >;
 
 /** Cached from the primary before it was lost. */
-export type PrimaryMemory = {
+export type PrimaryInfo = {
   readonly node: NodeId;
   readonly systemIdentifier: string;
   readonly timeline: number;
@@ -64,7 +64,7 @@ export type PrimaryMemory = {
   readonly former?: ReadonlyMap<string, bigint>;
 };
 
-export type PromotionFacts = {
+export type PromotionInput = {
   readonly lost: NodeId;
   /** The application_name of its walreceiver when it is a standby. */
   readonly lostName: string;
@@ -72,9 +72,9 @@ export type PromotionFacts = {
   readonly mayReturn: boolean;
   readonly oldPrimary: OldPrimary;
   /** A standby whose earlier promotion has an unknown result, and its current state. */
-  readonly told?: { readonly node: NodeId; readonly found: OldPrimary } | undefined;
+  readonly pendingPromotion?: { readonly node: NodeId; readonly found: OldPrimary } | undefined;
   readonly fence: Fence;
-  readonly memory: PrimaryMemory | undefined;
+  readonly primaryInfo: PrimaryInfo | undefined;
   /** The attached standbys that responded. */
   readonly standbys: readonly StandbyReport[];
   readonly detached: readonly DetachedStandby[];

@@ -13,7 +13,7 @@ import {
   settledPrimaryOrMain,
 } from "../base/state.ts";
 import type { Config } from "../config/schema.ts";
-import { lsnOf } from "./lsn.ts";
+import { parseLsn } from "./lsn.ts";
 
 /** A recovery is not possible or has failed. PCP returns this error. */
 export class RecoveryFailed extends PgpoolError {
@@ -38,8 +38,8 @@ export type RecoveryPlan = {
 
 /** @throws RecoveryFailed when this node cannot be recovered now */
 export function planRecovery(state: ClusterState, node: NodeId): RecoveryPlan {
-  const streams = state.mode === "streaming_replication";
-  if (!streams && !replicates(state)) {
+  const isStreaming = state.mode === "streaming_replication";
+  if (!isStreaming && !replicates(state)) {
     throw refused(
       "recovery request is only allowed in replication and streaming replication modes.",
     );
@@ -47,8 +47,8 @@ export function planRecovery(state: ClusterState, node: NodeId): RecoveryPlan {
   const target = state.nodes[node];
   if (target === undefined) throw refused(`node id ${node} is not valid`);
   // During a search for the primary a standby must not be used as the source.
-  const source = streams ? settledPrimaryOrMain(state) : mainNode(state);
-  if (streams && (node === source || node === state.primary)) {
+  const source = isStreaming ? settledPrimaryOrMain(state) : mainNode(state);
+  if (isStreaming && (node === source || node === state.primary)) {
     throw refused("primary server cannot be recovered by online recovery.");
   }
   if (target.status === "unused") {
@@ -88,12 +88,12 @@ export function stageCommand(config: Config, plan: RecoveryPlan, script: string)
     functionName: "pgpool_recovery",
     script,
     args: [
-      reachable(target.hostname),
+      tcpHost(target.hostname),
       target.data_directory,
       String(source?.port ?? 0),
       plan.node,
       String(target.port),
-      reachable(source?.hostname),
+      tcpHost(source?.hostname),
     ],
     passesDataDirectory: true,
   };
@@ -104,20 +104,20 @@ export function remoteStartCommand(config: Config, { node }: RecoveryPlan): Host
   return {
     functionName: "pgpool_remote_start",
     script: "pgpool_remote_start",
-    args: [reachable(target?.hostname), target?.data_directory ?? ""],
+    args: [tcpHost(target?.hostname), target?.data_directory ?? ""],
     passesDataDirectory: false,
   };
 }
 
 /** A server with a Unix socket runs on this machine, which is also the database host. */
-function reachable(hostname = ""): string {
+function tcpHost(hostname = ""): string {
   return hostname === "" || hostname.startsWith("/") ? "localhost" : hostname;
 }
 
 /** The SQL that calls the function, which comes from the extension or from `pgpool install-functions`. */
 export function callSql({ functionName, script, args }: HostCommand): string {
-  const own = functionName === "pgpool_recovery" ? [script] : [];
-  const values = [...own, ...args].map((value) =>
+  const leadingArgs = functionName === "pgpool_recovery" ? [script] : [];
+  const values = [...leadingArgs, ...args].map((value) =>
     typeof value === "number" ? String(value) : literal(value),
   );
   return `SELECT ${functionName}(${values.join(", ")})`;
@@ -125,18 +125,18 @@ export function callSql({ functionName, script, args }: HostCommand): string {
 
 /** The SQL for a server without the function. Only a superuser can run it. */
 export function programSql(command: HostCommand, dataDirectory: string): string {
-  const own = command.passesDataDirectory ? [dataDirectory] : [];
-  const words = [`${dataDirectory}/${command.script}`, ...own, ...command.args.map(String)];
-  return `COPY (SELECT 1 WHERE false) TO PROGRAM ${literal(words.map(shellWord).join(" "))}`;
+  const leadingArgs = command.passesDataDirectory ? [dataDirectory] : [];
+  const argv = [`${dataDirectory}/${command.script}`, ...leadingArgs, ...command.args.map(String)];
+  return `COPY (SELECT 1 WHERE false) TO PROGRAM ${literal(argv.map(shellQuote).join(" "))}`;
 }
 
 /** Requires standard_conforming_strings, which is on for internal connections. */
 const literal = (text: string): string => `'${text.replaceAll("'", "''")}'`;
 
-const shellWord = (text: string): string => `'${text.replaceAll("'", "'\\''")}'`;
+const shellQuote = (text: string): string => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** The WAL history of a server, as `historySql` returns it. */
-export type History = {
+export type WalHistory = {
   readonly inRecovery: boolean;
   /** The system identifier, which is the same for all copies of one server. */
   readonly system: string;
@@ -150,7 +150,7 @@ export type History = {
   readonly branches: string;
 };
 
-/** Returns the columns of `History`. It needs a superuser. */
+/** Returns the columns of `WalHistory`. It needs a superuser. */
 export const historySql = `SELECT r.standby, (pg_control_system()).system_identifier, w.timeline, w.lsn,
     pg_read_file('pg_wal/' || w.timeline || '.history', 0, 1000000, true)
   FROM (SELECT pg_is_in_recovery() AS standby) r
@@ -164,22 +164,22 @@ export const historySql = `SELECT r.standby, (pg_control_system()).system_identi
  * of it. Undefined when the positions cannot be compared, because it is not a copy of this part of the
  * source's history.
  */
-export function bytesLacking(source: History, copy: History): bigint | undefined {
+export function missingWalBytes(source: WalHistory, copy: WalHistory): bigint | undefined {
   if (source.system !== copy.system || source.lsn === undefined) return undefined;
-  const has = copy.timeline === source.timeline ? copy.lsn : branchedAt(copy.branches, source);
-  if (has === undefined) return undefined;
-  return has < source.lsn ? source.lsn - has : 0n;
+  const copyLsn = copy.timeline === source.timeline ? copy.lsn : switchPoint(copy.branches, source);
+  if (copyLsn === undefined) return undefined;
+  return copyLsn < source.lsn ? source.lsn - copyLsn : 0n;
 }
 
 /**
  * Finds the position where a later timeline branched off from the source's timeline. Each line has a
  * timeline, a position and a reason.
  */
-function branchedAt(branches: string, { timeline }: History): bigint | undefined {
+function switchPoint(branches: string, { timeline }: WalHistory): bigint | undefined {
   const from = Number.parseInt(timeline ?? "", 16);
   for (const line of branches.split("\n")) {
     const [, id, position] = /^\s*(\d+)\s+([0-9A-F]+\/[0-9A-F]+)/i.exec(line) ?? [];
-    if (Number(id) === from) return lsnOf(position);
+    if (Number(id) === from) return parseLsn(position);
   }
   return undefined;
 }

@@ -26,7 +26,7 @@ const dataDirectory = "current_setting('data_directory')";
  * extension already did: check with `recoveryExtensionSql` first.
  */
 export const recoveryFunctionsSql: string = [
-  ...[3, 4, 5, 6, 7].map((count) => recoveryForm(recoveryParameters.slice(0, count))),
+  ...[3, 4, 5, 6, 7].map((count) => recoveryOverload(recoveryParameters.slice(0, count))),
   scriptFunction({
     name: "pgpool_remote_start",
     parameters: ["remote_host text", "remote_data_directory text"],
@@ -39,13 +39,13 @@ export const recoveryFunctionsSql: string = [
 /** Returns a row if the extension, whose functions are equivalent, is installed. */
 export const recoveryExtensionSql = `SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'pgpool_recovery'`;
 
-function recoveryForm(parameters: readonly string[]): string {
+function recoveryOverload(parameters: readonly string[]): string {
   const [, ...values] = parameters.map((parameter) => parameter.split(" ")[0] ?? "");
-  const words = values.map((name) => (name === "remote_node" ? "remote_node::text" : name));
+  const args = values.map((name) => (name === "remote_node" ? "remote_node::text" : name));
   return scriptFunction({
     name: "pgpool_recovery",
     parameters,
-    command: [`${dataDirectory} || '/' || script_name`, dataDirectory, ...words],
+    command: [`${dataDirectory} || '/' || script_name`, dataDirectory, ...args],
   });
 }
 

@@ -10,12 +10,12 @@ export type RecoveryProgress = {
   readonly share: number | undefined;
 };
 
-export function progressText({ step, share }: RecoveryProgress): string {
+export function formatProgress({ step, share }: RecoveryProgress): string {
   return `recovery: ${step}${share === undefined ? "" : `, ${Math.floor(share * 100)} %`}`;
 }
 
 /** Undefined when the event is not about a recovery. */
-export function progressIn(text: string): RecoveryProgress | undefined {
+export function parseProgress(text: string): RecoveryProgress | undefined {
   const [, step, percent] = /^recovery: (.*?)(?:, (\d+) %)?$/.exec(text) ?? [];
   if (step === undefined) return undefined;
   return { step, share: percent === undefined ? undefined : Number(percent) / 100 };

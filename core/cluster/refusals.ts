@@ -25,10 +25,10 @@ export function refusalOf(
       return `invalid failback request, node id: ${request.node} is out of range. node id must be between [0 and ${NODE_COUNT_MAX}]`;
     case "promote":
       if (!isConfigured(request.node, state)) return `node id ${request.node} is not valid`;
-      return promoterRefusal(rules);
+      return externalFailoverRefusal(rules);
     case "switchover":
       if (!isConfigured(request.node, state)) return `node id ${request.node} is not valid`;
-      if (isFailoverExternal(rules)) return promoterRefusal(rules);
+      if (isFailoverExternal(rules)) return externalFailoverRefusal(rules);
       if (state.primary === undefined) return "there is no primary node to take over from";
       return (
         statusRefusal(request.node, state) ??
@@ -59,7 +59,7 @@ function switchoverRefusal(
  * With external failover, such as Patroni, a promotion here would needlessly detach the other
  * nodes.
  */
-function promoterRefusal(rules: FailoverRules): string | undefined {
+function externalFailoverRefusal(rules: FailoverRules): string | undefined {
   if (!isFailoverExternal(rules)) return undefined;
   const name = rules.cluster_source === "static" ? "failover_method" : "cluster_source";
   return `${name} = ${rules[name]} leaves promotions to others: order it there, and pgpool follows`;
@@ -115,7 +115,7 @@ export function nodesOf(request: FailoverRequest): readonly NodeId[] {
  * Rejects an admin command if the primary changed from `former` during the drain. It would detach
  * an unintended primary, or the one a failover is about to find.
  */
-export function whyOutdated(
+export function staleReason(
   request: FailoverRequest,
   former: NodeId | undefined,
   primary: NodeId | undefined,
@@ -124,8 +124,9 @@ export function whyOutdated(
   if (request.kind === "switchover" || (request.kind === "promote" && request.node !== primary))
     return "the primary has changed while it was drained";
   if (request.kind !== "detach") return undefined;
-  const mayLead = (node: NodeId) => node !== former && (primary === undefined || node === primary);
-  return request.nodes.some(mayLead)
+  const mayBePrimary = (node: NodeId) =>
+    node !== former && (primary === undefined || node === primary);
+  return request.nodes.some(mayBePrimary)
     ? "the primary has changed while the standby was drained"
     : undefined;
 }

@@ -12,7 +12,7 @@ import {
   isLive,
   type NodeId,
 } from "../base/state.ts";
-import { type Lineage, succeeds } from "./primary.ts";
+import { type Lineage, supersedes } from "./primary.ts";
 
 /** A node that was lost. Times are milliseconds since the epoch. */
 type Loss = { readonly node: NodeId; readonly at: number; readonly wasUsed: boolean };
@@ -25,24 +25,28 @@ export type LostNodes = {
   /** The last node that was the primary. */
   readonly lastPrimary: NodeId | undefined;
   /** Former primaries that were replaced by another one, and have not been attached since. */
-  readonly succeeded: ReadonlySet<NodeId>;
+  readonly superseded: ReadonlySet<NodeId>;
 };
 
 export const noneLost: LostNodes = {
   losses: [],
   awaited: new Set(),
   lastPrimary: undefined,
-  succeeded: new Set(),
+  superseded: new Set(),
 };
 
 /**
  * Nodes lost within this window belong to one outage, since their health checks fail at different
  * times.
  */
-const TOGETHER_MS = 300_000;
+const SAME_OUTAGE_MS = 300_000;
 
 /** Updates `lost` after a change of the cluster. */
-export function noteChange(lost: LostNodes, before: ClusterState, after: ClusterState): LostNodes {
+export function updateLostNodes(
+  lost: LostNodes,
+  before: ClusterState,
+  after: ClusterState,
+): LostNodes {
   const { lost: gone, joined } = changeOf(before, after);
   const newest = gone.flatMap((node): readonly Loss[] => {
     const { status, isRetired, lastStatusChange: at } = after.nodes[node] ?? {};
@@ -51,20 +55,20 @@ export function noteChange(lost: LostNodes, before: ClusterState, after: Cluster
   });
   const last = newest.at(-1);
   const losses = [...lost.losses, ...newest].filter(
-    ({ node, at }) => !joined.includes(node) && at >= (last?.at ?? at) - TOGETHER_MS,
+    ({ node, at }) => !joined.includes(node) && at >= (last?.at ?? at) - SAME_OUTAGE_MS,
   );
   const primary = after.primary ?? before.primary ?? lost.lastPrimary;
-  const succeeded = new Set(lost.succeeded);
+  const superseded = new Set(lost.superseded);
   if (lost.lastPrimary !== undefined && primary !== lost.lastPrimary) {
-    succeeded.add(lost.lastPrimary);
+    superseded.add(lost.lastPrimary);
   }
   const awaited = new Set(lost.awaited);
   if (last !== undefined) {
     for (const node of awaitedNow(losses, after, primary)) awaited.add(node);
   }
-  for (const node of joined) succeeded.delete(node);
-  for (const node of [...joined, ...succeeded]) awaited.delete(node);
-  return { losses, awaited, lastPrimary: primary, succeeded };
+  for (const node of joined) superseded.delete(node);
+  for (const node of [...joined, ...superseded]) awaited.delete(node);
+  return { losses, awaited, lastPrimary: primary, superseded };
 }
 
 function awaitedNow(
@@ -80,22 +84,22 @@ function awaitedNow(
 }
 
 /** "streaming" is a standby that receives WAL. "there" means reachable, role unknown. */
-export type ServerAnswer = "primary" | "standby" | "streaming" | "there";
+export type ProbedRole = "primary" | "standby" | "streaming" | "there";
 
-export type ReturnFacts = {
+export type ReattachInput = {
   readonly lost: LostNodes;
   readonly state: ClusterState;
   /** Probe results of the reachable nodes. */
-  readonly answers: ReadonlyMap<NodeId, ServerAnswer>;
+  readonly roles: ReadonlyMap<NodeId, ProbedRole>;
   /** The last known lineage of each server that was a primary. */
   readonly lineages: ReadonlyMap<NodeId, Lineage>;
   /** Who may be promoting a standby: nobody, failover_command, or pgpool itself. */
   readonly promoter: "nobody" | "command" | "pgpool";
   /** The wait for the remaining nodes, counted from the first response, has timed out. */
-  readonly isLate: boolean;
+  readonly waitExpired: boolean;
 };
 
-export const askedNodes = (lost: LostNodes, state: ClusterState): readonly NodeId[] =>
+export const nodesToProbe = (lost: LostNodes, state: ClusterState): readonly NodeId[] =>
   state.nodes
     .filter(({ status }) => status !== "unused")
     .filter(
@@ -111,72 +115,72 @@ const isAwaited = (node: BackendNode): boolean => node.status === "down" && node
  */
 function mayHaveSwapped(node: BackendNode, lost: LostNodes, state: ClusterState): boolean {
   if (state.primary !== undefined || lost.lastPrimary === undefined) return false;
-  const isLost = node.status === "down" && node.isRetired !== true && lost.succeeded.has(node.id);
+  const isLost = node.status === "down" && node.isRetired !== true && lost.superseded.has(node.id);
   return isLost && state.nodes[lost.lastPrimary]?.serverRole === "standby";
 }
 
-function hasSwapped(node: BackendNode, { lost, state, answers, lineages }: ReturnFacts): boolean {
-  if (!mayHaveSwapped(node, lost, state) || answers.get(node.id) !== "primary") return false;
-  const own = lineages.get(node.id);
+function hasSwapped(node: BackendNode, { lost, state, roles, lineages }: ReattachInput): boolean {
+  if (!mayHaveSwapped(node, lost, state) || roles.get(node.id) !== "primary") return false;
+  const lineage = lineages.get(node.id);
   const last = lost.lastPrimary === undefined ? undefined : lineages.get(lost.lastPrimary);
-  if (own === undefined || own.systemIdentifier !== last?.systemIdentifier) return false;
-  return own.timeline === last.timeline;
+  if (lineage === undefined || lineage.systemIdentifier !== last?.systemIdentifier) return false;
+  return lineage.timeline === last.timeline;
 }
 
 /** The nodes to attach now, the primary first. */
-export function decideReturns(facts: ReturnFacts): readonly NodeId[] {
-  const { state, answers } = facts;
-  const back = returnsOfLost(facts);
+export function nodesToReattach(input: ReattachInput): readonly NodeId[] {
+  const { state, roles } = input;
+  const reattachable = reattachableLostNodes(input);
   // Without a primary, a node that was promoted while it was detached is attached first.
   const wanted = state.primary === undefined ? "primary" : "streaming";
   const others = state.nodes.filter(
     (node) =>
-      answers.get(node.id) === wanted &&
-      !back.includes(node.id) &&
-      ((isAwaited(node) && !isOutdated(node.id, facts)) || hasSwapped(node, facts)),
+      roles.get(node.id) === wanted &&
+      !reattachable.includes(node.id) &&
+      ((isAwaited(node) && !isOutdated(node.id, input)) || hasSwapped(node, input)),
   );
-  if (wanted === "primary" && (back.length > 0 || others.length > 1)) return back;
-  return [...back, ...others.map(({ id }) => id)];
+  if (wanted === "primary" && (reattachable.length > 0 || others.length > 1)) return reattachable;
+  return [...reattachable, ...others.map(({ id }) => id)];
 }
 
 /** Whether the node is missing writes: it was superseded and has not been promoted since. */
-function isOutdated(node: NodeId, { lost, lineages, answers, state }: ReturnFacts): boolean {
+function isOutdated(node: NodeId, { lost, lineages, roles, state }: ReattachInput): boolean {
   // In other modes the timelines of the servers are independent.
-  if (answers.get(node) !== "primary" || state.mode !== "streaming_replication") return false;
-  const own = lineages.get(node);
+  if (roles.get(node) !== "primary" || state.mode !== "streaming_replication") return false;
+  const lineage = lineages.get(node);
   const last = lost.lastPrimary === undefined ? undefined : lineages.get(lost.lastPrimary);
-  return succeeds(last, own) || (lost.succeeded.has(node) && !succeeds(own, last));
+  return supersedes(last, lineage) || (lost.superseded.has(node) && !supersedes(lineage, last));
 }
 
-function returnsOfLost(facts: ReturnFacts): readonly NodeId[] {
-  const { lost, state, answers, promoter, isLate } = facts;
-  const here = [...lost.awaited]
-    .filter((node) => answers.has(node) && !isOutdated(node, facts))
+function reattachableLostNodes(input: ReattachInput): readonly NodeId[] {
+  const { lost, state, roles, promoter, waitExpired } = input;
+  const reachable = [...lost.awaited]
+    .filter((node) => roles.has(node) && !isOutdated(node, input))
     .sort((a, b) => a - b);
-  if (!hasPrimary(state)) return here;
-  const followers = here.filter((node) => answerOf(node, facts) !== "primary");
+  if (!hasPrimary(state)) return reachable;
+  const followers = reachable.filter((node) => roleOf(node, input) !== "primary");
   if (state.primary !== undefined) return followers;
   // A subscriber would receive writes although it may be missing the publisher's latest ones.
   const { lastPrimary } = lost;
   const isPublisherMissing =
-    lastPrimary !== undefined && lost.awaited.has(lastPrimary) && !here.includes(lastPrimary);
+    lastPrimary !== undefined && lost.awaited.has(lastPrimary) && !reachable.includes(lastPrimary);
   if (state.mode === "logical_replication" && isPublisherMissing) return [];
-  const isAlone = !state.nodes.some(isLive);
-  if (!isAlone && promoter !== "nobody") return [];
-  if (promoter === "pgpool") return isLate ? followers : [];
-  const primaries = here.filter((node) => isPrimary(node, facts));
+  const allDown = !state.nodes.some(isLive);
+  if (!allDown && promoter !== "nobody") return [];
+  if (promoter === "pgpool") return waitExpired ? followers : [];
+  const primaries = reachable.filter((node) => isPrimary(node, input));
   // When two servers are primaries, an operator has to decide.
   if (primaries.length > 1) return [];
   const all = [...primaries, ...followers.filter((node) => !primaries.includes(node))];
-  return primaries.length === 1 || isLate || here.length === lost.awaited.size ? all : [];
+  return primaries.length === 1 || waitExpired || reachable.length === lost.awaited.size ? all : [];
 }
 
 /** In logical replication every server reports itself as primary. */
-const answerOf = (node: NodeId, { state, answers }: ReturnFacts): ServerAnswer | undefined =>
-  state.mode === "logical_replication" ? "there" : answers.get(node);
+const roleOf = (node: NodeId, { state, roles }: ReattachInput): ProbedRole | undefined =>
+  state.mode === "logical_replication" ? "there" : roles.get(node);
 
 /** A node whose role is unknown keeps its previous role. */
-function isPrimary(node: NodeId, facts: ReturnFacts): boolean {
-  const answer = answerOf(node, facts);
-  return answer === "primary" || (answer === "there" && node === facts.lost.lastPrimary);
+function isPrimary(node: NodeId, input: ReattachInput): boolean {
+  const role = roleOf(node, input);
+  return role === "primary" || (role === "there" && node === input.lost.lastPrimary);
 }

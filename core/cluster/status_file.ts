@@ -27,11 +27,11 @@ export function parseStatusFile(content: Uint8Array, backendCount: number): Stat
       .decode(content)
       .split("\n")
       .filter((line) => line !== "");
-  const words = lines.map(wordOf);
-  const statuses = Array.from({ length: backendCount }, (_, id) => words[id] ?? "unused");
+  const parsed = lines.map(parseStatus);
+  const statuses = Array.from({ length: backendCount }, (_, id) => parsed[id] ?? "unused");
   return {
     statuses: statuses.includes("up") ? statuses : undefined,
-    invalidLines: words.filter((word) => word === undefined).length,
+    invalidLines: parsed.filter((entry) => entry === undefined).length,
   };
 }
 
@@ -48,7 +48,7 @@ function parseBinary(content: Uint8Array): readonly RecordedStatus[] | undefined
 }
 
 /** Case-insensitive prefix match, as in Pgpool-II. */
-function wordOf(line: string): RecordedStatus | undefined {
+function parseStatus(line: string): RecordedStatus | undefined {
   const text = line.toLowerCase();
   if (text.startsWith("up")) return "up";
   if (text.startsWith("down")) return "down";

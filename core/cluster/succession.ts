@@ -5,36 +5,37 @@
 
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
-import { type Lineage, type RoleAnswer, succeeds } from "./primary.ts";
+import { type Lineage, type RoleReport, supersedes } from "./primary.ts";
 
-export type Succession = {
+export type PrimaryChange = {
   /** Undefined: the primary has become a standby, and there is no other primary yet. */
   readonly primary: NodeId | undefined;
   /** The old primary, which may still accept writes and must not be used any more. */
   readonly deposed?: NodeId;
 };
 
-export type SuccessionFacts = {
-  readonly present: NodeId;
+export type PrimaryChangeInput = {
+  readonly current: NodeId;
   /** The primary according to `reports`. */
   readonly found: NodeId | undefined;
-  readonly answers: readonly RoleAnswer[];
+  readonly reports: readonly RoleReport[];
   /** Each server's last known lineage as a primary. */
   readonly lineages: ReadonlyMap<NodeId, Lineage>;
 };
 
 /** Undefined when the primary has not changed, or nothing better is known. */
-export function successionOf(facts: SuccessionFacts): Succession | undefined {
-  const { present, found, answers, lineages } = facts;
-  if (found === present) return undefined;
-  const own = answers.find(({ node }) => node === present);
-  if (own?.inRecovery === true) {
+export function detectPrimaryChange(input: PrimaryChangeInput): PrimaryChange | undefined {
+  const { current, found, reports, lineages } = input;
+  if (found === current) return undefined;
+  const currentReport = reports.find(({ node }) => node === current);
+  if (currentReport?.inRecovery === true) {
     // An operator may have named a node as the primary in pgpool before its promotion.
-    return found !== undefined || lineages.has(present) ? { primary: found } : undefined;
+    return found !== undefined || lineages.has(current) ? { primary: found } : undefined;
   }
-  const heir = answers.find(({ node }) => node === found)?.lineage;
-  const isSucceeded = found !== undefined && succeeds(heir, own?.lineage ?? lineages.get(present));
-  return isSucceeded ? { primary: found, deposed: present } : undefined;
+  const nextPrimary = reports.find(({ node }) => node === found)?.lineage;
+  const isSuperseded =
+    found !== undefined && supersedes(nextPrimary, currentReport?.lineage ?? lineages.get(current));
+  return isSuperseded ? { primary: found, deposed: current } : undefined;
 }
 
 /**
@@ -42,7 +43,7 @@ export function successionOf(facts: SuccessionFacts): Succession | undefined {
  * the new primary. In other modes a transaction finishes where it began. An ALWAYS_PRIMARY node may
  * be an alias of the same server, so it supersedes only a primary known to be on an older timeline.
  */
-export function deposedNodes(
+export function stalePrimaries(
   before: ClusterState,
   after: ClusterState,
   backends: readonly BackendConfig[],

@@ -1,13 +1,13 @@
 /** Decides whether a standby has all commits that a lost primary has acknowledged under `synchronous_standby_names`. */
 
 import type { NodeId } from "../base/state.ts";
-import type { PrimaryMemory, PromotionFacts, StandbyReport } from "./promotion_facts.ts";
+import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_facts.ts";
 
 const FORMER_MAX = 100;
 
 /** The names of the standbys whose `sync_state` meets the condition, in lower case. */
-const namesIn = ({ syncStates }: PrimaryMemory, meets: (state: string) => boolean): string[] =>
-  [...syncStates].flatMap(([name, state]) => (meets(state) ? [name.toLowerCase()] : []));
+const namesIn = ({ syncStates }: PrimaryInfo, predicate: (state: string) => boolean): string[] =>
+  [...syncStates].flatMap(([name, state]) => (predicate(state) ? [name.toLowerCase()] : []));
 
 const isSync = (state: string): boolean => state === "sync";
 const acknowledges = (state: string): boolean => isSync(state) || state === "quorum";
@@ -15,18 +15,18 @@ const acknowledges = (state: string): boolean => isSync(state) || state === "quo
 const mayAcknowledge = (state: string): boolean => state !== "async";
 
 /** Standbys that may have acknowledged commits since `before` but no longer do. */
-function leftSince(before: PrimaryMemory, now: PrimaryMemory): readonly string[] {
-  const left = (meets: (state: string) => boolean) =>
-    namesIn(before, meets).filter((name) => !namesIn(now, meets).includes(name));
-  const hasSameSync = namesIn(before, isSync).length > 0 && left(isSync).length === 0;
+function removedSince(before: PrimaryInfo, now: PrimaryInfo): readonly string[] {
+  const removed = (predicate: (state: string) => boolean) =>
+    namesIn(before, predicate).filter((name) => !namesIn(now, predicate).includes(name));
+  const hasSameSync = namesIn(before, isSync).length > 0 && removed(isSync).length === 0;
   // Otherwise a `potential` standby may have been the `sync` one for a while.
-  return hasSameSync ? [] : [...left(acknowledges), ...left(mayAcknowledge)];
+  return hasSameSync ? [] : [...removed(acknowledges), ...removed(mayAcknowledge)];
 }
 
 /**
  * Like `removedSince`, for the time before the first sample. `configured` lists all standby names.
  */
-function leftEarlier(now: PrimaryMemory, configured: readonly string[]): readonly string[] {
+function removedEarlier(now: PrimaryInfo, configured: readonly string[]): readonly string[] {
   const rule = parseSyncNames(now.syncNames);
   if (typeof rule !== "object" || !rule.names.includes("*") || namesIn(now, isSync).length > 0)
     return [];
@@ -38,14 +38,14 @@ function leftEarlier(now: PrimaryMemory, configured: readonly string[]): readonl
 
 /** Adds the formerly synchronous standbys to the primary info sampled at `lsn`. */
 export function withFormerStandbys(
-  now: PrimaryMemory,
+  now: PrimaryInfo,
   lsn: bigint,
-  before: PrimaryMemory | undefined,
+  before: PrimaryInfo | undefined,
   configured: readonly string[],
-): PrimaryMemory {
+): PrimaryInfo {
   const isSame = before?.node === now.node && before.timeline === now.timeline;
   const former = new Map(isSame ? before.former : []);
-  for (const name of isSame ? leftSince(before, now) : leftEarlier(now, configured)) {
+  for (const name of isSame ? removedSince(before, now) : removedEarlier(now, configured)) {
     former.delete(name); // the newest ones are kept
     former.set(name, lsn);
   }
@@ -57,46 +57,48 @@ export function withFormerStandbys(
  * synchronous_standby_names guarantees each commit on N standbys. A reachable one has it if fewer
  * than N are missing, or if a reachable one was `sync` and has caught up with its predecessors.
  */
-export function uncovered(
-  facts: PromotionFacts,
+export function dataLossRisk(
+  input: PromotionInput,
   best: StandbyReport | undefined,
 ): string | undefined {
-  const { memory, standbys, others, lostName } = facts;
-  const answering = new Set(standbys.map(({ node }) => node));
-  const silent = others.filter(({ node }) => !answering.has(node));
+  const { primaryInfo, standbys, others, lostName } = input;
+  const reachable = new Set(standbys.map(({ node }) => node));
+  const unreachable = others.filter(({ node }) => !reachable.has(node));
   const isBeyond = (each: StandbyReport) => each.hasTarget && each.lsn > (best?.lsn ?? each.lsn);
-  if (memory === undefined) {
-    const unfit = standbys.find((each) => each !== best && (isBeyond(each) || each.isEndUnknown));
-    const node = (unfit ?? silent[0])?.node;
+  if (primaryInfo === undefined) {
+    const ineligible = standbys.find(
+      (each) => each !== best && (isBeyond(each) || each.isEndUnknown),
+    );
+    const node = (ineligible ?? unreachable[0])?.node;
     if (node === undefined) return undefined;
-    return `node ${node} ${faultOf(unfit)}, and the primary was never asked whether it was synchronous`;
+    return `node ${node} ${faultOf(ineligible)}, and the primary was never asked whether it was synchronous`;
   }
-  const rule = parseSyncNames(memory.syncNames);
+  const rule = parseSyncNames(primaryInfo.syncNames);
   if (rule === undefined) return undefined; // asynchronous: no durability guarantee
   if (rule === "unreadable") {
-    return `synchronous_standby_names is not understood: ${memory.syncNames}`;
+    return `synchronous_standby_names is not understood: ${primaryInfo.syncNames}`;
   }
   const nameOf = (node: NodeId) => others.find((each) => each.node === node)?.applicationName ?? "";
-  const nameless = [...answering].find((node) => nameOf(node) === "");
+  const nameless = [...reachable].find((node) => nameOf(node) === "");
   if (nameless !== undefined) {
     return `the primary was synchronous, and backend_application_name${nameless} is not set`;
   }
   const keyOf = ({ node }: StandbyReport) => nameOf(node).toLowerCase();
   const states = new Map(
-    [...memory.syncStates].map(([name, state]) => [name.toLowerCase(), state]),
+    [...primaryInfo.syncStates].map(([name, state]) => [name.toLowerCase(), state]),
   );
-  const former = [...(memory.former ?? [])];
+  const former = [...(primaryInfo.former ?? [])];
   const ahead = former.flatMap(([name, lsn]) => (lsn > (best?.lsn ?? lsn) ? [name] : []));
   /** Whether `best` is known to have all commits that this standby has acknowledged. */
   const isCovered = (each: StandbyReport): boolean => {
     if (each === best) return true;
     if (isBeyond(each)) return false;
     const name = keyOf(each);
-    const hasLeft = memory.former?.has(name) === true && !states.has(name);
+    const hasLeft = primaryInfo.former?.has(name) === true && !states.has(name);
     return !each.isEndUnknown || (hasLeft && !ahead.includes(name));
   };
   const covered = new Set(standbys.filter(isCovered).map(({ node }) => node));
-  const listed = rule.names.includes("*") ? namesIn(memory, mayAcknowledge) : rule.names;
+  const listed = rule.names.includes("*") ? namesIn(primaryInfo, mayAcknowledge) : rule.names;
   // All servers have the same synchronous_standby_names, so the lost primary may be in the list too.
   const itself = states.has(lostName.toLowerCase()) ? undefined : lostName.toLowerCase();
   /** The name, once for each standby that has it and is not covered. */
@@ -106,7 +108,7 @@ export function uncovered(
     return nodes.filter(({ node }) => !covered.has(node)).map(() => name);
   };
   const isPresent = (name: string) => missingAs(name).length === 0;
-  if (namesIn(memory, isSync).some(isPresent) && ahead.every(isPresent)) return undefined;
+  if (namesIn(primaryInfo, isSync).some(isPresent) && ahead.every(isPresent)) return undefined;
   const missing = [...new Set([...listed, ...ahead])].flatMap(missingAs);
   if (missing.length < rule.count) return undefined;
   const fault = faultOf(standbys.find((each) => keyOf(each) === missing[0] && !isCovered(each)));

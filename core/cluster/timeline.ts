@@ -1,5 +1,5 @@
 /** WAL positions with their timelines. After a promotion, the same LSN can name different records on different servers. */
-import { lsnOf } from "./lsn.ts";
+import { parseLsn } from "./lsn.ts";
 
 export type WalPosition = { readonly lsn: bigint; readonly timeline: number };
 
@@ -20,9 +20,9 @@ export const standbyTimelineSql =
   "(pg_catalog.pg_control_recovery()).min_recovery_end_timeline))";
 
 /** Parses an LSN followed by a space and a timeline. */
-export function walPositionOf(text: string | null | undefined): WalPosition | undefined {
+export function parseWalPosition(text: string | null | undefined): WalPosition | undefined {
   const [first, second = ""] = text?.split(" ") ?? [];
-  const [lsn, timeline] = [lsnOf(first), Number.parseInt(second, 16)];
+  const [lsn, timeline] = [parseLsn(first), Number.parseInt(second, 16)];
   return lsn !== undefined && timeline > 0 ? { lsn, timeline } : undefined;
 }
 

@@ -4,7 +4,7 @@ import { ConfigError } from "../base/errors.ts";
 import type { Config } from "./schema.ts";
 
 /** The role, SQL and database used to look up passwords for one client database. */
-export type AuthQuestion = {
+export type AuthQuerySpec = {
   readonly user: string;
   readonly sql: string;
   readonly database: string;
@@ -25,14 +25,14 @@ export const hasAuthUser = ({ auth_user, databaseAuth }: Config): boolean =>
   auth_user !== "" || databaseAuth.user.size > 0;
 
 /** Undefined when `auth_user` is not set for this database. */
-export function authQuestionOf(config: Config, database: string): AuthQuestion | undefined {
-  const { databaseAuth: own } = config;
-  const user = own.user.get(database) ?? config.auth_user;
+export function authQuerySpecOf(config: Config, database: string): AuthQuerySpec | undefined {
+  const { databaseAuth: perDatabase } = config;
+  const user = perDatabase.user.get(database) ?? config.auth_user;
   if (user === "") return undefined;
   return {
     user,
-    sql: own.query.get(database) ?? config.auth_query,
-    database: (own.dbname.get(database) ?? config.auth_dbname) || database,
+    sql: perDatabase.query.get(database) ?? config.auth_query,
+    database: (perDatabase.dbname.get(database) ?? config.auth_dbname) || database,
   };
 }
 

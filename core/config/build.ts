@@ -1,10 +1,10 @@
 /** Builds the Config from the settings, grouping indexed parameters by node. */
 
-import type { Places } from "../base/members.ts";
+import type { MemberTable } from "../base/members.ts";
 import { type NodeId, nodeId } from "../base/state.ts";
 import { type DatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import { parseBackendFlag } from "./flag.ts";
-import type { IndexKind, Row, Value } from "./parameters/param.ts";
+import type { IndexKind, ParamDef, Value } from "./parameters/param.ts";
 import {
   type ParamName,
   type ParamValue,
@@ -18,7 +18,7 @@ import type { BackendConfig, Config, HeartbeatConfig, WatchdogNodeConfig } from 
 import { type Settings, settingValue, targetOf } from "./settings.ts";
 
 /** Values for Config that are not in the file. */
-type Surroundings = {
+type BuildContext = {
   /** Used for an empty backend_hostnameN, like libpq's default socket directory. */
   readonly socketDirectory: string;
   /** From the file pgpool_node_id, or computed from the configuration of Pgpool-II 4.1. */
@@ -26,11 +26,11 @@ type Surroundings = {
 };
 
 /** Never throws, since each setting was validated when it was read. */
-export function buildConfig(settings: Settings, surroundings: Surroundings): Config {
+export function buildConfig(settings: Settings, context: BuildContext): Config {
   const scalars: Record<string, Value> = {};
   const listsAsWritten: Record<string, string> = {};
   for (const name of paramNames) {
-    const row: Row = params[name];
+    const row: ParamDef = params[name];
     if (row.perNode !== undefined && row.indexFree !== true) continue;
     scalars[name] = settingValue(settings, name, name);
     if (row.type === "list") listsAsWritten[name] = settings.get(name)?.text ?? row.initial;
@@ -41,10 +41,10 @@ export function buildConfig(settings: Settings, surroundings: Surroundings): Con
   return {
     // Each value has the type of its parameter, which the compiler cannot infer through the loop.
     ...(scalars as unknown as Config),
-    backends: backendsOf(settings, surroundings.socketDirectory),
+    backends: backendsOf(settings, context.socketDirectory),
     watchdogNodes: watchdogNodesOf(settings),
     heartbeats: heartbeatsOf(settings),
-    pgpoolNodeId: surroundings.pgpoolNodeId,
+    pgpoolNodeId: context.pgpoolNodeId,
     redirects: {
       user: redirects("user_redirect_preference_list"),
       database: redirects("database_redirect_preference_list"),
@@ -72,25 +72,29 @@ function reader<K extends IndexKind>(settings: Settings, index: number) {
 /** Indexes from 0 to the highest at which `name` has a non-default value. */
 function slots(settings: Settings, name: ParamName): readonly number[] {
   let count = 0;
-  for (const [key, given] of settings) {
+  for (const [key, entry] of settings) {
     if (!key.startsWith(name)) continue;
     const target = targetOf(key);
     if (target?.name !== name || target.index === undefined) continue;
-    if (given.value !== target.row.initial) count = Math.max(count, target.index + 1);
+    if (entry.value !== target.row.initial) count = Math.max(count, target.index + 1);
   }
   return Array.from({ length: count }, (_, index) => index);
 }
 
 /** Adds the servers discovered by `cluster_source`, each with the settings for its node id. */
-export function withPlaces(config: Config, settings: Settings, places: Places): Config {
-  const backends = places.map((place, id): BackendConfig => {
+export function withDiscoveredServers(
+  config: Config,
+  settings: Settings,
+  servers: MemberTable,
+): Config {
+  const backends = servers.map((server, id): BackendConfig => {
     const backend = backendOf(settings, nodeId(id), "");
-    if (place === undefined || place.state === "gone") return { ...backend, port: 0 };
-    const { name, host: hostname, port } = place;
+    if (server === undefined || server.state === "gone") return { ...backend, port: 0 };
+    const { name, host: hostname, port } = server;
     const weight = settings.has(`backend_weight${id}`) ? backend.weight : 1;
     // Patroni uses the member name as the walreceiver's application_name.
-    const told = config.cluster_source === "patroni" ? name : "";
-    const application_name = backend.application_name || told;
+    const memberName = config.cluster_source === "patroni" ? name : "";
+    const application_name = backend.application_name || memberName;
     return { ...backend, hostname, port, weight, application_name };
   });
   return { ...config, backends: weighted(backends) };

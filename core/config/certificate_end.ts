@@ -12,13 +12,13 @@ export type Validity = {
 };
 
 const DAY_MS = 86_400_000;
-const WARNED_WITHIN_MS = 14 * DAY_MS;
+const WARNING_PERIOD_MS = 14 * DAY_MS;
 
 /** Warns two weeks before expiry, or later for short-lived certificates. */
-export function remarksOnEnd(all: readonly Validity[], now: number): readonly ConfigMessage[] {
+export function expiryWarnings(all: readonly Validity[], now: number): readonly ConfigMessage[] {
   return all.flatMap(({ parameter, file, subject, from, to }) => {
-    const warnedWithin = Math.min(WARNED_WITHIN_MS, (to - from) / 3);
-    if (to - now > warnedWithin) return [];
+    const warningPeriod = Math.min(WARNING_PERIOD_MS, (to - from) / 3);
+    if (to - now > warningPeriod) return [];
     const days = Math.floor((to - now) / DAY_MS);
     const when =
       to <= now

@@ -6,7 +6,7 @@ import type { ParamName } from "./parameters/params.ts";
 import { type Config, isUsed } from "./schema.ts";
 
 /** `parameter`, including its index, selects the line to report. */
-export type BrokenRule = { readonly error: ConfigError; readonly parameter: string };
+export type Violation = { readonly error: ConfigError; readonly parameter: string };
 
 /** Reads the number in the file pgpool_node_id. `text` is undefined when there is no such file. */
 export function parseNodeId(path: string, text: string | undefined): number {
@@ -29,7 +29,7 @@ export function parseNodeId(path: string, text: string | undefined): number {
   return id;
 }
 
-export function brokenRules(config: Config): readonly BrokenRule[] {
+export function findViolations(config: Config): readonly Violation[] {
   const rules = [
     watchdogRule,
     etcdRule,
@@ -38,7 +38,7 @@ export function brokenRules(config: Config): readonly BrokenRule[] {
     spareRule,
     cacheRule,
     httpRule,
-    sharingRule,
+    poolModeRule,
     sourceRule,
     promoterRule,
     externalFailoverRule,
@@ -69,61 +69,63 @@ function noServer(config: Config, file: string): ConfigError | undefined {
   });
 }
 
-const broken = (
+const violation = (
   parameter: ParamName | `${ParamName}${number}`,
   message: string,
   detail?: string,
-): BrokenRule => ({ parameter, error: new ConfigError(message, { detail }) });
+): Violation => ({ parameter, error: new ConfigError(message, { detail }) });
 
-function watchdogRule(config: Config): BrokenRule | undefined {
+function watchdogRule(config: Config): Violation | undefined {
   const { pgpoolNodeId: id } = config;
   if (id === undefined) return undefined; // no watchdog, or invalid pgpool_node_id
   const local = config.watchdogNodes[id];
   if (local !== undefined && local.wd_port !== 0) return undefined;
-  return broken(
+  return violation(
     "use_watchdog",
     "invalid watchdog configuration",
     `no watchdog configuration for local pgpool node, pgpool node id: ${id} `,
   );
 }
 
-function etcdRule(config: Config): BrokenRule | undefined {
+function etcdRule(config: Config): Violation | undefined {
   if (!config.use_watchdog || config.wd_store !== "etcd") return undefined;
   const { wd_etcd_endpoints: endpoints, wd_etcd_prefix: prefix } = config;
-  const wrong = endpoints.find((endpoint) => !/^https?:\/\/[^/\s]+$/.test(endpoint));
-  if (endpoints.length === 0 || wrong !== undefined) {
+  const invalid = endpoints.find((endpoint) => !/^https?:\/\/[^/\s]+$/.test(endpoint));
+  if (endpoints.length === 0 || invalid !== undefined) {
     const detail = "Each is http://host:port or https://host:port, such as http://etcd1:2379.";
     const what =
-      wrong === undefined ? "wd_etcd_endpoints is empty" : `"${wrong}" is not a valid endpoint`;
-    return broken("wd_etcd_endpoints", what, detail);
+      invalid === undefined ? "wd_etcd_endpoints is empty" : `"${invalid}" is not a valid endpoint`;
+    return violation("wd_etcd_endpoints", what, detail);
   }
   if (!/.\/$/.test(prefix)) {
-    return broken("wd_etcd_prefix", `"${prefix}" must be a name followed by a slash`);
+    return violation("wd_etcd_prefix", `"${prefix}" must be a name followed by a slash`);
   }
   if ((config.wd_etcd_cert === "") === (config.wd_etcd_key === "")) return undefined;
-  return broken("wd_etcd_cert", "wd_etcd_cert and wd_etcd_key must be set together");
+  return violation("wd_etcd_cert", "wd_etcd_cert and wd_etcd_key must be set together");
 }
 
 /** Heartbeat destinations need a host name, even when the watchdog is off. */
-function heartbeatRule(config: Config): BrokenRule | undefined {
+function heartbeatRule(config: Config): Violation | undefined {
   if (config.wd_lifecheck_method !== "heartbeat") return undefined;
-  const nameless = config.heartbeats.find(
+  const withoutHostname = config.heartbeats.find(
     (node) => node.port !== 0 && node.hostname === "" && node.id !== (config.pgpoolNodeId ?? 0),
   );
-  if (nameless === undefined) return undefined;
-  return broken(
-    `heartbeat_port${nameless.id}`,
+  if (withoutHostname === undefined) return undefined;
+  return violation(
+    `heartbeat_port${withoutHostname.id}`,
     "invalid watchdog configuration",
-    `heartbeat_hostname${nameless.id} is not defined`,
+    `heartbeat_hostname${withoutHostname.id} is not defined`,
   );
 }
 
-function recoveryRule(config: Config): BrokenRule | undefined {
+function recoveryRule(config: Config): Violation | undefined {
   const recovers =
     config.recovery_1st_stage_command !== "" || config.recovery_2nd_stage_command !== "";
-  const homeless = config.backends.some((node) => isUsed(node) && node.data_directory === "");
-  if (!recovers || !homeless) return undefined;
-  return broken(
+  const lacksDataDirectory = config.backends.some(
+    (node) => isUsed(node) && node.data_directory === "",
+  );
+  if (!recovers || !lacksDataDirectory) return undefined;
+  return violation(
     config.recovery_1st_stage_command === ""
       ? "recovery_2nd_stage_command"
       : "recovery_1st_stage_command",
@@ -132,7 +134,7 @@ function recoveryRule(config: Config): BrokenRule | undefined {
 }
 
 /** A result must fit into one block of Pgpool-II's shared memory. */
-function cacheRule(config: Config): BrokenRule | undefined {
+function cacheRule(config: Config): Violation | undefined {
   if (!config.memory_cache_enabled || config.memqcache_method !== "shmem") return undefined;
   const {
     memqcache_total_size: total,
@@ -140,13 +142,13 @@ function cacheRule(config: Config): BrokenRule | undefined {
     memqcache_maxcache: largest,
   } = config;
   if (total < block) {
-    return broken(
+    return violation(
       "memqcache_total_size",
       `invalid configuration, memqcache_total_size:${total} must be at least memqcache_cache_block_size:${block}`,
     );
   }
   if (largest <= block) return undefined;
-  return broken(
+  return violation(
     "memqcache_cache_block_size",
     `invalid configuration, memqcache_cache_block_size:${block} must be at least memqcache_maxcache:${largest}`,
   );
@@ -157,29 +159,29 @@ export const isLoopback = (host: string): boolean =>
   /^(localhost|127(\.\d{1,3}){3}|::1)$/i.test(host);
 
 /** Requires TLS where passwords and statements would cross a network. */
-function httpRule(config: Config): BrokenRule | undefined {
+function httpRule(config: Config): Violation | undefined {
   const { http_port, http_listen_addresses, ssl, ssl_cert, ssl_key } = config;
-  const open = http_listen_addresses.find((host) => !isLoopback(host));
-  if (http_port === 0 || open === undefined) return undefined;
+  const remoteHost = http_listen_addresses.find((host) => !isLoopback(host));
+  if (http_port === 0 || remoteHost === undefined) return undefined;
   if (ssl && ssl_cert !== "" && ssl_key !== "") return undefined;
-  return broken(
+  return violation(
     "http_listen_addresses",
-    `http_listen_addresses opens the HTTP port at "${open}" without TLS`,
+    `http_listen_addresses opens the HTTP port at "${remoteHost}" without TLS`,
     "Remote access requires TLS: set ssl = on, ssl_cert and ssl_key, or listen on localhost.",
   );
 }
 
-function spareRule(config: Config): BrokenRule | undefined {
+function spareRule(config: Config): Violation | undefined {
   if (config.process_management_mode !== "dynamic") return undefined;
   const { min_spare_children: min, max_spare_children: max, num_init_children: all } = config;
   if (max < min) {
-    return broken(
+    return violation(
       "max_spare_children",
       `invalid configuration, max_spare_children:${max} must be greater than min_spare_children:${min}`,
     );
   }
   if (max <= all) return undefined;
-  return broken(
+  return violation(
     "max_spare_children",
     `invalid configuration, max_spare_children:${max} can't be greater than num_init_children:${all}`,
   );
@@ -189,46 +191,47 @@ function spareRule(config: Config): BrokenRule | undefined {
  * `cluster_source` requires streaming replication and a source address. It excludes the watchdog,
  * whose members must agree on node ids.
  */
-function sourceRule(config: Config): BrokenRule | undefined {
+function sourceRule(config: Config): Violation | undefined {
   const { cluster_source: source, backend_clustering_mode: mode } = config;
   if (source === "static") return undefined;
-  const said = `invalid configuration, cluster_source = ${source}`;
+  const prefix = `invalid configuration, cluster_source = ${source}`;
   if (mode !== "streaming_replication") {
     const needed = "backend_clustering_mode = streaming_replication";
-    return broken("cluster_source", `${said} needs ${needed}`);
+    return violation("cluster_source", `${prefix} needs ${needed}`);
   }
   if (config.use_watchdog) {
     const detail =
       "All watchdog nodes need the same backend ids, but discovery assigns them per pgpool.";
-    return broken(
+    return violation(
       "cluster_source",
-      `${said} cannot be used with the watchdog: name the backends`,
+      `${prefix} cannot be used with the watchdog: name the backends`,
       detail,
     );
   }
   const parameter = source === "dns" ? "dns_name" : "patroni_endpoints";
-  const places = source === "dns" ? [config.dns_name] : config.patroni_endpoints;
-  if (places.every((each) => each === "")) return broken(parameter, `${said} needs ${parameter}`);
-  const wrong = source === "patroni" && places.find((each) => !/^https?:\/\/[^/]/i.test(each));
-  if (typeof wrong !== "string") return undefined;
-  return broken(parameter, `"${wrong}" in ${parameter} is not a URL such as https://db1:8008`);
+  const addresses = source === "dns" ? [config.dns_name] : config.patroni_endpoints;
+  if (addresses.every((each) => each === ""))
+    return violation(parameter, `${prefix} needs ${parameter}`);
+  const invalid = source === "patroni" && addresses.find((each) => !/^https?:\/\/[^/]/i.test(each));
+  if (typeof invalid !== "string") return undefined;
+  return violation(parameter, `"${invalid}" in ${parameter} is not a URL such as https://db1:8008`);
 }
 
-function externalFailoverRule(config: Config): BrokenRule | undefined {
+function externalFailoverRule(config: Config): Violation | undefined {
   if (config.failover_method !== "external") return undefined;
   const prefix = "invalid configuration, failover_method = external";
   if (config.backend_clustering_mode !== "streaming_replication") {
-    return broken(
+    return violation(
       "failover_method",
       `${prefix} requires backend_clustering_mode = streaming_replication`,
     );
   }
   if (config.failover_command === "") return undefined;
-  return broken("failover_command", `${prefix} cannot be combined with failover_command`);
+  return violation("failover_command", `${prefix} cannot be combined with failover_command`);
 }
 
 /** Only one system may promote, to prevent split brain. */
-function promoterRule(config: Config): BrokenRule | undefined {
+function promoterRule(config: Config): Violation | undefined {
   const { cluster_source: source, failover_command, follow_primary_command } = config;
   if (source === "static") return undefined;
   const parameter =
@@ -241,14 +244,14 @@ function promoterRule(config: Config): BrokenRule | undefined {
           : undefined;
   if (parameter === undefined) return undefined;
   const message = `invalid configuration, cluster_source = ${source} does not allow promotion by pgpool, but ${parameter} is set`;
-  return broken(parameter, message);
+  return violation(parameter, message);
 }
 
 /**
  * Native replication and snapshot isolation require session pooling, since a session needs its
  * connection to every server throughout.
  */
-function sharingRule(config: Config): BrokenRule | undefined {
+function poolModeRule(config: Config): Violation | undefined {
   const { pool_mode, poolModes, backend_clustering_mode: mode } = config;
   if (mode !== "native_replication" && mode !== "snapshot_isolation") return undefined;
   const isShared = (each: string) => each !== "session";
@@ -259,7 +262,7 @@ function sharingRule(config: Config): BrokenRule | undefined {
       : "user_pool_mode_list";
   const modes = [pool_mode, ...poolModes.database.values(), ...poolModes.user.values()];
   if (!modes.some(isShared)) return undefined;
-  return broken(
+  return violation(
     parameter,
     `invalid configuration, ${parameter} must be session with backend_clustering_mode = ${mode}`,
   );

@@ -12,14 +12,14 @@ import { directoryOf, resolvePath } from "./path.ts";
  * A file and 1-based line. If `line` is 0, `file` describes another origin, such as a command-line
  * option.
  */
-export type Place = { readonly file: string; readonly line: number };
+export type ConfigLocation = { readonly file: string; readonly line: number };
 
 /** The context line of a log message. */
-export const contextOf = ({ file, line }: Place): string =>
+export const contextOf = ({ file, line }: ConfigLocation): string =>
   line === 0 ? file : `line ${line} of configuration file "${file}"`;
 
 /** One `name = value` and its location. */
-export type Setting = Place & {
+export type Setting = ConfigLocation & {
   readonly name: string;
   /** The value without its quotes. An escaped quote (`''` or `\'`) is one quote. */
   readonly value: string;
@@ -43,7 +43,7 @@ export class ConfigFileError extends ConfigError {
 
   constructor(
     message: string,
-    where: Place & { readonly parameter?: string | undefined },
+    where: ConfigLocation & { readonly parameter?: string | undefined },
     options: ErrorOptions = {},
   ) {
     super(message, options);
@@ -59,7 +59,7 @@ type ParsedFile = {
   /** In order of application, with includes expanded in place. */
   readonly settings: readonly Setting[];
   /** Parsing continues after an error so that all are reported together. */
-  readonly mistakes: readonly ConfigFileError[];
+  readonly configErrors: readonly ConfigFileError[];
   /** False when the file itself cannot be read. */
   readonly isRead: boolean;
 };
@@ -67,10 +67,10 @@ type ParsedFile = {
 /** Reads a file and those it includes. */
 export function parseConfFile(file: string, readFile: ReadFile): ParsedFile {
   const settings: Setting[] = [];
-  const mistakes: ConfigFileError[] = [];
+  const configErrors: ConfigFileError[] = [];
   const text = readFile(file);
-  if (text !== undefined) collect({ file, text, depth: 0 }, { readFile, settings, mistakes });
-  return { settings, mistakes, isRead: text !== undefined };
+  if (text !== undefined) collect({ file, text, depth: 0 }, { readFile, settings, configErrors });
+  return { settings, configErrors, isRead: text !== undefined };
 }
 
 /** The line that sets a parameter. @throws ConfigError for a value that the syntax cannot express */
@@ -83,15 +83,15 @@ export function formatSetting(name: string, value: string): string {
   });
 }
 
-type Reading = {
+type ParseState = {
   readonly readFile: ReadFile;
   readonly settings: Setting[];
-  readonly mistakes: ConfigFileError[];
+  readonly configErrors: ConfigFileError[];
 };
 
 function collect(
   source: { readonly file: string; readonly text: string; readonly depth: number },
-  reading: Reading,
+  state: ParseState,
 ): void {
   const { file, depth } = source;
   const lines = new LineReader(source.text);
@@ -99,19 +99,23 @@ function collect(
     const { line } = lines;
     try {
       const { name, value } = lines.setting();
-      if (name !== "include") reading.settings.push({ name, value, file, line });
-      else collect(includedFile(value, { file, line, depth }, reading.readFile), reading);
+      if (name !== "include") state.settings.push({ name, value, file, line });
+      else collect(includedFile(value, { file, line, depth }, state.readFile), state);
     } catch (error) {
-      if (error instanceof ConfigFileError) reading.mistakes.push(error);
-      else if (error instanceof NoSetting) {
-        reading.mistakes.push(syntaxError(error, { file, line, parameter: lines.parameter }));
+      if (error instanceof ConfigFileError) state.configErrors.push(error);
+      else if (error instanceof LineSyntaxError) {
+        state.configErrors.push(syntaxError(error, { file, line, parameter: lines.parameter }));
       } else throw error;
       lines.skipLine();
     }
   }
 }
 
-function includedFile(name: string, from: Place & { readonly depth: number }, readFile: ReadFile) {
+function includedFile(
+  name: string,
+  from: ConfigLocation & { readonly depth: number },
+  readFile: ReadFile,
+) {
   const { file, line, depth } = from;
   if (depth === INCLUDE_DEPTH_MAX) {
     const message = `could not open configuration file "${name}": maximum nesting depth exceeded`;
@@ -124,9 +128,9 @@ function includedFile(name: string, from: Place & { readonly depth: number }, re
 }
 
 /** The values of these parameters are never logged. */
-const NAME_OF_SECRET = /passw|passphrase|authkey/i;
+const SECRET_NAME = /passw|passphrase|authkey/i;
 
-class NoSetting extends Error {
+class LineSyntaxError extends Error {
   readonly hint: string;
 
   constructor(cause: string, hint = quotesHint) {
@@ -139,29 +143,29 @@ const quotesHint =
   "A line is name = value; a value with blanks or signs stands between single quotes.";
 
 const syntaxError = (
-  fault: NoSetting,
-  where: Place & { readonly parameter: string | undefined },
+  cause: LineSyntaxError,
+  where: ConfigLocation & { readonly parameter: string | undefined },
 ): ConfigFileError =>
   new ConfigFileError(`syntax error in configuration file "${where.file}"`, where, {
-    detail: `parse error at line ${where.line}: ${fault.message}`,
-    hint: fault.hint,
+    detail: `parse error at line ${where.line}: ${cause.message}`,
+    hint: cause.hint,
   });
 
 // Text pasted from web pages may contain non-ASCII spaces and quotes.
 const invisible = "\\u180e\\u200b-\\u200d\\u2060\\ufeff";
 const typographic = "\u00ab\u00b4\u00bb\u2018-\u201f\u2039\u203a";
 /** The last character is the DOS end-of-file marker. */
-const blank = `(?:[^\\S\\n]|[${invisible}\\x1a])`;
+const space = `(?:[^\\S\\n]|[${invisible}\\x1a])`;
 
-const BLANKS = new RegExp(`${blank}*`, "y");
+const WHITESPACE = new RegExp(`${space}*`, "y");
 const COMMENT = /#[^\n]*/y;
 /** As in Pgpool-II, non-ASCII letters may be part of names. */
 const name = `[A-Za-z_\\u0080-\\uffff][\\w\\u0080-\\uffff]*`;
-const WORD = new RegExp(`(?:(?!${blank})[^\\n#='"])+`, "y");
+const WORD = new RegExp(`(?:(?!${space})[^\\n#='"])+`, "y");
 const NAME = new RegExp(`^${name}$`);
-const BARE = new RegExp(`(?:(?!${blank}|[${typographic}])[\\w\\-+.:/*|@%,\\u0080-\\uffff])+`, "y");
-const NEXT_SETTING = new RegExp(`${name}${blank}*=|include(?:${blank}|')`, "y");
-const UNIT = new RegExp(`[A-Za-z]+(?=${blank}|[#\\n]|$)`, "y");
+const BARE = new RegExp(`(?:(?!${space}|[${typographic}])[\\w\\-+.:/*|@%,\\u0080-\\uffff])+`, "y");
+const NEXT_SETTING = new RegExp(`${name}${space}*=|include(?:${space}|')`, "y");
+const UNIT = new RegExp(`[A-Za-z]+(?=${space}|[#\\n]|$)`, "y");
 const NUMBER = /^[-+]?\.?[0-9][\w.]*$/;
 
 class LineReader {
@@ -197,15 +201,15 @@ class LineReader {
     const name = this.#take(WORD);
     if (!NAME.test(name)) {
       const found = name === "" ? this.#text[this.#at] : name;
-      throw new NoSetting(`${shown(found)} stands where the name of a parameter should`);
+      throw new LineSyntaxError(`${excerpt(found)} stands where the name of a parameter should`);
     }
     this.parameter = name;
-    this.#take(BLANKS);
+    this.#take(WHITESPACE);
     const hasEquals = this.#text[this.#at] === "=";
     if (hasEquals) this.#at += 1;
     if (this.#isLineDone()) {
       if (hasEquals) return { name, value: "" };
-      throw new NoSetting(`${shown(name)} has no value`);
+      throw new LineSyntaxError(`${excerpt(name)} has no value`);
     }
     return { name, value: this.#value(name) };
   }
@@ -214,13 +218,13 @@ class LineReader {
     const first = this.#text[this.#at];
     if (first === "'" || first === '"') {
       const value = this.#quoted(name, first);
-      if (!this.#isAtBlank()) this.#refuseRest(name);
+      if (!this.#isAtWhitespace()) this.#failOnTrailing(name);
       this.#expectEnd(name);
       return value;
     }
     const value = this.#take(BARE);
-    if (value === "" || !this.#isAtBlank()) this.#refuseRest(name, value);
-    this.#take(BLANKS);
+    if (value === "" || !this.#isAtWhitespace()) this.#failOnTrailing(name, value);
+    this.#take(WHITESPACE);
     const unit = NUMBER.test(value) && !this.#isAt(NEXT_SETTING) ? this.#take(UNIT) : "";
     this.#expectEnd(name);
     return unit === "" ? value : `${value} ${unit}`;
@@ -228,20 +232,20 @@ class LineReader {
 
   /** After a value there may be a comment or, as in Pgpool-II, another setting. */
   #expectEnd(name: string): void {
-    if (!this.#isLineDone() && !this.#isAt(NEXT_SETTING)) this.#refuseRest(name);
+    if (!this.#isLineDone() && !this.#isAt(NEXT_SETTING)) this.#failOnTrailing(name);
   }
 
   /** Always throws `LineSyntaxError`. `before` is the part of the value parsed so far. */
-  #refuseRest(name: string, before = ""): never {
+  #failOnTrailing(name: string, before = ""): never {
     const rest = this.#text.slice(this.#at).split("\n", 1)[0] ?? "";
-    if (NAME_OF_SECRET.test(name)) {
-      throw new NoSetting(`the value of "${name}" needs quotes, or has one too many`);
+    if (SECRET_NAME.test(name)) {
+      throw new LineSyntaxError(`the value of "${name}" needs quotes, or has one too many`);
     }
     if (new RegExp(`^[${typographic}]`).test(rest)) {
-      throw new NoSetting(`the value of "${name}" has typographic quotes: ${shown(rest)}`);
+      throw new LineSyntaxError(`the value of "${name}" has typographic quotes: ${excerpt(rest)}`);
     }
-    const behind = before === "" ? "" : ` behind ${shown(before)}`;
-    throw new NoSetting(`${shown(rest)}${behind} cannot be part of the value of "${name}"`);
+    const after = before === "" ? "" : ` behind ${excerpt(before)}`;
+    throw new LineSyntaxError(`${excerpt(rest)}${after} cannot be part of the value of "${name}"`);
   }
 
   /**
@@ -258,7 +262,7 @@ class LineReader {
       if (this.#text[at + 1] !== quote) break;
       at += 1;
     }
-    if (end < 0) throw new NoSetting(`the value of "${name}" has no closing quote`);
+    if (end < 0) throw new LineSyntaxError(`the value of "${name}" has no closing quote`);
     this.#at = end + 1;
     const escaped = quote === "'" ? /\\'|''/g : /\\"|""/g;
     return this.#text.slice(start, end).replace(escaped, quote);
@@ -266,14 +270,14 @@ class LineReader {
 
   /** Skips whitespace and a comment. Returns true at end of line. */
   #isLineDone(): boolean {
-    this.#take(BLANKS);
+    this.#take(WHITESPACE);
     this.#take(COMMENT);
     return this.#at === this.#text.length || this.#text[this.#at] === "\n";
   }
 
-  #isAtBlank(): boolean {
+  #isAtWhitespace(): boolean {
     const next = this.#text[this.#at];
-    return next === undefined || next === "\n" || next === "#" || this.#lengthOf(BLANKS) > 0;
+    return next === undefined || next === "\n" || next === "#" || this.#lengthOf(WHITESPACE) > 0;
   }
 
   #isAt(pattern: RegExp): boolean {
@@ -292,11 +296,11 @@ class LineReader {
   }
 }
 
-const SHOWN_MAX = 40;
+const EXCERPT_MAX = 40;
 
 /** Quotes input for a message, truncated and with invisible characters escaped. */
-function shown(text = ""): string {
-  const cut = text.length > SHOWN_MAX ? `${text.slice(0, SHOWN_MAX)}…` : text;
+function excerpt(text = ""): string {
+  const cut = text.length > EXCERPT_MAX ? `${text.slice(0, EXCERPT_MAX)}…` : text;
   const hidden = /(?! )[\p{Cc}\p{Cf}\p{Zs}]/gu;
-  return `"${cut.replace(hidden, (sign) => `\\x${sign.charCodeAt(0).toString(16)}`)}"`;
+  return `"${cut.replace(hidden, (character) => `\\x${character.charCodeAt(0).toString(16)}`)}"`;
 }

@@ -17,7 +17,7 @@ export function parseBackendFlag(name: string, text: string): BackendFlag {
       case "DISALLOW_TO_FAILOVER": {
         const allowed = word === "ALLOW_TO_FAILOVER";
         if (failover === !allowed) {
-          throw wrong(
+          throw invalidValue(
             name,
             "cannot set ALLOW_TO_FAILOVER and DISALLOW_TO_FAILOVER at the same time",
           );
@@ -30,7 +30,7 @@ export function parseBackendFlag(name: string, text: string): BackendFlag {
         alwaysPrimary = true;
         break;
       default:
-        throw wrong(name, `unknown backend flag:${word}`);
+        throw invalidValue(name, `unknown backend flag:${word}`);
     }
   }
   return { allowToFailover: failover ?? true, alwaysPrimary };
@@ -42,5 +42,5 @@ export function formatBackendFlag(flag: BackendFlag): string {
   return flag.alwaysPrimary ? `${failover}|ALWAYS_PRIMARY` : failover;
 }
 
-const wrong = (name: string, detail: string): ConfigError =>
+const invalidValue = (name: string, detail: string): ConfigError =>
   new ConfigError(`invalid configuration for key "${name}"`, { detail });

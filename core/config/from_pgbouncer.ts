@@ -6,7 +6,7 @@
 import { escapeField } from "../auth/pool_passwd.ts";
 import { PgpoolError } from "../base/errors.ts";
 import { encodeText } from "../wire/text.ts";
-import { rowOf } from "./parameters/params.ts";
+import { findParam } from "./parameters/params.ts";
 
 type Imported = {
   /** pgpool.conf */
@@ -14,7 +14,7 @@ type Imported = {
   /** pool_hba.conf */
   readonly hba: string;
   /** One message per setting that was not converted. */
-  readonly remarks: readonly string[];
+  readonly warnings: readonly string[];
 };
 
 /** INI sections by lowercase name, with settings in file order. */
@@ -30,15 +30,15 @@ function linesOf(
   text: string,
   read: ReadIncluded,
   includes: readonly string[] = [],
-): readonly { readonly line: string; readonly place: string }[] {
+): readonly { readonly line: string; readonly location: string }[] {
   const file = includes.length === 0 ? "" : ` of "${includes.at(-1)}"`;
   return text.split(/\r\n?|\n/).flatMap((raw, at) => {
-    const [line, place] = [raw.trim(), `line ${at + 1}${file}`];
+    const [line, location] = [raw.trim(), `line ${at + 1}${file}`];
     if (line === "" || line.startsWith(";") || line.startsWith("#")) return [];
     const name = /^%include\s+(.+)$/.exec(line)?.[1];
-    if (name === undefined) return [{ line, place }];
+    if (name === undefined) return [{ line, location }];
     if (includes.length === INCLUDE_DEPTH_MAX) {
-      throw new PgpoolError(`${place} includes files more than ${INCLUDE_DEPTH_MAX} deep`);
+      throw new PgpoolError(`${location} includes files more than ${INCLUDE_DEPTH_MAX} deep`);
     }
     return linesOf(read(name), read, [...includes, name]);
   });
@@ -48,7 +48,7 @@ function linesOf(
 export function parseIni(text: string, read: ReadIncluded): Sections {
   const sections = new Map<string, (readonly [string, string])[]>();
   let current: (readonly [string, string])[] | undefined;
-  for (const { line, place } of linesOf(text, read)) {
+  for (const { line, location } of linesOf(text, read)) {
     const heading = /^\[(.+)\]$/.exec(line)?.[1]?.toLowerCase();
     if (heading !== undefined) {
       current = sections.get(heading) ?? [];
@@ -57,7 +57,7 @@ export function parseIni(text: string, read: ReadIncluded): Sections {
     }
     const [, name = "", value = ""] = /^(.+?)\s*=\s*(.*)$/.exec(line) ?? [];
     if (name === "" || current === undefined) {
-      throw new PgpoolError(`${place} is no section and no setting: ${line}`);
+      throw new PgpoolError(`${location} is no section and no setting: ${line}`);
     }
     current.push([name.replace(/^"(.*)"$/, "$1"), value]);
   }
@@ -99,7 +99,7 @@ const RENAMED: { readonly [name: string]: readonly [name: string, unit?: string]
 };
 
 /** Parameters that pgpool does not need. */
-const NEEDLESS = new Set([
+const IGNORED = new Set([
   ...["ignore_startup_parameters", "track_extra_parameters", "max_prepared_statements"],
   ...["server_reset_query_always", "disable_pqexec"],
   ...["pkt_buf", "sbuf_loopcnt", "stats_period", "log_stats", "log_pooler_errors", "auth_file"],
@@ -128,9 +128,9 @@ const METHODS: ReadonlyMap<string, string> = new Map([
   ["plain", "password"],
 ]);
 
-const HEAD = "# Made of PgBouncer's configuration by pgpool import.";
+const HEADER = "# Made of PgBouncer's configuration by pgpool import.";
 
-const RULES_TO_WRITE = `# Put your rules in front of these.
+const REJECT_ALL_RULES = `# Put your rules in front of these.
 local all all reject
 host all all all reject
 `;
@@ -139,7 +139,7 @@ host all all all reject
 type General = ReadonlyMap<string, string>;
 
 export function fromPgbouncer(sections: Sections): Imported {
-  const remarks: string[] = [];
+  const warnings: string[] = [];
   const lines = new Map<string, string>();
   const given = sections.get("pgbouncer") ?? [];
   const general = new Map([
@@ -147,51 +147,51 @@ export function fromPgbouncer(sections: Sections): Imported {
     ...given.filter(([name, value]) => value !== "" || OFF_IF_EMPTY.has(name)),
   ]);
   const databases = entriesOf(sections, "databases");
-  const servers = serverLines(databases, general, remarks);
+  const servers = serverLines(databases, general, warnings);
   const users = entriesOf(sections, "users");
-  for (const { name: user, to } of users) {
-    for (const name of to.keys()) {
-      if (name !== "pool_mode") remarks.push(`user ${user}: ${name} has no counterpart`);
+  for (const { name: user, options } of users) {
+    for (const name of options.keys()) {
+      if (name !== "pool_mode") warnings.push(`user ${user}: ${name} has no counterpart`);
     }
   }
-  if (sections.get("peers")?.length) remarks.push("[peers] has no counterpart");
-  for (const [name, value] of general) setting(name, value, remarks, lines);
+  if (sections.get("peers")?.length) warnings.push("[peers] has no counterpart");
+  for (const [name, value] of general) convertSetting(name, value, warnings, lines);
   // 0 disables the reserve pool in PgBouncer, but means no delay in pgpool.
   if (Number(general.get("reserve_pool_timeout")) === 0) lines.delete("reserve_pool_size");
-  adjustServerTls(lines, remarks);
-  adjustServerCheck(lines, remarks);
+  adjustServerTls(lines, warnings);
+  adjustServerCheck(lines, warnings);
   settingsOfDatabases(databases, general, lines);
   const modes = itemsOf(users, "pool_mode");
   if (modes.length > 0) lines.set("user_pool_mode_list", modes.join(","));
   const hba = rulesOf(general);
   lines.set("enable_pool_hba", "on");
   // The default database for auth_query is "postgres" in pgpool, and the client's database in PgBouncer.
-  const asks = lines.has("auth_user") || lines.has("database_auth_user_list");
-  if (asks && !lines.has("auth_dbname")) lines.set("auth_dbname", "");
-  const own = [...lines].map(([name, value]) => `${name} = ${quoted(value)}`);
-  return { conf: [HEAD, ...servers, ...own, ""].join("\n"), hba, remarks };
+  const usesAuthQuery = lines.has("auth_user") || lines.has("database_auth_user_list");
+  if (usesAuthQuery && !lines.has("auth_dbname")) lines.set("auth_dbname", "");
+  const settingLines = [...lines].map(([name, value]) => `${name} = ${quoted(value)}`);
+  return { conf: [HEADER, ...servers, ...settingLines, ""].join("\n"), hba, warnings };
 }
 
 /** PgBouncer ignores the CA file below verify-ca, whereas libpq and pgpool use it in every mode. */
-function adjustServerTls(lines: Map<string, string>, remarks: string[]): void {
+function adjustServerTls(lines: Map<string, string>, warnings: string[]): void {
   const mode = lines.get("backend_sslmode")?.toLowerCase() ?? "";
   if (!mode.startsWith("verify-") && lines.delete("backend_sslrootcert")) {
-    remarks.push(`server_tls_ca_file was omitted: server_tls_sslmode = ${mode} does not use it`);
+    warnings.push(`server_tls_ca_file was omitted: server_tls_sslmode = ${mode} does not use it`);
   }
   if (mode === "verify-ca" && !lines.has("backend_sslrootcert")) {
     lines.set("backend_sslmode", "verify-full");
-    remarks.push("server_tls_sslmode = verify-ca became verify-full, which system CAs require");
+    warnings.push("server_tls_sslmode = verify-ca became verify-full, which system CAs require");
   }
 }
 
 /** In PgBouncer an empty query disables the check and a delay of 0 always runs it. */
-function adjustServerCheck(lines: Map<string, string>, remarks: string[]): void {
+function adjustServerCheck(lines: Map<string, string>, warnings: string[]): void {
   const [query, delay] = [lines.get("server_check_query"), lines.get("server_check_delay")];
   if (query === "<empty>") lines.delete("server_check_query");
   if (query === "") lines.set("server_check_delay", "0");
   else if (Number(delay) < 1) {
     lines.set("server_check_delay", "1");
-    remarks.push(`server_check_delay = ${delay} became 1 second, the minimum`);
+    warnings.push(`server_check_delay = ${delay} became 1 second, the minimum`);
   }
 }
 
@@ -201,27 +201,32 @@ function adjustServerCheck(lines: Map<string, string>, remarks: string[]): void 
  */
 function rulesOf(general: General): string {
   const method = METHODS.get(general.get("auth_type")?.toLowerCase() ?? "");
-  if (method === undefined) return `${HEAD}\n${RULES_TO_WRITE}`;
+  if (method === undefined) return `${HEADER}\n${REJECT_ALL_RULES}`;
   const tls = general.get("client_tls_sslmode")?.toLowerCase() ?? "";
   const needsCertificate = tls.startsWith("verify-");
   const type = needsCertificate || tls === "require" ? "hostssl" : "host";
   const option = needsCertificate ? " clientcert=verify-ca" : "";
-  return `${HEAD}\nlocal all all ${method}\n${type} all all all ${method}${option}\n`;
+  return `${HEADER}\nlocal all all ${method}\n${type} all all all ${method}${option}\n`;
 }
 
 const quoted = (value: string): string =>
   /^(\d+|on|off)$/.test(value) ? value : `'${value.replaceAll("'", "\\'")}'`;
 
-function setting(name: string, value: string, remarks: string[], lines: Map<string, string>): void {
-  if (NEEDLESS.has(name)) return;
-  const [ours = name, unit = ""] = RENAMED[name] ?? [];
+function convertSetting(
+  name: string,
+  value: string,
+  warnings: string[],
+  lines: Map<string, string>,
+): void {
+  if (IGNORED.has(name)) return;
+  const [pgpoolName = name, unit = ""] = RENAMED[name] ?? [];
   if (name === "auth_hba_file") {
-    remarks.push(`${name} = ${value}: its rules were not copied to pool_hba.conf`);
+    warnings.push(`${name} = ${value}: its rules were not copied to pool_hba.conf`);
     return;
   }
   if (name === "auth_type") {
     if (METHODS.has(value.toLowerCase())) return;
-    remarks.push(
+    warnings.push(
       `${name} = ${value}: write who may come in, and how, into pool_hba.conf, which refuses everybody until then`,
     );
     return;
@@ -231,7 +236,7 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
     return;
   }
   if (name === "tcp_keepalive") {
-    if (!isOn(value)) remarks.push(`${name} = ${value} is not supported: keepalive is always on`);
+    if (!isOn(value)) warnings.push(`${name} = ${value} is not supported: keepalive is always on`);
     return;
   }
   if (name === "syslog") {
@@ -239,79 +244,79 @@ function setting(name: string, value: string, remarks: string[], lines: Map<stri
     return;
   }
   if (name === "syslog_facility" && !/^local[0-7]$/i.test(value)) {
-    remarks.push(`${name} = ${value} has no counterpart: choose one of LOCAL0 to LOCAL7`);
+    warnings.push(`${name} = ${value} has no counterpart: choose one of LOCAL0 to LOCAL7`);
     return;
   }
-  const row = rowOf(ours);
+  const row = findParam(pgpoolName);
   if (row === undefined) {
-    remarks.push(`${name} = ${value} has no counterpart`);
+    warnings.push(`${name} = ${value} has no counterpart`);
     return;
   }
   if (name === "server_reset_query") {
-    lines.set(ours, `ABORT;${value.replace(/;\s*$/, "")}`);
+    lines.set(pgpoolName, `ABORT;${value.replace(/;\s*$/, "")}`);
     return;
   }
   if (name === "max_client_conn") lines.set("num_init_children", value);
   const word = row.type === "bool" ? (isOn(value) ? "on" : "off") : value;
-  lines.set(ours, `${word}${unit}`);
+  lines.set(pgpoolName, `${word}${unit}`);
 }
 
 const isOn = (value: string): boolean => ["1", "yes", "on", "true"].includes(value);
 
 /** A line of [databases] or [users]. */
-type Entry = { readonly name: string; readonly to: ReadonlyMap<string, string> };
+type Entry = { readonly name: string; readonly options: ReadonlyMap<string, string> };
 
 const entriesOf = (sections: Sections, section: string): readonly Entry[] =>
-  (sections.get(section) ?? []).map(([name, text]) => ({ name, to: parseConnection(text) }));
+  (sections.get(section) ?? []).map(([name, text]) => ({ name, options: parseConnection(text) }));
 
 /** The `name:value` items of a per-database or per-user list. */
-const itemsOf = (entries: readonly Entry[], parameter: string, otherwise?: string) =>
-  entries.flatMap(({ name, to }) => {
-    const value = to.get(parameter) ?? otherwise;
+const itemsOf = (entries: readonly Entry[], parameter: string, fallback?: string) =>
+  entries.flatMap(({ name, options }) => {
+    const value = options.get(parameter) ?? fallback;
     return value === undefined ? [] : [`${name}:${value}`];
   });
 
 /** Per-database parameters and their list separators. */
-const OF_DATABASES = [
+const PER_DATABASE = [
   ["pool_mode", ","],
   ["auth_user", ","],
   ["auth_query", ";"],
   ["auth_dbname", ","],
 ] as const;
 
-const TAKEN_OF_DATABASES: ReadonlySet<string> = new Set([
+const SUPPORTED_DATABASE_KEYS: ReadonlySet<string> = new Set([
   ...["host", "port", "dbname"],
-  ...OF_DATABASES.map(([name]) => name),
+  ...PER_DATABASE.map(([name]) => name),
 ]);
 
 /** pgpool has the same servers for all databases, so the server of the first database is used. */
 function serverLines(
-  known: readonly Entry[],
+  databases: readonly Entry[],
   general: General,
-  remarks: string[],
+  warnings: string[],
 ): readonly string[] {
   const socketDirectory = general.get("unix_socket_dir") || "/tmp";
-  const placeOf = (to: ReadonlyMap<string, string>) =>
-    `${to.get("host")?.split(",")[0] ?? socketDirectory}:${to.get("port") ?? "5432"}`;
-  const [first] = known;
+  const addressOf = (options: ReadonlyMap<string, string>) =>
+    `${options.get("host")?.split(",")[0] ?? socketDirectory}:${options.get("port") ?? "5432"}`;
+  const [first] = databases;
   if (first === undefined) throw new PgpoolError("there is no database in [databases]");
-  const place = placeOf(first.to);
-  for (const { name, to } of known) {
-    const said = (what: string) => remarks.push(`database ${name}: ${what}`);
-    if (placeOf(to) !== place) {
-      said(`it is at ${placeOf(to)}, not at ${place}: it needs a pgpool of its own`);
+  const location = addressOf(first.options);
+  for (const { name, options } of databases) {
+    const warn = (what: string) => warnings.push(`database ${name}: ${what}`);
+    if (addressOf(options) !== location) {
+      warn(`it is at ${addressOf(options)}, not at ${location}: it needs a pgpool of its own`);
     }
-    if (to.get("host")?.includes(","))
-      said("only the first host was taken: name its standbys as further backends");
-    const target = to.get("dbname");
+    if (options.get("host")?.includes(","))
+      warn("only the first host was taken: name its standbys as further backends");
+    const target = options.get("dbname");
     if (target !== undefined && target !== name) {
-      said(`clients must ask for "${target}", the name that it has at the server`);
+      warn(`clients must ask for "${target}", the name that it has at the server`);
     }
-    for (const other of to.keys()) {
-      if (!TAKEN_OF_DATABASES.has(other)) said(`${other} has no counterpart`);
+    for (const other of options.keys()) {
+      if (!SUPPORTED_DATABASE_KEYS.has(other)) warn(`${other} has no counterpart`);
     }
   }
-  const [, host = "", port = ""] = /^(.*):(\d+)$/.exec(place) ?? [];
+  const [, host = "", port = ""] = /^(.*):(\d+)$/.exec(location) ?? [];
   return [`backend_hostname0 = ${quoted(host)}`, `backend_port0 = ${port}`, "backend_weight0 = 1"];
 }
 
@@ -325,11 +330,11 @@ function settingsOfDatabases(
   lines: Map<string, string>,
 ): void {
   const named = databases.filter(({ name }) => name !== "*");
-  const others = databases.findLast(({ name }) => name === "*");
-  for (const [name, separator] of OF_DATABASES) {
-    const ofOthers = others?.to.get(name);
-    if (ofOthers !== undefined) lines.set(name, ofOthers);
-    const items = itemsOf(named, name, ofOthers === undefined ? undefined : general.get(name));
+  const wildcard = databases.findLast(({ name }) => name === "*");
+  for (const [name, separator] of PER_DATABASE) {
+    const wildcardValue = wildcard?.options.get(name);
+    if (wildcardValue !== undefined) lines.set(name, wildcardValue);
+    const items = itemsOf(named, name, wildcardValue === undefined ? undefined : general.get(name));
     if (items.length > 0) lines.set(`database_${name}_list`, items.join(separator));
   }
 }

@@ -3,7 +3,7 @@
 import { findPgpassPassword } from "../auth/pgpass.ts";
 import { escapeField } from "../auth/pool_passwd.ts";
 import { ConfigError } from "../base/errors.ts";
-import { nearest } from "../base/nearest.ts";
+import { closestMatch } from "../base/nearest.ts";
 import type { Setting } from "./conf_file.ts";
 import { type ConnectionUrl, invalidUrl, parseConnectionUrl } from "./connection_url.ts";
 import type { Environment } from "./overrides.ts";
@@ -165,10 +165,10 @@ function mergeOptions(urls: readonly ConnectionUrl[], env: Environment): Options
 function requireSupported(name: string): void {
   const supported = [...Object.keys(SERVER_OPTIONS), ...CLIENT_OPTIONS, "host", "port"];
   if (supported.includes(name)) return;
-  const meant = nearest(name, supported);
+  const suggestion = closestMatch(name, supported);
   throw new ConfigError(`unsupported option "${name}" in connection URL`, {
-    hint: meant
-      ? `Perhaps "${meant}" is meant.`
+    hint: suggestion
+      ? `Perhaps "${suggestion}" is meant.`
       : "Remove it. To set a pgpool parameter, use -c name=value.",
   });
 }

@@ -6,8 +6,8 @@
 import { ConfigError } from "../base/errors.ts";
 import type { ClusteringMode } from "../base/state.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "./conf_file.ts";
-import type { EnumRow } from "./parameters/param.ts";
-import { meaningOf, parseBool, parseValue } from "./value.ts";
+import type { EnumParam } from "./parameters/param.ts";
+import { parseBool, parseValue, tryParseBool } from "./value.ts";
 
 /** `since` is the first release with the new name. */
 export const RENAMED: {
@@ -43,7 +43,7 @@ export type Translation = {
  */
 export function translateNames(
   settings: readonly Setting[],
-): Translation & { readonly mistakes: readonly ConfigFileError[] } {
+): Translation & { readonly configErrors: readonly ConfigFileError[] } {
   const given = new Set(settings.map((setting) => setting.name));
   const messages: ConfigMessage[] = [];
   const translated: Setting[] = [];
@@ -64,11 +64,11 @@ export function translateNames(
     return {
       settings: [...translated, ...(clusteringMode(settings, given) ?? [])],
       messages,
-      mistakes: [],
+      configErrors: [],
     };
   } catch (error) {
     if (!(error instanceof ConfigFileError)) throw error;
-    return { settings: translated, messages, mistakes: [error] };
+    return { settings: translated, messages, configErrors: [error] };
   }
 }
 
@@ -82,13 +82,13 @@ function clusteringMode(
   const last = switches.at(-1);
   if (last === undefined) {
     // With no switch, a 4.1 file means raw mode and a newer file uses the current default.
-    const sign = settings.find((setting) => RENAMED[setting.name]?.since === "4.2");
-    return sign && [{ ...sign, name: "backend_clustering_mode", value: "raw" }];
+    const legacySetting = settings.find((setting) => RENAMED[setting.name]?.since === "4.2");
+    return legacySetting && [{ ...legacySetting, name: "backend_clustering_mode", value: "raw" }];
   }
   const mode: Setting = { ...last, name: "backend_clustering_mode", value: modeOf(switches, last) };
   if (mode.value !== "native_replication") return [mode];
   const quorum = settings.findLast(({ name }) => name === "failover_when_quorum_exists");
-  if (quorum !== undefined && meaningOf(quorum.value) === true) {
+  if (quorum !== undefined && tryParseBool(quorum.value) === true) {
     throw new ConfigFileError(
       "invalid configuration, failover_when_quorum_exists is not allowed in native replication mode",
       { file: quorum.file, line: quorum.line, parameter: quorum.name },
@@ -98,7 +98,7 @@ function clusteringMode(
   return [mode, { ...last, name: "failover_when_quorum_exists", value: "off" }];
 }
 
-const SUB_MODE: EnumRow = {
+const SUB_MODE: EnumParam = {
   type: "enum",
   initial: "stream",
   values: ["slony", "stream", "logical"],

@@ -5,7 +5,7 @@
 
 import type { ConfigMessage, Setting } from "./conf_file.ts";
 import type { Translation } from "./legacy.ts";
-import { meaningOf } from "./value.ts";
+import { tryParseBool } from "./value.ts";
 
 const LOCAL_NAMES = ["wd_hostname", "wd_port", "wd_heartbeat_port"];
 const REMOTE_NAME =
@@ -62,13 +62,13 @@ export function translateWatchdog(
   const ids = memberIds(self, remotes, nodeIdOf(local.nodeIdText));
   const lines = memberLines(self, remotes, ids);
   const heartbeats = heartbeatLines(others, legacy, value, remotes, ids);
-  const placed = [...lines, ...heartbeats.lines].map(([name, text]) => ({
+  const translated = [...lines, ...heartbeats.lines].map(([name, text]) => ({
     ...first,
     name,
     value: text,
   }));
   return {
-    settings: [...heartbeats.others, ...placed],
+    settings: [...heartbeats.others, ...translated],
     messages: [],
     derivedNodeId: ids.self,
   };
@@ -89,7 +89,7 @@ function lastValues(settings: readonly Setting[]): LastValue {
 
 function isOn(settings: readonly Setting[], name: string): boolean {
   const text = lastValues(settings)(name);
-  return text !== undefined && meaningOf(text) === true;
+  return text !== undefined && tryParseBool(text) === true;
 }
 
 /** The ascending indexes of one numbered parameter. */
@@ -178,6 +178,6 @@ function heartbeatLines(
     ];
   });
   // heartbeat_deviceX had the indexes of the destinations, and was converted with them.
-  const kept = others.filter((setting) => !/^heartbeat_device[0-9]+$/.test(setting.name));
-  return { others: kept, lines: [...receiver, ...targets] };
+  const remaining = others.filter((setting) => !/^heartbeat_device[0-9]+$/.test(setting.name));
+  return { others: remaining, lines: [...receiver, ...targets] };
 }

@@ -6,7 +6,7 @@
 import { ConfigError } from "../base/errors.ts";
 import type { LogSeverity } from "../base/ports.ts";
 import { buildConfig } from "./build.ts";
-import { type BrokenRule, brokenRules, parseNodeId, serverWarning } from "./checks.ts";
+import { findViolations, parseNodeId, serverWarning, type Violation } from "./checks.ts";
 import {
   ConfigFileError,
   type ConfigMessage,
@@ -17,15 +17,15 @@ import {
 } from "./conf_file.ts";
 import { translateNames } from "./legacy.ts";
 import { translateWatchdog } from "./legacy_watchdog.ts";
-import { isNotBuilt } from "./not_built.ts";
+import { isUnimplemented } from "./not_built.ts";
 import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import type { Config } from "./schema.ts";
 import {
-  type Given,
   keyOf,
   nearestName,
   readSetting,
+  type SettingEntry,
   type Settings,
   targetOf,
 } from "./settings.ts";
@@ -54,7 +54,7 @@ export type Loaded = {
 };
 
 /** The configuration built from the valid lines, plus the errors. */
-type Examined = Loaded & { readonly mistakes: readonly ConfigError[] };
+type CheckedConfig = Loaded & { readonly configErrors: readonly ConfigError[] };
 
 /**
  * Loads the configuration at startup. An unreadable file yields the defaults and a warning, since
@@ -63,75 +63,76 @@ type Examined = Loaded & { readonly mistakes: readonly ConfigError[] };
  * @throws ConfigError for the first error; a ConfigFileError if it has a line
  */
 export function loadConfig(source: ConfigSource): Loaded {
-  const { mistakes, ...loaded } = examineConfig(source);
-  if (mistakes[0] !== undefined) throw mistakes[0];
+  const { configErrors, ...loaded } = examineConfig(source);
+  if (configErrors[0] !== undefined) throw configErrors[0];
   return loaded;
 }
 
 /** Loads the configuration and collects all errors. */
-export function examineConfig(source: ConfigSource): Examined {
-  const { settings: lines, mistakes, messages, derivedNodeId, isRead } = readLines(source);
-  const settings = new Map<string, Given>();
+export function examineConfig(source: ConfigSource): CheckedConfig {
+  const { settings: lines, configErrors, messages, derivedNodeId, isRead } = readLines(source);
+  const settings = new Map<string, SettingEntry>();
   for (const line of lines) {
-    const assignment = attempt(mistakes, () => readSetting(line));
+    const assignment = attempt(configErrors, () => readSetting(line));
     if (assignment === undefined) continue;
     messages.push(...(assignment === "unknown" ? [unknownName(line)] : assignment.messages));
-    if (assignment !== "unknown") settings.set(keyOf(assignment.target), assignment.given);
+    if (assignment !== "unknown") settings.set(keyOf(assignment.target), assignment.entry);
   }
   messages.push(
     ...emptyHostnames(settings, socketDirectoryOf(source)),
-    ...missingPorts(settings, mistakes),
+    ...missingPorts(settings, configErrors),
   );
   const usesWatchdog = settings.get("use_watchdog")?.value === true;
   const config = buildConfig(settings, {
     socketDirectory: socketDirectoryOf(source),
     pgpoolNodeId: usesWatchdog
-      ? attempt(mistakes, () => ownNodeId(source, derivedNodeId))
+      ? attempt(configErrors, () => localNodeId(source, derivedNodeId))
       : undefined,
   });
-  if (isRead) mistakes.push(...brokenRules(config).map((rule) => placed(rule, settings)));
-  const idle = serverWarning(config, source.file);
-  if (idle !== undefined) messages.push(toMessage("WARNING", idle));
-  messages.push(...notBuilt([...settings.keys()], settings));
-  return { config, messages, settings, mistakes: byLine(mistakes) };
+  if (isRead)
+    configErrors.push(...findViolations(config).map((rule) => withLocation(rule, settings)));
+  const noServer = serverWarning(config, source.file);
+  if (noServer !== undefined) messages.push(toMessage("WARNING", noServer));
+  messages.push(...unimplementedWarnings([...settings.keys()], settings));
+  return { config, messages, settings, configErrors: byLine(configErrors) };
 }
 
 /** Sorts by file and line, with unlocated errors last. */
-function byLine(mistakes: readonly ConfigError[]): readonly ConfigError[] {
-  const files = [...new Set(mistakes.map((error) => placeOf(error).file))];
+function byLine(configErrors: readonly ConfigError[]): readonly ConfigError[] {
+  const files = [...new Set(configErrors.map((error) => locationOf(error).file))];
   const rank = (error: ConfigError) => {
-    const { file, line } = placeOf(error);
+    const { file, line } = locationOf(error);
     return file === undefined ? Infinity : files.indexOf(file) * LINES_MAX + line;
   };
-  return mistakes.toSorted((a, b) => (rank(a) === rank(b) ? 0 : rank(a) - rank(b)));
+  return configErrors.toSorted((a, b) => (rank(a) === rank(b) ? 0 : rank(a) - rank(b)));
 }
 
 const LINES_MAX = 2 ** 32;
-const placeOf = (error: ConfigError): { readonly file?: string; readonly line: number } =>
+const locationOf = (error: ConfigError): { readonly file?: string; readonly line: number } =>
   error instanceof ConfigFileError ? error : { line: 0 };
 
 /** Calls `read`, appending any ConfigError to `errors`. */
-function attempt<T>(mistakes: ConfigError[], read: () => T): T | undefined {
+function attempt<T>(configErrors: ConfigError[], read: () => T): T | undefined {
   try {
     return read();
   } catch (error) {
     if (!(error instanceof ConfigError)) throw error;
-    mistakes.push(error);
+    configErrors.push(error);
     return undefined;
   }
 }
 
 /** Adds the line that sets the parameter, if there is one. */
-export function placed({ error, parameter }: BrokenRule, settings: Settings): ConfigError {
-  const place = settings.get(parameter)?.place;
-  return place === undefined
+export function withLocation({ error, parameter }: Violation, settings: Settings): ConfigError {
+  const location = settings.get(parameter)?.location;
+  return location === undefined
     ? error
-    : new ConfigFileError(error.message, { ...place, parameter }, error);
+    : new ConfigFileError(error.message, { ...location, parameter }, error);
 }
 
 type Lines = {
   readonly settings: readonly Setting[];
-  readonly mistakes: ConfigError[];
+  readonly configErrors: ConfigError[];
   readonly messages: ConfigMessage[];
   /** The local node id for a 4.1 configuration without pgpool_node_id. */
   readonly derivedNodeId: number | undefined;
@@ -143,7 +144,7 @@ export function readLines(source: ConfigSource): Lines {
   const parsed =
     source.builtIn === undefined
       ? parseConfFile(source.file, source.readFile)
-      : { settings: source.builtIn, mistakes: [], isRead: true };
+      : { settings: source.builtIn, configErrors: [], isRead: true };
   const overrides = resolveOverrides(source.overrides ?? [], parsed.settings);
   const names = translateNames(parsed.settings);
   const watchdog = translateWatchdog(names.settings, {
@@ -152,7 +153,7 @@ export function readLines(source: ConfigSource): Lines {
   });
   return {
     settings: [...watchdog.settings, ...overrides.settings],
-    mistakes: [...parsed.mistakes, ...names.mistakes, ...overrides.mistakes],
+    configErrors: [...parsed.configErrors, ...names.configErrors, ...overrides.configErrors],
     messages: [
       ...(parsed.isRead ? [] : [cannotOpen(source.file)]),
       ...names.messages,
@@ -170,7 +171,7 @@ const cannotOpen = (file: string): ConfigMessage => ({
 });
 
 /** Reads pgpool_node_id, which is optional only for 4.1 configurations. */
-function ownNodeId(source: ConfigSource, derived: number | undefined): number {
+function localNodeId(source: ConfigSource, derived: number | undefined): number {
   const text = source.readFile(nodeIdPath(source));
   return text === undefined && derived !== undefined
     ? derived
@@ -183,11 +184,11 @@ export const socketDirectoryOf = (source: ConfigSource): string => source.socket
 
 /** Pgpool-II reports this at level INFO, which is usually not logged. */
 export function unknownName(setting: Setting): ConfigMessage {
-  const meant = nearestName(setting.name);
+  const suggestion = nearestName(setting.name);
   return {
     severity: "WARNING",
     message: `unrecognized configuration parameter "${setting.name}"`,
-    hint: meant === undefined ? undefined : `Perhaps "${meant}" is meant.`,
+    hint: suggestion === undefined ? undefined : `Perhaps "${suggestion}" is meant.`,
     context: contextOf(setting),
   };
 }
@@ -208,31 +209,34 @@ function emptyHostnames(settings: Settings, socketDirectory: string): readonly C
 /** Warns that a host without a port is unused. An invalid port is reported separately. */
 function missingPorts(
   settings: Settings,
-  mistakes: readonly ConfigError[],
+  configErrors: readonly ConfigError[],
 ): readonly ConfigMessage[] {
-  const wrong = mistakes.map((error) => error instanceof ConfigFileError && error.parameter);
-  return [...settings].flatMap(([key, { value, place }]) => {
+  const invalid = configErrors.map((error) => error instanceof ConfigFileError && error.parameter);
+  return [...settings].flatMap(([key, { value, location }]) => {
     const index = /^backend_hostname([0-9]+)$/.exec(key)?.[1];
     if (index === undefined || value === "") return [];
     const port = `backend_port${index}`;
-    if (settings.has(port) || wrong.includes(port)) return [];
+    if (settings.has(port) || invalid.includes(port)) return [];
     const message = `backend ${index} is not used: backend_port${index} is not set`;
-    return [{ severity: "WARNING", message, context: contextOf(place) }];
+    return [{ severity: "WARNING", message, context: contextOf(location) }];
   });
 }
 
 /** One warning for each parameter, even if it is set for several nodes. */
-export function notBuilt(keys: readonly string[], settings: Settings): readonly ConfigMessage[] {
+export function unimplementedWarnings(
+  keys: readonly string[],
+  settings: Settings,
+): readonly ConfigMessage[] {
   const messages = new Map<string, ConfigMessage>();
   for (const key of keys) {
     const target = targetOf(key);
-    const given = settings.get(key);
-    if (target === undefined || given === undefined || !isNotBuilt(target.name)) continue;
-    if (String(given.value) === String(initialValue(target.name, target.row))) continue;
+    const entry = settings.get(key);
+    if (target === undefined || entry === undefined || !isUnimplemented(target.name)) continue;
+    if (String(entry.value) === String(initialValue(target.name, target.row))) continue;
     messages.set(target.name, {
       severity: "WARNING",
       message: `parameter "${target.name}" is accepted, but has no effect in this version`,
-      context: contextOf(given.place),
+      context: contextOf(entry.location),
     });
   }
   return [...messages.values()];

@@ -5,7 +5,7 @@
 
 import { chapters, type Feature, type ParamName } from "./parameters/params.ts";
 
-const NOT_BUILT_YET: {
+const UNIMPLEMENTED: {
   readonly features: readonly Feature[];
   readonly params: readonly ParamName[];
 } = {
@@ -14,8 +14,8 @@ const NOT_BUILT_YET: {
   params: ["log_hostname", "ssl_dh_params_file"],
 };
 
-export function isNotBuilt(name: ParamName): boolean {
-  if (NOT_BUILT_YET.params.includes(name)) return true;
+export function isUnimplemented(name: ParamName): boolean {
+  if (UNIMPLEMENTED.params.includes(name)) return true;
   const chapter = chapters.find(({ rows }) => Object.hasOwn(rows, name));
-  return chapter !== undefined && NOT_BUILT_YET.features.includes(chapter.feature);
+  return chapter !== undefined && UNIMPLEMENTED.features.includes(chapter.feature);
 }

@@ -1,6 +1,6 @@
 /** Parses and formats numeric parameters: C notation with an optional unit. */
 
-import { INT_MAX, type NumberRow, type Unit } from "./parameters/param.ts";
+import { INT_MAX, type NumberParam, type Unit } from "./parameters/param.ts";
 
 type ParsedNumber =
   /** `isRounded`: the text has a fraction, which was rounded. */
@@ -46,27 +46,27 @@ const C_REAL = /^[-+]?(?:0[xX][0-9a-fA-F]+|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[e
 const withoutUnderscores = (text: string): string => text.replace(/(?<=[0-9])_(?=[0-9])/g, "");
 
 /** Parses an `int` or `long`, converts it to the base unit, and rounds half to even. */
-export function parseInteger(text: string, row: NumberRow): ParsedNumber {
+export function parseInteger(text: string, row: NumberParam): ParsedNumber {
   const number = leadingNumber(withoutUnderscores(text));
   if (number === undefined) return { ok: false, reason: "malformed" };
   const unit = number.rest.trim();
-  let told = number.value;
-  let value = told;
+  let exactValue = number.value;
+  let value = exactValue;
   if (unit !== "") {
     const converted = row.unit === undefined ? undefined : toBase(value, unit, row.unit);
     if (converted === undefined) return { ok: false, reason: "unit" };
-    ({ exact: told, rounded: value } = converted);
+    ({ exact: exactValue, rounded: value } = converted);
   }
   value = roundHalfEven(value);
   const limit = row.type === "long" ? Number.MAX_SAFE_INTEGER : INT_MAX;
   if (value > limit || value < -limit - 1) return { ok: false, reason: "overflow" };
   const parsed = inRange(value, row);
-  const isRounded = Math.abs(value - told) > 1e-9 * Math.abs(told);
+  const isRounded = Math.abs(value - exactValue) > 1e-9 * Math.abs(exactValue);
   return parsed.ok && isRounded ? { ...parsed, isRounded } : parsed;
 }
 
 /** Reads a `real`. Pgpool-II reads a word as 0 and `1,5` as 1; here both are errors. */
-export function parseReal(text: string, row: NumberRow): ParsedNumber {
+export function parseReal(text: string, row: NumberParam): ParsedNumber {
   const number = withoutUnderscores(text.trim());
   if (!C_REAL.test(number)) return { ok: false, reason: "malformed" };
   const [, sign, magnitude] = /^([-+]?)(.*)$/.exec(number) ?? [];
@@ -74,9 +74,9 @@ export function parseReal(text: string, row: NumberRow): ParsedNumber {
 }
 
 /** Warns about a number that may not parse as intended, such as one with a leading 0. */
-export function doubtfulNumber(
+export function ambiguousNumberWarning(
   text: string,
-  row: NumberRow,
+  row: NumberParam,
   isRounded: boolean,
 ): string | undefined {
   const number = text.trim();
@@ -90,11 +90,11 @@ export function doubtfulNumber(
       : undefined;
   }
   const digits = /^0([0-7]+)(?![0-9.])/.exec(number)?.[1] ?? "0";
-  const isOther = Number.parseInt(digits, 8) !== Number(digits);
-  return isOther ? "A number that begins with 0 is octal." : undefined;
+  const differs = Number.parseInt(digits, 8) !== Number(digits);
+  return differs ? "A number that begins with 0 is octal." : undefined;
 }
 
-function inRange(value: number, row: NumberRow): ParsedNumber {
+function inRange(value: number, row: NumberParam): ParsedNumber {
   const ok = value >= row.min && value <= (row.max ?? Number.MAX_SAFE_INTEGER);
   return ok ? { ok, value } : { ok, reason: "range", value };
 }
@@ -118,10 +118,10 @@ function toBase(
   base: Unit,
 ): { readonly exact: number; readonly rounded: number } | undefined {
   const units = unitsOf(base);
-  const place = units.findIndex(([name]) => name === unit);
-  const size = units[place]?.[1];
+  const index = units.findIndex(([name]) => name === unit);
+  const size = units[index]?.[1];
   if (size === undefined) return undefined;
-  const next = units[place + 1]?.[1];
+  const next = units[index + 1]?.[1];
   const smallest = value * size;
   const rounded = next === undefined ? smallest : roundHalfEven(smallest / next) * next;
   return { exact: smallest / sizeOf(base), rounded: rounded / sizeOf(base) };
@@ -143,7 +143,7 @@ export function formatWithUnit(value: number, base: Unit): string {
 }
 
 /** The allowed range, for error messages. */
-export function formatRange(row: NumberRow): string {
+export function formatRange(row: NumberParam): string {
   if (row.type === "real") return `(${row.min.toFixed(6)} .. ${(row.max ?? INT_MAX).toFixed(6)})`;
   const max = row.max ?? (row.type === "long" ? "9223372036854775807" : INT_MAX);
   return `(${row.min} .. ${max})`;

@@ -3,7 +3,7 @@
 import { ConfigError } from "../base/errors.ts";
 import { ConfigFileError, type Setting } from "./conf_file.ts";
 import { RENAMED } from "./legacy.ts";
-import { rowOf } from "./parameters/params.ts";
+import { findParam } from "./parameters/params.ts";
 import { nearestName } from "./settings.ts";
 
 export type Environment = Readonly<Record<string, string | undefined>>;
@@ -36,7 +36,7 @@ function override(spelling: string, value: string, origin: string): Setting {
 export function resolveOverrides(
   overrides: readonly Setting[],
   inFile: readonly Setting[],
-): { readonly settings: readonly Setting[]; readonly mistakes: readonly ConfigFileError[] } {
+): { readonly settings: readonly Setting[]; readonly configErrors: readonly ConfigFileError[] } {
   const has = (settings: readonly Setting[], name: string) =>
     settings.some((setting) => setting.name === name);
   const defaultPorts = overrides
@@ -47,16 +47,18 @@ export function resolveOverrides(
   const unknown = overrides.filter((setting) => !isKnown(setting) && !has(inFile, setting.name));
   return {
     settings: [...overrides.filter(isKnown), ...defaultPorts],
-    mistakes: unknown.map(unknownParameter),
+    configErrors: unknown.map(unknownParameter),
   };
 }
 
 const isKnown = ({ name }: Setting): boolean =>
-  rowOf(name) !== undefined || rowOf(name.replace(/\d+$/, ""))?.perNode !== undefined;
+  findParam(name) !== undefined || findParam(name.replace(/\d+$/, ""))?.perNode !== undefined;
 
 function unknownParameter(setting: Setting): ConfigFileError {
-  const meant = nearestName(setting.name);
+  const suggestion = nearestName(setting.name);
   return new ConfigFileError(`unrecognized configuration parameter "${setting.name}"`, setting, {
-    hint: meant ? `Perhaps "${meant}" is meant.` : "Remove it, or look up the name in the manual.",
+    hint: suggestion
+      ? `Perhaps "${suggestion}" is meant.`
+      : "Remove it, or look up the name in the manual.",
   });
 }

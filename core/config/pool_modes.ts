@@ -35,7 +35,7 @@ export function parsePoolModes(name: PoolModeList, text: string): ReadonlyMap<st
 }
 
 /** Whether any client uses transaction or statement pooling. */
-export const sharesConnections = ({
+export const usesTransactionPooling = ({
   pool_mode,
   poolModes,
 }: {
@@ -45,9 +45,11 @@ export const sharesConnections = ({
     readonly database: ReadonlyMap<string, PoolMode>;
   };
 }): boolean =>
-  pool_mode !== "session" || holdsAnother(poolModes.user) || holdsAnother(poolModes.database);
+  pool_mode !== "session" ||
+  hasNonSessionMode(poolModes.user) ||
+  hasNonSessionMode(poolModes.database);
 
-function holdsAnother(modes: ReadonlyMap<string, PoolMode>): boolean {
+function hasNonSessionMode(modes: ReadonlyMap<string, PoolMode>): boolean {
   if (modes.size > 0) for (const mode of modes.values()) if (mode !== "session") return true;
   return false;
 }

@@ -31,19 +31,20 @@ export function parseRedirects(name: RedirectListName, text: string): readonly R
   for (const item of text.split(",")) {
     if (item.trim() === "") continue;
     const colon = item.indexOf(":");
-    if (colon < 0) throw wrong(name, `no node is named in "${item.trim()}"`);
+    if (colon < 0) throw invalidValue(name, `no node is named in "${item.trim()}"`);
     const pattern = item.slice(0, colon).trim();
     const after = item.slice(colon + 1).trim();
     const [, spec = after, ratioText = "1"] = /^([^(]*)\(([^()]*)\)$/.exec(after) ?? [];
     const node = nodeOf(spec.trim());
-    if (node === undefined) throw wrong(name, `wrong redirect db node spec: "${spec.trim()}"`);
+    if (node === undefined)
+      throw invalidValue(name, `wrong redirect db node spec: "${spec.trim()}"`);
     const compiled = anchoredPattern(pattern);
     if (compiled === undefined) {
-      throw wrong(name, `wrong redirect ${SUBJECT[name]} regular expression: "${pattern}"`);
+      throw invalidValue(name, `wrong redirect ${SUBJECT[name]} regular expression: "${pattern}"`);
     }
     const ratio = ratioText.trim() === "" ? 1 : Number(ratioText);
     if (!(ratio >= 0 && ratio <= 1)) {
-      throw wrong(name, `"${ratioText}" is no share between 0 and 1`);
+      throw invalidValue(name, `"${ratioText}" is no share between 0 and 1`);
     }
     redirects.push({ pattern: compiled, node, ratio });
   }
@@ -56,5 +57,5 @@ function nodeOf(spec: string): Redirect["node"] | undefined {
   return nodeId(Number(spec));
 }
 
-const wrong = (name: string, detail: string): ConfigError =>
+const invalidValue = (name: string, detail: string): ConfigError =>
   new ConfigError(`invalid configuration for key "${name}"`, { detail });

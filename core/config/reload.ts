@@ -3,24 +3,24 @@
 import { ConfigError } from "../base/errors.ts";
 import { type NodeId, nodeId } from "../base/state.ts";
 import { buildConfig } from "./build.ts";
-import { brokenRules } from "./checks.ts";
+import { findViolations } from "./checks.ts";
 import type { ConfigMessage, Setting } from "./conf_file.ts";
 import {
   type ConfigSource,
   type Loaded,
-  notBuilt,
-  placed,
   readLines,
   socketDirectoryOf,
   toMessage,
+  unimplementedWarnings,
   unknownName,
+  withLocation,
 } from "./load.ts";
 import { type Config, isUsed } from "./schema.ts";
 import {
   type Assignment,
-  type Given,
   keyOf,
   readSetting,
+  type SettingEntry,
   type Settings,
   settingValue,
   type Target,
@@ -50,12 +50,12 @@ export function reloadConfig(
   source: ConfigSource,
   isDown: (id: NodeId) => boolean,
 ): Reloaded {
-  const { settings: lines, mistakes, messages, isRead } = readLines(source);
+  const { settings: lines, configErrors, messages, isRead } = readLines(source);
   const refusedFor = (refusal: ConfigError, others: readonly ConfigError[] = []): Reloaded => {
-    const told = others.map((error) => toMessage("WARNING", error));
-    return { ...old, messages: told, changed: [], added: [], refusal };
+    const warnings = others.map((error) => toMessage("WARNING", error));
+    return { ...old, messages: warnings, changed: [], added: [], refusal };
   };
-  const [first, ...others] = mistakes;
+  const [first, ...others] = configErrors;
   if (first !== undefined) return refusedFor(first, others);
   if (!isRead) {
     return refusedFor(new ConfigError(`could not open configuration file "${source.file}"`));
@@ -78,19 +78,21 @@ export function reloadConfig(
     }
   }
   if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
-  messages.push(...forget(goneKeys(lines, old.settings), settings, old.config, isDown));
-  messages.push(...waiting(lines, settings));
+  messages.push(...resetToDefaults(removedKeys(lines, old.settings), settings, old.config, isDown));
+  messages.push(...pendingRestartMessages(lines, settings));
   const config = buildConfig(settings, {
     socketDirectory: socketDirectoryOf(source),
     pgpoolNodeId: old.config.pgpoolNodeId,
   });
   messages.push(...changedWeights(old.config, config));
-  const [broken, ...alsoBroken] = brokenRules(config).map((rule) => placed(rule, settings));
-  if (broken !== undefined) return refusedFor(broken, alsoBroken);
+  const [violation, ...otherViolations] = findViolations(config).map((rule) =>
+    withLocation(rule, settings),
+  );
+  if (violation !== undefined) return refusedFor(violation, otherViolations);
   const changed = [...new Set([...old.settings.keys(), ...settings.keys()])].filter(
     (key) => settings.get(key)?.text !== old.settings.get(key)?.text,
   );
-  messages.push(...notBuilt(changed, settings));
+  messages.push(...unimplementedWarnings(changed, settings));
   const added = config.backends
     .filter((backend) => isUsed(backend) && !wasUsed(old.config, backend.id))
     .map((backend) => backend.id);
@@ -99,7 +101,7 @@ export function reloadConfig(
 
 const namesServer = ({ name }: Setting): boolean => /^backend_port[0-9]+$/.test(name);
 
-function goneKeys(lines: readonly Setting[], before: Settings): readonly string[] {
+function removedKeys(lines: readonly Setting[], before: Settings): readonly string[] {
   const named = new Set(lines.map(({ name }) => keyOfName(name)));
   return [...before.keys()].filter((key) => !named.has(key));
 }
@@ -111,16 +113,16 @@ function keyOfName(name: string): string | undefined {
 }
 
 /** Resets parameters to their defaults where allowed, and returns the messages to log. */
-function forget(
+function resetToDefaults(
   keys: readonly string[],
-  settings: Map<string, Given>,
+  settings: Map<string, SettingEntry>,
   old: Config,
   isDown: (id: NodeId) => boolean,
 ): readonly ConfigMessage[] {
-  const goneNodes = keys
+  const removedNodes = keys
     .flatMap((key) => /^backend_port([0-9]+)$/.exec(key)?.[1] ?? [])
     .filter((index) => wasUsed(old, nodeId(Number(index))));
-  const messages = goneNodes.map(
+  const messages = removedNodes.map(
     (index): ConfigMessage => ({
       severity: "WARNING",
       message: `backend ${index} is no longer in the configuration file, but stays until a restart`,
@@ -129,15 +131,15 @@ function forget(
   );
   for (const key of keys) {
     const target = targetOf(key);
-    const given = settings.get(key);
-    if (target === undefined || given === undefined) continue;
+    const entry = settings.get(key);
+    if (target === undefined || entry === undefined) continue;
     const { name, row, index } = target;
     // A node removed from the file keeps its parameters.
-    if (row.perNode === "backend" && goneNodes.includes(String(index))) continue;
-    const mayChange = takesEffect(row.context, "reload") && mayMove(target, old, isDown);
+    if (row.perNode === "backend" && removedNodes.includes(String(index))) continue;
+    const mayChange = takesEffect(row.context, "reload") && mayChangeBackend(target, old, isDown);
     if (mayChange) settings.delete(key);
     const initial = mayChange ? settingValue(settings, key, name) : initialValue(name, row);
-    if (String(initial) === String(given.value)) continue;
+    if (String(initial) === String(entry.value)) continue;
     messages.push({
       severity: "LOG",
       message: mayChange
@@ -151,33 +153,36 @@ function forget(
 /** Applies one line of a reload if that is allowed, and returns the messages about it. @throws ConfigError */
 function reloadLine(
   line: Setting,
-  settings: Map<string, Given>,
+  settings: Map<string, SettingEntry>,
   old: Config,
   isDown: (id: NodeId) => boolean,
 ): readonly ConfigMessage[] {
   const assignment = readSetting(line);
   if (assignment === "unknown") return [unknownName(line)];
-  const { target, given, messages } = assignment;
+  const { target, entry, messages } = assignment;
   if (!takesEffect(target.row.context, "reload")) {
     const message = `invalid Context, value for parameter "${line.name}" cannot be changed`;
     return [{ severity: "DEBUG2", message }];
   }
-  if (mayMove(target, old, isDown)) settings.set(keyOf(target), given);
+  if (mayChangeBackend(target, old, isDown)) settings.set(keyOf(target), entry);
   return messages;
 }
 
 /**
  * Reports each change that needs a restart, which Pgpool-II does not. A parameter's last line wins.
  */
-function waiting(lines: readonly Setting[], settings: Settings): readonly ConfigMessage[] {
+function pendingRestartMessages(
+  lines: readonly Setting[],
+  settings: Settings,
+): readonly ConfigMessage[] {
   const last = new Map<string, Assignment>();
   for (const line of lines) {
     const assignment = readSetting(line);
     if (assignment !== "unknown") last.set(keyOf(assignment.target), assignment);
   }
-  return [...last].flatMap(([key, { target, given }]): readonly ConfigMessage[] => {
-    const present = settings.get(key)?.value ?? initialValue(target.name, target.row);
-    if (String(present) === String(given.value)) return [];
+  return [...last].flatMap(([key, { target, entry }]): readonly ConfigMessage[] => {
+    const current = settings.get(key)?.value ?? initialValue(target.name, target.row);
+    if (String(current) === String(entry.value)) return [];
     const until =
       target.name === "backend_data_directory"
         ? "while its node is in use"
@@ -190,7 +195,7 @@ function waiting(lines: readonly Setting[], settings: Settings): readonly Config
  * An existing backend's address cannot change, and its data directory can change only while it is
  * down.
  */
-function mayMove(target: Target, old: Config, isDown: (id: NodeId) => boolean): boolean {
+function mayChangeBackend(target: Target, old: Config, isDown: (id: NodeId) => boolean): boolean {
   const { name, index } = target;
   if (index === undefined || !wasUsed(old, nodeId(index))) return true;
   if (name === "backend_hostname" || name === "backend_port") return false;

@@ -1,7 +1,7 @@
 /** Generates pgpool.conf.sample from the parameter definitions. */
 
 import { formatWithUnit } from "./number.ts";
-import type { NumberRow, Row } from "./parameters/param.ts";
+import type { NumberParam, ParamDef } from "./parameters/param.ts";
 import { chapters } from "./parameters/params.ts";
 
 /** Example values for parameters whose default is empty. */
@@ -47,7 +47,7 @@ export function sampleText(): string {
   return HEADER + parts.join("");
 }
 
-function entry(name: string, row: Row): string {
+function entry(name: string, row: ParamDef): string {
   const index = row.perNode !== undefined && row.indexFree !== true ? "0" : "";
   return `${describe(row)}\n#${name}${index} = ${EXAMPLES[name] ?? defaultText(row)}\n`;
 }
@@ -60,7 +60,7 @@ const UNIT_NAMES = {
   min: "minutes",
 };
 
-function describe(row: Row): string {
+function describe(row: ParamDef): string {
   const marks: string[] = [];
   if ("unit" in row && row.unit !== undefined) marks.push(UNIT_NAMES[row.unit]);
   if (row.indexFree === true) marks.push("also per node");
@@ -70,7 +70,7 @@ function describe(row: Row): string {
 }
 
 /** The default value, as written in a file. */
-export function defaultText(row: Row): string {
+export function defaultText(row: ParamDef): string {
   switch (row.type) {
     case "bool":
       return row.initial ? "on" : "off";
@@ -86,7 +86,7 @@ export function defaultText(row: Row): string {
   }
 }
 
-function numberText(row: NumberRow): string {
+function numberText(row: NumberParam): string {
   if (row.written === "octal") return `0${row.initial.toString(8)}`;
   if (row.type === "real") return row.initial.toFixed(1);
   return row.unit === undefined ? String(row.initial) : formatWithUnit(row.initial, row.unit);

@@ -1,7 +1,7 @@
 /** PGPOOL SET and RESET. Each change creates a new Config for the session. */
 
 import { ConfigError, PgpoolError } from "../base/errors.ts";
-import type { Row, Value } from "./parameters/param.ts";
+import type { ParamDef, Value } from "./parameters/param.ts";
 import { type ParamName, paramNames, params } from "./parameters/params.ts";
 import type { Config } from "./schema.ts";
 import { targetOf } from "./settings.ts";
@@ -12,8 +12,8 @@ export class SettingRefused extends PgpoolError {}
 
 /** @throws SettingRefused */
 export function setParameter(config: Config, name: string, text: string): Config {
-  const { name: known, row } = changeable(name);
-  return withValue(config, known, refusing(() => parseValue(name, row, text)).value);
+  const { name: paramName, row } = findSessionParam(name);
+  return withValue(config, paramName, withSessionError(() => parseValue(name, row, text)).value);
 }
 
 /**
@@ -23,8 +23,8 @@ export function setParameter(config: Config, name: string, text: string): Config
  * @throws SettingRefused
  */
 export function resetParameter(config: Config, base: Config, name: string): Config {
-  const { name: known } = changeable(name);
-  return withValue(config, known, base[known]);
+  const { name: paramName } = findSessionParam(name);
+  return withValue(config, paramName, base[paramName]);
 }
 
 /** Reapplies the session's overrides after a reload. */
@@ -44,20 +44,20 @@ const sessionNames = paramNames.filter(
   (name): name is SessionName => params[name].context === "session",
 );
 
-function changeable(name: string): { readonly name: SessionName; readonly row: Row } {
-  const target = refusing(() => targetOf(name));
+function findSessionParam(name: string): { readonly name: SessionName; readonly row: ParamDef } {
+  const target = withSessionError(() => targetOf(name));
   if (target === undefined) {
     throw new SettingRefused(`unrecognized configuration parameter "${name}"`);
   }
-  const known = sessionNames.find((candidate) => candidate === target.name);
-  if (known === undefined) {
+  const paramName = sessionNames.find((candidate) => candidate === target.name);
+  if (paramName === undefined) {
     throw new SettingRefused(`invalid Context, value for parameter "${name}" cannot be changed`);
   }
-  return { name: known, row: target.row };
+  return { name: paramName, row: target.row };
 }
 
 /** Converts a ConfigError to a non-fatal error. */
-export function refusing<T>(read: () => T): T {
+export function withSessionError<T>(read: () => T): T {
   try {
     return read();
   } catch (error) {

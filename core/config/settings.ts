@@ -1,31 +1,35 @@
 /** Parsed settings by parameter name: the input to Config and the baseline for a reload. */
 
 import { ConfigError } from "../base/errors.ts";
-import { nearest } from "../base/nearest.ts";
+import { closestMatch } from "../base/nearest.ts";
 import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import {
   ConfigFileError,
+  type ConfigLocation,
   type ConfigMessage,
   contextOf,
-  type Place,
   type Setting,
 } from "./conf_file.ts";
 import { parseBackendFlag } from "./flag.ts";
-import { type Context, INDEX_MAX, type Row, type Value } from "./parameters/param.ts";
-import { type ParamName, paramNames, params, rowOf } from "./parameters/params.ts";
+import { type Context, INDEX_MAX, type ParamDef, type Value } from "./parameters/param.ts";
+import { findParam, type ParamName, paramNames, params } from "./parameters/params.ts";
 import { isPoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { isRedirectList, parseRedirects } from "./redirect.ts";
 import { initialValue, parseValue, type ValueWarning } from "./value.ts";
 
-export type Given = { readonly value: Value; readonly text: string; readonly place: Place };
+export type SettingEntry = {
+  readonly value: Value;
+  readonly text: string;
+  readonly location: ConfigLocation;
+};
 
 /** Keyed by indexed name (`backend_port0`). Unset parameters are absent. */
-export type Settings = ReadonlyMap<string, Given>;
+export type Settings = ReadonlyMap<string, SettingEntry>;
 
 /** The parameter, and the index, to which a name refers. */
 export type Target = {
   readonly name: ParamName;
-  readonly row: Row;
+  readonly row: ParamDef;
   readonly index: number | undefined;
 };
 
@@ -40,7 +44,7 @@ const PER_NODE = Object.entries(params)
  * @throws ConfigError when the name of an indexed parameter is followed by anything but a valid index
  */
 export function targetOf(name: string): Target | undefined {
-  const row = rowOf(name);
+  const row = findParam(name);
   if (row !== undefined && (row.perNode === undefined || row.indexFree)) {
     return { name: name as ParamName, row, index: undefined };
   }
@@ -50,7 +54,7 @@ export function targetOf(name: string): Target | undefined {
 }
 
 function perNodeTarget(base: ParamName, name: string): Target {
-  const row: Row = params[base];
+  const row: ParamDef = params[base];
   const digits = name.slice(base.length);
   if (digits === "") throw new ConfigError(`parameter "${name}" expects the index value`);
   if (!/^[0-9]+$/.test(digits)) {
@@ -70,8 +74,8 @@ function perNodeTarget(base: ParamName, name: string): Target {
 /** Suggests the closest parameter name, including its index. */
 export function nearestName(unknown: string): string | undefined {
   const [, base = "", digits = ""] = /^(.*?)([0-9]*)$/s.exec(unknown) ?? [];
-  const name = nearest(base, paramNames);
-  const row = name === undefined ? undefined : rowOf(name);
+  const name = closestMatch(base, paramNames);
+  const row = name === undefined ? undefined : findParam(name);
   if (row?.perNode === undefined) return name;
   return digits === "" && row.indexFree === true ? name : `${name}${digits || "0"}`;
 }
@@ -82,9 +86,9 @@ export const keyOf = (target: Target): string =>
 
 /** The value of a parameter, or its default. */
 export function settingValue(settings: Settings, key: string, name: ParamName): Value {
-  const given = settings.get(key);
-  if (given !== undefined) return given.value;
-  const row: Row = params[name];
+  const entry = settings.get(key);
+  if (entry !== undefined) return entry.value;
+  const row: ParamDef = params[name];
   // An unindexed value is the default for all nodes, regardless of its position in the file.
   const indexFree = row.indexFree === true ? settings.get(name) : undefined;
   return indexFree?.value ?? initialValue(name, row);
@@ -93,7 +97,7 @@ export function settingValue(settings: Settings, key: string, name: ParamName): 
 /** A parsed line: the parameter, its value, and messages about it. */
 export type Assignment = {
   readonly target: Target;
-  readonly given: Given;
+  readonly entry: SettingEntry;
   readonly messages: readonly ConfigMessage[];
 };
 
@@ -112,12 +116,12 @@ export function readSetting(setting: Setting): Assignment | "unknown" {
     if (isRedirectList(target.name)) parseRedirects(target.name, text);
     if (isPoolModeList(target.name)) parsePoolModes(target.name, text);
     if (isDatabaseAuthList(target.name)) parseDatabaseAuth(target.name, text);
-    const messages = [...warnings, ...strangeSigns(name, text)].map((warning) => ({
+    const messages = [...warnings, ...characterWarnings(name, text)].map((warning) => ({
       severity: "WARNING" as const,
       ...warning,
       context: contextOf(setting),
     }));
-    return { target, given: { value, text, place: { file, line } }, messages };
+    return { target, entry: { value, text, location: { file, line } }, messages };
   } catch (error) {
     if (!(error instanceof ConfigError)) throw error;
     const { message, detail, hint } = error;
@@ -129,18 +133,18 @@ export function readSetting(setting: Setting): Assignment | "unknown" {
  * Warns about characters unlikely in a host name or path: invisible ones from pasted text, or bytes
  * in a legacy code page (see conf_text.ts).
  */
-function strangeSigns(name: string, text: string): readonly ValueWarning[] {
+function characterWarnings(name: string, text: string): readonly ValueWarning[] {
   const subject = `the value of parameter "${name}"`;
   if (!text.isWellFormed()) {
     return [{ message: `${subject} is not UTF-8`, detail: "Save the file as UTF-8." }];
   }
-  const sign = /(?![ \t\u200d])[\p{Cc}\p{Cf}\p{Zs}]/u.exec(text); // U+200D joins emoji
-  if (sign === null) return [];
-  const code = sign[0].charCodeAt(0).toString(16).toUpperCase().padStart(4, "0");
+  const match = /(?![ \t\u200d])[\p{Cc}\p{Cf}\p{Zs}]/u.exec(text); // U+200D joins emoji
+  if (match === null) return [];
+  const code = match[0].charCodeAt(0).toString(16).toUpperCase().padStart(4, "0");
   return [
     {
       message: `${subject} holds an invisible character`,
-      detail: `U+${code} stands in it, at place ${sign.index + 1}.`,
+      detail: `U+${code} stands in it, at place ${match.index + 1}.`,
     },
   ];
 }

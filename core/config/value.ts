@@ -3,21 +3,21 @@
 import { ConfigError } from "../base/errors.ts";
 import { anchoredPattern } from "../base/posix_regex.ts";
 import {
-  doubtfulNumber,
+  ambiguousNumberWarning,
   formatRange,
   formatWithUnit,
   parseInteger,
   parseReal,
   unitHint,
 } from "./number.ts";
-import type { EnumRow, ListRow, NumberRow, Row, Value } from "./parameters/param.ts";
+import type { EnumParam, ListParam, NumberParam, ParamDef, Value } from "./parameters/param.ts";
 
 /** An accepted value, with warnings. */
 type ParsedValue = { readonly value: Value; readonly warnings: readonly ValueWarning[] };
 export type ValueWarning = { readonly message: string; readonly detail?: string };
 
 /** @throws ConfigError with the message of Pgpool-II. `name` is the name in the file, with its index. */
-export function parseValue(name: string, row: Row, text: string): ParsedValue {
+export function parseValue(name: string, row: ParamDef, text: string): ParsedValue {
   switch (row.type) {
     case "bool":
       return { value: parseBool(name, text), warnings: [] };
@@ -35,7 +35,7 @@ export function parseValue(name: string, row: Row, text: string): ParsedValue {
 }
 
 /** The default value of a parameter. */
-export function initialValue(name: string, row: Row): Value {
+export function initialValue(name: string, row: ParamDef): Value {
   return row.type === "list" ? parseList(name, row, row.initial).value : row.initial;
 }
 
@@ -49,7 +49,7 @@ const FALSE_WORDS = ["off", "false", "no", "0"];
  * Accepts any unique prefix of a Boolean keyword; otherwise returns undefined. `enabled` and
  * `disabled` occur in files written for Pgpool-II, which treats any unknown word as on.
  */
-export function meaningOf(text: string): boolean | undefined {
+export function tryParseBool(text: string): boolean | undefined {
   const word = text.trim().toLowerCase();
   const begins = (words: readonly string[]) =>
     word !== "" && word !== "o" && words.some((whole) => whole.startsWith(word));
@@ -60,17 +60,19 @@ export function meaningOf(text: string): boolean | undefined {
 
 /** @throws ConfigError */
 export function parseBool(name: string, text: string): boolean {
-  const value = meaningOf(text);
+  const value = tryParseBool(text);
   if (value === undefined) throw invalid(name, text, "Available values: on, off.");
   return value;
 }
 
-function parseNumber(name: string, row: NumberRow, text: string): ParsedValue {
+function parseNumber(name: string, row: NumberParam, text: string): ParsedValue {
   if (row.auto && text.trim().toLowerCase() === "auto") return { value: 0, warnings: [] };
   const parsed = row.type === "real" ? parseReal(text, row) : parseInteger(text, row);
   if (parsed.ok) {
     const detail =
-      row.type === "real" ? undefined : doubtfulNumber(text, row, parsed.isRounded === true);
+      row.type === "real"
+        ? undefined
+        : ambiguousNumberWarning(text, row, parsed.isRounded === true);
     const message = `value "${text}" of parameter "${name}" is read as ${parsed.value}`;
     return { value: parsed.value, warnings: detail === undefined ? [] : [{ message, detail }] };
   }
@@ -90,23 +92,24 @@ function parseNumber(name: string, row: NumberRow, text: string): ParsedValue {
   }
 }
 
-function parseEnum(name: string, row: EnumRow, text: string): string {
+function parseEnum(name: string, row: EnumParam, text: string): string {
   const word = text.trim().toLowerCase();
   const value = row.values.find((candidate) => candidate.toLowerCase() === word);
-  const meant = value ?? row.aliases?.[word];
-  if (meant !== undefined) return meant;
+  const resolved = value ?? row.aliases?.[word];
+  if (resolved !== undefined) return resolved;
   const listed = (row.listed ?? row.values).filter((candidate) => candidate !== "");
   throw invalid(name, text, `Available values: ${listed.join(", ")}.`);
 }
 
-function parseList(name: string, row: ListRow, text: string): ParsedValue {
+function parseList(name: string, row: ListParam, text: string): ParsedValue {
   // In a list of whole statements `\;` is not a separator, and `\'` is a quote.
   const statements = row.regex === true && row.separator === ";";
   const pieces = statements ? text.split(/(?<!\\);/) : text.split(row.separator);
   const items = pieces
     .map((piece) => (statements ? piece.replaceAll("\\'", "'") : piece).trim())
     .filter((piece) => piece !== "");
-  if (row.values !== undefined) return { value: onlyKnown(name, row.values, items), warnings: [] };
+  if (row.values !== undefined)
+    return { value: checkAllowed(name, row.values, items), warnings: [] };
   if (row.regex !== true) return { value: items, warnings: [] };
   const bad = items.filter((item) => anchoredPattern(item) === undefined);
   const warnings = bad.map((item) => ({
@@ -122,7 +125,7 @@ const anchored = (item: string): string =>
 /**
  * Validates `log_destination`, the only list with fixed values, using its specific error messages.
  */
-function onlyKnown(name: string, known: readonly string[], items: readonly string[]): Value {
+function checkAllowed(name: string, known: readonly string[], items: readonly string[]): Value {
   const unknown = items.find((item) => !known.includes(item));
   if (unknown !== undefined) {
     const detail = `unknown destination :${unknown}`;
@@ -133,7 +136,7 @@ function onlyKnown(name: string, known: readonly string[], items: readonly strin
 }
 
 /** The text for PGPOOL SHOW. For lists the caller has the original text. */
-export function formatValue(row: Row, value: Value): string {
+export function formatValue(row: ParamDef, value: Value): string {
   if (row.secret === true) return "*****";
   if (typeof value === "boolean") return value ? "on" : "off";
   if (typeof value === "string") return value;
@@ -141,7 +144,7 @@ export function formatValue(row: Row, value: Value): string {
   return value.join(row.type === "list" ? row.separator : ",");
 }
 
-function formatNumber(row: Row, value: number): string {
+function formatNumber(row: ParamDef, value: number): string {
   if (row.type === "real") return formatG(value);
   if (row.type !== "int" && row.type !== "long") return String(value);
   if (row.auto && value === 0) return "auto";

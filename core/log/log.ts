@@ -13,7 +13,7 @@ import type {
   LogSource,
   MessageLevel,
 } from "../base/ports.ts";
-import { asDecoded, asShown } from "../wire/encodings.ts";
+import { asDecoded, forDisplay } from "../wire/encodings.ts";
 import { escapeLogMessage } from "./log_escape.ts";
 import { renderPrefix } from "./log_prefix.ts";
 
@@ -66,7 +66,7 @@ const logRank = (level: MessageLevel): number =>
  * Whether the client gets the message (`client_min_messages`). For clients LOG is below INFO. INFO, and
  * errors for the client only, are always sent.
  */
-export function isToldToClient(severity: LogSeverity, minMessages: MessageLevel): boolean {
+export function isSentToClient(severity: LogSeverity, minMessages: MessageLevel): boolean {
   if (severity === "INFO" || severity === "FRONTEND_ERROR") return true;
   return LEVEL_NUMBER[LEVEL_OF[severity]] >= LEVEL_NUMBER[minMessages];
 }
@@ -102,7 +102,7 @@ class TextLog implements Log {
   }
 
   get #settings(): LogSettings {
-    return this.#owner?.ownLogSettings ?? this.#options.settings();
+    return this.#owner?.sessionLogSettings ?? this.#options.settings();
   }
 
   enabled(severity: LogSeverity): boolean {
@@ -174,4 +174,4 @@ function jsonLine(
 
 /** Invalid UTF-8 bytes are stored as lone surrogates, which strict JSON parsers reject. */
 const wellFormed = (_key: string, value: unknown): unknown =>
-  typeof value === "string" ? asShown(value) : value;
+  typeof value === "string" ? forDisplay(value) : value;

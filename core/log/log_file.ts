@@ -25,7 +25,7 @@ type OpenFile = {
 };
 
 /** The reason to begin a new log file before the next line, if there is one. */
-export function rotationDue(
+export function rotationReason(
   file: OpenFile,
   rules: RotationRules,
   now: number,

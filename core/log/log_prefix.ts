@@ -44,9 +44,9 @@ function escapeText(letter: string, source: LogSource, now: number, line: number
     case "m":
       return formatTimeMs(now);
     case "d":
-      return ofSession(source.database);
+      return sessionField(source.database);
     case "u":
-      return ofSession(source.user);
+      return sessionField(source.user);
     case "l":
       return String(line);
     default:
@@ -54,12 +54,12 @@ function escapeText(letter: string, source: LogSource, now: number, line: number
   }
 }
 
-const ofSession = (name: string | undefined): string =>
+const sessionField = (name: string | undefined): string =>
   name === undefined ? "[No Connection]" : name || "[unknown]";
 
 function partsOf(format: string): readonly Part[] {
-  const known = parsed.get(format);
-  if (known !== undefined) return known;
+  const cached = parsed.get(format);
+  if (cached !== undefined) return cached;
   const parts = parsePrefix(format);
   if (parsed.size >= PARSED_MAX) parsed.clear();
   parsed.set(format, parts);

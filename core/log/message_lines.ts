@@ -26,13 +26,13 @@ export function clientMessageLine(
   bytes: Uint8Array,
   at: number,
   end: number,
-  shown: (sql: string) => string,
+  redact: (sql: string) => string,
 ): MessageLine | undefined {
   const type = bytes[at];
   const name = type === undefined ? undefined : frontendNames.get(type);
   if (name === undefined) return undefined;
   const body = bytes.subarray(at + 5, end);
-  return { message: `${name} message from frontend.`, detail: detailOf(type, body, shown) };
+  return { message: `${name} message from frontend.`, detail: detailOf(type, body, redact) };
 }
 
 /** One line for several CopyData messages, when another message follows. */
@@ -44,13 +44,13 @@ export const copyDataLine = (count: number): MessageLine => ({
 function detailOf(
   type: number | undefined,
   body: Uint8Array,
-  shown: (sql: string) => string,
+  redact: (sql: string) => string,
 ): string | undefined {
   switch (type) {
     case FRONTEND.Query:
-      return `query: "${shown(string(body, 0))}"`;
+      return `query: "${redact(string(body, 0))}"`;
     case FRONTEND.Parse:
-      return `statement: "${string(body, 0)}", query: "${shown(string(body, 1))}"`;
+      return `statement: "${string(body, 0)}", query: "${redact(string(body, 1))}"`;
     case FRONTEND.Bind:
       return `portal: "${string(body, 0)}", statement: "${string(body, 1)}"`;
     case FRONTEND.Execute:
@@ -105,7 +105,7 @@ export class BackendMessageLines {
     return line === undefined ? before : [...before, line];
   }
 
-  rest(): readonly string[] {
+  flush(): readonly string[] {
     return this.#last.splice(0).flatMap((last, node) => repeated(node, last));
   }
 }

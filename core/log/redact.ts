@@ -4,7 +4,7 @@
  */
 import { tokensOf } from "../sql/syntax/tokens.ts";
 
-const HIDDEN = "*****";
+const MASK = "*****";
 
 /** Suffixes of column names and role, server or connection options that hold secrets. */
 const SECRET_NAME = "passw(?:or)?d|scram_(?:client|server)_key|oauth_client_secret";
@@ -14,7 +14,7 @@ const NAMES_SECRET = new RegExp(`(?:${SECRET_NAME})"?$`, "i");
 const VERIFIER = /(SCRAM-SHA-256\$|\bmd5)(?:(?<=\$)[^\s'"]+|[0-9a-f]{32}\b)/g;
 
 /** Cheap prefilter that rules out most statements. */
-const MAY_TELL = new RegExp(`${SECRET_NAME}|://|SCRAM-SHA-256\\$|md5[0-9a-f]{32}`, "i");
+const MAY_CONTAIN_SECRET = new RegExp(`${SECRET_NAME}|://|SCRAM-SHA-256\\$|md5[0-9a-f]{32}`, "i");
 
 /**
  * Matches `PASSWORD '…'` anywhere, even with unbalanced quotes or an unterminated literal. Skips
@@ -31,23 +31,25 @@ const IN_URL = /(\b[a-z]+:\/\/[^\s:/@']*:)[^\s/']+(?=@)/gi;
 
 /** The same text with every password replaced by asterisks. */
 export function redactPasswords(sql: string): string {
-  if (!MAY_TELL.test(sql)) return sql;
+  if (!MAY_CONTAIN_SECRET.test(sql)) return sql;
   return redactStatements(sql, 0)
-    .replace(PASSWORD_CLAUSE, `$1'${HIDDEN}'`)
-    .replace(IN_URL, `$1${HIDDEN}`)
-    .replace(VERIFIER, `$1${HIDDEN}`);
+    .replace(PASSWORD_CLAUSE, `$1'${MASK}'`)
+    .replace(IN_URL, `$1${MASK}`)
+    .replace(VERIFIER, `$1${MASK}`);
 }
 
 /** A server message may echo a password that was written without quotes. */
-export function redactAnswer(message: string, sql: string): string {
-  const shown = redactPasswords(sql);
-  return shown === sql ? message.replace(VERIFIER, `$1${HIDDEN}`) : quotesOnly(message, shown);
+export function redactServerMessage(message: string, sql: string): string {
+  const redactedSql = redactPasswords(sql);
+  return redactedSql === sql
+    ? message.replace(VERIFIER, `$1${MASK}`)
+    : redactQuoted(message, redactedSql);
 }
 
 /** Masks the quoted part of the message unless it occurs in `allowed`. */
-export function quotesOnly(message: string, known: string): string {
+export function redactQuoted(message: string, allowed: string): string {
   return message.replace(/"(.*)"/s, (quoted, words: string) =>
-    known.includes(words) ? quoted : `"${HIDDEN}"`,
+    allowed.includes(words) ? quoted : `"${MASK}"`,
   );
 }
 
@@ -60,43 +62,43 @@ function redactStatements(sql: string, depth: number): string {
     at = to;
   };
   /** Enough leading tokens to recognize a role statement. */
-  let beginning = "";
-  let isNamed = false;
+  let prefix = "";
+  let followsSecretName = false;
   for (const { kind, from, to } of tokensOf(sql)) {
     if (kind === "string") {
-      put(isNamed ? `'${HIDDEN}'` : redactString(sql.slice(from, to), depth), from, to);
-      isNamed = false;
+      put(followsSecretName ? `'${MASK}'` : redactString(sql.slice(from, to), depth), from, to);
+      followsSecretName = false;
       continue;
     }
     const token = sql.slice(from, Math.min(to, from + 100));
-    if (isNamed && /^[=:>]+$/.test(token)) continue;
+    if (followsSecretName && /^[=:>]+$/.test(token)) continue;
     // An unquoted password has no known end.
-    if (isNamed && ABOUT_ROLE.test(beginning) && !/^null$/i.test(token)) {
-      put(`'${HIDDEN}'`, from, sql.length);
+    if (followsSecretName && ROLE_STATEMENT.test(prefix) && !/^null$/i.test(token)) {
+      put(`'${MASK}'`, from, sql.length);
       break;
     }
-    isNamed = kind !== "sign" && NAMES_SECRET.test(token);
-    if (token === ";") beginning = "";
-    else if (beginning.length < 20) beginning += `${token} `;
+    followsSecretName = kind !== "sign" && NAMES_SECRET.test(token);
+    if (token === ";") prefix = "";
+    else if (prefix.length < 20) prefix += `${token} `;
   }
   return redacted + sql.slice(at);
 }
 
-const ABOUT_ROLE = /^(?:create|alter) (?:role|user|group) /i;
+const ROLE_STATEMENT = /^(?:create|alter) (?:role|user|group) /i;
 
 /** Literals nested deeper than this are masked entirely. */
 const DEPTH_MAX = 3;
 
 /** A string may hold a connection string, an URL, or statements. */
 function redactString(literal: string, depth: number): string {
-  if (!MAY_TELL.test(literal)) return literal;
+  if (!MAY_CONTAIN_SECRET.test(literal)) return literal;
   const [tag] = /^\$\w*\$/.exec(literal) ?? [];
   const from = tag?.length ?? literal.indexOf("'") + 1;
   const end = literal.endsWith(tag ?? "'") ? literal.length - (tag?.length ?? 1) : literal.length;
   const written = literal.slice(from, Math.max(from, end));
   const text = tag === undefined ? written.replace(/''|\\'/g, "'") : written;
-  const inner = depth === DEPTH_MAX ? HIDDEN : redactStatements(text, depth + 1);
-  const redacted = inner.replace(IN_CONNECTION_STRING, `$1${HIDDEN}`);
+  const inner = depth === DEPTH_MAX ? MASK : redactStatements(text, depth + 1);
+  const redacted = inner.replace(IN_CONNECTION_STRING, `$1${MASK}`);
   if (redacted === text) return literal;
   return `${literal.slice(0, from)}${tag === undefined ? redacted.replaceAll("'", "''") : redacted}${tag ?? "'"}`;
 }

@@ -1,6 +1,6 @@
 /** Formats messages for syslog: a priority, and numbered lines of limited length. */
 
-import { cutBytes } from "../base/cut.ts";
+import { truncateBytes } from "../base/cut.ts";
 import type { LogSeverity } from "../base/ports.ts";
 
 /** The levels of syslog, as in PostgreSQL: an error in a statement is only a warning for the machine. */
@@ -45,10 +45,10 @@ function splitLong(line: string): readonly string[] {
   const pieces: string[] = [];
   let rest = line;
   for (;;) {
-    const fits = cutBytes(rest, LINE_SIZE_MAX);
+    const fits = truncateBytes(rest, LINE_SIZE_MAX);
     if (fits.length === rest.length) return [...pieces, rest];
-    const blank = fits.search(/\s\S*$/);
-    const length = blank > 0 ? blank + 1 : fits.length;
+    const space = fits.search(/\s\S*$/);
+    const length = space > 0 ? space + 1 : fits.length;
     pieces.push(rest.slice(0, length).trimEnd());
     rest = rest.slice(length);
   }

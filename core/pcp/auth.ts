@@ -2,7 +2,7 @@
 
 import { createHash } from "node:crypto";
 import { concatBytes, equalSecrets, fromLatin1, latin1 } from "../auth/bytes.ts";
-import { linesOf, remarkOnClearPassword, splitFields } from "../auth/pool_passwd.ts";
+import { clearPasswordWarning, linesOf, splitFields } from "../auth/pool_passwd.ts";
 import { encodeText } from "../wire/text.ts";
 
 export const SALT_SIZE = 4;
@@ -18,8 +18,8 @@ const md5Hex = (...parts: readonly Uint8Array[]): string =>
  * The client's response to a salt. `hash` is the MD5 hash of the password in hexadecimal, as in pcp.conf.
  */
 export function pcpResponse(hash: string, user: string, salt: Uint8Array): string {
-  const named = md5Hex(fromLatin1(hash), encodeText(user));
-  return md5Hex(fromLatin1(named), salt);
+  const userHash = md5Hex(fromLatin1(hash), encodeText(user));
+  return md5Hex(fromLatin1(userHash), salt);
 }
 
 /**
@@ -36,29 +36,29 @@ function pcpHashes(file: Uint8Array, user: string): readonly string[] {
 }
 
 /** Too short to equal a real hash. */
-const NOBODY = "0".repeat(31);
+const DUMMY_HASH = "0".repeat(31);
 
 /**
  * Whether the response matches any of the user's passwords. Takes the same time for an unknown
  * user.
  */
-export function provesPassword(
+export function verifyPcpResponse(
   file: Uint8Array,
   claim: { readonly user: string; readonly response: string; readonly salt: Uint8Array },
 ): boolean {
   const { user, response, salt } = claim;
   const hashes = pcpHashes(file, user);
   const given = encodeText(response);
-  let proven = false;
-  for (const hash of hashes.length === 0 ? [NOBODY] : hashes) {
-    const right = equalSecrets(encodeText(pcpResponse(hash, user, salt)), given);
-    if (right && /^[0-9a-f]{32}$/.test(hash)) proven = true;
+  let isValid = false;
+  for (const hash of hashes.length === 0 ? [DUMMY_HASH] : hashes) {
+    const matches = equalSecrets(encodeText(pcpResponse(hash, user, salt)), given);
+    if (matches && /^[0-9a-f]{32}$/.test(hash)) isValid = true;
   }
-  return proven;
+  return isValid;
 }
 
 /** Fields of a `.pcppass` line, in their order. */
-type PcpPassQuestion = {
+type PcpPassKey = {
   /** The host name that the client was given; `localhost` for the default socket directory. */
   readonly host: string;
   readonly port: number;
@@ -68,25 +68,20 @@ type PcpPassQuestion = {
 type PcpPassEntry = {
   readonly password: Uint8Array;
   /** A warning about the line, if it is unusual. */
-  readonly remark: string | undefined;
+  readonly warning: string | undefined;
 };
 
 /** The entry of the first matching line; undefined when none matches. */
-export function pcpPassEntry(
-  file: Uint8Array,
-  question: PcpPassQuestion,
-): PcpPassEntry | undefined {
-  const wanted = [question.host, String(question.port), question.user].map((text) =>
-    latin1(encodeText(text)),
-  );
+export function pcpPassEntry(file: Uint8Array, key: PcpPassKey): PcpPassEntry | undefined {
+  const wanted = [key.host, String(key.port), key.user].map((text) => latin1(encodeText(text)));
   for (const [at, line] of linesOf(file).entries()) {
     const fields = splitFields(line);
     const [, , , password] = fields;
     if (password === undefined) continue;
     if (wanted.every((value, field) => fields[field] === "*" || fields[field] === value)) {
-      const odd = remarkOnClearPassword(line, { hasMoreFields: fields.length > 4 });
-      const remark = odd && `line ${at + 1}: ${odd.message}. ${odd.hint}`;
-      return { password: fromLatin1(password), remark };
+      const problem = clearPasswordWarning(line, { hasMoreFields: fields.length > 4 });
+      const warning = problem && `line ${at + 1}: ${problem.message}. ${problem.hint}`;
+      return { password: fromLatin1(password), warning };
     }
   }
   return undefined;

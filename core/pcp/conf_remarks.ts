@@ -4,23 +4,23 @@ import { linesOf } from "../auth/pool_passwd.ts";
 import type { ConfigMessage } from "../config/conf_file.ts";
 
 /** A file may have thousands of bad lines. */
-const REMARKS_MAX = 20;
+const WARNINGS_MAX = 20;
 
-export function remarksOnPcpConf(path: string, file: Uint8Array): readonly ConfigMessage[] {
-  const remarks: ConfigMessage[] = [];
+export function pcpConfWarnings(path: string, file: Uint8Array): readonly ConfigMessage[] {
+  const warnings: ConfigMessage[] = [];
   for (const [at, line] of linesOf(file).entries()) {
-    const message = remarkOn(line);
+    const message = lineWarning(line);
     if (message === undefined) continue;
     const context = `line ${at + 1} of configuration file "${path}"`;
     const hint = 'The form is user:hash, and "pg_md5 PASSWORD" prints the hash.';
-    remarks.push({ severity: "WARNING", message, hint, context });
-    if (remarks.length === REMARKS_MAX) break;
+    warnings.push({ severity: "WARNING", message, hint, context });
+    if (warnings.length === WARNINGS_MAX) break;
   }
-  return remarks;
+  return warnings;
 }
 
 /** Never quotes the line, which may contain a password. */
-function remarkOn(line: string): string | undefined {
+function lineWarning(line: string): string | undefined {
   if (line === "" || line.startsWith("#")) return undefined;
   const colon = line.indexOf(":");
   if (colon < 1) return "missing user name in pcp.conf";

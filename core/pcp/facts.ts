@@ -18,7 +18,7 @@ export const nodesOf = ({ texts, records }: PcpReply): readonly NodeRecord[] =>
   (texts.length > 0 ? [texts] : records).map(decodeNodeRecord);
 
 /** Slots without a connection are shown only with `-a`; slots without a process are never shown. */
-export function shownProcesses(
+export function visibleProcesses(
   { records }: PcpReply,
   { all }: OutputOptions,
 ): readonly ProcessRecord[] {

@@ -5,7 +5,7 @@
 
 import { type ErrorOptions, type ErrorSeverity, PgpoolError } from "../base/errors.ts";
 import { ByteWriter, int32At } from "../wire/bytes.ts";
-import { type SizeOf, StreamCutter } from "../wire/cutter.ts";
+import { MessageSplitter, type SizeOf } from "../wire/cutter.ts";
 
 /** `FATAL` closes the connection; `ERROR` does not. */
 export class PcpError extends PgpoolError {
@@ -17,7 +17,7 @@ export class PcpError extends PgpoolError {
   }
 }
 
-export type PcpFrame = { readonly letter: string; readonly body: Uint8Array };
+export type PcpFrame = { readonly typeCode: string; readonly body: Uint8Array };
 
 const HEADER_SIZE = 5;
 /** The size of Pgpool-II's request buffer. */
@@ -29,12 +29,12 @@ const REPLY_LENGTH_MAX = 16 * 1024 * 1024;
  * Splits the bytes from a client into frames. An invalid length raises a FATAL `PcpError` with Pgpool-II's
  * message.
  */
-export const requestCutter = (): StreamCutter => frameCutter(REQUEST_LENGTH_MAX);
+export const requestSplitter = (): MessageSplitter => frameSplitter(REQUEST_LENGTH_MAX);
 
 /** Splits the bytes from a server into frames. */
-export const replyCutter = (): StreamCutter => frameCutter(REPLY_LENGTH_MAX);
+export const replySplitter = (): MessageSplitter => frameSplitter(REPLY_LENGTH_MAX);
 
-function frameCutter(lengthMax: number): StreamCutter {
+function frameSplitter(lengthMax: number): MessageSplitter {
   const sizeOf: SizeOf = (bytes, at) => {
     const length = int32At(bytes, at + 1);
     if (length < 4 || length > lengthMax) {
@@ -43,22 +43,22 @@ function frameCutter(lengthMax: number): StreamCutter {
     }
     return 1 + length;
   };
-  return new StreamCutter(HEADER_SIZE, sizeOf);
+  return new MessageSplitter(HEADER_SIZE, sizeOf);
 }
 
 /** The returned body is a view into `frame`. */
-export const frameOf = (piece: Uint8Array): PcpFrame => ({
-  letter: String.fromCharCode(piece[0] ?? 0),
-  body: piece.subarray(HEADER_SIZE),
+export const frameOf = (frame: Uint8Array): PcpFrame => ({
+  typeCode: String.fromCharCode(frame[0] ?? 0),
+  body: frame.subarray(HEADER_SIZE),
 });
 
 /** Encodes one frame. `fill` writes the body. */
 export function encodeFrame(
-  letter: string,
+  typeCode: string,
   fill: (body: ByteWriter) => void = () => {},
 ): Uint8Array {
   const writer = new ByteWriter();
-  writer.begin(letter.charCodeAt(0));
+  writer.begin(typeCode.charCodeAt(0));
   fill(writer);
   return writer.end().take();
 }

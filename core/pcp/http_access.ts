@@ -4,10 +4,10 @@ import { createHash } from "node:crypto";
 import { equalSecrets } from "../auth/bytes.ts";
 import { linesOf } from "../auth/pool_passwd.ts";
 import { encodeText } from "../wire/text.ts";
-import { pcpResponse, provesPassword } from "./auth.ts";
+import { pcpResponse, verifyPcpResponse } from "./auth.ts";
 
 /** The current contents of the credential files. */
-export type HttpKeys = {
+export type HttpCredentials = {
   /** pcp.conf */
   readonly users: Uint8Array;
   /** http_token_file; empty without one. */
@@ -15,10 +15,13 @@ export type HttpKeys = {
 };
 
 /** Verifies the `Authorization` header. Returns the user name, `token`, or undefined on failure. */
-export function visitorOf(authorization: string | null, keys: HttpKeys): string | undefined {
+export function authenticateHttp(
+  authorization: string | null,
+  credentials: HttpCredentials,
+): string | undefined {
   const [scheme = "", value = ""] = (authorization ?? "").split(/\s+/, 2);
-  if (scheme.toLowerCase() === "basic") return userOf(value, keys.users);
-  if (scheme.toLowerCase() === "bearer" && isToken(value, keys.tokens)) return "token";
+  if (scheme.toLowerCase() === "basic") return userOf(value, credentials.users);
+  if (scheme.toLowerCase() === "bearer" && isToken(value, credentials.tokens)) return "token";
   return undefined;
 }
 
@@ -32,7 +35,7 @@ function userOf(encoded: string, file: Uint8Array): string | undefined {
     .update(encodeText(text.slice(colon + 1)))
     .digest("hex");
   const response = pcpResponse(hash, user, salt);
-  return provesPassword(file, { user, response, salt }) ? user : undefined;
+  return verifyPcpResponse(file, { user, response, salt }) ? user : undefined;
 }
 
 /** Decodes Base64-encoded UTF-8; "" if invalid. */

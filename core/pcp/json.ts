@@ -1,6 +1,6 @@
 /** `--json` output of the pcp tools. */
 
-import { nodesOf, type OutputOptions, shownProcesses, watchdogOf } from "./facts.ts";
+import { nodesOf, type OutputOptions, visibleProcesses, watchdogOf } from "./facts.ts";
 import {
   healthColumns,
   type NodeRecord,
@@ -79,7 +79,7 @@ const processNumbers: readonly ProcessColumn[] = [
 const processFlags: readonly ProcessColumn[] = ["pool_connected", "load_balance_node"];
 
 export function processInfoJson(reply: PcpReply, options: OutputOptions): Json {
-  return shownProcesses(reply, options).map((row) =>
+  return visibleProcesses(reply, options).map((row) =>
     Object.fromEntries(
       [...row].map(([name, value]): [string, Json] => {
         if (processNumbers.includes(name)) return [name, Number(value)];
@@ -103,7 +103,7 @@ export function snakeCased(value: unknown): Json {
   if (typeof value === "object" && value !== null) {
     return Object.fromEntries(
       Object.entries(value).map(([name, inner]) => [
-        name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
+        name.replace(/[A-Z]/g, (character) => `_${character.toLowerCase()}`),
         snakeCased(inner),
       ]),
     );

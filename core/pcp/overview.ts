@@ -58,20 +58,20 @@ export type OverviewNode = {
 };
 
 /** Sent in an event's node field to tag the cache statistics. */
-export const CACHE_MARK = "cache";
+export const CACHE_TAG = "cache";
 /** Likewise for the transaction pool statistics. */
-export const SHARED_MARK = "shared";
+export const SHARED_TAG = "shared";
 
 const count = z.number().catch(0);
 
-const sharedNumbers = z.object({
+const sharedStats = z.object({
   clients: count,
   waiting: count,
   /** By node id. */
   nodes: z.array(z.object({ inUse: count, idle: count })).catch([]),
 });
 
-export type OverviewShared = Readonly<z.infer<typeof sharedNumbers>>;
+export type OverviewShared = Readonly<z.infer<typeof sharedStats>>;
 
 /**
  * Query cache statistics. Values that another release omits default to 0. All but `entries` and
@@ -105,14 +105,14 @@ export function overviewOf(
   const sets = new Map(processes.map((row) => [setOf(row), row]));
   const used = [...sets.values()].filter(isUsed);
   const [version = "", startedAt = "", mode = "", ...events] = own ?? [];
-  const shared = sharedNumbers.optional().parse(marked(events, SHARED_MARK));
+  const shared = sharedStats.optional().parse(taggedJson(events, SHARED_TAG));
   return {
     server: own && { version, startedAt: Number(startedAt), mode },
     nodes: nodes.map((node, id) => overviewNode(node, id, processes, shared?.nodes[id])),
     sessions: { places: places.size, ...sessionsOf(processes) },
     pool: { places: sets.size, used: used.length, inUse: used.filter(isConnected).length },
     shared,
-    cache: cacheStatistics.optional().parse(marked(events, CACHE_MARK)),
+    cache: cacheStatistics.optional().parse(taggedJson(events, CACHE_TAG)),
     events: eventsOf(events),
   };
 }
@@ -184,8 +184,8 @@ function countEach(values: readonly string[]): ReadonlyMap<string, number> {
   return counts;
 }
 
-function marked(texts: readonly string[], mark: string): unknown {
-  const at = texts.indexOf(mark);
+function taggedJson(texts: readonly string[], tag: string): unknown {
+  const at = texts.indexOf(tag);
   return at % 3 === 1 ? JSON.parse(texts[at + 1] ?? "{}") : undefined;
 }
 
@@ -193,7 +193,7 @@ function eventsOf(texts: readonly string[]): readonly OverviewEvent[] {
   const events: OverviewEvent[] = [];
   for (let at = 0; at + 2 < texts.length; at += 3) {
     const [time = "", node = "", text = ""] = texts.slice(at, at + 3);
-    if (node === CACHE_MARK || node === SHARED_MARK) continue;
+    if (node === CACHE_TAG || node === SHARED_TAG) continue;
     events.push({ at: Number(time), node: node === "" ? undefined : Number(node), text });
   }
   return events;

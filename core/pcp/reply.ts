@@ -29,17 +29,17 @@ export const encodeAuthenticated = (): Uint8Array =>
   encodeFrame("r", (body) => body.cstring("AuthenticationOK"));
 
 /** A single-frame response: `CommandComplete` followed by strings. */
-export const encodeTexts = (letter: string, texts: readonly string[] = []): Uint8Array =>
-  encodeFrame(letter, (body) => {
+export const encodeTexts = (typeCode: string, texts: readonly string[] = []): Uint8Array =>
+  encodeFrame(typeCode, (body) => {
     body.cstring(COMPLETE);
     for (const text of texts) body.cstring(text);
   });
 
 type ArrayKind = "node_info" | "process_info" | "pool_status";
 const arrays = {
-  node_info: { letter: "i", tag: "NodeInfo" },
-  process_info: { letter: "p", tag: "ProcessInfo" },
-  pool_status: { letter: "b", tag: "ProcessConfig" },
+  node_info: { typeCode: "i", tag: "NodeInfo" },
+  process_info: { typeCode: "p", tag: "ProcessInfo" },
+  pool_status: { typeCode: "b", tag: "ProcessConfig" },
 } as const;
 
 /** Yields the frames of an array: its size, its records, and the end. */
@@ -47,31 +47,31 @@ export function* encodeArray(
   kind: ArrayKind,
   records: readonly (readonly string[])[],
 ): Generator<Uint8Array> {
-  const { letter, tag } = arrays[kind];
-  yield encodeFrame(letter, (body) => {
+  const { typeCode, tag } = arrays[kind];
+  yield encodeFrame(typeCode, (body) => {
     body.cstring(ARRAY_SIZE);
     // This is the only binary number in the protocol.
     if (kind === "pool_status") body.int32(records.length);
     else body.cstring(String(records.length));
   });
   for (const record of records) {
-    yield encodeFrame(letter, (body) => {
+    yield encodeFrame(typeCode, (body) => {
       body.cstring(tag);
       for (const field of record) body.cstring(field);
     });
   }
-  yield encodeTexts(letter);
+  yield encodeTexts(typeCode);
 }
 
 export const encodeError = (report: PcpReport): Uint8Array => encodeReport("E", report);
 export const encodeNotice = (report: PcpReport): Uint8Array => encodeReport("N", report);
 
-function encodeReport(letter: string, report: PcpReport): Uint8Array {
+function encodeReport(typeCode: string, report: PcpReport): Uint8Array {
   const { severity, sqlstate, message, detail, hint } = report;
-  return encodeFrame(letter, (body) => {
+  return encodeFrame(typeCode, (body) => {
     const field = (code: string, value: string | undefined) => {
       if (value === undefined) return;
-      body.bytes(cutField(code + safeText(value))).int8(0);
+      body.bytes(truncateField(code + safeText(value))).int8(0);
     };
     field("S", severity === "DEBUG" ? "DEBUG" : severity);
     field("C", sqlstate);
@@ -90,7 +90,7 @@ function safeText(text: string): string {
   return /^[SMD][^A-Z]/.test(whole) ? whole.charAt(0).toLowerCase() + whole.slice(1) : whole;
 }
 
-function cutField(field: string): Uint8Array {
+function truncateField(field: string): Uint8Array {
   const bytes = encodeText(field);
   if (bytes.length <= FIELD_SIZE_MAX) return bytes;
   let end = FIELD_SIZE_MAX;
@@ -133,8 +133,8 @@ export class ReplyReader {
   #announced = false;
 
   /** @throws PcpError for an unexpected frame */
-  add({ letter, body }: PcpFrame): PcpReply | undefined {
-    const reader = new ByteReader(body, `PCP reply "${letter}"`);
+  add({ typeCode, body }: PcpFrame): PcpReply | undefined {
+    const reader = new ByteReader(body, `PCP reply "${typeCode}"`);
     const tag = reader.cstring();
     if (tag === COMPLETE) {
       const texts = stringsOf(reader);

@@ -10,7 +10,7 @@ export type PcpRequest =
   | { readonly kind: "salt" }
   | { readonly kind: "authenticate"; readonly user: string; readonly response: string }
   | { readonly kind: "set"; readonly name: string; readonly value: string }
-  | { [K in PlainKind]: { readonly kind: K } }[PlainKind]
+  | { [K in NoArgumentKind]: { readonly kind: K } }[NoArgumentKind]
   | { [K in ArgumentKind]: { readonly kind: K; readonly argument: string } }[ArgumentKind]
   | { readonly kind: "detach_node"; readonly argument: string; readonly gracefully: boolean }
   | {
@@ -24,7 +24,7 @@ export type PcpRequest =
   | { readonly kind: "stop"; readonly scope: PcpScope; readonly mode: string }
   | { readonly kind: "reload" | "rotate_log"; readonly scope: PcpScope };
 
-const plainLetters = {
+const noArgumentCodes = {
   B: "pool_status",
   F: "stop_recovery",
   G: "invalidate_cache",
@@ -34,9 +34,9 @@ const plainLetters = {
   S: "status",
   X: "disconnect",
 } as const;
-type PlainKind = (typeof plainLetters)[keyof typeof plainLetters];
+type NoArgumentKind = (typeof noArgumentCodes)[keyof typeof noArgumentCodes];
 
-const argumentLetters = {
+const argumentCodes = {
   C: "attach_node",
   H: "health_check_stats",
   I: "node_info",
@@ -46,21 +46,21 @@ const argumentLetters = {
   Q: "console",
   W: "watchdog_info",
 } as const;
-type ArgumentKind = (typeof argumentLetters)[keyof typeof argumentLetters];
+type ArgumentKind = (typeof argumentCodes)[keyof typeof argumentCodes];
 
-const scopeLetters = { Z: "reload", V: "rotate_log" } as const;
+const scopeCodes = { Z: "reload", V: "rotate_log" } as const;
 
 /** @throws PcpError (FATAL) for an unknown type code */
-export function decodeRequest({ letter, body }: PcpFrame): PcpRequest {
-  const plain = lookup(plainLetters, letter);
+export function decodeRequest({ typeCode, body }: PcpFrame): PcpRequest {
+  const plain = lookup(noArgumentCodes, typeCode);
   if (plain !== undefined) return { kind: plain };
-  const withArgument = lookup(argumentLetters, letter);
+  const withArgument = lookup(argumentCodes, typeCode);
   if (withArgument !== undefined) return { kind: withArgument, argument: stringAt(body, 0).text };
-  const scoped = lookup(scopeLetters, letter);
+  const scoped = lookup(scopeCodes, typeCode);
   if (scoped !== undefined) {
     return { kind: scoped, scope: characterAt(body, 0) === "c" ? "cluster" : "local" };
   }
-  switch (letter) {
+  switch (typeCode) {
     case "M":
       return { kind: "salt" };
     case "R": {
@@ -75,20 +75,20 @@ export function decodeRequest({ letter, body }: PcpFrame): PcpRequest {
     case "D":
     case "d": {
       const argument = stringAt(body, 0).text;
-      return { kind: "detach_node", argument, gracefully: letter === "d" };
+      return { kind: "detach_node", argument, gracefully: typeCode === "d" };
     }
     case "J":
     case "j":
-      return { kind: "promote_node", ...promotion(body), gracefully: letter === "j" };
+      return { kind: "promote_node", ...promotion(body), gracefully: typeCode === "j" };
     case "T":
     case "t": {
       const mode = characterAt(body, 0);
-      return { kind: "stop", scope: letter === "t" ? "cluster" : "local", mode };
+      return { kind: "stop", scope: typeCode === "t" ? "cluster" : "local", mode };
     }
     default:
       throw new PcpError("PCP processing request", {
         severity: "FATAL",
-        detail: `unknown PCP packet type "${letter}"`,
+        detail: `unknown PCP packet type "${typeCode}"`,
       });
   }
 }
@@ -100,8 +100,8 @@ function promotion(body: Uint8Array): { readonly argument: string; readonly swit
   return { argument, switchover: characterAt(body, next) === "s" };
 }
 
-function lookup<T extends object>(table: T, letter: string): T[keyof T] | undefined {
-  return Object.hasOwn(table, letter) ? table[letter as keyof T] : undefined;
+function lookup<T extends object>(table: T, typeCode: string): T[keyof T] | undefined {
+  return Object.hasOwn(table, typeCode) ? table[typeCode as keyof T] : undefined;
 }
 
 /** Reads up to NUL or the end of the body. */
@@ -114,7 +114,7 @@ function stringAt(body: Uint8Array, at: number): { readonly text: string; readon
 const characterAt = (body: Uint8Array, at: number): string =>
   at < body.length ? String.fromCharCode(body[at] ?? 0) : "";
 
-export function requestLetter(request: PcpRequest): string {
+export function requestTypeCode(request: PcpRequest): string {
   switch (request.kind) {
     case "salt":
       return "M";
@@ -133,15 +133,17 @@ export function requestLetter(request: PcpRequest): string {
     case "rotate_log":
       return "V";
     default:
-      return letterIn(plainLetters, request.kind) ?? letterIn(argumentLetters, request.kind) ?? "";
+      return (
+        typeCodeIn(noArgumentCodes, request.kind) ?? typeCodeIn(argumentCodes, request.kind) ?? ""
+      );
   }
 }
 
-const letterIn = (table: object, kind: string): string | undefined =>
+const typeCodeIn = (table: object, kind: string): string | undefined =>
   Object.entries(table).find(([, value]) => value === kind)?.[0];
 
 export function encodeRequest(request: PcpRequest): Uint8Array {
-  return encodeFrame(requestLetter(request), (body) => {
+  return encodeFrame(requestTypeCode(request), (body) => {
     switch (request.kind) {
       case "authenticate":
         return body.cstring(request.user).cstring(request.response);
@@ -163,10 +165,10 @@ export function encodeRequest(request: PcpRequest): Uint8Array {
 }
 
 /** Recovery shares its response code with attach, and promote with detach. */
-export function replyLetter(request: PcpRequest): string {
+export function replyTypeCode(request: PcpRequest): string {
   if (request.kind === "recovery_node") return "c";
   if (request.kind === "promote_node") return "d";
-  return requestLetter(request).toLowerCase();
+  return requestTypeCode(request).toLowerCase();
 }
 
 /** Undefined if not an integer. Pgpool-II would read 0, which is a valid node id. */
@@ -176,7 +178,7 @@ export function integerOf(text: string): number | undefined {
 }
 
 /** @throws PcpError if the argument is not an integer */
-export function numberIn(argument: string): number {
+export function requireInteger(argument: string): number {
   const number = integerOf(argument);
   if (number !== undefined) return number;
   throw new PcpError("invalid PCP request", { detail: `"${argument}" is no number` });

@@ -1,7 +1,7 @@
 /** Compares server responses in native replication and identifies the nodes that differ. */
 import type { NodeId } from "../base/state.ts";
 
-type Answer = {
+type NodeResponse = {
   readonly node: NodeId;
   /** Type of the last completion message, or E for an error. */
   readonly kind: string;
@@ -14,43 +14,49 @@ type Answer = {
 export type Agreement =
   | { readonly kind: "same" }
   /** The servers have changed different numbers of rows. */
-  | { readonly kind: "rows"; readonly wrong: readonly NodeId[]; readonly counts: string }
+  | { readonly kind: "rows"; readonly mismatched: readonly NodeId[]; readonly counts: string }
   /** One server has failed where another has not, or they have completed different commands. */
   | {
       readonly kind: "kinds";
-      readonly wrong: readonly NodeId[];
-      readonly right: string;
+      readonly mismatched: readonly NodeId[];
+      readonly expected: string;
       /** Whether `expected` comes from a majority rather than from the main node alone. */
       readonly byMajority: boolean;
       readonly details: string;
     };
 
 /** The main node's response must be first. `configured` is the number of configured nodes. */
-export function agreementOf(answers: readonly Answer[], configured: number): Agreement {
-  const main = answers[0];
+export function compareResponses(
+  responses: readonly NodeResponse[],
+  configured: number,
+): Agreement {
+  const main = responses[0];
   if (main === undefined) return { kind: "same" };
-  if (answers.some(({ kind }) => kind !== main.kind)) {
-    const { value: right, byMajority } = verdict(
-      answers.map(({ kind }) => kind),
+  if (responses.some(({ kind }) => kind !== main.kind)) {
+    const { value: expected, byMajority } = majorityVote(
+      responses.map(({ kind }) => kind),
       configured,
     );
-    const wrong = answers.filter(({ kind }) => kind !== right).map(({ node }) => node);
-    const details = answers.map(detailOf).join(" ");
-    return { kind: "kinds", wrong, right, byMajority, details };
+    const mismatched = responses.filter(({ kind }) => kind !== expected).map(({ node }) => node);
+    const details = responses.map(detailOf).join(" ");
+    return { kind: "kinds", mismatched, expected, byMajority, details };
   }
-  const sums = answers.map(({ rowCounts }) => rowCounts.join());
-  if (sums.every((sum) => sum === sums[0])) return { kind: "same" };
+  const countKeys = responses.map(({ rowCounts }) => rowCounts.join());
+  if (countKeys.every((countKey) => countKey === countKeys[0])) return { kind: "same" };
   // Only nodes in use count for the majority.
-  const { value } = verdict(sums, answers.length);
+  const { value } = majorityVote(countKeys, responses.length);
   return {
     kind: "rows",
-    wrong: answers.filter((_, i) => sums[i] !== value).map(({ node }) => node),
-    counts: answers.map(({ node, rowCounts }) => `node ${node}: ${rowCounts.join()}`).join(", "),
+    mismatched: responses.filter((_, i) => countKeys[i] !== value).map(({ node }) => node),
+    counts: responses.map(({ node, rowCounts }) => `node ${node}: ${rowCounts.join()}`).join(", "),
   };
 }
 
 /** Returns the majority value. Without a majority the first value, the main node's, wins. */
-function verdict(values: readonly string[], all: number): { value: string; byMajority: boolean } {
+function majorityVote(
+  values: readonly string[],
+  all: number,
+): { value: string; byMajority: boolean } {
   for (const value of values) {
     if (values.filter((each) => each === value).length > all / 2)
       return { value, byMajority: true };
@@ -58,11 +64,11 @@ function verdict(values: readonly string[], all: number): { value: string; byMaj
   return { value: values[0] ?? "", byMajority: false };
 }
 
-const detailOf = ({ node, kind, error }: Answer): string =>
+const detailOf = ({ node, kind, error }: NodeResponse): string =>
   error === undefined ? `${node}[${kind}]` : `${node}[${kind}: ${error}]`;
 
 /**
  * SQLSTATEs caused by concurrent activity: deadlock, serialization failure, active transaction,
  * query canceled. They may occur on one node only, so pgpool aborts the others too.
  */
-export const ABORTING: ReadonlySet<string> = new Set(["40P01", "40001", "25001", "57014"]);
+export const ABORT_SQLSTATES: ReadonlySet<string> = new Set(["40P01", "40001", "25001", "57014"]);

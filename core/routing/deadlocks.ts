@@ -31,7 +31,7 @@ type Edge = { readonly wait: LockWait; readonly from: Owner; readonly to: Owner 
  * queued for a lock would not break the cycle. Waits on the main node (lowest id) are cancelled
  * first, since no other node has run those statements. Ties follow the order of `sessions`.
  */
-export function deadlocksOf<Session extends WaitingSession>(
+export function findDeadlocks<Session extends WaitingSession>(
   waits: readonly LockWait[],
   sessions: readonly Session[],
 ): Deadlock<Session>[] {
@@ -41,15 +41,16 @@ export function deadlocksOf<Session extends WaitingSession>(
   const nodes = [...new Set(waits.map(({ node }) => node))].sort((a, b) => a - b);
   const found: Deadlock<Session>[] = [];
   for (const node of nodes) {
-    const isElsewhere = ({ wait }: Edge) => wait.node !== node;
+    const isOnOtherNode = ({ wait }: Edge) => wait.node !== node;
     for (const victim of sessions) {
-      if (!victim.cancellable.includes(node) || !incoming.get(victim)?.some(isElsewhere)) continue;
-      const returns = (edge: Edge) => edge.to === victim && isElsewhere(edge);
-      const cycle = pathFrom(victim, node, outgoing, returns);
+      if (!victim.cancellable.includes(node) || !incoming.get(victim)?.some(isOnOtherNode))
+        continue;
+      const closesCycle = (edge: Edge) => edge.to === victim && isOnOtherNode(edge);
+      const cycle = pathFrom(victim, node, outgoing, closesCycle);
       if (cycle === undefined) continue;
       found.push({ victim, node, cycle });
       // The victim's wait ends, so its cycle gets no second victim.
-      outgoing.set(victim, outgoing.get(victim)?.filter(isElsewhere) ?? []);
+      outgoing.set(victim, outgoing.get(victim)?.filter(isOnOtherNode) ?? []);
     }
   }
   return found;
@@ -59,7 +60,7 @@ export function deadlocksOf<Session extends WaitingSession>(
  * In snapshot isolation a session takes its snapshot only when all running commits have ended. So a commit that waits
  * for a lock of such a session is in a deadlock. The waits may pass through `others`.
  */
-export function commitDeadlocksOf<Session extends WaitingSession>(
+export function findCommitDeadlocks<Session extends WaitingSession>(
   waits: readonly LockWait[],
   {
     committing,
@@ -120,8 +121,8 @@ export function confirmedBy<Found extends Pick<Deadlock<unknown>, "cycle">>(
   waits: readonly LockWait[],
   deadlocks: readonly Found[],
 ): Found[] {
-  const shown = new Set(waits.map(describeWait));
-  return deadlocks.filter(({ cycle }) => cycle.every((wait) => shown.has(describeWait(wait))));
+  const observed = new Set(waits.map(describeWait));
+  return deadlocks.filter(({ cycle }) => cycle.every((wait) => observed.has(describeWait(wait))));
 }
 
 export const describeWait = ({ node, pid, blocker }: LockWait): string =>

@@ -20,12 +20,12 @@ export function bindWithValues(
   first: number,
   values: readonly (string | null)[],
 ): Bind {
-  const given = first - 1;
+  const clientCount = first - 1;
   // If the client binds too few values, the server reports an error.
-  if (bind.parameters.length !== given) return bind;
+  if (bind.parameters.length !== clientCount) return bind;
   return {
     ...bind,
-    parameterFormats: [...formatsOf(bind, given), ...values.map(() => TEXT)],
+    parameterFormats: [...formatsOf(bind, clientCount), ...values.map(() => TEXT)],
     parameters: [
       ...bind.parameters,
       ...values.map((value) => (value === null ? null : encodeText(value))),
@@ -42,7 +42,7 @@ function formatsOf({ parameterFormats }: Bind, count: number): readonly number[]
 }
 
 /** The description without the added parameters. */
-export function describedWithout(
+export function hideAddedParameters(
   description: ParameterDescription,
   first: number,
 ): ParameterDescription {

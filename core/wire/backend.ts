@@ -152,11 +152,11 @@ function decodeFields(type: number, reader: ByteReader): BackendMessage {
     case BACKEND.NegotiateProtocolVersion:
       return readNegotiateProtocolVersion(reader);
     default:
-      return bodiless(type);
+      return decodeEmptyMessage(type);
   }
 }
 
-function bodiless(type: number): BackendMessage {
+function decodeEmptyMessage(type: number): BackendMessage {
   switch (type) {
     case BACKEND.BindComplete:
       return { kind: "BindComplete" };

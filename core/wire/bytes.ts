@@ -65,7 +65,7 @@ export class ByteWriter {
 
   /** Also takes unsigned values: the bits are the same. */
   int8(value: number): this {
-    fits(value, -0x80, 0xff);
+    checkRange(value, -0x80, 0xff);
     this.#reserve(1);
     this.#bytes[this.#length++] = value;
     return this;
@@ -73,7 +73,7 @@ export class ByteWriter {
 
   /** Also takes unsigned values: counts go up to 65,535. */
   int16(value: number): this {
-    fits(value, -0x8000, 0xffff);
+    checkRange(value, -0x8000, 0xffff);
     this.#reserve(2);
     this.#bytes[this.#length++] = value >> 8;
     this.#bytes[this.#length++] = value;
@@ -82,7 +82,7 @@ export class ByteWriter {
 
   /** Also takes unsigned values, such as OIDs. */
   int32(value: number): this {
-    fits(value, -0x8000_0000, 0xffff_ffff);
+    checkRange(value, -0x8000_0000, 0xffff_ffff);
     this.#reserve(4);
     this.#putInt32(this.#length, value);
     this.#length += 4;
@@ -143,16 +143,16 @@ export class ByteWriter {
   }
 
   #reserve(size: number): void {
-    const wanted = this.#length + size;
-    if (wanted <= this.#bytes.length) return;
-    const grown = new Uint8Array(Math.max(wanted, this.#bytes.length * 2, 256));
+    const required = this.#length + size;
+    if (required <= this.#bytes.length) return;
+    const grown = new Uint8Array(Math.max(required, this.#bytes.length * 2, 256));
     grown.set(this.#bytes.subarray(0, this.#length));
     this.#bytes = grown;
   }
 }
 
 /** A value out of range would be truncated, and would make the message invalid. */
-function fits(value: number, min: number, max: number): void {
+function checkRange(value: number, min: number, max: number): void {
   if (Number.isInteger(value) && value >= min && value <= max) return;
   throw new RangeError(`${value} does not fit the field`);
 }
@@ -254,7 +254,7 @@ export class ByteReader {
   }
 
   #violation(message: string, what: string): ProtocolViolation {
-    const place = `at byte ${this.#at} of ${this.#bytes.length}`;
-    return new ProtocolViolation(message, { detail: `${this.#name}: ${what} ${place}` });
+    const position = `at byte ${this.#at} of ${this.#bytes.length}`;
+    return new ProtocolViolation(message, { detail: `${this.#name}: ${what} ${position}` });
   }
 }

@@ -6,7 +6,7 @@
 
 const EMPTY = new Uint8Array(0);
 /** The largest buffer that is allocated for an announced size before the bytes have arrived. */
-const TRUSTED_SIZE = 8192;
+const PREALLOCATE_MAX = 8192;
 
 /**
  * Returns the size, including the header, of the message whose header begins at `at`. It throws to refuse
@@ -15,11 +15,11 @@ const TRUSTED_SIZE = 8192;
  */
 export type SizeOf = (bytes: Uint8Array, at: number) => number;
 
-export class StreamCutter {
+export class MessageSplitter {
   readonly #headerSize: number;
   readonly #sizeOf: SizeOf;
   /** Chunks that were not read yet. */
-  readonly #waiting: Uint8Array[] = [];
+  readonly #queue: Uint8Array[] = [];
   #chunk: Uint8Array = EMPTY;
   #at = 0;
   /**
@@ -34,8 +34,8 @@ export class StreamCutter {
   }
 
   push(chunk: Uint8Array): void {
-    if (this.#at < this.#chunk.length || this.#waiting.length > 0) {
-      this.#waiting.push(chunk);
+    if (this.#at < this.#chunk.length || this.#queue.length > 0) {
+      this.#queue.push(chunk);
       return;
     }
     this.#chunk = chunk;
@@ -47,7 +47,7 @@ export class StreamCutter {
     for (;;) {
       const available = this.#chunk.length - this.#at;
       if (available === 0) {
-        const next = this.#waiting.shift();
+        const next = this.#queue.shift();
         if (next === undefined) {
           this.#release();
           return undefined;
@@ -56,8 +56,8 @@ export class StreamCutter {
         this.#at = 0;
         continue;
       }
-      const piece = this.#partialLength === 0 ? this.#whole(available) : undefined;
-      if (piece !== undefined) return piece;
+      const message = this.#partialLength === 0 ? this.#takeComplete(available) : undefined;
+      if (message !== undefined) return message;
       const gathered = this.#gather();
       if (gathered !== undefined) return gathered;
     }
@@ -71,7 +71,7 @@ export class StreamCutter {
   /** Bytes pushed and not taken yet. */
   get buffered(): number {
     let size = this.#partialLength + this.#chunk.length - this.#at;
-    for (const chunk of this.#waiting) size += chunk.length;
+    for (const chunk of this.#queue) size += chunk.length;
     return size;
   }
 
@@ -95,7 +95,7 @@ export class StreamCutter {
     const rest = new Uint8Array(buffered);
     rest.set(this.#partial.subarray(0, this.#partialLength));
     let length = this.#partialLength;
-    for (const chunk of [this.#chunk.subarray(this.#at), ...this.#waiting.splice(0)]) {
+    for (const chunk of [this.#chunk.subarray(this.#at), ...this.#queue.splice(0)]) {
       rest.set(chunk, length);
       length += chunk.length;
     }
@@ -106,7 +106,7 @@ export class StreamCutter {
   }
 
   /** The next message, if the chunk contains all of it. */
-  #whole(available: number): Uint8Array | undefined {
+  #takeComplete(available: number): Uint8Array | undefined {
     if (available < this.#headerSize) return undefined;
     const size = this.#sizeOf(this.#chunk, this.#at);
     if (available < size) return undefined;
@@ -123,11 +123,11 @@ export class StreamCutter {
     this.#gatherUpTo(size, size);
     if (this.#partialLength < size) return undefined;
     const whole = this.#partial;
-    const piece = whole.length === size ? whole : whole.subarray(0, size);
+    const message = whole.length === size ? whole : whole.subarray(0, size);
     // The buffer is not used again, because the caller may still be sending it.
     this.#partial = EMPTY;
     this.#partialLength = 0;
-    return piece;
+    return message;
   }
 
   #gatherUpTo(length: number, size: number): void {
@@ -141,7 +141,7 @@ export class StreamCutter {
 
   #reserve(length: number, size: number): void {
     if (length <= this.#partial.length) return;
-    const doubled = Math.max(length, this.#partial.length * 2, TRUSTED_SIZE);
+    const doubled = Math.max(length, this.#partial.length * 2, PREALLOCATE_MAX);
     const grown = new Uint8Array(Math.min(size, doubled));
     grown.set(this.#partial.subarray(0, this.#partialLength));
     this.#partial = grown;

@@ -70,7 +70,7 @@ export const encodingOf = (name: string): string | undefined =>
   name.isWellFormed() ? UTF8 : encodings[name.charCodeAt(name.search(marks)) - FIRST_MARK];
 
 /** For a log or another client. Bytes that are not UTF-8 become U+FFFD. */
-export const asShown = (text: string): string => asDecoded(text).toWellFormed();
+export const forDisplay = (text: string): string => asDecoded(text).toWellFormed();
 
 /** For positions in errors. Each escaped byte counts as a character. */
 export const characterCount = (text: string): number => [...text.replace(marks, "")].length;

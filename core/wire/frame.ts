@@ -6,7 +6,7 @@
 import { ProtocolViolation } from "../base/errors.ts";
 import { ByteReader, int32At } from "./bytes.ts";
 import { BACKEND, FRONTEND, REQUEST } from "./codes.ts";
-import { StreamCutter } from "./cutter.ts";
+import { MessageSplitter } from "./cutter.ts";
 
 export { ByteReader, ByteWriter } from "./bytes.ts";
 
@@ -120,7 +120,7 @@ export function frameOf(raw: Uint8Array): Frame {
  */
 export class FrameDecoder {
   bodySizeMax: BodySizeMax;
-  readonly #cutter = new StreamCutter(HEADER_SIZE, (bytes, at) => this.#sizeOf(bytes, at));
+  readonly #splitter = new MessageSplitter(HEADER_SIZE, (bytes, at) => this.#sizeOf(bytes, at));
 
   constructor(options: { readonly bodySizeMax: BodySizeMax }) {
     this.bodySizeMax = options.bodySizeMax;
@@ -131,34 +131,34 @@ export class FrameDecoder {
    * with the next `push`, or as bytes from `rest`.
    */
   push(chunk: Uint8Array): Generator<Frame> {
-    this.#cutter.push(chunk);
+    this.#splitter.push(chunk);
     return this.#frames();
   }
 
   /** Takes the chunk without a generator. `next` returns its frames. */
   add(chunk: Uint8Array): void {
-    this.#cutter.push(chunk);
+    this.#splitter.push(chunk);
   }
 
   /** The next whole frame, or undefined when more bytes are needed. */
   next(): Frame | undefined {
-    const raw = this.#cutter.next();
+    const raw = this.#splitter.next();
     return raw === undefined ? undefined : new FrameView(raw);
   }
 
   /** Bytes pushed and not yet yielded. */
   get buffered(): number {
-    return this.#cutter.buffered;
+    return this.#splitter.buffered;
   }
 
   /** How many bytes are missing in the incomplete frame, as far as known; 0 when there is none. */
   get missing(): number {
-    return this.#cutter.missing;
+    return this.#splitter.missing;
   }
 
   /** Removes and returns the remaining bytes, for the decoder of the next phase. */
   rest(): Uint8Array {
-    return this.#cutter.rest();
+    return this.#splitter.rest();
   }
 
   *#frames(): Generator<Frame> {
@@ -214,7 +214,7 @@ const TLS_HANDSHAKE = 0x16;
  * before accepting those, to prevent plaintext injection.
  */
 export class StartupDecoder {
-  readonly #cutter = new StreamCutter(LENGTH_SIZE, startupPacketSize);
+  readonly #splitter = new MessageSplitter(LENGTH_SIZE, startupPacketSize);
   #mayBeTls: boolean;
   #done = false;
 
@@ -224,18 +224,18 @@ export class StartupDecoder {
   }
 
   push(chunk: Uint8Array): Generator<StartupPacket> {
-    this.#cutter.push(chunk);
+    this.#splitter.push(chunk);
     return this.#packets();
   }
 
   /** Bytes pushed and not yet yielded. */
   get buffered(): number {
-    return this.#cutter.buffered;
+    return this.#splitter.buffered;
   }
 
   /** Removes and returns the remaining bytes, for TLS or for the `FrameDecoder` that comes next. */
   rest(): Uint8Array {
-    return this.#cutter.rest();
+    return this.#splitter.rest();
   }
 
   *#packets(): Generator<StartupPacket> {
@@ -248,7 +248,7 @@ export class StartupDecoder {
 
   #next(): StartupPacket | undefined {
     if (this.#mayBeTls) {
-      const first = this.#cutter.peek();
+      const first = this.#splitter.peek();
       if (first === undefined) return undefined;
       // Only a connection's very first byte can begin TLS.
       this.#mayBeTls = false;
@@ -257,7 +257,7 @@ export class StartupDecoder {
         return { kind: "DirectTls" };
       }
     }
-    const raw = this.#cutter.next();
+    const raw = this.#splitter.next();
     if (raw === undefined) return undefined;
     const packet = decodeStartup(raw);
     this.#done = packet.kind === "StartupMessage" || packet.kind === "CancelRequest";

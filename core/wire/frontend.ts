@@ -46,11 +46,11 @@ export type FrontendMessage =
   | { readonly kind: "Query"; readonly sql: string }
   | { readonly kind: "Sync" }
   | { readonly kind: "Terminate" }
-  | AuthenticationAnswer
+  | AuthenticationResponse
   | StartupRequest;
 
 /** The four messages of type `p`. Which one it is depends on the server's last request. */
-export type AuthenticationAnswer =
+export type AuthenticationResponse =
   | { readonly kind: "PasswordMessage"; readonly password: string }
   | {
       readonly kind: "SASLInitialResponse";
@@ -78,7 +78,7 @@ export type FrontendPhase = "query" | "password" | "sasl_initial" | "sasl" | "gs
 
 /** During authentication any other message is a protocol violation. */
 export function decodeFrontend(frame: Frame, phase: FrontendPhase = "query"): FrontendMessage {
-  if (phase !== "query") return decodeAuthenticationAnswer(frame, phase);
+  if (phase !== "query") return decodeAuthenticationResponse(frame, phase);
   const reader = new ByteReader(frame.body, FRONTEND_NAMES.get(frame.type));
   const message = decodeFields(frame.type, reader);
   reader.end();
@@ -145,7 +145,7 @@ export function writeFrontend(writer: ByteWriter, message: FrontendMessage): voi
     case "SASLInitialResponse":
     case "SASLResponse":
     case "GSSResponse":
-      writeAuthenticationAnswer(writer.begin(FRONTEND.Authentication), message);
+      writeAuthenticationResponse(writer.begin(FRONTEND.Authentication), message);
       break;
     case "StartupMessage":
     case "SSLRequest":
@@ -224,31 +224,31 @@ function readTarget(reader: ByteReader, message: "DESCRIBE" | "CLOSE"): NameTarg
 }
 
 /** As worded in PostgreSQL's error message. */
-const ANSWER_NAMES = {
+const RESPONSE_NAMES = {
   password: "password",
   sasl_initial: "SASL",
   sasl: "SASL",
   gss: "GSS",
 } as const;
 
-function decodeAuthenticationAnswer(
+function decodeAuthenticationResponse(
   frame: Frame,
   phase: Exclude<FrontendPhase, "query">,
-): AuthenticationAnswer {
+): AuthenticationResponse {
   if (frame.type !== FRONTEND.Authentication) {
-    const expected = ANSWER_NAMES[phase];
+    const expected = RESPONSE_NAMES[phase];
     throw new ProtocolViolation(`expected ${expected} response, got message type ${frame.type}`);
   }
-  const reader = new ByteReader(frame.body, `${ANSWER_NAMES[phase]} response`);
-  const answer = decodeAnswerFields(reader, phase);
+  const reader = new ByteReader(frame.body, `${RESPONSE_NAMES[phase]} response`);
+  const response = decodeResponseFields(reader, phase);
   reader.end();
-  return answer;
+  return response;
 }
 
-function decodeAnswerFields(
+function decodeResponseFields(
   reader: ByteReader,
   phase: Exclude<FrontendPhase, "query">,
-): AuthenticationAnswer {
+): AuthenticationResponse {
   switch (phase) {
     case "password":
       return { kind: "PasswordMessage", password: reader.cstring() };
@@ -282,7 +282,7 @@ function writeTarget(
   writer.int8(message.target.charCodeAt(0)).cstring(message.name);
 }
 
-function writeAuthenticationAnswer(writer: ByteWriter, message: AuthenticationAnswer): void {
+function writeAuthenticationResponse(writer: ByteWriter, message: AuthenticationResponse): void {
   switch (message.kind) {
     case "PasswordMessage":
       writer.cstring(message.password);

@@ -4,11 +4,11 @@ import {
   type Client,
   clientsOf,
   connectionsOf,
-  WAITS_FOR_SERVER,
+  WAITING_FOR_SERVER,
   waitersOf,
 } from "../../core/admin/clients.ts";
 import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
-import { cutBytes } from "../../core/base/cut.ts";
+import { truncateBytes } from "../../core/base/cut.ts";
 import { roleOf } from "../../core/base/state.ts";
 import { productVersion } from "../../core/base/version.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
@@ -24,7 +24,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
   const { cluster, gate } = view;
   const times = view.times();
   const all = [...times.databases.values()];
-  const sum = (what: keyof DatabaseTraffic) => all.reduce((so, each) => so + each[what], 0);
+  const sum = (what: keyof DatabaseTraffic) => all.reduce((total, each) => total + each[what], 0);
   const cache = view.cache();
   return {
     version: productVersion,
@@ -39,8 +39,8 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     transactions: sum("transactions"),
     received_bytes: sum("received"),
     sent_bytes: sum("sent"),
-    requests: plain(times.requests),
-    own: plain(times.own),
+    requests: histogramJson(times.requests),
+    own: histogramJson(times.overhead),
     cache:
       cache === undefined
         ? null
@@ -55,7 +55,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
   };
 }
 
-const plain = ({ bounds, counts, sum }: Histogram): Overview["requests"] => ({
+const histogramJson = ({ bounds, counts, sum }: Histogram): Overview["requests"] => ({
   bounds,
   counts: [...bounds, 0].map((_, at) => counts[at] ?? 0),
   sum,
@@ -63,9 +63,9 @@ const plain = ({ bounds, counts, sum }: Histogram): Overview["requests"] => ({
 
 function nodesOf(view: AdminView): readonly OverviewNode[] {
   const { cluster } = view;
-  const kept = cluster.nodes.map(() => ({ all: 0, inUse: 0 }));
+  const pooled = cluster.nodes.map(() => ({ all: 0, inUse: 0 }));
   for (const { node, inUse, idle } of connectionsOf(view)) {
-    const counts = kept[node];
+    const counts = pooled[node];
     if (counts === undefined) continue;
     counts.all += inUse + idle;
     counts.inUse += inUse;
@@ -88,25 +88,26 @@ function nodesOf(view: AdminView): readonly OverviewNode[] {
         replication_state: node.replicationState,
         replication_sync_state: node.replicationSyncState,
         last_status_change: node.lastStatusChange,
-        statements: Object.values(statements).reduce((so, count) => so + count, 0),
+        statements: Object.values(statements).reduce((total, count) => total + count, 0),
         errors: panic + fatal + error,
-        connections: kept[node.id]?.all ?? 0,
-        connections_in_use: kept[node.id]?.inUse ?? 0,
+        connections: pooled[node.id]?.all ?? 0,
+        connections_in_use: pooled[node.id]?.inUse ?? 0,
       };
     });
 }
 
 function countsOf(view: AdminView, now: number): Overview["clients"] {
   const processes = view.processes();
-  const all = [...processes, ...view.sharingClients()];
-  const doing = (activity: string) => all.filter(({ status }) => status === activity).length;
+  const all = [...processes, ...view.pooledClients()];
+  const countByStatus = (activity: string) =>
+    all.filter(({ status }) => status === activity).length;
   const waiting = waitersOf(view, now);
   return {
     places: processes.length,
-    connecting: doing("Connecting"),
-    active: doing("Execute command"),
-    idle: doing("Idle"),
-    idle_in_transaction: doing("Idle in transaction"),
+    connecting: countByStatus("Connecting"),
+    active: countByStatus("Execute command"),
+    idle: countByStatus("Idle"),
+    idle_in_transaction: countByStatus("Idle in transaction"),
     waiting: waiting.reduce((sum, { count }) => sum + count, 0),
     longest_wait_seconds: Math.max(0, ...waiting.map(({ longestMs }) => longestMs)) / 1000,
   };
@@ -126,7 +127,7 @@ async function watchdogOf(services: PcpServices): Promise<Overview["watchdog"]> 
 /** Statements are truncated to this many bytes. */
 const STATEMENT_SIZE_MAX = 500;
 /** The order of sessions by activity: busy ones first. */
-const RANKS = [WAITS_FOR_SERVER, "Execute command", "Idle in transaction", "Connecting", "Idle"];
+const RANKS = [WAITING_FOR_SERVER, "Execute command", "Idle in transaction", "Connecting", "Idle"];
 
 export function sessionsOf(
   view: AdminView,
@@ -134,7 +135,7 @@ export function sessionsOf(
 ): Sessions {
   const wanted = search.toLowerCase();
   const matches = (text: string): boolean => text.toLowerCase().includes(wanted);
-  const isWanted = (client: Client): boolean => {
+  const matchesClient = (client: Client): boolean => {
     const { pid, database, user, applicationName, host, status, statements } = client;
     const texts = [String(pid), database, user, applicationName, host, status];
     // Redaction is slow, so apply it only to statements that match.
@@ -144,9 +145,9 @@ export function sessionsOf(
     );
   };
   const all = clientsOf(view);
-  const found = wanted === "" ? [...all] : all.filter(isWanted);
+  const found = wanted === "" ? [...all] : all.filter(matchesClient);
   const rank = ({ status }: Client) => RANKS.indexOf(status);
-  found.sort((a, b) => rank(a) - rank(b) || a.heardAt - b.heardAt);
+  found.sort((a, b) => rank(a) - rank(b) || a.lastActivityAt - b.lastActivityAt);
   return { total: found.length, sessions: found.slice(0, limit).map(rowOf) };
 }
 
@@ -158,8 +159,8 @@ const rowOf = (client: Client): SessionRow => ({
   address: client.host,
   state: client.status,
   since: client.connectedAt,
-  heard_at: client.heardAt,
+  heard_at: client.lastActivityAt,
   statements: client.statements.map(({ node, text }) => {
-    return { node_id: node, text: cutBytes(redactPasswords(text), STATEMENT_SIZE_MAX) };
+    return { node_id: node, text: truncateBytes(redactPasswords(text), STATEMENT_SIZE_MAX) };
   }),
 });

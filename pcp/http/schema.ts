@@ -4,56 +4,60 @@ import type { PcpRequest } from "../../core/pcp/request.ts";
 
 const nodeId = z.int().min(0).max(127).describe("number of the node");
 const database = z.string().min(1);
-const one = z.strictObject({ node_id: nodeId });
-const some = z.strictObject({ database: database.optional().describe("all, where none is named") });
-const named = z.strictObject({ database });
-const nothing = z.strictObject({});
+const nodeInput = z.strictObject({ node_id: nodeId });
+const optionalDatabaseInput = z.strictObject({
+  database: database.optional().describe("all, where none is named"),
+});
+const databaseInput = z.strictObject({ database });
+const emptyInput = z.strictObject({});
 
 /** Returns the same document as `pgpool pcp NAME --json`. */
-export type Reading = {
+export type GetEndpoint = {
   readonly brief: string;
   readonly input: z.ZodType<{ readonly node_id?: number | undefined }>;
   readonly request: (input: { readonly node_id?: number | undefined }) => PcpRequest;
 };
 
-const reading = (
+const getEndpoint = (
   brief: string,
-  request: Reading["request"],
-  input: Reading["input"] = nothing,
+  request: GetEndpoint["request"],
+  input: GetEndpoint["input"] = emptyInput,
 ) => ({
   brief,
   input,
   request,
 });
 
-const asText = (id: number | undefined, otherwise: string): string => id?.toString() ?? otherwise;
-const perhapsOne = z.strictObject({
+const asText = (id: number | undefined, fallback: string): string => id?.toString() ?? fallback;
+const optionalNodeInput = z.strictObject({
   node_id: z.coerce.number().pipe(nodeId).optional().describe("all, where none is named"),
 });
 
-export const readings = {
-  node_info: reading(
+export const getEndpoints = {
+  node_info: getEndpoint(
     "the servers",
     ({ node_id }) => ({ kind: "node_info", argument: asText(node_id, "-1") }),
-    perhapsOne,
+    optionalNodeInput,
   ),
-  node_count: reading("how many there are", () => ({ kind: "node_count" })),
-  health_check_stats: reading(
+  node_count: getEndpoint("how many there are", () => ({ kind: "node_count" })),
+  health_check_stats: getEndpoint(
     "what the health check of a server has counted",
     ({ node_id }) => ({ kind: "health_check_stats", argument: asText(node_id, "0") }),
     z.strictObject({ node_id: z.coerce.number().pipe(nodeId) }),
   ),
-  proc_count: reading("the numbers of the places for clients", () => ({ kind: "process_list" })),
-  proc_info: reading("the places and their connections", () => ({
+  proc_count: getEndpoint("the numbers of the places for clients", () => ({
+    kind: "process_list",
+  })),
+  proc_info: getEndpoint("the places and their connections", () => ({
     kind: "process_info",
     argument: "0",
   })),
-  pool_status: reading("the configuration in force", () => ({ kind: "pool_status" })),
-  watchdog_info: reading("the cluster of pgpools", () => ({
+  pool_status: getEndpoint("the configuration in force", () => ({ kind: "pool_status" })),
+  watchdog_info: getEndpoint("the cluster of pgpools", () => ({
     kind: "watchdog_info",
     argument: "-1",
   })),
-} as const satisfies { readonly [name: string]: Reading };
+} as const satisfies { readonly [name: string]: GetEndpoint };
 
 /** A POST endpoint, equivalent to the pcp program of the same name. */
 export type Action<Input = unknown> = {
@@ -68,7 +72,10 @@ const action = <Input>(
   request: (input: Input) => PcpRequest,
 ): Action<Input> => ({ brief, input, request });
 
-const ofConsole = (verb: string, input: { readonly database?: string | undefined }): PcpRequest => {
+const consoleRequest = (
+  verb: string,
+  input: { readonly database?: string | undefined },
+): PcpRequest => {
   const name = input.database === undefined ? "" : ` "${input.database.replaceAll('"', '""')}"`;
   return { kind: "console", argument: `${verb}${name}` };
 };
@@ -79,36 +86,36 @@ const gracefully = z
   .describe("let the transactions on the node end first");
 
 export const actions = {
-  attach_node: action("give a server back to the cluster", one, ({ node_id }) => ({
+  attach_node: action("give a server back to the cluster", nodeInput, ({ node_id }) => ({
     kind: "attach_node",
     argument: String(node_id),
   })),
   detach_node: action(
     "take a server out of the cluster",
-    one.extend({ gracefully }),
-    ({ node_id, ...how }) => ({ kind: "detach_node", argument: String(node_id), ...how }),
+    nodeInput.extend({ gracefully }),
+    ({ node_id, ...options }) => ({ kind: "detach_node", argument: String(node_id), ...options }),
   ),
   promote_node: action(
     "make a server the primary",
-    one.extend({
+    nodeInput.extend({
       gracefully,
       switchover: z.boolean().default(false).describe("detach the present primary for it"),
     }),
-    ({ node_id, ...how }) => ({ kind: "promote_node", argument: String(node_id), ...how }),
+    ({ node_id, ...options }) => ({ kind: "promote_node", argument: String(node_id), ...options }),
   ),
-  recovery_node: action("build a server anew by online recovery", one, ({ node_id }) => ({
+  recovery_node: action("build a server anew by online recovery", nodeInput, ({ node_id }) => ({
     kind: "recovery_node",
     argument: String(node_id),
   })),
-  reload_config: action("read the configuration again", nothing, () => ({
+  reload_config: action("read the configuration again", emptyInput, () => ({
     kind: "reload",
     scope: "local",
   })),
-  log_rotate: action("begin a new log file", nothing, () => ({
+  log_rotate: action("begin a new log file", emptyInput, () => ({
     kind: "rotate_log",
     scope: "local",
   })),
-  invalidate_query_cache: action("forget all cached results", nothing, () => ({
+  invalidate_query_cache: action("forget all cached results", emptyInput, () => ({
     kind: "invalidate_cache",
   })),
   stop_pgpool: action(
@@ -116,20 +123,28 @@ export const actions = {
     z.strictObject({ mode: z.enum(["smart", "fast", "immediate"]).default("smart") }),
     ({ mode }) => ({ kind: "stop", scope: "local", mode: mode.charAt(0) }),
   ),
-  pause: action("let clients wait", some, (input) => ofConsole("PAUSE", input)),
-  resume: action("let them go on", some, (input) => ofConsole("RESUME", input)),
-  disable: action("take no new clients", named, (input) => ofConsole("DISABLE", input)),
-  enable: action("take them again", named, (input) => ofConsole("ENABLE", input)),
-  kill: action("end the clients of a database, and pause it", named, (input) =>
-    ofConsole("KILL", input),
+  pause: action("let clients wait", optionalDatabaseInput, (input) =>
+    consoleRequest("PAUSE", input),
+  ),
+  resume: action("let them go on", optionalDatabaseInput, (input) =>
+    consoleRequest("RESUME", input),
+  ),
+  disable: action("take no new clients", databaseInput, (input) =>
+    consoleRequest("DISABLE", input),
+  ),
+  enable: action("take them again", databaseInput, (input) => consoleRequest("ENABLE", input)),
+  kill: action("end the clients of a database, and pause it", databaseInput, (input) =>
+    consoleRequest("KILL", input),
   ),
   kill_client: action(
     "end one client",
     z.strictObject({ client: z.int().min(1).describe("the number of its place") }),
     ({ client }) => ({ kind: "console", argument: `KILL_CLIENT ${client}` }),
   ),
-  reconnect: action("open connections to servers anew as clients leave them", some, (input) =>
-    ofConsole("RECONNECT", input),
+  reconnect: action(
+    "open connections to servers anew as clients leave them",
+    optionalDatabaseInput,
+    (input) => consoleRequest("RECONNECT", input),
   ),
 } as const;
 
@@ -246,7 +261,7 @@ export function description(): object {
     );
   return {
     GET: {
-      ...entries(readings),
+      ...entries(getEndpoints),
       "/api/overview": { brief: "one screen", answer: z.toJSONSchema(overviewSchema) },
       "/api/sessions": {
         brief: "clients",

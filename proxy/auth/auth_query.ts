@@ -9,31 +9,31 @@
 import { equalSecrets } from "../../core/auth/bytes.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
-import type { HbaAnswer } from "../../core/auth/hba_match.ts";
+import type { HbaLookupResult } from "../../core/auth/hba_match.ts";
 import type { Credential } from "../../core/auth/password.ts";
 import { parseVerifier } from "../../core/auth/scram_keys.ts";
 import { AuthenticationFailed, BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { type AuthQuestion, authQuestionOf, ROLES_QUERY } from "../../core/config/auth_query.ts";
-import { quotesOnly } from "../../core/log/redact.ts";
+import { type AuthQuerySpec, authQuerySpecOf, ROLES_QUERY } from "../../core/config/auth_query.ts";
+import { redactQuoted } from "../../core/log/redact.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { BackendTlsFailed } from "../backend/backend_tls.ts";
-import { openAs, type ProbeWorld, reasonOf } from "../backend/connection.ts";
+import { openAs, type ProbeDeps, reasonOf } from "../backend/connection.ts";
 
 /** A user's password as stored on the server. */
-export type StoredAtServer = {
+export type AuthQueryResult = {
   readonly credential: Credential | undefined;
   /** Why there is no credential, for the log. */
   readonly problem?: string | undefined;
   /** The error to send to the client after a transient failure. */
-  readonly outage?: PasswordUnchecked | BackendTlsFailed | undefined;
+  readonly outage?: AuthQueryUnavailable | BackendTlsFailed | undefined;
 };
 
 /** The auth_query server is down, starting, out of connections or timing out. */
-export class PasswordUnchecked extends NotAccepting {
+export class AuthQueryUnavailable extends NotAccepting {
   /** The node that could not be reached, if that is the cause. */
   readonly unreachable: NodeId | undefined;
 
@@ -49,7 +49,7 @@ export interface ServerPasswords {
   find(client: {
     readonly user: string;
     readonly database: string;
-  }): Promise<StoredAtServer> | undefined;
+  }): Promise<AuthQueryResult> | undefined;
   /**
    * All roles of which a user is a member. Undefined when `auth_user` is not set for this database. Never
    * rejects.
@@ -57,56 +57,56 @@ export interface ServerPasswords {
   rolesOf(client: {
     readonly user: string;
     readonly database: string;
-  }): Promise<HbaAnswer> | undefined;
+  }): Promise<HbaLookupResult> | undefined;
   /**
    * Returns a function that checks whether the secret still matches the server's password, and
    * never rejects. Undefined if the secret is not from `auth_query`.
    */
-  checkOf(
+  validatorFor(
     client: { readonly user: string; readonly database: string },
     secret: BackendSecret | undefined,
   ): (() => Promise<boolean>) | undefined;
   /** Drops possibly stale results after a failed login or a role change. */
-  forget(user?: string): void;
+  invalidate(user?: string): void;
 }
 
-type AuthQueryWorld = ProbeWorld & {
+type AuthQueryDeps = ProbeDeps & {
   readonly primary: () => NodeId | undefined;
   /** A monotonic clock. */
   readonly steadyClock: Clock;
 };
 
 export class AuthQuery implements ServerPasswords {
-  readonly #world: AuthQueryWorld;
+  readonly #deps: AuthQueryDeps;
   /** The connections by server, role and database. */
-  readonly #lines = new Map<string, Line>();
-  readonly #passwords: Memory<StoredAtServer>;
-  readonly #roles: Memory<readonly string[]>;
+  readonly #connections = new Map<string, LookupConnection>();
+  readonly #passwords: ResultCache<AuthQueryResult>;
+  readonly #roles: ResultCache<readonly string[]>;
 
-  constructor(world: AuthQueryWorld) {
-    this.#world = world;
-    const lifetimeMs = () => world.config().auth_query_lifetime * 1000;
-    this.#passwords = new Memory(world.steadyClock, lifetimeMs);
-    this.#roles = new Memory(world.steadyClock, lifetimeMs);
+  constructor(deps: AuthQueryDeps) {
+    this.#deps = deps;
+    const lifetimeMs = () => deps.config().auth_query_lifetime * 1000;
+    this.#passwords = new ResultCache(deps.steadyClock, lifetimeMs);
+    this.#roles = new ResultCache(deps.steadyClock, lifetimeMs);
   }
 
   find(client: {
     readonly user: string;
     readonly database: string;
-  }): Promise<StoredAtServer> | undefined {
-    const question = authQuestionOf(this.#world.config(), client.database);
-    return question && this.#find(question, client.user);
+  }): Promise<AuthQueryResult> | undefined {
+    const spec = authQuerySpecOf(this.#deps.config(), client.database);
+    return spec && this.#find(spec, client.user);
   }
 
-  async #find(question: AuthQuestion, user: string): Promise<StoredAtServer> {
-    const node = this.#world.primary();
+  async #find(spec: AuthQuerySpec, user: string): Promise<AuthQueryResult> {
+    const node = this.#deps.primary();
     try {
-      return await this.#passwords.recall(user, question, async () => {
-        const answer = answerOf(await this.#ask(question, user), user);
-        return { answer, isKept: answer.credential !== undefined };
+      return await this.#passwords.getOrLoad(user, spec, async () => {
+        const result = parseRow(await this.#lookup(spec, user), user);
+        return { result, isCacheable: result.credential !== undefined };
       });
     } catch (error) {
-      const problem = this.#tell(error, question, `the password of "${user}"`);
+      const problem = this.#logFailure(error, spec, `the password of "${user}"`);
       return { credential: undefined, problem, outage: outageOf(error, node) };
     }
   }
@@ -114,105 +114,107 @@ export class AuthQuery implements ServerPasswords {
   rolesOf(client: {
     readonly user: string;
     readonly database: string;
-  }): Promise<HbaAnswer> | undefined {
-    const question = authQuestionOf(this.#world.config(), client.database);
-    return question && this.#rolesOf({ ...question, sql: ROLES_QUERY }, client.user);
+  }): Promise<HbaLookupResult> | undefined {
+    const spec = authQuerySpecOf(this.#deps.config(), client.database);
+    return spec && this.#rolesOf({ ...spec, sql: ROLES_QUERY }, client.user);
   }
 
-  async #rolesOf(question: AuthQuestion, user: string): Promise<HbaAnswer> {
+  async #rolesOf(spec: AuthQuerySpec, user: string): Promise<HbaLookupResult> {
     try {
-      return await this.#roles.recall(user, question, async () => {
-        const [json = "[]"] = (await this.#ask(question, user)) ?? [];
-        return { answer: JSON.parse(json) as readonly string[], isKept: true };
+      return await this.#roles.getOrLoad(user, spec, async () => {
+        const [json = "[]"] = (await this.#lookup(spec, user)) ?? [];
+        return { result: JSON.parse(json) as readonly string[], isCacheable: true };
       });
     } catch (error) {
-      return { problem: this.#tell(error, question, `the roles of "${user}"`) };
+      return { problem: this.#logFailure(error, spec, `the roles of "${user}"`) };
     }
   }
 
-  checkOf(
+  validatorFor(
     { user, database }: { readonly user: string; readonly database: string },
     secret: BackendSecret | undefined,
   ): (() => Promise<boolean>) | undefined {
     if (secret?.kind !== "scram" && secret?.kind !== "md5") return undefined;
-    const question = authQuestionOf(this.#world.config(), database);
-    if (question === undefined || this.#world.credentialOf(user) !== undefined) return undefined;
-    // One check is enough, since `KeptAccess` detects later changes.
+    const spec = authQuerySpecOf(this.#deps.config(), database);
+    if (spec === undefined || this.#deps.credentialOf(user) !== undefined) return undefined;
+    // One check is enough, since `AccessValidator` detects later changes.
     let isStored: boolean | undefined;
     let retryAt = Number.NEGATIVE_INFINITY;
     return async () => {
       try {
-        if (this.#world.steadyClock() >= retryAt)
-          isStored ??= isSecretOf(answerOf(await this.#ask(question, user), user), secret);
+        if (this.#deps.steadyClock() >= retryAt)
+          isStored ??= isSecretOf(parseRow(await this.#lookup(spec, user), user), secret);
       } catch (error) {
-        retryAt = this.#world.steadyClock() + CHECK_RETRY_MS;
-        this.#tell(error, question, `the password of "${user}"`);
+        retryAt = this.#deps.steadyClock() + CHECK_RETRY_MS;
+        this.#logFailure(error, spec, `the password of "${user}"`);
       }
       return isStored ?? true; // the pooled connection may be the only way into a full server
     };
   }
 
-  #tell(error: unknown, question: AuthQuestion, wanted: string): string {
-    const { sql, user, database } = question;
+  #logFailure(error: unknown, spec: AuthQuerySpec, wanted: string): string {
+    const { sql, user, database } = spec;
     // An error from a custom auth_query may quote a password.
-    const said = reasonOf(error);
+    const rawReason = reasonOf(error);
     const reason =
-      error instanceof BackendRefused ? quotesOnly(said, `${sql} ${user} ${database}`) : said;
+      error instanceof BackendRefused
+        ? redactQuoted(rawReason, `${sql} ${user} ${database}`)
+        : rawReason;
     const problem = `auth_user "${user}" could not ask for ${wanted} in database "${database}": ${reason}`;
-    this.#world.log.write("WARNING", problem, { hint: hintFor(error, question) });
+    this.#deps.log.write("WARNING", problem, { hint: hintFor(error, spec) });
     return problem;
   }
 
-  forget(user?: string): void {
-    this.#passwords.forget(user);
-    this.#roles.forget(user);
+  invalidate(user?: string): void {
+    this.#passwords.invalidate(user);
+    this.#roles.invalidate(user);
   }
 
-  async #ask(question: AuthQuestion, user: string): Promise<Row | undefined> {
-    const node = this.#world.primary();
+  async #lookup(spec: AuthQuerySpec, user: string): Promise<Row | undefined> {
+    const node = this.#deps.primary();
     if (node === undefined) throw new Error("there is no server to ask");
-    const key = JSON.stringify([node, question]);
-    let line = this.#lines.get(key);
-    if (line === undefined) {
-      line = new Line(
-        () => this.#open(node, question),
-        question.sql,
-        () => this.#lines.delete(key),
+    const key = JSON.stringify([node, spec]);
+    let connection = this.#connections.get(key);
+    if (connection === undefined) {
+      connection = new LookupConnection(
+        () => this.#open(node, spec),
+        spec.sql,
+        () => this.#connections.delete(key),
       );
-      this.#lines.set(key, line);
+      this.#connections.set(key, connection);
     }
-    return await line.ask(user);
+    return await connection.lookup(user);
   }
 
-  async #open(node: NodeId, { user, database }: AuthQuestion): Promise<Backend> {
-    const world = this.#world;
-    const asker = {
+  async #open(node: NodeId, { user, database }: AuthQuerySpec): Promise<Backend> {
+    const deps = this.#deps;
+    const login = {
       ...{ user, database, parameter: "auth_user", applicationName: "pgpool auth_query" },
-      password: world.config().auth_password,
+      password: deps.config().auth_password,
     };
     const settings = { search_path: SEARCH_PATH };
     return await openAs(
-      world,
-      world.addressOf(node),
-      asker,
-      AbortSignal.timeout(LIMIT_MS),
+      deps,
+      deps.addressOf(node),
+      login,
+      AbortSignal.timeout(TIMEOUT_MS),
       settings,
     );
   }
 }
 
-function isSecretOf({ credential }: StoredAtServer, secret: BackendSecret): boolean {
+function isSecretOf({ credential }: AuthQueryResult, secret: BackendSecret): boolean {
   if (secret.kind === "md5") return credential?.kind === "md5" && credential.hash === secret.hash;
   if (secret.kind !== "scram" || credential?.kind !== "scram") return false;
   return equalSecrets(credential.verifier.serverKey, secret.serverKey);
 }
 
-function outageOf(error: unknown, node: NodeId | undefined): StoredAtServer["outage"] {
+function outageOf(error: unknown, node: NodeId | undefined): AuthQueryResult["outage"] {
   if (error instanceof BackendTlsFailed) return error;
-  const isLasting =
+  const isPermanent =
     error instanceof BackendRefused ? !error.isTemporary : error instanceof AuthenticationFailed;
-  if (isLasting) return undefined;
-  return new PasswordUnchecked(error instanceof BackendUnavailable ? node : undefined);
+  if (isPermanent) return undefined;
+  return new AuthQueryUnavailable(error instanceof BackendUnavailable ? node : undefined);
 }
 
 /**
@@ -220,39 +222,39 @@ function outageOf(error: unknown, node: NodeId | undefined): StoredAtServer["out
  * login.
  */
 const CHECK_RETRY_MS = 10_000;
-const REMEMBERED_MAX = 10_000;
+const CACHE_SIZE_MAX = 10_000;
 
 /** Caches results for `auth_query_lifetime`. */
-class Memory<Answer> {
+class ResultCache<Result> {
   readonly #clock: Clock;
   readonly #lifetimeMs: () => number;
   /** By user, then by query. */
-  readonly #users = new Map<string, Map<string, { answer: Answer; until: number }>>();
+  readonly #users = new Map<string, Map<string, { result: Result; expiresAt: number }>>();
 
   constructor(clock: Clock, lifetimeMs: () => number) {
     this.#clock = clock;
     this.#lifetimeMs = lifetimeMs;
   }
 
-  async recall(
+  async getOrLoad(
     user: string,
-    question: AuthQuestion,
-    ask: () => Promise<{ readonly answer: Answer; readonly isKept: boolean }>,
-  ): Promise<Answer> {
-    const key = JSON.stringify(question);
+    spec: AuthQuerySpec,
+    lookup: () => Promise<{ readonly result: Result; readonly isCacheable: boolean }>,
+  ): Promise<Result> {
+    const key = JSON.stringify(spec);
     const now = this.#clock();
-    const known = this.#users.get(user)?.get(key);
-    if (known !== undefined && now < known.until) return known.answer;
-    const { answer, isKept } = await ask();
+    const cached = this.#users.get(user)?.get(key);
+    if (cached !== undefined && now < cached.expiresAt) return cached.result;
+    const { result, isCacheable } = await lookup();
     const lifetimeMs = this.#lifetimeMs();
-    if (lifetimeMs === 0 || !isKept) return answer;
-    if (this.#users.size >= REMEMBERED_MAX) this.#users.clear();
-    const answers = this.#users.get(user) ?? new Map();
-    this.#users.set(user, answers.set(key, { answer, until: now + lifetimeMs }));
-    return answer;
+    if (lifetimeMs === 0 || !isCacheable) return result;
+    if (this.#users.size >= CACHE_SIZE_MAX) this.#users.clear();
+    const results = this.#users.get(user) ?? new Map();
+    this.#users.set(user, results.set(key, { result, expiresAt: now + lifetimeMs }));
+    return result;
   }
 
-  forget(user?: string): void {
+  invalidate(user?: string): void {
     if (user === undefined) this.#users.clear();
     else this.#users.delete(user);
   }
@@ -260,22 +262,22 @@ class Memory<Answer> {
 
 /** Fixed so that a database owner cannot shadow built-in functions or catalogs. */
 const SEARCH_PATH = "pg_catalog, public";
-const LIMIT_MS = 10_000;
+const TIMEOUT_MS = 10_000;
 /** Shorter than the time DROP DATABASE waits for other sessions. */
-const IDLE_MS = 2000;
+const IDLE_TIMEOUT_MS = 2000;
 
 type Row = readonly (string | undefined)[];
 
 /** An auth_query connection and its queue of lookups. */
-class Line {
+class LookupConnection {
   readonly #open: () => Promise<Backend>;
   readonly #sql: string;
   readonly #onIdle: () => void;
   /** Queued lookups by user. */
   readonly #waiting = new Map<string, PromiseWithResolvers<Row | undefined>>();
   #backend: Backend | undefined;
-  #isAsking = false;
-  #idle: ReturnType<typeof setTimeout> | undefined;
+  #isBusy = false;
+  #idleTimer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(open: () => Promise<Backend>, sql: string, onIdle: () => void) {
     this.#open = open;
@@ -283,39 +285,39 @@ class Line {
     this.#onIdle = onIdle;
   }
 
-  ask(user: string): Promise<Row | undefined> {
+  lookup(user: string): Promise<Row | undefined> {
     let waiting = this.#waiting.get(user);
     if (waiting === undefined) {
       waiting = Promise.withResolvers<Row | undefined>();
       this.#waiting.set(user, waiting);
     }
-    if (!this.#isAsking) void this.#work();
+    if (!this.#isBusy) void this.#drainQueue();
     return waiting.promise;
   }
 
-  async #work(): Promise<void> {
-    this.#isAsking = true;
-    clearTimeout(this.#idle);
+  async #drainQueue(): Promise<void> {
+    this.#isBusy = true;
+    clearTimeout(this.#idleTimer);
     // The loop also handles users that are added meanwhile.
     for (const [user, waiting] of this.#waiting) {
       this.#waiting.delete(user);
       try {
-        waiting.resolve(await this.#answerFor(user));
+        waiting.resolve(await this.#queryWithRetry(user));
       } catch (error) {
         waiting.reject(error);
       }
     }
-    this.#isAsking = false;
-    this.#idle = setTimeout(() => this.#leave(), IDLE_MS);
-    this.#idle.unref();
+    this.#isBusy = false;
+    this.#idleTimer = setTimeout(() => this.#closeIfIdle(), IDLE_TIMEOUT_MS);
+    this.#idleTimer.unref();
   }
 
   /** Reconnects if the server has closed the idle connection. */
-  async #answerFor(user: string): Promise<Row | undefined> {
-    const known = this.#backend;
-    if (known?.closed === false) {
+  async #queryWithRetry(user: string): Promise<Row | undefined> {
+    const cached = this.#backend;
+    if (cached?.closed === false) {
       try {
-        return await this.#query(known, user);
+        return await this.#query(cached, user);
       } catch (error) {
         if (error instanceof BackendRefused) throw error;
         this.#close();
@@ -331,8 +333,8 @@ class Line {
   }
 
   async #query(backend: Backend, user: string): Promise<Row | undefined> {
-    const rows = await queryRows(backend, this.#sql, LIMIT_MS, [user]);
-    backend.watch(() => this.#close());
+    const rows = await queryRows(backend, this.#sql, TIMEOUT_MS, [user]);
+    backend.watchIdle(() => this.#close());
     return rows[0];
   }
 
@@ -341,29 +343,29 @@ class Line {
     this.#backend = undefined;
   }
 
-  #leave(): void {
-    if (this.#isAsking) return;
+  #closeIfIdle(): void {
+    if (this.#isBusy) return;
     this.#close();
     this.#onIdle();
   }
 }
 
 /** The first two columns are the user name and password. */
-function answerOf(row: Row | undefined, user: string): StoredAtServer {
+function parseRow(row: Row | undefined, user: string): AuthQueryResult {
   if (row === undefined) {
-    return none(`auth_query finds no user "${user}" who may log in`);
+    return noCredential(`auth_query finds no user "${user}" who may log in`);
   }
   const [name, password] = row;
   if (name !== user || row.length < 2) {
-    return none(`auth_query does not give the name and the password of user "${user}"`);
+    return noCredential(`auth_query does not give the name and the password of user "${user}"`);
   }
   if (password === undefined || password === "") {
-    return none(`user "${user}" has no password, or one that has expired`);
+    return noCredential(`user "${user}" has no password, or one that has expired`);
   }
   return { credential: credentialOf(password) };
 }
 
-const none = (problem: string): StoredAtServer => ({ credential: undefined, problem });
+const noCredential = (problem: string): AuthQueryResult => ({ credential: undefined, problem });
 
 /** Parses PostgreSQL's stored password formats. A custom table may hold cleartext. */
 function credentialOf(password: string): Credential {
@@ -376,7 +378,7 @@ function credentialOf(password: string): Credential {
 }
 
 /** For the log: the missing GRANT. */
-export function hintFor(error: unknown, { user, database }: AuthQuestion): string | undefined {
+export function hintFor(error: unknown, { user, database }: AuthQuerySpec): string | undefined {
   if (!(error instanceof BackendRefused)) return undefined;
   return /permission denied for (?:table|view|relation) pg_authid/.test(reasonOf(error))
     ? `In database "${database}": GRANT SELECT (rolname, rolpassword, rolvaliduntil, rolcanlogin) ON pg_authid TO "${user}"`

@@ -2,41 +2,41 @@
 import type { Conn, Transport } from "../transport/conn.ts";
 
 const IDENT_PORT = 113;
-const WITHIN_MS = 5000;
-const ANSWER_SIZE_MAX = 1000;
+const TIMEOUT_MS = 5000;
+const RESPONSE_SIZE_MAX = 1000;
 
 /** Resolves to the remote OS user, or rejects with the reason. */
-export async function askIdent(
+export async function queryIdent(
   transport: Transport,
   peer: { readonly host: string; readonly port: number },
-  ownPort: number,
+  localPort: number,
 ): Promise<string> {
   const target = { kind: "tcp", host: peer.host, port: IDENT_PORT } as const;
   const where = `ident server at ${peer.host}`;
   let conn: Conn;
   try {
-    conn = await transport.connect(target, { timeoutMs: WITHIN_MS });
+    conn = await transport.connect(target, { timeoutMs: TIMEOUT_MS });
   } catch (error) {
     const reason = error instanceof Error ? error.message : String(error);
     throw new Error(`the ${where} cannot be reached: ${reason}`);
   }
   try {
-    conn.send(Buffer.from(`${peer.port},${ownPort}\r\n`));
-    const answer = await lineFrom(conn);
-    const user = userIn(answer);
-    if (user === undefined) throw new Error(`the ${where} names nobody: ${answer.trim()}`);
+    conn.send(Buffer.from(`${peer.port},${localPort}\r\n`));
+    const response = await readLine(conn);
+    const user = parseIdentUser(response);
+    if (user === undefined) throw new Error(`the ${where} names nobody: ${response.trim()}`);
     return user;
   } finally {
     conn.destroy();
   }
 }
 
-function lineFrom(conn: Conn): Promise<string> {
+function readLine(conn: Conn): Promise<string> {
   return new Promise((resolve, reject) => {
     let text = "";
     const timer = setTimeout(
       () => reject(new Error("the ident server does not answer")),
-      WITHIN_MS,
+      TIMEOUT_MS,
     );
     const done = () => {
       clearTimeout(timer);
@@ -45,7 +45,7 @@ function lineFrom(conn: Conn): Promise<string> {
     conn.handler = {
       onData(chunk) {
         text += Buffer.from(chunk).toString("latin1");
-        if (text.includes("\n") || text.length > ANSWER_SIZE_MAX) done();
+        if (text.includes("\n") || text.length > RESPONSE_SIZE_MAX) done();
       },
       onDrain() {},
       onClose: done,
@@ -54,5 +54,5 @@ function lineFrom(conn: Conn): Promise<string> {
 }
 
 /** Parses `ports : USERID : system : name` as PostgreSQL does. */
-export const userIn = (answer: string): string | undefined =>
-  /^[\d\s,]+:[ \t]*USERID[ \t]*:[^:\r\n]*:[ \t]*([^\r\n]+)\r\n/.exec(answer)?.[1];
+export const parseIdentUser = (response: string): string | undefined =>
+  /^[\d\s,]+:[ \t]*USERID[ \t]*:[^:\r\n]*:[ \t]*([^\r\n]+)\r\n/.exec(response)?.[1];

@@ -10,9 +10,9 @@ import {
   ldapName,
   ldapSettings,
 } from "../../core/auth/ldap.ts";
-import { inTimeOr } from "../util/in_time.ts";
+import { withTimeoutOr } from "../util/in_time.ts";
 
-type LdapQuestion = {
+type LdapRequest = {
   readonly options: HbaOptions;
   readonly user: string;
   readonly password: string;
@@ -20,11 +20,16 @@ type LdapQuestion = {
   readonly ca: string | undefined;
 };
 
-const CONNECT_WITHIN_MS = 5000;
-const ANSWER_WITHIN_MS = 10_000;
+const CONNECT_TIMEOUT_MS = 5000;
+const RESPONSE_TIMEOUT_MS = 10_000;
 
 /** Rejects on failure, with a reason meant for the log. */
-export async function askLdap({ options, user, password, ca }: LdapQuestion): Promise<void> {
+export async function authenticateLdap({
+  options,
+  user,
+  password,
+  ca,
+}: LdapRequest): Promise<void> {
   // A bind without a password always succeeds (RFC 4513).
   if (password === "") throw new Error("the client gave an empty password");
   const problem = ldapUrlProblem(options);
@@ -33,13 +38,13 @@ export async function askLdap({ options, user, password, ca }: LdapQuestion): Pr
   const { startTls, lookup } = settings;
   const unreachable: string[] = [];
   for (const url of await serverUrls(settings)) {
-    const at = (error: unknown) => new Error(`${url}: ${reasonOf(error)}`, { cause: error });
+    const withUrl = (error: unknown) => new Error(`${url}: ${reasonOf(error)}`, { cause: error });
     const server: Server = { url, startTls, ca };
     let client: Client;
     try {
-      client = await reach(server);
+      client = await connect(server);
     } catch (error) {
-      unreachable.push(at(error).message);
+      unreachable.push(withUrl(error).message);
       continue;
     }
     try {
@@ -48,9 +53,9 @@ export async function askLdap({ options, user, password, ca }: LdapQuestion): Pr
       await client.bind(name, password);
       return;
     } catch (error) {
-      throw at(error);
+      throw withUrl(error);
     } finally {
-      await leave(client);
+      await disconnect(client);
     }
   }
   throw new Error(`no LDAP server answers: ${unreachable.join("; ")}`);
@@ -60,7 +65,7 @@ export async function askLdap({ options, user, password, ca }: LdapQuestion): Pr
 async function serverUrls({ urls, discovery }: LdapSettings): Promise<readonly string[]> {
   if (discovery === undefined) return urls;
   const lookup = dns.resolveSrv(discovery.name).catch(() => []);
-  const records = await inTimeOr(lookup, CONNECT_WITHIN_MS, []);
+  const records = await withTimeoutOr(lookup, CONNECT_TIMEOUT_MS, []);
   if (records.length === 0) return urls;
   return records
     .toSorted((a, b) => a.priority - b.priority || b.weight - a.weight)
@@ -81,7 +86,7 @@ async function caFromEnvironment(): Promise<string | undefined> {
 type Server = { readonly url: string; readonly startTls: boolean; readonly ca: string | undefined };
 
 /** Connects, and starts TLS if required. */
-async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> {
+async function connect({ url, startTls, ca: defaultCa }: Server): Promise<Client> {
   const isLdaps = url.startsWith("ldaps:");
   const ca = isLdaps || startTls ? ((await caFromEnvironment()) ?? defaultCa) : undefined;
   // Loaded lazily.
@@ -90,33 +95,33 @@ async function reach({ url, startTls, ca: defaultCa }: Server): Promise<Client> 
   const tlsOptions = { host, servername: /^[\d.]+$|:/.test(host) ? "" : host, ...(ca && { ca }) };
   const client = new Client({
     url,
-    connectTimeout: CONNECT_WITHIN_MS,
-    timeout: ANSWER_WITHIN_MS,
+    connectTimeout: CONNECT_TIMEOUT_MS,
+    timeout: RESPONSE_TIMEOUT_MS,
     ...(isLdaps && { tlsOptions }),
   });
   try {
     if (startTls) {
       // The library has no handshake timeout.
       const secured = client.startTLS(tlsOptions).then(() => true);
-      if (!(await inTimeOr(secured, ANSWER_WITHIN_MS, false)))
+      if (!(await withTimeoutOr(secured, RESPONSE_TIMEOUT_MS, false)))
         throw new Error("StartTLS timed out");
     } else {
       // An unprivileged search to check that the server responds.
-      await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreRefusal);
+      await client.search("", { scope: "base", attributes: ["1.1"] }).catch(ignoreResultError);
     }
     return client;
   } catch (error) {
-    await leave(client);
+    await disconnect(client);
     throw error;
   }
 }
 
 /** An LDAP error result still shows that the server is up. */
-function ignoreRefusal(error: unknown): void {
-  if (!isAnswer(error)) throw error;
+function ignoreResultError(error: unknown): void {
+  if (!isResultError(error)) throw error;
 }
 
-const isAnswer = (error: unknown): boolean =>
+const isResultError = (error: unknown): boolean =>
   typeof error === "object" && error !== null && "code" in error && typeof error.code === "number";
 
 async function search(
@@ -143,7 +148,7 @@ async function search(
   return found.dn;
 }
 
-async function leave(client: Client): Promise<void> {
+async function disconnect(client: Client): Promise<void> {
   try {
     await client.unbind();
   } catch {
@@ -159,5 +164,7 @@ function reasonOf(error: unknown): string {
     .replace(/\B[A-Z]/g, " $&")
     .toLowerCase();
   const text = error.message.replace(/\s*Code: 0x[0-9a-f]+$/i, "").trim();
-  return isAnswer(error) ? [words, text].filter((part) => part !== "").join(": ") : text || words;
+  return isResultError(error)
+    ? [words, text].filter((part) => part !== "").join(": ")
+    : text || words;
 }

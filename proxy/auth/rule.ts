@@ -1,10 +1,10 @@
 /** Authenticates a client by its rule in pool_hba.conf. */
 
-import type { AuthDialogue } from "../../core/auth/dialogue.ts";
+import type { AuthExchange } from "../../core/auth/dialogue.ts";
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
-import { type HbaAnswer, placeOf } from "../../core/auth/hba_match.ts";
-import { mayBe } from "../../core/auth/ident_map.ts";
+import { type HbaLookupResult, ruleLocation } from "../../core/auth/hba_match.ts";
+import { identMapAllows } from "../../core/auth/ident_map.ts";
 import { commonNameMatches } from "../../core/auth/password.ts";
 import {
   authenticateClear,
@@ -25,114 +25,120 @@ export interface LoginChecks {
 
 export type PasswordLogin = { readonly user: string; readonly password: Uint8Array };
 
-export type RuleMeeting = {
+export type RuleContext = {
   readonly rule: HbaRule;
   readonly rules: HbaRules;
   readonly login: ClientLogin;
   readonly conn: Conn;
   readonly loginChecks: LoginChecks | undefined;
   /** All roles of which the client's user is a member. */
-  readonly rolesOf: () => Promise<HbaAnswer>;
-  readonly converse: <Result>(dialogue: AuthDialogue<Result>) => Promise<Result>;
+  readonly rolesOf: () => Promise<HbaLookupResult>;
+  readonly runAuth: <Result>(exchange: AuthExchange<Result>) => Promise<Result>;
 };
 
 /** Throws a generic error for the client. The rule and reason go to the log. */
-export async function meetRule(meeting: RuleMeeting): Promise<ClientProof> {
-  const { rule } = meeting;
+export async function authenticateByRule(context: RuleContext): Promise<ClientProof> {
+  const { rule } = context;
   try {
-    checkCertificate(meeting);
-    return await proofFor(meeting);
+    checkCertificate(context);
+    return await proofFor(context);
   } catch (error) {
     if (!(error instanceof AuthenticationFailed)) throw error;
     throw withRule(error, rule);
   }
 }
 
-async function proofFor(meeting: RuleMeeting): Promise<ClientProof> {
-  const { rule, login, conn, converse } = meeting;
+async function proofFor(context: RuleContext): Promise<ClientProof> {
+  const { rule, login, conn, runAuth } = context;
   switch (rule.method) {
     case "peer":
     case "ident":
-      await checkMap(meeting, await vouched(meeting, (by) => by.systemUserOf(conn)));
+      await checkMap(
+        context,
+        await verifyExternally(context, (checks) => checks.systemUserOf(conn)),
+      );
       return { kind: "trusted" };
     case "cert":
-      if (!rule.options.has("map") && !wantsWholeName(rule)) break;
-      await checkMap(meeting, certificateName(meeting) ?? "");
+      if (!rule.options.has("map") && !usesDn(rule)) break;
+      await checkMap(context, certificateName(context) ?? "");
       return { kind: "trusted" };
     case "ldap":
     case "pam":
-      return await proofByPassword(meeting);
+      return await proofByPassword(context);
     default:
       break;
   }
-  return await converse(authenticateClient(rule.method, login, conn.tls?.peerCommonName));
+  return await runAuth(authenticateClient(rule.method, login, conn.tls?.peerCommonName));
 }
 
-async function proofByPassword(meeting: RuleMeeting): Promise<ClientProof> {
-  const { rule, login, conn, converse } = meeting;
+async function proofByPassword(context: RuleContext): Promise<ClientProof> {
+  const { rule, login, conn, runAuth } = context;
   const { user } = login;
-  const claimed = await converse(authenticateClear({ user, credential: undefined }));
+  const claimed = await runAuth(authenticateClear({ user, credential: undefined }));
   const password = claimed.kind === "claimed" ? claimed.password : new Uint8Array(0);
-  await vouched(meeting, (by) => by.checkPassword(rule, conn, { user, password }));
+  await verifyExternally(context, (checks) => checks.checkPassword(rule, conn, { user, password }));
   // The server password may differ unless backend_use_passwd is set.
   const isSame = rule.options.get("backend_use_passwd") === "1";
   return isSame ? { kind: "verified", password } : { kind: "trusted" };
 }
 
 /** Enforces `clientcert`, which is valid with any method. */
-function checkCertificate(meeting: RuleMeeting): void {
-  const { rule, login, conn } = meeting;
+function checkCertificate(context: RuleContext): void {
+  const { rule, login, conn } = context;
   const wanted = rule.options.get("clientcert");
   if (wanted === undefined) return;
   if (conn.tls?.hasPeerCertificate !== true) {
-    throw refusal(meeting, "the client showed no certificate of an authority in ssl_ca_cert");
+    throw refusal(context, "the client showed no certificate of an authority in ssl_ca_cert");
   }
   if (wanted === "verify-ca" || rule.method === "cert") return;
-  const name = certificateName(meeting) ?? "";
-  if (wantsWholeName(rule) ? name === login.user : commonNameMatches(name, login.user)) return;
-  const what = wantsWholeName(rule) ? "distinguished" : "common";
-  throw refusal(meeting, `the ${what} name of the client's certificate is "${name}"`);
+  const name = certificateName(context) ?? "";
+  if (usesDn(rule) ? name === login.user : commonNameMatches(name, login.user)) return;
+  const what = usesDn(rule) ? "distinguished" : "common";
+  throw refusal(context, `the ${what} name of the client's certificate is "${name}"`);
 }
 
-const wantsWholeName = ({ options }: HbaRule): boolean => options.get("clientname") === "DN";
+const usesDn = ({ options }: HbaRule): boolean => options.get("clientname") === "DN";
 
-const certificateName = ({ rule, conn }: RuleMeeting): string | undefined =>
-  wantsWholeName(rule) ? conn.tls?.peerDistinguishedName : conn.tls?.peerCommonName;
+const certificateName = ({ rule, conn }: RuleContext): string | undefined =>
+  usesDn(rule) ? conn.tls?.peerDistinguishedName : conn.tls?.peerCommonName;
 
-async function checkMap(meeting: RuleMeeting, systemUser: string): Promise<void> {
-  const { rule, rules, login } = meeting;
+async function checkMap(context: RuleContext, systemUser: string): Promise<void> {
+  const { rule, rules, login } = context;
   const { user } = login;
   const map = rule.options.get("map") ?? "";
   const claim = { map, systemUser, user };
-  if (systemUser !== "" && mayBe(rules.identMaps, claim)) return;
+  if (systemUser !== "" && identMapAllows(rules.identMaps, claim)) return;
   // The map may name a group.
-  if (systemUser !== "" && mayBe(rules.identMaps, claim, () => true)) {
-    const roles = await meeting.rolesOf();
+  if (systemUser !== "" && identMapAllows(rules.identMaps, claim, () => true)) {
+    const roles = await context.rolesOf();
     if ("problem" in roles) {
-      throw refusal(meeting, `map "${map}" asks for the user's roles: ${roles.problem}`);
+      throw refusal(context, `map "${map}" asks for the user's roles: ${roles.problem}`);
     }
-    if (mayBe(rules.identMaps, claim, (role) => roles.includes(role))) return;
+    if (identMapAllows(rules.identMaps, claim, (role) => roles.includes(role))) return;
   }
   throw refusal(
-    meeting,
+    context,
     map === ""
       ? `the client is "${systemUser}"`
       : `no line of map "${map}" in pool_ident.conf lets "${systemUser}" be "${user}"`,
   );
 }
 
-async function vouched<T>(meeting: RuleMeeting, ask: (by: LoginChecks) => Promise<T>): Promise<T> {
-  const { loginChecks } = meeting;
+async function verifyExternally<T>(
+  context: RuleContext,
+  check: (checks: LoginChecks) => Promise<T>,
+): Promise<T> {
+  const { loginChecks } = context;
   try {
     if (loginChecks === undefined) throw new Error("nobody can be asked here");
-    return await ask(loginChecks);
+    return await check(loginChecks);
   } catch (error) {
-    throw refusal(meeting, error instanceof Error ? error.message : String(error));
+    throw refusal(context, error instanceof Error ? error.message : String(error));
   }
 }
 
 /** The client gets the same error for every reason. */
-function refusal({ rule, login }: RuleMeeting, reason: string): AuthenticationFailed {
+function refusal({ rule, login }: RuleContext, reason: string): AuthenticationFailed {
   const isPassword = rule.method === "ldap" || rule.method === "pam";
   const method = isPassword ? rule.method.toUpperCase() : rule.method;
   return new AuthenticationFailed("client authentication failed", {
@@ -146,12 +152,18 @@ function refusal({ rule, login }: RuleMeeting, reason: string): AuthenticationFa
 /** Returns the same error with the rule added to its cause. */
 function withRule(error: AuthenticationFailed, rule: HbaRule): AuthenticationFailed {
   const { message, detail, hint, sqlstate, severity, cause } = error;
-  const met = `the client met ${placeOf(rule)}, method ${rule.method}`;
-  const truth =
+  const matched = `the client met ${ruleLocation(rule)}, method ${rule.method}`;
+  const actualError =
     cause instanceof AuthenticationFailed
       ? new AuthenticationFailed(cause.message, {
-          detail: cause.detail === undefined ? met : `${cause.detail}\n${met}`,
+          detail: cause.detail === undefined ? matched : `${cause.detail}\n${matched}`,
         })
-      : new AuthenticationFailed(met);
-  return new AuthenticationFailed(message, { detail, hint, sqlstate, severity, cause: truth });
+      : new AuthenticationFailed(matched);
+  return new AuthenticationFailed(message, {
+    detail,
+    hint,
+    sqlstate,
+    severity,
+    cause: actualError,
+  });
 }

@@ -8,7 +8,7 @@ import { type HbaClient, type LocalInterface, matchHba } from "../../core/auth/h
 import type { Conn } from "../transport/conn.ts";
 
 /** A reload creates a new object, which invalidates the cache. */
-type RuleWorld = {
+type RuleDeps = {
   /** Undefined when enable_pool_hba is off. */
   readonly hba: HbaRules | "broken" | undefined;
   readonly interfaces: readonly LocalInterface[];
@@ -16,7 +16,7 @@ type RuleWorld = {
 
 /** The client attributes used for rule matching. */
 export function hbaClientOf(
-  { interfaces }: RuleWorld,
+  { interfaces }: RuleDeps,
   {
     user,
     database,
@@ -28,26 +28,26 @@ export function hbaClientOf(
   return { peer: from, tls: tls !== undefined, user, database, physicalReplication, interfaces };
 }
 
-const remembered = new WeakMap<RuleWorld, Map<string, HbaRule | undefined>>();
-const REMEMBERED_MAX = 1000;
+const ruleCache = new WeakMap<RuleDeps, Map<string, HbaRule | undefined>>();
+const CACHE_SIZE_MAX = 1000;
 
 /** Undefined if no rule matches or matching needs a lookup. */
-export function settledRule(world: RuleWorld, client: HbaClient): HbaRule | undefined {
-  const { hba } = world;
+export function cachedRule(deps: RuleDeps, client: HbaClient): HbaRule | undefined {
+  const { hba } = deps;
   if (hba === undefined || hba === "broken") return undefined;
-  let rules = remembered.get(world);
+  let rules = ruleCache.get(deps);
   if (rules === undefined) {
     rules = new Map();
-    remembered.set(world, rules);
+    ruleCache.set(deps, rules);
   }
   const { peer, tls, user, database, physicalReplication } = client;
   const from = peer.kind === "unix" ? "" : peer.address;
-  const name = `${from}\0${tls}\0${physicalReplication}\0${user}\0${database}`;
-  const known = rules.get(name);
-  if (known !== undefined || rules.has(name)) return known;
+  const key = `${from}\0${tls}\0${physicalReplication}\0${user}\0${database}`;
+  const cached = rules.get(key);
+  if (cached !== undefined || rules.has(key)) return cached;
   const { done, value } = matchHba(hba, client).next();
   const rule = done === true && value.kind === "rule" ? value.rule : undefined;
-  if (rules.size >= REMEMBERED_MAX) rules.clear();
-  rules.set(name, rule);
+  if (rules.size >= CACHE_SIZE_MAX) rules.clear();
+  rules.set(key, rule);
   return rule;
 }

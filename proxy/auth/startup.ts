@@ -5,24 +5,24 @@
 
 import {
   type ClientAccess,
-  concludeLogin,
+  finishLogin,
   reauthenticate,
-  secretForDemand,
+  secretForMethod,
   uncheckedPassword,
 } from "../../core/auth/access.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import {
-  type AuthDialogue,
-  type BackendDemand,
+  type AuthExchange,
   type BackendSecret,
-  type ClientVoice,
-  runDialogue,
+  type PassThroughClient,
+  type RequestedAuth,
+  runExchange,
 } from "../../core/auth/dialogue.ts";
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import {
-  type HbaAnswer,
-  type HostQuestion,
+  type HbaLookupResult,
+  type HostLookup,
   hbaRefusal,
   type LocalInterface,
   matchHba,
@@ -42,11 +42,11 @@ import type { StartupPacket } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Channel } from "../transport/channel.ts";
 import type { Conn, ServerTls } from "../transport/conn.ts";
-import type { ServerPasswords, StoredAtServer } from "./auth_query.ts";
-import { type LoginChecks, meetRule } from "./rule.ts";
-import { hbaClientOf, settledRule } from "./settled_rule.ts";
+import type { AuthQueryResult, ServerPasswords } from "./auth_query.ts";
+import { authenticateByRule, type LoginChecks } from "./rule.ts";
+import { cachedRule, hbaClientOf } from "./settled_rule.ts";
 
-export type LoginWorld = {
+export type LoginDeps = {
   /** Undefined when `ssl` is off or its files cannot be used. */
   readonly tls: ServerTls | undefined;
   /**
@@ -55,7 +55,7 @@ export type LoginWorld = {
   readonly hba: HbaRules | "broken" | undefined;
   readonly allowClearText: boolean;
   readonly interfaces: readonly LocalInterface[];
-  resolve(question: HostQuestion): Promise<readonly string[]>;
+  resolve(lookup: HostLookup): Promise<readonly string[]>;
   /** The user's pool_passwd entry. */
   credentialOf(user: string): Credential | undefined;
   /** The reason for a missing entry, other than that the file lacks it. */
@@ -100,7 +100,7 @@ export type FirstRequest =
 
 const sslAccepted = Uint8Array.of(0x53);
 /** The `N` response to SSLRequest or GSSENCRequest. */
-export const refusal = Uint8Array.of(0x4e);
+export const encryptionRefused = Uint8Array.of(0x4e);
 const sslRequest = encodeFrontend({ kind: "SSLRequest" });
 
 /** Whether these bytes are an SSLRequest and nothing more. */
@@ -112,24 +112,24 @@ export async function firstRequest(
   tls: ServerTls | undefined,
   wasRefusedTls: boolean,
 ): Promise<FirstRequest> {
-  let askedForTls = wasRefusedTls;
-  let askedForGss = false;
+  let tlsRequested = wasRefusedTls;
+  let gssRequested = false;
   for (;;) {
     const packet = await channel.startupPacket();
     switch (packet.kind) {
       case "SSLRequest":
-        if (askedForTls) throw new ProtocolViolation("unexpected SSLRequest");
-        askedForTls = true;
-        await grantTls(channel, tls);
+        if (tlsRequested) throw new ProtocolViolation("unexpected SSLRequest");
+        tlsRequested = true;
+        await negotiateTls(channel, tls);
         break;
       case "GSSENCRequest":
-        if (askedForGss) throw new ProtocolViolation("unexpected GSSENCRequest");
-        askedForGss = true;
-        channel.conn.send(refusal);
+        if (gssRequested) throw new ProtocolViolation("unexpected GSSENCRequest");
+        gssRequested = true;
+        channel.conn.send(encryptionRefused);
         break;
       case "DirectTls":
         if (tls === undefined) return { kind: "foreign" };
-        askedForTls = true;
+        tlsRequested = true;
         await channel.secure(channel.conn.startServerTls(tls, Buffer.concat(channel.takeRest())));
         break;
       case "CancelRequest": {
@@ -143,9 +143,9 @@ export async function firstRequest(
   }
 }
 
-async function grantTls(channel: Channel, tls: ServerTls | undefined): Promise<void> {
+async function negotiateTls(channel: Channel, tls: ServerTls | undefined): Promise<void> {
   if (tls === undefined || channel.conn.tls !== undefined) {
-    channel.conn.send(refusal);
+    channel.conn.send(encryptionRefused);
     return;
   }
   // Bytes received before the handshake may be injected (CVE-2021-23214).
@@ -166,7 +166,7 @@ const RECENT_SIZE_MAX = 1024;
 let latest: { readonly packet: Uint8Array; readonly request: StartupRequest } | undefined;
 
 /** Looks up a previously parsed startup packet by its exact bytes. */
-export function knownRequest(packet: Uint8Array): StartupRequest | undefined {
+export function cachedRequest(packet: Uint8Array): StartupRequest | undefined {
   if (latest !== undefined && areEqual(latest.packet, packet)) return latest.request;
   const request = packet.length > RECENT_SIZE_MAX ? undefined : recentRequests.get(keyOf(packet));
   if (request !== undefined) latest = { packet: packet.slice(), request };
@@ -177,12 +177,12 @@ const keyOf = ({ buffer, byteOffset, length }: Uint8Array): string =>
   Buffer.from(buffer, byteOffset, length).toString("latin1");
 
 function requestOf(packet: StartupMessage): StartupRequest {
-  const said = keyOf(packet.raw);
-  const known = recentRequests.get(said);
-  if (known !== undefined) return known;
+  const cacheKey = keyOf(packet.raw);
+  const cached = recentRequests.get(cacheKey);
+  if (cached !== undefined) return cached;
   const request = newRequest(packet);
   if (recentRequests.size >= RECENT_REQUESTS_MAX) recentRequests.clear();
-  recentRequests.set(said, request);
+  recentRequests.set(cacheKey, request);
   return request;
 }
 
@@ -215,122 +215,127 @@ function newRequest({ parameters, major, minor }: StartupMessage): StartupReques
  * Drives a client's login from HBA matching until all servers have accepted it. The client is
  * prompted only once, even if several servers request authentication.
  */
-export class LogIn {
-  readonly #world: LoginWorld;
+export class Authenticator {
+  readonly #deps: LoginDeps;
   readonly #channel: Channel;
   readonly #request: StartupRequest;
   #access: ClientAccess;
   #isLookedUp = false;
-  #outage: StoredAtServer["outage"];
+  #outage: AuthQueryResult["outage"];
   #proof: ClientProof | undefined;
   /** Serializes the servers' requests so that each can reuse the previous proof. */
-  #turn: Promise<unknown> = Promise.resolve();
-  readonly #secrets = new Map<BackendDemand, Promise<BackendSecret>>();
+  #queue: Promise<unknown> = Promise.resolve();
+  readonly #secrets = new Map<RequestedAuth, Promise<BackendSecret>>();
   #failure: { readonly error: unknown } | undefined;
 
   private constructor(
-    world: LoginWorld,
+    deps: LoginDeps,
     channel: Channel,
     request: StartupRequest,
     hbaMethod: HbaMethod | undefined,
   ) {
-    this.#world = world;
+    this.#deps = deps;
     this.#channel = channel;
     this.#request = request;
-    const { allowClearText } = world;
-    const login = loginOf(world, channel.conn, request);
+    const { allowClearText } = deps;
+    const login = loginOf(deps, channel.conn, request);
     this.#access = { login, hbaMethod, allowClearText };
   }
 
   /** Authenticates the client by pool_hba.conf if that is in use. Otherwise the servers decide. */
-  static async begin(world: LoginWorld, channel: Channel, request: StartupRequest): Promise<LogIn> {
-    const { hba } = world;
-    if (hba === undefined) return new LogIn(world, channel, request, undefined);
-    const { rule, rules } = await ruleFor(hba, world, channel, request);
-    const logIn = new LogIn(world, channel, request, rule.method);
-    if (provesPassword(rule.method)) await logIn.#lookUp();
+  static async begin(
+    deps: LoginDeps,
+    channel: Channel,
+    request: StartupRequest,
+  ): Promise<Authenticator> {
+    const { hba } = deps;
+    if (hba === undefined) return new Authenticator(deps, channel, request, undefined);
+    const { rule, rules } = await ruleFor(hba, deps, channel, request);
+    const authenticator = new Authenticator(deps, channel, request, rule.method);
+    if (isPasswordMethod(rule.method)) await authenticator.#lookUp();
     // The servers can still verify a cleartext password.
-    if (logIn.#outage !== undefined && rule.method !== "password") throw logIn.#outage;
-    logIn.#proof = await meetRule({
-      ...{ rule, rules, loginChecks: world.loginChecks },
-      login: logIn.#access.login,
+    if (authenticator.#outage !== undefined && rule.method !== "password")
+      throw authenticator.#outage;
+    authenticator.#proof = await authenticateByRule({
+      ...{ rule, rules, loginChecks: deps.loginChecks },
+      login: authenticator.#access.login,
       conn: channel.conn,
-      converse: (dialogue) => logIn.#converse(dialogue),
-      rolesOf: () => rolesOf(world, request),
+      runAuth: (exchange) => authenticator.#runAuth(exchange),
+      rolesOf: () => rolesOf(deps, request),
     });
-    return logIn;
+    return authenticator;
   }
 
   /** Runs auth_query once, before prompting the client, if pool_passwd has no entry. */
   async #lookUp(): Promise<void> {
     if (this.#isLookedUp) return;
     this.#isLookedUp = true;
-    const { serverPasswords } = this.#world;
+    const { serverPasswords } = this.#deps;
     if (serverPasswords === undefined || this.#access.login.credential !== undefined) return;
     const stored = await serverPasswords.find(this.#request);
     if (stored === undefined) return;
-    const login = loginOf(this.#world, this.#channel.conn, this.#request, stored);
+    const login = loginOf(this.#deps, this.#channel.conn, this.#request, stored);
     this.#access = { ...this.#access, login };
     this.#outage = stored.outage;
   }
 
   /** Authenticates by pool_hba.conf or pool_passwd when no server will verify the client. */
-  async proveAlone(): Promise<void> {
+  async authenticateLocally(): Promise<void> {
     await this.#lookUp();
     if (this.#outage !== undefined && this.#proof === undefined) throw this.#outage;
     const { login } = this.#access;
-    const ask = login.credential?.kind === "md5" ? authenticateMd5 : authenticateScram;
-    this.#proof = concludeLogin([], this.#proof ?? (await this.#converse(ask(login))), login);
+    const prompt = login.credential?.kind === "md5" ? authenticateMd5 : authenticateScram;
+    this.#proof = finishLogin([], this.#proof ?? (await this.#runAuth(prompt(login))), login);
   }
 
   /**
    * Call when logging in to a single server, so that it can authenticate a client whose password
    * pgpool does not know.
    */
-  letServerAsk(): void {
-    this.#access = { ...this.#access, client: this.#voice() };
+  enablePassThrough(): void {
+    this.#access = { ...this.#access, client: this.#passThroughClient() };
   }
 
-  #voice(): ClientVoice {
+  #passThroughClient(): PassThroughClient {
     const channel = this.#channel;
     return {
       endPoint: channel.conn.tls?.endPoint,
-      ask: async (request) => {
+      prompt: async (request) => {
         channel.conn.send(request);
         return await channel.frame();
       },
-      tell: (message) => void channel.conn.send(message),
+      send: (message) => void channel.conn.send(message),
     };
   }
 
   /** Whether an exchange with the client is in progress, so the login must not be interrupted. */
-  get isAsking(): boolean {
-    return this.#asking > 0;
+  get isPrompting(): boolean {
+    return this.#pendingPrompts > 0;
   }
-  #asking = 0;
+  #pendingPrompts = 0;
 
   /** The secret for a server's authentication request. */
-  secretFor(demand: BackendDemand): Promise<BackendSecret> {
-    let secret = this.#secrets.get(demand);
+  secretFor(authMethod: RequestedAuth): Promise<BackendSecret> {
+    let secret = this.#secrets.get(authMethod);
     if (secret === undefined) {
-      secret = this.#turn.then(() => this.#secretFor(demand));
-      this.#turn = secret.catch((error: unknown) => {
+      secret = this.#queue.then(() => this.#secretFor(authMethod));
+      this.#queue = secret.catch((error: unknown) => {
         this.#failure ??= { error };
       });
-      this.#secrets.set(demand, secret);
+      this.#secrets.set(authMethod, secret);
     }
     return secret;
   }
 
-  async #secretFor(demand: BackendDemand): Promise<BackendSecret> {
-    this.#asking++;
+  async #secretFor(authMethod: RequestedAuth): Promise<BackendSecret> {
+    this.#pendingPrompts++;
     try {
       await this.#lookUp();
-      const found = await this.#converse(secretForDemand(demand, this.#access, this.#proof));
+      const found = await this.#runAuth(secretForMethod(authMethod, this.#access, this.#proof));
       this.#proof = found.proof;
       return found.secret;
     } finally {
-      this.#asking--;
+      this.#pendingPrompts--;
     }
   }
 
@@ -338,8 +343,8 @@ export class LogIn {
    * The secret used in a successful login, to be stored with the connections. Undefined after
    * pass-through authentication, so other clients cannot reuse them.
    */
-  async secretGiven(demand: BackendDemand | "trust"): Promise<BackendSecret | undefined> {
-    const secret = demand === "trust" ? undefined : await this.#secrets.get(demand);
+  async usedSecret(authMethod: RequestedAuth | "trust"): Promise<BackendSecret | undefined> {
+    const secret = authMethod === "trust" ? undefined : await this.#secrets.get(authMethod);
     return secret?.kind === "client" ? undefined : secret;
   }
 
@@ -347,17 +352,17 @@ export class LogIn {
    * Completes the login once the required nodes have accepted it. Throws if the client is
    * unverified or failed on any node, even if another node uses `trust`.
    */
-  conclude(demands: readonly (BackendDemand | "trust")[]): void {
+  finish(authMethods: readonly (RequestedAuth | "trust")[]): void {
     if (this.#failure !== undefined) throw this.#failure.error;
-    this.#proof = concludeLogin(demands, this.#proof, this.#access.login);
-    this.#noteVerifier();
+    this.#proof = finishLogin(authMethods, this.#proof, this.#access.login);
+    this.#recordVerifier();
   }
 
   /**
    * The error to send after a server rejects the login. An unverified client sees only a
    * wrong-password error, so it cannot tell whether the role exists.
    */
-  toldOf(error: unknown): unknown {
+  clientErrorFor(error: unknown): unknown {
     const lacksPassword = error === this.#failure?.error && error instanceof AuthenticationFailed;
     if (lacksPassword && this.#outage !== undefined) return this.#outage;
     const isChecked = this.#proof?.kind !== "claimed" || this.#secrets.size > 0;
@@ -367,29 +372,29 @@ export class LogIn {
 
   /** Authenticates the client for pooled connections, requiring the same proof that opened them. */
   async reuse(pooled: {
-    readonly demand: BackendDemand | "trust";
+    readonly authMethod: RequestedAuth | "trust";
     readonly secret: BackendSecret | undefined;
   }): Promise<void> {
-    this.#proof = await this.#converse(reauthenticate(pooled, this.#access, this.#proof));
-    this.#noteVerifier();
+    this.#proof = await this.#runAuth(reauthenticate(pooled, this.#access, this.#proof));
+    this.#recordVerifier();
   }
 
   /**
    * Call only after a successful login; otherwise the iteration count would allow user enumeration.
    */
-  #noteVerifier(): void {
+  #recordVerifier(): void {
     if (this.#proof?.kind !== "verified") return;
     const { credential } = this.#access.login;
     if (credential?.kind !== "scram") return;
-    this.#world.lastVerifier.iterations = credential.verifier.iterations;
+    this.#deps.lastVerifier.iterations = credential.verifier.iterations;
   }
 
-  #converse<Result>(dialogue: AuthDialogue<Result>): Promise<Result> {
+  #runAuth<Result>(exchange: AuthExchange<Result>): Promise<Result> {
     const { conn } = this.#channel;
-    return runDialogue(dialogue, {
+    return runExchange(exchange, {
       send: (bytes) => void conn.send(bytes),
       receive: () => this.#channel.frame(),
-      derive: (work) => this.#world.scramKeys.keysOf(work),
+      derive: (work) => this.#deps.scramKeys.keysOf(work),
       secretFor: () => Promise.reject(new Error("a dialogue with a client asked for its secret")),
     });
   }
@@ -397,7 +402,7 @@ export class LogIn {
 
 async function ruleFor(
   hba: HbaRules | "broken",
-  world: LoginWorld,
+  deps: LoginDeps,
   channel: Channel,
   request: StartupRequest,
 ): Promise<{ readonly rule: HbaRule; readonly rules: HbaRules }> {
@@ -407,15 +412,15 @@ async function ruleFor(
       hint: "see pgpool log for details",
     });
   }
-  const client = hbaClientOf(world, request, channel.conn);
-  const settled = settledRule(world, client);
-  if (settled !== undefined && settled.method !== "reject") return { rule: settled, rules: hba };
+  const client = hbaClientOf(deps, request, channel.conn);
+  const cached = cachedRule(deps, client);
+  if (cached !== undefined && cached.method !== "reject") return { rule: cached, rules: hba };
   const matching = matchHba(hba, client);
   let step = matching.next();
   while (!step.done) {
-    const question = step.value;
-    const asked = question.kind === "roles" ? rolesOf(world, request) : world.resolve(question);
-    step = matching.next(await asked);
+    const lookup = step.value;
+    const pending = lookup.kind === "roles" ? rolesOf(deps, request) : deps.resolve(lookup);
+    step = matching.next(await pending);
   }
   const decision = step.value;
   if (decision.kind !== "rule" || decision.rule.method === "reject") {
@@ -425,35 +430,35 @@ async function ruleFor(
 }
 
 /** All roles of which the client's user is a member. */
-const rolesOf = async (world: LoginWorld, request: StartupRequest): Promise<HbaAnswer> =>
-  (await world.serverPasswords?.rolesOf(request)) ?? { problem: "auth_user is not set" };
+const rolesOf = async (deps: LoginDeps, request: StartupRequest): Promise<HbaLookupResult> =>
+  (await deps.serverPasswords?.rolesOf(request)) ?? { problem: "auth_user is not set" };
 
-const provesPassword = (method: HbaMethod): boolean =>
+const isPasswordMethod = (method: HbaMethod): boolean =>
   method === "scram-sha-256" || method === "md5" || method === "password";
 
 /** Values are computed lazily, since most `trust` logins need none. */
 function loginOf(
-  world: LoginWorld,
+  deps: LoginDeps,
   { tls }: Conn,
   request: StartupRequest,
-  stored?: StoredAtServer,
+  stored?: AuthQueryResult,
 ): ClientLogin {
   const { user } = request;
-  const credential = once(() => (stored ? stored.credential : world.credentialOf(user)));
+  const credential = once(() => (stored ? stored.credential : deps.credentialOf(user)));
   const md5Salt = once(() => crypto.getRandomValues(new Uint8Array(4)));
   const scramNonce = once(() => crypto.getRandomValues(new Uint8Array(18)).toBase64());
   return {
     user,
-    processSecret: world.processSecret,
-    iterationsOfOthers: world.lastVerifier.iterations,
+    processSecret: deps.processSecret,
+    mockIterations: deps.lastVerifier.iterations,
     unknownUsers: "mock",
-    storedAtServer: stored !== undefined,
+    fromAuthQuery: stored !== undefined,
     endPoint: tls?.endPoint,
     get credential() {
       return credential();
     },
     get passwordProblem() {
-      return stored?.problem ?? world.passwordProblem?.();
+      return stored?.problem ?? deps.passwordProblem?.();
     },
     get md5Salt() {
       return md5Salt();
@@ -464,10 +469,10 @@ function loginOf(
   };
 }
 
-function once<T>(make: () => T): () => T {
-  let made: { readonly value: T } | undefined;
+function once<T>(create: () => T): () => T {
+  let memo: { readonly value: T } | undefined;
   return () => {
-    made ??= { value: make() };
-    return made.value;
+    memo ??= { value: create() };
+    return memo.value;
   };
 }

@@ -1,5 +1,5 @@
 /** An authenticated connection to a PostgreSQL server. */
-import type { BackendDemand, BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret, RequestedAuth } from "../../core/auth/dialogue.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -15,7 +15,7 @@ import {
   type Conn,
   type ConnectTarget,
   type ConnHandler,
-  deaf,
+  noopHandler,
   type Transport,
 } from "../transport/conn.ts";
 import { type BackendTls, negotiateTls } from "./backend_tls.ts";
@@ -23,7 +23,7 @@ import { type BackendTls, negotiateTls } from "./backend_tls.ts";
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
 
 /** Dependencies of all server connections. */
-export type BackendWorld = {
+export type BackendDeps = {
   readonly transport: Transport;
   /** Undefined when TLS to servers is disabled. */
   readonly tls: BackendTls | undefined;
@@ -48,14 +48,14 @@ export type BackendLogin = {
   readonly user: string;
   readonly isReplication?: boolean;
   /** Called when the server asks for authentication. */
-  secretFor(demand: BackendDemand): Promise<BackendSecret>;
+  secretFor(demand: RequestedAuth): Promise<BackendSecret>;
 };
 
 /**
  * The authentication method that the server requested. A client that reuses the connection must use
  * the same one.
  */
-export type SetDemand = BackendDemand | "trust";
+export type BackendAuthMethod = RequestedAuth | "trust";
 
 /** Called when an idle connection can no longer be used. */
 type IdleListener = (backend: Backend) => void;
@@ -66,13 +66,13 @@ export class Backend implements ConnHandler {
   readonly node: NodeId;
   readonly conn: Conn;
   readonly target: ConnectTarget;
-  readonly demand: SetDemand;
+  readonly demand: BackendAuthMethod;
   readonly #processId: number;
   readonly #openedAt = performance.now();
   readonly secretKey: Uint8Array;
   readonly #parameters: Map<string, Uint8Array>;
   /** The session_authorization ParameterStatus at login. */
-  readonly #firstUser: Uint8Array | undefined;
+  readonly #loginUser: Uint8Array | undefined;
   /** Counts calls of `recordParameter`. */
   parameterChanges = 0;
   #parameterStatuses: Uint8Array | undefined;
@@ -84,37 +84,37 @@ export class Backend implements ConnHandler {
   server: EndpointServer | undefined;
   onIdleLost: IdleListener | undefined;
   /** The internal query in progress, if any. */
-  ownQuery: { abandon(): void } | undefined;
+  internalQuery: { abandon(): void } | undefined;
   /**
    * Buffers asynchronous messages while internal statements run on a client's connection; otherwise
    * undefined. May end mid-message.
    */
-  unasked: Uint8Array[] | undefined;
+  unsolicited: Uint8Array[] | undefined;
   #notices: readonly Uint8Array[];
   /**
    * `ending`: the server sent a shutdown error that no session received. The socket is still open.
    */
   #phase: "open" | "ending" | "closed" = "open";
   /** The number of cancel requests that the server may still be processing. */
-  #cancels = 0;
+  #pendingCancels = 0;
 
   constructor(options: {
     readonly node: NodeId;
     readonly conn: Conn;
     readonly target: ConnectTarget;
-    readonly demand: SetDemand;
-    readonly greeting: Greeting;
+    readonly demand: BackendAuthMethod;
+    readonly loginResponse: LoginResponse;
   }) {
     this.node = options.node;
     this.conn = options.conn;
     this.target = options.target;
     this.demand = options.demand;
-    this.#processId = options.greeting.processId;
-    this.secretKey = options.greeting.secretKey;
-    this.#parameters = options.greeting.parameters;
-    this.negotiated = options.greeting.negotiated;
-    this.#notices = options.greeting.notices;
-    this.#firstUser = this.#parameters.get(SESSION_USER);
+    this.#processId = options.loginResponse.processId;
+    this.secretKey = options.loginResponse.secretKey;
+    this.#parameters = options.loginResponse.parameters;
+    this.negotiated = options.loginResponse.negotiated;
+    this.#notices = options.loginResponse.notices;
+    this.#loginUser = this.#parameters.get(SESSION_USER);
   }
 
   get processId(): number {
@@ -130,7 +130,7 @@ export class Backend implements ConnHandler {
    * Identity token for detecting server restarts. In transaction pooling, the newest connection
    * that the client may acquire.
    */
-  get youngest(): object {
+  get newest(): object {
     return this;
   }
 
@@ -167,14 +167,14 @@ export class Backend implements ConnHandler {
    * Whether the session user changed since login. Extensions can make this irreversible, as
    * set_session_auth() does.
    */
-  get hasOtherUser(): boolean {
-    const [first, now] = [this.#firstUser, this.#parameters.get(SESSION_USER)];
+  get hasUserChanged(): boolean {
+    const [first, now] = [this.#loginUser, this.#parameters.get(SESSION_USER)];
     return first !== now && (!first || !now || Buffer.compare(first, now) !== 0);
   }
 
   /** The server's major version; 0 if not reported. */
   get major(): number {
-    this.#major ??= majorIn(this.parameters);
+    this.#major ??= parseMajor(this.parameters);
     return this.#major;
   }
   #major: number | undefined;
@@ -190,24 +190,24 @@ export class Backend implements ConnHandler {
   }
 
   /** An unsolicited ErrorResponse means that the server is closing the connection. */
-  noteUnasked(bytes: Uint8Array | undefined): void {
+  onUnsolicited(bytes: Uint8Array | undefined): void {
     if (bytes?.[0] === BACKEND.ErrorResponse && this.#phase === "open") this.#phase = "ending";
   }
 
   /** An in-flight cancel request may hit the next statement. */
   get mayBeCancelled(): boolean {
-    return this.#cancels > 0;
+    return this.#pendingCancels > 0;
   }
 
   /** Sends a cancel request for this connection. Rejects when the server may not have received it. */
-  async cancel(world: BackendWorld, timeoutMs: number): Promise<void> {
-    this.#cancels++;
-    await sendCancel(world, this, timeoutMs);
-    this.#cancels--;
+  async cancel(deps: BackendDeps, timeoutMs: number): Promise<void> {
+    this.#pendingCancels++;
+    await sendCancel(deps, this, timeoutMs);
+    this.#pendingCancels--;
   }
 
   /** The connection is idle from now on. `onLost` is called when it can no longer be used. */
-  watch(onLost: IdleListener): void {
+  watchIdle(onLost: IdleListener): void {
     this.onIdleLost = onLost;
     this.conn.handler = this;
     this.conn.resume();
@@ -217,9 +217,9 @@ export class Backend implements ConnHandler {
    * Sends Terminate and discards pending responses. Calls `onEnded` when the server closes the
    * connection.
    */
-  leave(onEnded: IdleListener): void {
+  terminate(onEnded: IdleListener): void {
     this.onIdleLost = onEnded;
-    this.conn.handler = { ...deaf, onClose: () => this.onClose() };
+    this.conn.handler = { ...noopHandler, onClose: () => this.onClose() };
     // Before PostgreSQL 14 the first Terminate only makes a COPY FROM STDIN fail.
     this.conn.send(Buffer.concat([terminateMessage, terminateMessage]));
     this.conn.resume();
@@ -227,23 +227,23 @@ export class Backend implements ConnHandler {
 
   /** An idle server sends messages only when it shuts down or a parameter has changed. */
   onData(chunk: Uint8Array): void {
-    if (this.unasked !== undefined) {
-      this.unasked.push(chunk.slice());
+    if (this.unsolicited !== undefined) {
+      this.unsolicited.push(chunk.slice());
       return;
     }
-    if (chunk[0] === BACKEND.ParameterStatus) this.rememberParameter(chunk);
-    this.noteUnasked(chunk);
-    this.#lost();
+    if (chunk[0] === BACKEND.ParameterStatus) this.recordParameter(chunk);
+    this.onUnsolicited(chunk);
+    this.#onLost();
   }
 
   onDrain(): void {}
 
   onClose(): void {
     this.#phase = "closed";
-    this.#lost();
+    this.#onLost();
   }
 
-  rememberParameter(frame: Uint8Array): void {
+  recordParameter(frame: Uint8Array): void {
     const nameEnd = frame.indexOf(0, 5);
     if (nameEnd < 0) return;
     this.parameterChanges++;
@@ -253,16 +253,16 @@ export class Backend implements ConnHandler {
   }
 
   /** A server reports its promotion only with its next response. */
-  notePromoted(): void {
-    if (this.#parameters.has(HOT_STANDBY)) this.rememberParameter(notInHotStandby);
+  onPromoted(): void {
+    if (this.#parameters.has(HOT_STANDBY)) this.recordParameter(notInHotStandby);
   }
 
   close(): void {
     if (this.#phase === "closed") return;
     this.#phase = "closed";
     this.onIdleLost = undefined;
-    this.ownQuery?.abandon();
-    this.conn.handler = deaf;
+    this.internalQuery?.abandon();
+    this.conn.handler = noopHandler;
     this.conn.send(terminateMessage);
     this.conn.end();
   }
@@ -278,10 +278,10 @@ export class Backend implements ConnHandler {
     this.#phase = "closed";
   }
 
-  #lost(): void {
-    const tell = this.onIdleLost;
+  #onLost(): void {
+    const listener = this.onIdleLost;
     this.onIdleLost = undefined;
-    tell?.(this);
+    listener?.(this);
   }
 }
 
@@ -292,7 +292,7 @@ export function hasStandardStrings(parameters: ReadonlyMap<string, Uint8Array>):
 }
 
 /** Reads the major version from the ParameterStatus of server_version. */
-function majorIn(parameters: ReadonlyMap<string, Uint8Array>): number {
+function parseMajor(parameters: ReadonlyMap<string, Uint8Array>): number {
   const frame = parameters.get("server_version");
   if (frame === undefined) return 0;
   return Number.parseInt(Buffer.from(frame).toString().split("\0").at(-2) ?? "", 10);
@@ -323,7 +323,7 @@ const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STAND
 export const asPromoted = (reported: Backend["parameters"]): Backend["parameters"] =>
   reported.has(HOT_STANDBY) ? new Map(reported).set(HOT_STANDBY, notInHotStandby) : reported;
 
-export type Greeting = {
+export type LoginResponse = {
   readonly processId: number;
   readonly secretKey: Uint8Array;
   readonly parameters: Map<string, Uint8Array>;
@@ -332,13 +332,13 @@ export type Greeting = {
 };
 
 /** Sends a cancel request on a new connection. The server closes it when it has processed the request. */
-async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: number): Promise<void> {
+async function sendCancel(deps: BackendDeps, backend: Backend, timeoutMs: number): Promise<void> {
   const { node, target, processId, secretKey } = backend;
   // As in libpq 17, the key of an encrypted session is sent encrypted.
-  const tls = backend.conn.tls && world.tls;
+  const tls = backend.conn.tls && deps.tls;
   // The host name may resolve to another server by now.
   const { peer } = backend.conn;
-  const conn = await world.transport.connect(peer.kind === "tcp" ? peer : target, { timeoutMs });
+  const conn = await deps.transport.connect(peer.kind === "tcp" ? peer : target, { timeoutMs });
   const closed = Promise.withResolvers<void>();
   const timer = setTimeout(() => {
     closed.reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
@@ -350,7 +350,7 @@ async function sendCancel(world: BackendWorld, backend: Backend, timeoutMs: numb
       await Promise.race([negotiateTls(channel, tls, server), closed.promise]);
     }
     conn.handler = {
-      ...deaf,
+      ...noopHandler,
       onClose: (error) => (error ? closed.reject(error) : closed.resolve()),
     };
     conn.send(encodeFrontend({ kind: "CancelRequest", processId, secretKey }));

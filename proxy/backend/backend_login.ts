@@ -1,11 +1,11 @@
 /** Opens server connections: socket, TLS and login. */
 import { BackendRefused, loginToBackend } from "../../core/auth/client.ts";
-import { runDialogue } from "../../core/auth/dialogue.ts";
-import { OtherVerifier } from "../../core/auth/scram.ts";
+import { runExchange } from "../../core/auth/dialogue.ts";
+import { VerifierMismatch } from "../../core/auth/scram.ts";
 import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../../core/wire/frame.ts";
@@ -14,9 +14,9 @@ import type { Conn, ConnectTarget } from "../transport/conn.ts";
 import {
   Backend,
   type BackendAddress,
+  type BackendDeps,
   type BackendLogin,
-  type BackendWorld,
-  type Greeting,
+  type LoginResponse,
 } from "./backend.ts";
 import {
   type BackendTls,
@@ -35,19 +35,19 @@ const noticeCountMax = 64;
  * reached.
  */
 export async function openBackend(
-  world: BackendWorld,
+  deps: BackendDeps,
   address: BackendAddress,
   login: BackendLogin,
   signal?: AbortSignal,
 ): Promise<Backend> {
-  const { tls } = world;
+  const { tls } = deps;
   const first: Attempt = { tls: tls?.mode === "allow" ? undefined : tls };
   try {
-    return await attemptLogin(world, address, login, first, signal);
+    return await attemptLogin(deps, address, login, first, signal);
   } catch (error) {
     if (!first.mayFallBack || (tls?.mode !== "allow" && tls?.mode !== "prefer")) throw error;
     const second: Attempt = { tls: tls.mode === "allow" ? tls : undefined };
-    return await attemptLogin(world, address, login, second, signal).catch((fallbackError) => {
+    return await attemptLogin(deps, address, login, second, signal).catch((fallbackError) => {
       // If both are rejected, the TLS attempt's error says more than "no encryption".
       const isFirstBetter =
         first.tls && second.mayFallBack && error instanceof AuthenticationFailed;
@@ -63,7 +63,7 @@ type Attempt = {
 };
 
 async function attemptLogin(
-  world: BackendWorld,
+  deps: BackendDeps,
   address: BackendAddress,
   login: BackendLogin,
   attempt: Attempt,
@@ -75,19 +75,25 @@ async function attemptLogin(
     isAuthenticating = true;
     return login.secretFor(demand);
   };
-  const target = targetOf(address, world.defaultSocketDir);
-  const conn = await connect(world, address, target, signal);
+  const target = targetOf(address, deps.defaultSocketDir);
+  const conn = await connect(deps, address, target, signal);
   const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
-  const giveUp = () => channel.giveUp(signal?.reason as Error);
-  signal?.addEventListener("abort", giveUp, { once: true });
-  if (signal?.aborted) giveUp();
+  const abort = () => channel.abort(signal?.reason as Error);
+  signal?.addEventListener("abort", abort, { once: true });
+  if (signal?.aborted) abort();
   try {
-    if (tls !== undefined) await negotiateTls(channel, tls, address, world.log);
+    if (tls !== undefined) await negotiateTls(channel, tls, address, deps.log);
     channel.conn.send(login.startup);
-    const { demand, relayed } = await authenticate(world, channel, { ...login, secretFor });
-    const greeting = await readGreeting(channel, address.id, relayed);
-    const backend = new Backend({ node: address.id, conn, target, demand, greeting });
-    backend.noteUnasked(channel.takeRest()[0]);
+    const { authMethod, forwarded } = await authenticate(deps, channel, { ...login, secretFor });
+    const loginResponse = await readLoginResponse(channel, address.id, forwarded);
+    const backend = new Backend({
+      node: address.id,
+      conn,
+      target,
+      demand: authMethod,
+      loginResponse,
+    });
+    backend.onUnsolicited(channel.takeRest()[0]);
     // detect a disconnect while logins to other nodes are still in progress
     channel.handOver(backend);
     return backend;
@@ -95,15 +101,15 @@ async function attemptLogin(
     // A client's password exchange cannot be replayed on a second connection.
     attempt.mayFallBack = !isAuthenticating && dependsOnTls(error, conn, tls);
     conn.destroy();
-    if (error instanceof OtherVerifier) {
+    if (error instanceof VerifierMismatch) {
       const { hostname, port } = address;
       const server = `server ${address.id} (${hostname}:${port})`;
-      throw new OtherVerifier({ server, user: login.user });
+      throw new VerifierMismatch({ server, user: login.user });
     }
     if (error instanceof PgpoolError) throw error;
     throw (tls && handshakeRejection(error, channel, tls, address)) ?? unavailable(address, error);
   } finally {
-    signal?.removeEventListener("abort", giveUp);
+    signal?.removeEventListener("abort", abort);
   }
 }
 
@@ -123,14 +129,14 @@ function targetOf(address: BackendAddress, defaultSocketDir: string): ConnectTar
 }
 
 async function connect(
-  world: BackendWorld,
+  deps: BackendDeps,
   address: BackendAddress,
   target: ConnectTarget,
   signal: AbortSignal | undefined,
   timeoutMs = address.connectTimeoutMs,
 ): Promise<Conn> {
   try {
-    return await world.transport.connect(target, { timeoutMs, signal });
+    return await deps.transport.connect(target, { timeoutMs, signal });
   } catch (error) {
     throw unavailable(address, error);
   }
@@ -144,7 +150,7 @@ function unavailable(address: BackendAddress, cause: unknown): BackendUnavailabl
   });
 }
 
-function authenticate(world: BackendWorld, channel: Channel, login: BackendLogin) {
+function authenticate(deps: BackendDeps, channel: Channel, login: BackendLogin) {
   const { tls } = channel.conn;
   const dialogue = loginToBackend({
     user: login.user,
@@ -153,11 +159,11 @@ function authenticate(world: BackendWorld, channel: Channel, login: BackendLogin
       return tls?.endPoint;
     },
   });
-  return runDialogue(dialogue, {
+  return runExchange(dialogue, {
     send: (bytes) => void channel.conn.send(bytes),
     receive: () => channel.frame(),
-    derive: (work) => world.scramKeys.keysOf(work),
-    secretFor: (asked) => login.secretFor(asked),
+    derive: (work) => deps.scramKeys.keysOf(work),
+    secretFor: (request) => login.secretFor(request),
   });
 }
 
@@ -174,11 +180,11 @@ export function refused(
   return new BackendRefused(what, text ?? "", frame.raw.slice());
 }
 
-async function readGreeting(
+async function readLoginResponse(
   channel: Channel,
   node: NodeId,
   relayed: readonly Uint8Array[],
-): Promise<Greeting> {
+): Promise<LoginResponse> {
   const negotiated = relayed.find((frame) => frame[0] === BACKEND.NegotiateProtocolVersion);
   const notices = relayed.filter((frame) => frame[0] === BACKEND.NoticeResponse);
   const parameters = new Map<string, Uint8Array>();
@@ -218,20 +224,20 @@ const unexpectedAtLogin = (node: NodeId, kind: string): BackendUnavailable =>
  * Probes a server without completing a login. A password request or login rejection counts as up;
  * unreachable, starting or shutting down counts as down.
  */
-export async function takesConnections(
-  world: BackendWorld,
+export async function acceptsConnections(
+  deps: BackendDeps,
   address: BackendAddress,
   startup: Uint8Array,
   timeoutMs: number,
 ): Promise<boolean> {
-  const target = targetOf(address, world.defaultSocketDir);
-  const limitMs = Math.min(address.connectTimeoutMs, timeoutMs);
+  const target = targetOf(address, deps.defaultSocketDir);
+  const connectTimeoutMs = Math.min(address.connectTimeoutMs, timeoutMs);
   let timer: ReturnType<typeof setTimeout> | undefined;
   try {
-    const conn = await connect(world, address, target, undefined, limitMs);
+    const conn = await connect(deps, address, target, undefined, connectTimeoutMs);
     timer = setTimeout(() => conn.destroy(), clampDelay(timeoutMs));
     const channel = new Channel(conn, { bodySizeMax: backendBodySizeMax });
-    const { tls } = world;
+    const { tls } = deps;
     try {
       if (tls !== undefined && !isTlsOptional(tls)) await negotiateTls(channel, tls, address);
       conn.send(startup);
@@ -249,7 +255,7 @@ export async function takesConnections(
     }
   } catch (error) {
     if (error instanceof BackendTlsFailed) return true;
-    return lackOf(error) !== undefined; // local resource exhaustion says nothing about the server
+    return resourceErrorOf(error) !== undefined; // local resource exhaustion says nothing about the server
   } finally {
     clearTimeout(timer);
   }

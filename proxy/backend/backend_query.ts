@@ -28,7 +28,7 @@ export function queryRows(
   return new Promise((resolve, reject) => {
     const messages =
       values === undefined ? encodeFrontend({ kind: "Query", sql }) : withValues(sql, values);
-    new RowReader(backend, resolve, reject).ask(messages, timeoutMs);
+    new RowReader(backend, resolve, reject).send(messages, timeoutMs);
   });
 }
 
@@ -36,7 +36,7 @@ export function queryRows(
 export function skipUntilSync(backend: Backend, timeoutMs: number): Promise<unknown> {
   const failing = encodeFrontend({ kind: "Describe", target: "P", name: "pgpool_cancelled" });
   return new Promise((resolve, reject) => {
-    new RowReader(backend, resolve, reject, BACKEND.ErrorResponse).ask(failing, timeoutMs);
+    new RowReader(backend, resolve, reject, BACKEND.ErrorResponse).send(failing, timeoutMs);
   });
 }
 
@@ -84,17 +84,17 @@ class RowReader implements ConnHandler {
     this.#reject = reject;
   }
 
-  ask(messages: Uint8Array, timeoutMs: number | undefined): void {
-    const { conn, closed, unasked } = this.#backend;
+  send(messages: Uint8Array, timeoutMs: number | undefined): void {
+    const { conn, closed, unsolicited } = this.#backend;
     // The close event fires only once and may have fired already.
     if (closed) {
       this.onClose(undefined);
       return;
     }
-    const giveUp = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
-    if (timeoutMs !== undefined) this.#timer = setTimeout(giveUp, clampDelay(timeoutMs));
-    for (const bytes of unasked?.splice(0) ?? []) this.#decoder.add(bytes);
-    conn.handler = this.#backend.ownQuery = this;
+    const onTimeout = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
+    if (timeoutMs !== undefined) this.#timer = setTimeout(onTimeout, clampDelay(timeoutMs));
+    for (const bytes of unsolicited?.splice(0) ?? []) this.#decoder.add(bytes);
+    conn.handler = this.#backend.internalQuery = this;
     conn.resume(); // backpressure from a slow client may have paused it
     conn.send(messages);
   }
@@ -104,7 +104,7 @@ class RowReader implements ConnHandler {
       this.#decoder.add(chunk.slice());
       for (let frame = this.#decoder.next(); frame !== undefined; frame = this.#decoder.next()) {
         if (frame.type === this.#lastType) {
-          if (this.#decoder.buffered > 0) this.#keepUnasked(this.#decoder.rest());
+          if (this.#decoder.buffered > 0) this.#saveUnsolicited(this.#decoder.rest());
           this.#end(this.#failure);
           return;
         }
@@ -115,18 +115,19 @@ class RowReader implements ConnHandler {
     }
   }
 
-  #keepUnasked(bytes: Uint8Array): void {
+  #saveUnsolicited(bytes: Uint8Array): void {
     const backend = this.#backend;
-    if (backend.unasked === undefined) backend.noteUnasked(bytes);
-    else backend.unasked.push(bytes);
+    if (backend.unsolicited === undefined) backend.onUnsolicited(bytes);
+    else backend.unsolicited.push(bytes);
   }
 
   #read(frame: Frame): void {
-    if (frame.type === BACKEND.ParameterStatus) this.#backend.rememberParameter(frame.raw);
+    if (frame.type === BACKEND.ParameterStatus) this.#backend.recordParameter(frame.raw);
     else if (frame.type === BACKEND.ErrorResponse)
       this.#failure = refused(frame, "a server has refused a statement of pgpool's own");
     else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
-    else if (frame.type === BACKEND.NotificationResponse) this.#backend.unasked?.push(frame.raw);
+    else if (frame.type === BACKEND.NotificationResponse)
+      this.#backend.unsolicited?.push(frame.raw);
   }
 
   onDrain(): void {}
@@ -142,7 +143,7 @@ class RowReader implements ConnHandler {
   }
 
   #end(error: Error | undefined): void {
-    this.#backend.ownQuery = undefined;
+    this.#backend.internalQuery = undefined;
     clearTimeout(this.#timer);
     this.#backend.conn.handler = this.#backend;
     if (error === undefined) this.#resolve(this.#rows);

@@ -58,12 +58,12 @@ export async function negotiateTls(
 
 async function requestTls(channel: Channel, node: NodeId, log?: Log): Promise<boolean> {
   channel.conn.send(sslRequest);
-  const answer = await channel.byte();
-  log?.write("DEBUG1", `client->server SSL response: ${String.fromCharCode(answer)}`);
-  if (answer === 0x4e) return false; // 'N'
-  if (answer !== 0x53) {
+  const response = await channel.byte();
+  log?.write("DEBUG1", `client->server SSL response: ${String.fromCharCode(response)}`);
+  if (response === 0x4e) return false; // 'N'
+  if (response !== 0x53) {
     throw new BackendUnavailable("server sent an error response during SSL exchange", {
-      detail: `backend ${node} answered with byte ${answer}`,
+      detail: `backend ${node} answered with byte ${response}`,
     });
   }
   // Bytes before the handshake are unauthenticated (CVE-2021-23222).
@@ -120,7 +120,7 @@ export function handshakeRejection(
   tls: BackendTls,
   server: Server,
 ): BackendTlsFailed | undefined {
-  if (!(error instanceof ChannelClosed) || channel.hasAnswered) return undefined;
+  if (!(error instanceof ChannelClosed) || channel.hasResponded) return undefined;
   // TLS 1.3 rejects a client certificate after the handshake, and a TCP reset may overtake the alert.
   const mayBeCertificate = tls.cert !== undefined && channel.conn.tls !== undefined;
   if (!mayBeCertificate && !/alert/i.test(error.message)) return undefined;

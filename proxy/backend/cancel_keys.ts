@@ -4,17 +4,17 @@
  */
 import { timingSafeEqual } from "node:crypto";
 import type { Log } from "../../core/base/ports.ts";
-import type { Backend, BackendWorld } from "./backend.ts";
+import type { Backend, BackendDeps } from "./backend.ts";
 
 /** The key in BackendKeyData and CancelRequest. */
 export type CancelKey = { readonly processId: number; readonly secretKey: Uint8Array };
 
 /** A linked list, because processes on different servers may have the same pid. */
-type Issued<Holder> = {
+type IssuedKey<Holder> = {
   readonly key: CancelKey;
   /** It is unset when the key is revoked, since a Map may keep deleted entries in memory (see changing_set.ts). */
   holder: Holder | undefined;
-  next: Issued<Holder> | undefined;
+  next: IssuedKey<Holder> | undefined;
 };
 
 /** What a key cancels. */
@@ -23,10 +23,10 @@ export interface Cancellable {
 }
 
 /** How long a key stays valid after its client disconnects mid-statement. */
-const OUTLASTS_MS = 10_000;
+const GRACE_PERIOD_MS = 10_000;
 
 export class CancelKeys<Holder> {
-  readonly #issued = new Map<number, Issued<Holder>>();
+  readonly #issued = new Map<number, IssuedKey<Holder>>();
   readonly #randomBytes: (count: number) => Uint8Array;
 
   constructor(randomBytes: (count: number) => Uint8Array) {
@@ -67,14 +67,14 @@ export class CancelKeys<Holder> {
   revokeLater(key: CancelKey, holder: Holder): void {
     const issued = this.#find(key);
     if (issued !== undefined) issued.holder = holder;
-    setTimeout(() => this.revoke(key), OUTLASTS_MS).unref();
+    setTimeout(() => this.revoke(key), GRACE_PERIOD_MS).unref();
   }
 
   holderOf(key: CancelKey): Holder | undefined {
     return this.#find(key)?.holder;
   }
 
-  #find({ processId, secretKey }: CancelKey): Issued<Holder> | undefined {
+  #find({ processId, secretKey }: CancelKey): IssuedKey<Holder> | undefined {
     let issued = this.#issued.get(processId);
     while (issued !== undefined && !areEqual(issued.key.secretKey, secretKey)) issued = issued.next;
     return issued;
@@ -89,7 +89,7 @@ export const CANCEL_TIMEOUT_MS = 10_000;
 /** Forwards a cancel request. Resolves when the server has received it or is unreachable. */
 export async function cancelOn(
   backend: Backend | undefined,
-  world: BackendWorld,
+  deps: BackendDeps,
   log: Log,
 ): Promise<void> {
   if (backend === undefined) return;
@@ -98,7 +98,7 @@ export async function cancelOn(
     detail: `canceling backend pid: ${processId} keylen: ${secretKey.length}`,
   });
   try {
-    await backend.cancel(world, CANCEL_TIMEOUT_MS);
+    await backend.cancel(deps, CANCEL_TIMEOUT_MS);
   } catch (error) {
     const detail = error instanceof Error ? error.message : String(error);
     log.write("LOG", `could not send cancel request to backend ${node}`, { detail });
@@ -106,8 +106,11 @@ export async function cancelOn(
 }
 
 /** Statements still running after their client disconnected. These connections are never reused. */
-export const leftRunning = (backends: readonly Backend[], world: BackendWorld): Cancellable => ({
+export const orphanedStatements = (
+  backends: readonly Backend[],
+  deps: BackendDeps,
+): Cancellable => ({
   async cancel(log) {
-    await Promise.all(backends.map((backend) => cancelOn(backend, world, log)));
+    await Promise.all(backends.map((backend) => cancelOn(backend, deps, log)));
   },
 });

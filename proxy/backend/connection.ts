@@ -6,8 +6,8 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import {
   type Credential,
+  decryptStoredPassword,
   md5HashOf,
-  openStoredPassword,
   parseConfiguredPassword,
 } from "../../core/auth/password.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
@@ -15,19 +15,19 @@ import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
+import type { Backend, BackendAddress, BackendDeps } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
 import { BackendTlsFailed } from "./backend_tls.ts";
 
-export type ProbeWorld = {
+export type ProbeDeps = {
   readonly config: () => Config;
-  readonly backendWorld: () => BackendWorld;
+  readonly backendDeps: () => BackendDeps;
   readonly addressOf: (node: NodeId) => BackendAddress;
   /** The user's entry of pool_passwd. */
   readonly credentialOf: (user: string) => Credential | undefined;
@@ -37,7 +37,7 @@ export type ProbeWorld = {
 };
 
 /** Credentials for an internal connection. */
-export type Asker = {
+export type InternalLogin = {
   readonly user: string;
   /** The value in pgpool.conf. If it is empty the password is in pool_passwd. */
   readonly password: string;
@@ -47,23 +47,23 @@ export type Asker = {
   readonly parameter: string;
 };
 
-type Limit = { readonly limitMs: number; readonly signal: AbortSignal };
+type TimeoutOptions = { readonly timeoutMs: number; readonly signal: AbortSignal };
 
 /** Calls `run` on a temporary connection, subject to `signal` and `timeoutMs` (0 disables it). */
 export async function withBackend<T>(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   node: NodeId,
-  asker: Asker,
-  limit: Limit,
-  ask: (backend: Backend) => Promise<T>,
+  login: InternalLogin,
+  options: TimeoutOptions,
+  run: (backend: Backend) => Promise<T>,
 ): Promise<T> {
-  return await withServer(world, world.addressOf(node), asker, limit, async (backend) => {
+  return await withServer(deps, deps.addressOf(node), login, options, async (backend) => {
     try {
-      return await ask(backend);
+      return await run(backend);
     } catch (error) {
       if (!isSerializableStandby(error)) throw error;
       await queryRows(backend, "SET default_transaction_isolation = 'read committed'");
-      return await ask(backend);
+      return await run(backend);
     }
   });
 }
@@ -78,61 +78,63 @@ export function isSerializableStandby(error: unknown): boolean {
 
 /** Like `withBackend`, for any address, including another pgpool. */
 export async function withServer<T>(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   address: BackendAddress,
-  asker: Asker,
-  limit: Limit,
-  ask: (backend: Backend) => Promise<T>,
+  login: InternalLogin,
+  options: TimeoutOptions,
+  run: (backend: Backend) => Promise<T>,
 ): Promise<T> {
-  const { limitMs } = limit;
+  const { timeoutMs } = options;
   const timer = new AbortController();
-  const late =
-    limitMs > 0
-      ? setTimeout(() => timer.abort(new TooSlow(limitMs)), clampDelay(limitMs))
+  const timeout =
+    timeoutMs > 0
+      ? setTimeout(() => timer.abort(new ProbeTimeout(timeoutMs)), clampDelay(timeoutMs))
       : undefined;
-  const signal = AbortSignal.any([limit.signal, timer.signal]);
+  const signal = AbortSignal.any([options.signal, timer.signal]);
   try {
-    const backend = await openAs(world, address, asker, signal);
-    const { promise: timeUp, reject } = Promise.withResolvers<never>();
-    const giveUp = () => {
+    const backend = await openAs(deps, address, login, signal);
+    const { promise: timedOut, reject } = Promise.withResolvers<never>();
+    const abort = () => {
       reject(signal.reason);
       backend.conn.destroy();
     };
-    signal.addEventListener("abort", giveUp, { once: true });
-    if (signal.aborted) giveUp();
+    signal.addEventListener("abort", abort, { once: true });
+    if (signal.aborted) abort();
     try {
       // The timeout covers all of `run`, not only server responses.
-      return await Promise.race([ask(backend), timeUp]);
+      return await Promise.race([run(backend), timedOut]);
     } catch (error) {
       throw signal.aborted ? signal.reason : error;
     } finally {
-      signal.removeEventListener("abort", giveUp);
+      signal.removeEventListener("abort", abort);
       backend.close();
     }
   } catch (error) {
-    throw timer.signal.aborted && lackOf(error) === undefined ? timer.signal.reason : error;
+    throw timer.signal.aborted && resourceErrorOf(error) === undefined
+      ? timer.signal.reason
+      : error;
   } finally {
-    clearTimeout(late);
+    clearTimeout(timeout);
   }
 }
 
-export class TooSlow extends Error {
+export class ProbeTimeout extends Error {
   override name = "TooSlow";
 
-  constructor(limitMs: number) {
-    super(`no answer within ${limitMs} ms`);
+  constructor(timeoutMs: number) {
+    super(`no answer within ${timeoutMs} ms`);
   }
 }
 
 /** `settings` are parameters of the session, by name. */
 export async function openAs(
-  world: ProbeWorld,
+  deps: ProbeDeps,
   address: BackendAddress,
-  asker: Asker,
+  login: InternalLogin,
   signal: AbortSignal,
   settings: { readonly [name: string]: string } = {},
 ): Promise<Backend> {
-  const { user, database, applicationName } = asker;
+  const { user, database, applicationName } = login;
   const parameters = new Map([
     ["application_name", applicationName],
     ["database", database],
@@ -140,16 +142,16 @@ export async function openAs(
     ...Object.entries(settings),
   ]);
   const startup = encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters });
-  const secretFor = async () => secretOf(world, asker);
-  return await openBackend(world.backendWorld(), address, { startup, user, secretFor }, signal);
+  const secretFor = async () => secretOf(deps, login);
+  return await openBackend(deps.backendDeps(), address, { startup, user, secretFor }, signal);
 }
 
 /** The configured password when there is one, else the user's entry of pool_passwd. */
-function secretOf(world: ProbeWorld, { user, password, parameter }: Asker): BackendSecret {
+function secretOf(deps: ProbeDeps, { user, password, parameter }: InternalLogin): BackendSecret {
   const credential =
     password === ""
-      ? world.credentialOf(user)
-      : openStoredPassword(parseConfiguredPassword(password), world.poolKey());
+      ? deps.credentialOf(user)
+      : decryptStoredPassword(parseConfiguredPassword(password), deps.poolKey());
   if (credential?.kind === "clear") return credential;
   const hash = credential && md5HashOf(credential, user);
   if (hash !== undefined) return { kind: "md5", hash };
@@ -162,7 +164,7 @@ function secretOf(world: ProbeWorld, { user, password, parameter }: Asker): Back
 }
 
 /** What a failed connection shows about the server. */
-export type Failing =
+export type FailureKind =
   /** The connection was refused: no server listens there. */
   | "refused"
   /** The server is healthy but rejected the login. */
@@ -175,11 +177,11 @@ export type Failing =
    */
   | "failing";
 
-export function failingOf(error: unknown): Failing {
-  if (error instanceof BackendRefused) return isWellEnough(error) ? "alive" : "failing";
+export function classifyFailure(error: unknown): FailureKind {
+  if (error instanceof BackendRefused) return isServerHealthy(error) ? "alive" : "failing";
   // The password is missing in pgpool, the authentication method is not supported, or TLS is misconfigured.
   if (error instanceof AuthenticationFailed) return "alive";
-  if (lackOf(error) !== undefined) return "unseen";
+  if (resourceErrorOf(error) !== undefined) return "unseen";
   const cause = error instanceof Error ? error.cause : undefined;
   const { code } = (cause ?? {}) as { readonly code?: unknown };
   return code === "ECONNREFUSED" || code === "ENOENT" ? "refused" : "failing";
@@ -192,14 +194,14 @@ export function failingOf(error: unknown): Failing {
 const failingCodes = /^(?:08|53[0-2]|57P|58|F0|XX)/;
 
 /** True for errors such as a wrong password or a failing login trigger. */
-const isWellEnough = ({ code }: BackendRefused): boolean =>
+const isServerHealthy = ({ code }: BackendRefused): boolean =>
   code !== undefined && !failingCodes.test(code);
 
 /** The reason in one line. */
 export function reasonOf(error: unknown): string {
   if (error instanceof BackendTlsFailed) return `${error.detail}. ${error.hint}`;
-  const lack = lackOf(error);
-  if (lack !== undefined) return lack;
+  const exhaustion = resourceErrorOf(error);
+  if (exhaustion !== undefined) return exhaustion;
   const { message, detail } = (error ?? {}) as {
     readonly message?: string;
     readonly detail?: string;
@@ -208,7 +210,7 @@ export function reasonOf(error: unknown): string {
 }
 
 /** Resolves early if `signal` is aborted. */
-export function pause(ms: number, signal: AbortSignal): Promise<void> {
+export function sleep(ms: number, signal: AbortSignal): Promise<void> {
   if (signal.aborted) return Promise.resolve();
   return new Promise((resolve) => {
     const timer = setTimeout(done, clampDelay(ms));

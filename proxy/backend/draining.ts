@@ -44,39 +44,39 @@ interface ServingEngine {
   publish(state: ClusterState): void;
 }
 
-const LOOK_AGAIN_MS = 25;
-const pause = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve, ms));
+const POLL_INTERVAL_MS = 25;
+const sleep = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve, ms));
 
 export class Draining {
   readonly #engine: ServingEngine;
   /** The nodes of each drain. Several drains may have the same node. */
   readonly #drains = new Set<readonly NodeId[]>();
-  #told: ClusterState;
-  #quietings = 0;
+  #published: ClusterState;
+  #quiesceCount = 0;
 
-  constructor(engine: ServingEngine, told: ClusterState) {
+  constructor(engine: ServingEngine, published: ClusterState) {
     this.#engine = engine;
-    this.#told = told;
+    this.#published = published;
   }
 
   /** The last state that the control plane has published. */
-  get told(): ClusterState {
-    return this.#told;
+  get published(): ClusterState {
+    return this.#published;
   }
 
   /** Stores the latest state and returns the sessions' view of it. */
-  seen(told: ClusterState): ClusterState {
-    this.#told = told;
-    return drainedView(told, new Set([...this.#drains].flat()));
+  viewOf(published: ClusterState): ClusterState {
+    this.#published = published;
+    return drainedView(published, new Set([...this.#drains].flat()));
   }
 
   /** Whether the node is not detached yet, although sessions may see it so. */
   isStillLive(node: NodeId): boolean {
-    return this.#told.nodes.some((each) => each.id === node && isLive(each));
+    return this.#published.nodes.some((each) => each.id === node && isLive(each));
   }
 
-  get mustAllLeave(): boolean {
-    return this.#quietings > 0;
+  get isQuiescing(): boolean {
+    return this.#quiesceCount > 0;
   }
 
   /**
@@ -85,23 +85,23 @@ export class Draining {
    */
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
     const engine = this.#engine;
-    const primary = primaryOrMain(this.#told);
-    const knowsWhoWrites = hasPrimary(this.#told) || replicates(this.#told);
-    if (primary !== undefined && nodes.includes(primary) && !knowsWhoWrites) {
+    const primary = primaryOrMain(this.#published);
+    const isWriterKnown = hasPrimary(this.#published) || replicates(this.#published);
+    if (primary !== undefined && nodes.includes(primary) && !isWriterKnown) {
       // Otherwise two servers would accept writes at once.
       return await this.quiesce(timeoutMs);
     }
-    const own = [...nodes];
-    this.#drains.add(own);
-    engine.publish(this.#told);
-    const standbys = nodes.filter((node) => node !== this.#told.primary);
-    const isPromoted = () => standbys.some((node) => node === this.#told.primary);
+    const drained = [...nodes];
+    this.#drains.add(drained);
+    engine.publish(this.#published);
+    const standbys = nodes.filter((node) => node !== this.#published.primary);
+    const isPromoted = () => standbys.some((node) => node === this.#published.primary);
     const isFree = () =>
       [...engine.clients.inSession].every((client) => nodes.every((id) => client.leave(id)));
-    const empty = await this.#until(isFree, timeoutMs, isPromoted);
+    const empty = await this.#waitUntil(isFree, timeoutMs, isPromoted);
     const release = () => {
-      this.#drains.delete(own);
-      engine.publish(this.#told);
+      this.#drains.delete(drained);
+      engine.publish(this.#published);
     };
     return { empty, release };
   }
@@ -113,32 +113,32 @@ export class Draining {
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     const engine = this.#engine;
     engine.slots.shut();
-    this.#quietings++;
+    this.#quiesceCount++;
     const isAborted = () => signal?.aborted === true;
-    const empty = await this.#until(() => engine.busyCount === 0, timeoutMs, isAborted);
-    this.#quietings--;
+    const empty = await this.#waitUntil(() => engine.busyCount === 0, timeoutMs, isAborted);
+    this.#quiesceCount--;
     let released = false;
     const release = () => {
       if (!released) engine.slots.open();
       released = true;
     };
-    return { empty, doubt: () => Promise.resolve(undefined), release };
+    return { empty, verify: () => Promise.resolve(undefined), release };
   }
 
   /** Resolves to true once `isEmpty`, or to false on timeout, shutdown or `shouldStop`. */
-  async #until(
+  async #waitUntil(
     isEmpty: () => boolean,
     timeoutMs: number,
-    isInVain: () => boolean,
+    shouldStop: () => boolean,
   ): Promise<boolean> {
     const engine = this.#engine;
-    const until = engine.steadyClock() + timeoutMs;
+    const deadline = engine.steadyClock() + timeoutMs;
     // During an upgrade the old process is already closing, and must still wait.
     const wasClosing = engine.isClosing;
     while (!isEmpty()) {
-      if (engine.isClosing !== wasClosing || engine.steadyClock() >= until || isInVain())
+      if (engine.isClosing !== wasClosing || engine.steadyClock() >= deadline || shouldStop())
         return false;
-      await pause(LOOK_AGAIN_MS);
+      await sleep(POLL_INTERVAL_MS);
     }
     return true;
   }

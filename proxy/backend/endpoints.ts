@@ -18,14 +18,14 @@ import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { isDenied, noPassword } from "../transaction_pool/login_refused.ts";
 import { resolveHost } from "../transport/address.ts";
-import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
+import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
 
 interface EndpointEngine {
   readonly config: Config;
   readonly state: ClusterState;
-  readonly backendWorld: BackendWorld;
+  readonly backendDeps: BackendDeps;
   addressOf(node: NodeId): BackendAddress;
   serverProcesses(): Iterable<{ readonly node: NodeId }>;
   serverReplaced(node: NodeId): void;
@@ -60,12 +60,7 @@ export class Endpoints {
       return secret;
     };
     const address = engine.addressOf(node);
-    const backend = await openBackend(
-      engine.backendWorld,
-      address,
-      { ...login, secretFor },
-      signal,
-    );
+    const backend = await openBackend(engine.backendDeps, address, { ...login, secretFor }, signal);
     // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
     if (login.isReplication === true || replicates(engine.state)) return backend;
     if (backend.conn.peer.kind !== "tcp" && !tracksReplay(engine, node)) return backend;
@@ -78,12 +73,12 @@ export class Endpoints {
         cause: signal.reason,
       });
     if (identity === undefined) return backend;
-    if (this.#takesWrites(node) && this.#endpoints[node]?.isSuperseded(identity)) {
+    if (this.#acceptsWrites(node) && this.#endpoints[node]?.isSuperseded(identity)) {
       backend.close();
       throw formerPrimary(node);
     }
     backend.server = this.#observe(node, identity);
-    if (secret?.kind !== "client") this.#logins.set(node, repeatable(login, secret));
+    if (secret?.kind !== "client") this.#logins.set(node, reusableLogin(login, secret));
     return backend;
   }
 
@@ -117,7 +112,7 @@ export class Endpoints {
 
   #observe(node: NodeId, identity: ServerIdentity): EndpointServer {
     this.#endpoints[node] ??= new Endpoint();
-    const seen = this.#endpoints[node].observe(identity, this.#takesWrites(node), Date.now());
+    const seen = this.#endpoints[node].observe(identity, this.#acceptsWrites(node), Date.now());
     if (seen.hasRetired) {
       this.#sweepUntil = this.#ticks + SWEEP_TICKS;
       this.#engine.serverReplaced(node);
@@ -131,7 +126,7 @@ export class Endpoints {
     this.#probing.add(node);
     try {
       const addresses = await resolveHost(this.#engine.addressOf(node).hostname);
-      if (this.#endpoints[node]?.mayHaveMoved(addresses, this.#takesWrites(node)))
+      if (this.#endpoints[node]?.mayHaveMoved(addresses, this.#acceptsWrites(node)))
         (await this.open(node, login, AbortSignal.timeout(PROBE_TIMEOUT_MS))).close();
     } catch (error) {
       // Repeating a rejected password could lock the account. Other failures are left to health checks.
@@ -141,7 +136,7 @@ export class Endpoints {
     }
   }
 
-  #takesWrites(node: NodeId): boolean {
+  #acceptsWrites(node: NodeId): boolean {
     return node === primaryOrMain(this.#engine.state);
   }
 
@@ -158,7 +153,7 @@ const tracksReplay = ({ config, state }: EndpointEngine, node: NodeId): boolean 
   node !== primaryOrMain(state);
 
 /** A login that no longer depends on its client. */
-const repeatable = (
+const reusableLogin = (
   { startup, user }: BackendLogin,
   secret: BackendSecret | undefined,
 ): BackendLogin => ({

@@ -1,7 +1,7 @@
 /** The interface from sessions to the control plane. */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { OrderResult } from "../../core/cluster/control.ts";
+import type { AdminResult } from "../../core/cluster/control.ts";
 import type { NodeHealth } from "../../core/cluster/health.ts";
 
 /** Implemented by the control plane (proxy/cluster/control_plane.ts). */
@@ -11,14 +11,14 @@ export interface EngineControl {
   /** Requests detaching an unresponsive node. */
   suspect(node: NodeId, why: string): void;
   /** Reports an unexpected disconnect. */
-  lost(node: NodeId, sign: LossSign, why: string): void;
+  lost(node: NodeId, sign: DisconnectKind, why: string): void;
   /**
    * Reports nodes whose response to a replicated statement differed, so their data has diverged.
    * Resolves when they are detached or that is refused (DISALLOW_TO_FAILOVER). Never rejects.
    */
-  disagreed(nodes: readonly NodeId[], why: string): Promise<OrderResult>;
+  disagreed(nodes: readonly NodeId[], why: string): Promise<AdminResult>;
   healthOf(node: NodeId): NodeHealth;
 }
 
 /** A FATAL error from the server, EOF, or a network error. */
-export type LossSign = "shutdown" | "eof" | "error";
+export type DisconnectKind = "shutdown" | "eof" | "error";

@@ -4,31 +4,34 @@ import { BACKEND } from "../../core/wire/codes.ts";
 import type { Backend } from "./backend.ts";
 import type { CancelKey } from "./cancel_keys.ts";
 
-const welcome = authenticationOk();
+const authOk = authenticationOk();
 const ready = readyForQuery("I");
 /** The type, the length and the process id of BackendKeyData, before the secret. */
 const KEY_HEADER_SIZE = 9;
 
 /** In PostgreSQL's order, as one buffer. */
-export function greetingOf(main: Backend, key: CancelKey): Uint8Array {
+export function encodeLoginResponse(main: Backend, key: CancelKey): Uint8Array {
   const { negotiated, parameterStatuses } = main;
   const notices = main.takeNotices();
   if (negotiated === undefined && notices.length === 0 && key.secretKey.length > 0)
-    return usualGreeting(parameterStatuses, key);
+    return encodeSimpleResponse(parameterStatuses, key);
   const parts = negotiated === undefined ? [] : [negotiated];
-  parts.push(welcome, ...notices, parameterStatuses);
+  parts.push(authOk, ...notices, parameterStatuses);
   if (key.secretKey.length > 0) parts.push(backendKeyData(key.processId, key.secretKey));
   parts.push(ready);
   return Buffer.concat(parts);
 }
 
 /** Fast path without notices or protocol negotiation. */
-function usualGreeting(statuses: Uint8Array, { processId, secretKey }: CancelKey): Uint8Array {
-  const keyAt = welcome.length + statuses.length;
+function encodeSimpleResponse(
+  statuses: Uint8Array,
+  { processId, secretKey }: CancelKey,
+): Uint8Array {
+  const keyAt = authOk.length + statuses.length;
   const readyAt = keyAt + KEY_HEADER_SIZE + secretKey.length;
   const bytes = new Uint8Array(readyAt + ready.length);
-  bytes.set(welcome);
-  bytes.set(statuses, welcome.length);
+  bytes.set(authOk);
+  bytes.set(statuses, authOk.length);
   bytes[keyAt] = BACKEND.BackendKeyData;
   writeInt32(bytes, keyAt + 1, KEY_HEADER_SIZE - 1 + secretKey.length);
   writeInt32(bytes, keyAt + 5, processId);

@@ -1,12 +1,12 @@
 /** Queries lock waits on separate connections, because the sessions' connections are busy. */
 import type { NodeId } from "../../core/base/state.ts";
 import type { LockWait } from "../../core/routing/deadlocks.ts";
-import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "./backend.ts";
+import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
-import { within } from "./server_questions.ts";
+import { withTimeout } from "./server_questions.ts";
 
-const ANSWER_WITHIN_MS = 5000;
+const QUERY_TIMEOUT_MS = 5000;
 
 /**
  * Needs no privilege. Reads only the first blockers, since a queue of 1,000 processes would yield
@@ -24,7 +24,7 @@ const safeSnapshotWaitsSql = `SELECT pid FROM pg_catalog.pg_stat_activity
   WHERE wait_event OPERATOR(pg_catalog.=) 'SafeSnapshot'`;
 
 export interface NodeAccess {
-  readonly backendWorld: BackendWorld;
+  readonly backendDeps: BackendDeps;
   addressOf(node: NodeId): BackendAddress;
 }
 
@@ -41,7 +41,7 @@ export class LockViews {
   async waitsOn(nodes: readonly NodeId[]): Promise<LockWait[]> {
     const waits: LockWait[] = [];
     for (const node of nodes) {
-      const rows = await queryRows(await this.#backendOf(node), lockWaitsSql, ANSWER_WITHIN_MS);
+      const rows = await queryRows(await this.#backendOf(node), lockWaitsSql, QUERY_TIMEOUT_MS);
       for (const [pid, blocker] of rows)
         waits.push({ node, pid: Number(pid), blocker: Number(blocker) });
     }
@@ -51,15 +51,15 @@ export class LockViews {
   /** The process ids. */
   async safeSnapshotWaitsOn(node: NodeId): Promise<readonly number[]> {
     const backend = await this.#backendOf(node);
-    const rows = await queryRows(backend, safeSnapshotWaitsSql, ANSWER_WITHIN_MS);
+    const rows = await queryRows(backend, safeSnapshotWaitsSql, QUERY_TIMEOUT_MS);
     return rows.map(([pid]) => Number(pid));
   }
 
   async #backendOf(node: NodeId): Promise<Backend> {
     const engine = this.#engine;
     const open = (signal: AbortSignal) =>
-      openBackend(engine.backendWorld, engine.addressOf(node), this.#login, signal);
-    const backend = this.#backends.get(node) ?? (await within(ANSWER_WITHIN_MS, open));
+      openBackend(engine.backendDeps, engine.addressOf(node), this.#login, signal);
+    const backend = this.#backends.get(node) ?? (await withTimeout(QUERY_TIMEOUT_MS, open));
     this.#backends.set(node, backend);
     return backend;
   }

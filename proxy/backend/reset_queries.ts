@@ -3,30 +3,30 @@ import type { Config } from "../../core/config/schema.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 
 export class ResetQueries {
-  readonly texts: readonly string[];
+  readonly statements: readonly string[];
   /** One Query for each. */
   readonly messages: Uint8Array;
-  readonly dropsTemporaries: boolean;
+  readonly dropsTempTables: boolean;
 
-  constructor(texts: readonly string[]) {
-    this.texts = texts;
-    this.dropsTemporaries = texts.some((sql) => /^\s*discard\s+(all|temp)/i.test(sql));
-    this.messages = Buffer.concat(texts.map((sql) => encodeFrontend({ kind: "Query", sql })));
+  constructor(statements: readonly string[]) {
+    this.statements = statements;
+    this.dropsTempTables = statements.some((sql) => /^\s*discard\s+(all|temp)/i.test(sql));
+    this.messages = Buffer.concat(statements.map((sql) => encodeFrontend({ kind: "Query", sql })));
   }
 }
 
 type Resets = { readonly idle: ResetQueries; readonly inTransaction: ResetQueries };
 /** Cached because nearly every disconnect needs them. */
-const known = new WeakMap<Config, Resets>();
+const cache = new WeakMap<Config, Resets>();
 
 /** ABORT is for connections with an open transaction. */
 export function resetQueriesOf(config: Config, inTransaction: boolean): ResetQueries {
-  let resets = known.get(config);
+  let resets = cache.get(config);
   if (resets === undefined) {
     const { reset_query_list: list } = config;
     const idle = new ResetQueries(list.filter((sql) => sql !== "ABORT"));
     resets = { idle, inTransaction: new ResetQueries(list) };
-    known.set(config, resets);
+    cache.set(config, resets);
   }
   return inTransaction ? resets.inTransaction : resets.idle;
 }

@@ -3,7 +3,7 @@
 import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
 import type { Lineage } from "../../core/cluster/primary.ts";
 import { primaryTimelineSql, serverIdSql } from "../../core/cluster/timeline.ts";
-import { rowOf } from "../pool/kept_access.ts";
+import { queryRow } from "../pool/kept_access.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 
@@ -16,7 +16,7 @@ export async function identifyServer(
   startedAt: number,
 ): Promise<ServerIdentity | undefined> {
   const { peer } = backend.conn;
-  const [pid, inRecovery, id] = (await rowOf(backend, IDENTITY_SQL)) ?? [];
+  const [pid, inRecovery, id] = (await queryRow(backend, IDENTITY_SQL)) ?? [];
   backend.identify(id);
   if (id === undefined || peer.kind !== "tcp") return undefined;
   // Another pid means a pooler in between, whose connections are not tied to one server.

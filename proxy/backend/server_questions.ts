@@ -8,14 +8,14 @@
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Backend, BackendAddress, BackendWorld } from "./backend.ts";
-import { takesConnections } from "./backend_login.ts";
+import type { Backend, BackendAddress, BackendDeps } from "./backend.ts";
+import { acceptsConnections } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
 
 const PROBE_TIMEOUT_MS = 5000;
-const START_WITHIN_MS = 5000;
+const START_TIME_TIMEOUT_MS = 5000;
 /** Any response to this packet shows that the server is reachable. */
-const anyStartup = encodeFrontend({
+const probeStartup = encodeFrontend({
   kind: "StartupMessage",
   major: 3,
   minor: 0,
@@ -23,17 +23,17 @@ const anyStartup = encodeFrontend({
 });
 
 /** Provides a connection to the node and runs `query` on it. */
-export type AskOn = (
+export type QueryRunner = (
   signal: AbortSignal,
-  question: (backend: Backend) => Promise<number>,
+  query: (backend: Backend) => Promise<number>,
 ) => Promise<number>;
 
 interface Servers {
-  readonly backendWorld: BackendWorld;
+  readonly backendDeps: BackendDeps;
   addressOf(node: NodeId): BackendAddress;
 }
 
-export class ServerQuestions {
+export class ServerProbes {
   readonly #servers: Servers;
   readonly #connections = new Map<NodeId, Promise<boolean>>();
   readonly #starts = new Map<NodeId, Promise<number>>();
@@ -42,18 +42,19 @@ export class ServerQuestions {
     this.#servers = servers;
   }
 
-  takesConnections(node: NodeId, startup = anyStartup): Promise<boolean> {
-    const { backendWorld } = this.#servers;
-    return askedOnce(this.#connections, node, () =>
-      takesConnections(backendWorld, this.#servers.addressOf(node), startup, PROBE_TIMEOUT_MS),
+  acceptsConnections(node: NodeId, startup = probeStartup): Promise<boolean> {
+    const { backendDeps } = this.#servers;
+    return singleFlight(this.#connections, node, () =>
+      acceptsConnections(backendDeps, this.#servers.addressOf(node), startup, PROBE_TIMEOUT_MS),
     );
   }
 
   /** False if the start time is unavailable. */
-  async isStartedSince(time: number, node: NodeId, askOn: AskOn): Promise<boolean> {
-    const ask = () => within(START_WITHIN_MS, (signal) => askOn(signal, startOf));
+  async isStartedSince(time: number, node: NodeId, runQuery: QueryRunner): Promise<boolean> {
+    const probe = () =>
+      withTimeout(START_TIME_TIMEOUT_MS, (signal) => runQuery(signal, startTimeOf));
     try {
-      return (await askedOnce(this.#starts, node, ask)) > time;
+      return (await singleFlight(this.#starts, node, probe)) > time;
     } catch {
       return false;
     }
@@ -61,47 +62,49 @@ export class ServerQuestions {
 }
 
 /** Joins the node's in-flight probe, or starts one. */
-function askedOnce<T>(
-  underWay: Map<NodeId, Promise<T>>,
+function singleFlight<T>(
+  inFlight: Map<NodeId, Promise<T>>,
   node: NodeId,
-  ask: () => Promise<T>,
+  probe: () => Promise<T>,
 ): Promise<T> {
-  let answer = underWay.get(node);
-  if (answer === undefined) {
-    answer = ask().finally(() => underWay.delete(node));
-    underWay.set(node, answer);
+  let result = inFlight.get(node);
+  if (result === undefined) {
+    result = probe().finally(() => inFlight.delete(node));
+    inFlight.set(node, result);
   }
-  return answer;
+  return result;
 }
 
-const hasRunForSeconds = `SELECT extract(epoch FROM
+const uptimeSql = `SELECT extract(epoch FROM
   pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.pg_postmaster_start_time())`;
 
 /** The server's start time as a `performance.now()` timestamp. Latency can only make it earlier. */
-export async function startOf(backend: Backend): Promise<number> {
-  const askedAt = performance.now();
-  const [row] = await queryRows(backend, hasRunForSeconds, START_WITHIN_MS);
-  return askedAt - 1000 * Number(row?.[0]);
+export async function startTimeOf(backend: Backend): Promise<number> {
+  const sentAt = performance.now();
+  const [row] = await queryRows(backend, uptimeSql, START_TIME_TIMEOUT_MS);
+  return sentAt - 1000 * Number(row?.[0]);
 }
 
-export async function takesWrites(backend: Backend, limitMs?: number): Promise<boolean> {
-  const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()", limitMs);
+export async function acceptsWrites(backend: Backend, timeoutMs?: number): Promise<boolean> {
+  const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()", timeoutMs);
   return row?.[0] === "f";
 }
 
 /** `work` must stop when its signal is aborted. */
-export async function within<T>(
-  limitMs: number,
+export async function withTimeout<T>(
+  timeoutMs: number,
   work: (signal: AbortSignal) => Promise<T>,
   outer?: AbortSignal,
 ): Promise<T> {
-  const late = new AbortController();
+  const timeout = new AbortController();
   const timer = setTimeout(
-    () => late.abort(new Error(`no answer in ${limitMs} ms`)),
-    clampDelay(limitMs),
+    () => timeout.abort(new Error(`no answer in ${timeoutMs} ms`)),
+    clampDelay(timeoutMs),
   );
   try {
-    return await work(outer === undefined ? late.signal : AbortSignal.any([outer, late.signal]));
+    return await work(
+      outer === undefined ? timeout.signal : AbortSignal.any([outer, timeout.signal]),
+    );
   } finally {
     clearTimeout(timer);
   }

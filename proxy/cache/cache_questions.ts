@@ -5,12 +5,16 @@
  */
 
 import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
-import { looksAtArgumentsAlone, ofArgumentsAlone } from "../../core/sql/analysis/cache_facts.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { isPureBody, pureFunctions } from "../../core/sql/analysis/cache_facts.ts";
+import type {
+  FunctionName,
+  RelationName,
+  StatementAnalysis,
+} from "../../core/sql/analysis/facts.ts";
 import { writingFunctions } from "../../core/sql/analysis/own_functions.ts";
 import { tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
-import { fromHex, inHexIf, withNamesFor } from "../../core/sql/syntax/any_encoding.ts";
-import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
+import { convertNames, fromHex, inHexIf } from "../../core/sql/syntax/any_encoding.ts";
+import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
@@ -22,10 +26,10 @@ import {
   indexLookup,
   relationExists,
 } from "./catalog_names.ts";
-import { belowSql } from "./catalog_sql.ts";
+import { underlyingRelationsSql } from "./catalog_sql.ts";
 import { ddlNamesSql } from "./ddl_functions.ts";
 
-export type CacheQuestion =
+export type CacheLookup =
   /** The user and the settings of the session, on the node for the read. */
   | { readonly kind: "settings" }
   /** Database-wide metadata. */
@@ -44,7 +48,7 @@ export type CacheQuestion =
  * The properties of the relations of this name. For a view or a parent table they include those of all
  * relations that it reads.
  */
-export type RelationNature = {
+export type RelationTraits = {
   /** Whether it is a system catalog or view, reads one, or is a sequence. */
   readonly isSystem: boolean;
   /** Whether it is a foreign table, whose rows may change elsewhere. */
@@ -54,12 +58,12 @@ export type RelationNature = {
   /** Whether it is a view that calls users' functions, which may read any table. */
   readonly callsFunctions: boolean;
   /** Whether results are cached only if cache_safe_memqcache_table_list has the table. */
-  readonly needsVouching: boolean;
+  readonly needsSafeList: boolean;
   /** The names of all tables that are read, without their schema. */
   readonly names: readonly string[];
 };
 
-export type FunctionNature =
+export type FunctionEffect =
   /**
    * The result depends only on the arguments, and the function runs no user's code that could read tables.
    */
@@ -71,7 +75,7 @@ export type FunctionNature =
   /** The function may change anything. */
   | "writes";
 
-export type DatabaseAnswer = {
+export type DatabaseInfo = {
   readonly odd: boolean;
   /**
    * Tables with triggers or rules, views, foreign tables and the like. A write to one of them may change
@@ -91,28 +95,28 @@ export type DatabaseAnswer = {
 // ---------------------------------------------------------------- results
 
 /** Must be applied to each column first: see `inAnyEncoding`. */
-export const decodedAnswer = (column: string | null | undefined): string | null | undefined =>
+export const decodeColumn = (column: string | null | undefined): string | null | undefined =>
   fromHex(column) ?? column;
 
 /** The `pids` missing from the result of a `processes` lookup. */
-export function endedProcesses(
+export function exitedProcesses(
   pids: readonly number[],
-  answer: string | null | undefined,
+  result: string | null | undefined,
 ): readonly number[] {
-  if (answer === undefined) return [];
-  const running = answer?.split(",").map(Number) ?? [];
+  if (result === undefined) return [];
+  const running = result?.split(",").map(Number) ?? [];
   return pids.filter((pid) => !running.includes(pid));
 }
 
 /** Undefined for an invalid result, in which case nothing is cached. */
-export function databaseAnswer(json: string | null | undefined): DatabaseAnswer | undefined {
+export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo | undefined {
   const value = parsed(json);
   if (typeof value !== "object" || value === null) return undefined;
   const { odd, wild, kin, follows, triggers, rowFunctions, ddlNames } = value as {
     readonly [field: string]: unknown;
   };
   if (typeof odd !== "boolean") return undefined;
-  const answer = {
+  const result = {
     odd,
     wild: [...namesOf(wild)],
     kin: pairsOf(kin),
@@ -120,14 +124,14 @@ export function databaseAnswer(json: string | null | undefined): DatabaseAnswer 
     rowFunctions: namesOf(rowFunctions),
     ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
   };
-  for (const [code, tables] of codesOf(triggers)) {
+  for (const [code, tables] of triggerSourcesOf(triggers)) {
     // The code may use a user-defined operator or cast.
     const written = odd ? undefined : tablesWrittenBy(code);
-    if (written === undefined) answer.wild.push(...tables);
-    else for (const name of written) for (const table of tables) answer.follows.push([table, name]);
+    if (written === undefined) result.wild.push(...tables);
+    else for (const name of written) for (const table of tables) result.follows.push([table, name]);
   }
-  const names = [...answer.wild, ...answer.kin.flat(), ...answer.follows.flat()];
-  return names.every(isReadable) ? answer : undefined;
+  const names = [...result.wild, ...result.kin.flat(), ...result.follows.flat()];
+  return names.every(isComparableName) ? result : undefined;
 }
 
 function parsed(json: string | null | undefined): unknown {
@@ -150,7 +154,7 @@ function pairsOf(value: unknown): readonly (readonly [string, string])[] {
 }
 
 /** Each trigger source with its tables. */
-function codesOf(value: unknown): readonly (readonly [string, readonly string[]])[] {
+function triggerSourcesOf(value: unknown): readonly (readonly [string, readonly string[]])[] {
   if (!Array.isArray(value)) return [];
   return value.flatMap((item): [string, readonly string[]][] => {
     const [code, tables] = Array.isArray(item) ? item : [];
@@ -162,32 +166,32 @@ function codesOf(value: unknown): readonly (readonly [string, readonly string[]]
  * Parses flags, a space, and a JSON array of names. A missing result or incomparable names make the
  * relation uncacheable.
  */
-export function relationNature(answer: string | null | undefined): RelationNature {
-  const [letters = "", ...rest] = (answer ?? "").split(" ");
+export function parseRelationTraits(result: string | null | undefined): RelationTraits {
+  const [flags = "", ...rest] = (result ?? "").split(" ");
   const names = namesOf(parsed(rest.join(" ")));
-  const isUnknown = answer === null || answer === undefined || !names.every(isReadable);
+  const isUnknown = result === null || result === undefined || !names.every(isComparableName);
   return {
-    isSystem: isUnknown || /[sq]/.test(letters),
-    isForeign: letters.includes("f"),
-    hasRowSecurity: letters.includes("r"),
-    callsFunctions: letters.includes("c"),
-    needsVouching: /[vmu]/.test(letters),
+    isSystem: isUnknown || /[sq]/.test(flags),
+    isForeign: flags.includes("f"),
+    hasRowSecurity: flags.includes("r"),
+    callsFunctions: flags.includes("c"),
+    needsSafeList: /[vmu]/.test(flags),
     names,
   };
 }
 
 /** `analyze` determines what the body of an immutable SQL function reads. */
-export function functionNature(
-  answer: string | null | undefined,
-  factsOf: (sql: string) => StatementFacts,
-): FunctionNature {
-  if (answer === "p") return "plain";
-  if (answer?.startsWith("i")) {
-    const body = bodyOf(answer.slice(1));
-    return looksAtArgumentsAlone(body, factsOf(body).cache) ? "plain" : "runs";
+export function parseFunctionEffect(
+  result: string | null | undefined,
+  analyze: (sql: string) => StatementAnalysis,
+): FunctionEffect {
+  if (result === "p") return "plain";
+  if (result?.startsWith("i")) {
+    const body = bodyOf(result.slice(1));
+    return isPureBody(body, analyze(body).cache) ? "plain" : "runs";
   }
-  if (answer === "u") return "runs";
-  return answer === "r" ? "reads" : "writes";
+  if (result === "u") return "runs";
+  return result === "r" ? "reads" : "writes";
 }
 
 /** For an SQL-standard body the lookup returns the whole definition. */
@@ -202,27 +206,27 @@ function bodyOf(source: string): string {
  * The part of the cache key for the session's user and settings; undefined when its results cannot be
  * cached.
  */
-export function settingsKey(answer: string | null | undefined): string | undefined {
-  const [encoding, key] = (answer ?? "").split(" ");
+export function settingsKey(result: string | null | undefined): string | undefined {
+  const [encoding, key] = (result ?? "").split(" ");
   // With another encoding names could not be compared.
   return encoding === "UTF8" && key !== undefined && key.length > 0 ? key : undefined;
 }
 
 /** Whether the database lookup is likely to succeed with these settings. */
-export const mayReadDatabase = (answer: string | null | undefined): boolean =>
-  answer?.split(" ")[2] !== "f";
+export const mayReadDatabase = (result: string | null | undefined): boolean =>
+  result?.split(" ")[2] !== "f";
 
 // ---------------------------------------------------------------- SQL
 
 /** A SELECT with one column per lookup, in order. */
-export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): string {
-  const columns = questions.map(expressionOf);
-  const answers = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
-  const readsCatalogs = questions.some(
+export function cacheSql(lookups: readonly CacheLookup[], encoding = UTF8): string {
+  const columns = lookups.map(expressionOf);
+  const encoded = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
+  const readsCatalogs = lookups.some(
     ({ kind }) => kind === "database" || kind === "relation" || kind === "function",
   );
-  const sql = readsCatalogs ? selectWithoutJit(answers) : `SELECT ${answers.join(", ")}`;
-  return withNamesFor(encoding, sql);
+  const sql = readsCatalogs ? selectWithoutJit(encoded) : `SELECT ${encoded.join(", ")}`;
+  return convertNames(encoding, sql);
 }
 
 /**
@@ -232,16 +236,16 @@ export function cacheSql(questions: readonly CacheQuestion[], encoding = UTF8): 
 const inAnyEncoding = (expression: string): string =>
   inHexIf("OPERATOR(pg_catalog.<>) ALL ('{SQL_ASCII,MULE_INTERNAL}')", expression);
 
-function expressionOf(question: CacheQuestion): string {
-  switch (question.kind) {
+function expressionOf(lookup: CacheLookup): string {
+  switch (lookup.kind) {
     case "settings":
       return settingsSql;
     case "database":
       return databaseSql;
     case "relation":
-      return relationSql(question.relation);
+      return relationSql(lookup.relation);
     case "function":
-      return functionSql(question.function);
+      return functionSql(lookup.function);
     case "catalog_access":
       return catalogAccessSql;
     case "position":
@@ -257,13 +261,13 @@ function expressionOf(question: CacheQuestion): string {
         "CASE WHEN pg_catalog.pg_stat_clear_snapshot() IS NOT NULL THEN " +
         "(SELECT pg_catalog.string_agg(a.pid::pg_catalog.text, ',') " +
         "FROM pg_catalog.pg_stat_activity AS a WHERE a.pid " +
-        `OPERATOR(pg_catalog.=) ANY ('{${question.pids.join()}}'::pg_catalog.int4[])) END`
+        `OPERATOR(pg_catalog.=) ANY ('{${lookup.pids.join()}}'::pg_catalog.int4[])) END`
       );
   }
 }
 
 /** Settings that do not affect results, such as timeouts. */
-const unheeded = [
+const ignoredSettings = [
   ...["application_name", "client_min_messages", "statement_timeout", "lock_timeout"],
   ...["idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"],
   ...["transaction_isolation", "transaction_read_only", "transaction_deferrable"],
@@ -292,36 +296,36 @@ const settingsSql =
   `' ', ${mayReadDatabaseSql}) ` +
   `FROM pg_catalog.pg_show_all_settings() AS s WHERE s.context ${EQUALS} ANY ('{user,superuser}'::pg_catalog.text[]) ` +
   "AND s.source OPERATOR(pg_catalog.<>) 'default' " +
-  `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${unheeded.join()}}'::pg_catalog.text[]))`;
+  `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${ignoredSettings.join()}}'::pg_catalog.text[]))`;
 
 const FIRST_USER_OID = "16384";
 /** In characters. Longer trigger sources are not analyzed. */
 const CODE_MAX = "10000";
-const ofUser = (alias: string): string =>
+const isUserDefined = (alias: string): string =>
   `${alias}.oid OPERATOR(pg_catalog.>=) ${FIRST_USER_OID}::pg_catalog.oid`;
 /** Whether the function is compiled (languages `internal` and `c`), and so runs no users' SQL. */
 const compiled = (alias: string): string =>
   `${alias}.prolang ${EQUALS} ANY ('{12,13}'::pg_catalog.oid[])`;
 
 /** Whether it is an aggregate with a support function that matches the condition. */
-const runs = (alias: string, what = ""): string =>
+const aggregateCalls = (alias: string, what = ""): string =>
   "EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS f WHERE f.oid OPERATOR(pg_catalog.=) ANY ((SELECT " +
   "ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[] " +
   `FROM pg_catalog.pg_aggregate AS a WHERE a.aggfnoid::pg_catalog.oid ${EQUALS} ${alias}.oid)::pg_catalog.oid[])${what} OFFSET 0)`;
 
-const oddSql =
+const overridesBuiltinsSql =
   "EXISTS (SELECT 1 FROM pg_catalog.pg_operator AS o JOIN pg_catalog.pg_proc AS p " +
-  `ON p.oid ${EQUALS} o.oprcode::pg_catalog.oid WHERE ${ofUser("o")} ` +
+  `ON p.oid ${EQUALS} o.oprcode::pg_catalog.oid WHERE ${isUserDefined("o")} ` +
   `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
   "OR EXISTS (SELECT 1 FROM pg_catalog.pg_cast AS k JOIN pg_catalog.pg_proc AS p " +
-  `ON p.oid ${EQUALS} k.castfunc WHERE ${ofUser("k")} ` +
+  `ON p.oid ${EQUALS} k.castfunc WHERE ${isUserDefined("k")} ` +
   `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
-  `OR EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS p WHERE ${ofUser("p")} ` +
+  `OR EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS p WHERE ${isUserDefined("p")} ` +
   `AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef OR NOT ${compiled("p")} ` +
-  `OR ${runs("p")}) ` +
-  `AND p.proname ${EQUALS} ANY ('{${[...ofArgumentsAlone].join()}}'::pg_catalog.name[]))`;
+  `OR ${aggregateCalls("p")}) ` +
+  `AND p.proname ${EQUALS} ANY ('{${[...pureFunctions].join()}}'::pg_catalog.name[]))`;
 
-const relationsOfUsers =
+const userRelations =
   "pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON " +
   `n.oid ${EQUALS} c.relnamespace AND n.nspname OPERATOR(pg_catalog.<>) ALL ` +
   "('{pg_catalog,information_schema,pg_toast}'::pg_catalog.name[])";
@@ -349,8 +353,8 @@ const triggersSql =
   `JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} t.tgrelid JOIN pg_catalog.pg_proc AS p ` +
   `ON p.oid ${EQUALS} t.tgfoid WHERE NOT t.tgisinternal AND ${readableTrigger} GROUP BY p.prosrc) AS known`;
 
-const wildSql =
-  `SELECT pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) FROM ${relationsOfUsers} ` +
+const opaqueTablesSql =
+  `SELECT pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) FROM ${userRelations} ` +
   `WHERE c.relkind ${EQUALS} ANY ('{v,f}'::pg_catalog."char"[]) ` +
   "OR EXISTS (SELECT 1 FROM pg_catalog.pg_trigger AS t JOIN pg_catalog.pg_proc AS p " +
   `ON p.oid ${EQUALS} t.tgfoid WHERE t.tgrelid ${EQUALS} c.oid AND NOT t.tgisinternal ` +
@@ -365,7 +369,7 @@ const wildSql =
  */
 const rowFunctionsSql =
   "SELECT pg_catalog.json_agg(DISTINCT p.proname::pg_catalog.text) FROM pg_catalog.pg_proc AS p " +
-  `WHERE ${ofUser("p")} AND p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c ` +
+  `WHERE ${isUserDefined("p")} AND p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c ` +
   "UNION ALL SELECT pg_catalog.unnest('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]))";
 
 const pairSql =
@@ -373,15 +377,15 @@ const pairSql =
 const pairFrom = (catalog: string, from: string, to: string): string =>
   `FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_class AS a ON a.oid ${EQUALS} x.${from} ` +
   `JOIN pg_catalog.pg_class AS b ON b.oid ${EQUALS} x.${to}`;
-const acts = (column: string): string =>
+const hasReferentialAction = (column: string): string =>
   `x.${column} ${EQUALS} ANY ('{c,n,d}'::pg_catalog."char"[])`;
 
 const databaseSql =
-  `pg_catalog.json_build_object('odd', ${oddSql}, 'wild', (${wildSql}), ` +
+  `pg_catalog.json_build_object('odd', ${overridesBuiltinsSql}, 'wild', (${opaqueTablesSql}), ` +
   `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
   `'kin', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
   `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
-  `WHERE x.contype ${EQUALS} 'f' AND (${acts("confdeltype")} OR ${acts("confupdtype")})))`;
+  `WHERE x.contype ${EQUALS} 'f' AND (${hasReferentialAction("confdeltype")} OR ${hasReferentialAction("confupdtype")})))`;
 
 /**
  * Whether the view `c` calls current_setting(), whose two OIDs are the same in all versions, or a user's function with that in its
@@ -397,12 +401,12 @@ function relationSql({ schema, name }: RelationName): string {
   const isSystem =
     `${relationExists(name)} AND n.nspname ${EQUALS} ANY ` +
     "('{pg_catalog,information_schema}'::pg_catalog.name[]))";
-  const found = (condition: string, letter: string): string =>
-    `(SELECT '${letter}' FROM whole WHERE ${condition} LIMIT 1)`;
-  const kind = (letters: string): string =>
-    `relkind ${EQUALS} ANY ('{${letters}}'::pg_catalog."char"[])`;
+  const found = (condition: string, flag: string): string =>
+    `(SELECT '${flag}' FROM whole WHERE ${condition} LIMIT 1)`;
+  const kind = (flags: string): string =>
+    `relkind ${EQUALS} ANY ('{${flags}}'::pg_catalog."char"[])`;
   return (
-    `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${belowSql(name, schema)}, ` +
+    `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema)}, ` +
     "whole AS (SELECT b.relkind, b.relpersistence, c.relname, n.nspname, " +
     // pg_settings omits custom settings, such as a web application's user id.
     `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
@@ -419,7 +423,7 @@ function relationSql({ schema, name }: RelationName): string {
 
 /** An immutable SQL function (language 14) with the caller's privileges and settings, whose defaults are constants. */
 const immutableSql =
-  `${ofUser("p")} AND p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
+  `${isUserDefined("p")} AND p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
   "AND NOT p.prosecdef AND p.proconfig IS NULL " +
   "AND (p.proargdefaults::pg_catalog.text OPERATOR(pg_catalog.~) '[{](?!CONST )') IS NOT TRUE";
 
@@ -427,7 +431,7 @@ function functionSql(called: FunctionName): string {
   if (called.schema === "pg_temp") return "'w'"; // a temporary function, about which nothing is known
   const found = functionExists(called);
   const harmless =
-    `(NOT ${ofUser("p")} AND p.proname OPERATOR(pg_catalog.<>) ` +
+    `(NOT ${isUserDefined("p")} AND p.proname OPERATOR(pg_catalog.<>) ` +
     `ALL ('{${writingFunctions.join()}}'::pg_catalog.name[]))`;
   const body =
     `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql}) ` +
@@ -435,10 +439,10 @@ function functionSql(called: FunctionName): string {
     `THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END)) END ${functionFrom(called)})`;
   return (
     `COALESCE(${body}, CASE WHEN NOT ${found}) THEN 'w' ` +
-    `WHEN ${found} AND (p.provolatile ${EQUALS} 'v' OR ${ofUser("p")} ` +
-    `AND ${runs("p", ` AND f.provolatile ${EQUALS} 'v'`)}) AND NOT ${harmless}) THEN 'w' ` +
-    `WHEN ${found} AND ${ofUser("p")} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef ` +
-    `OR NOT ${compiled("p")} OR ${runs("p", ` AND NOT ${compiled("f")}`)})) THEN 'u' ` +
+    `WHEN ${found} AND (p.provolatile ${EQUALS} 'v' OR ${isUserDefined("p")} ` +
+    `AND ${aggregateCalls("p", ` AND f.provolatile ${EQUALS} 'v'`)}) AND NOT ${harmless}) THEN 'w' ` +
+    `WHEN ${found} AND ${isUserDefined("p")} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef ` +
+    `OR NOT ${compiled("p")} OR ${aggregateCalls("p", ` AND NOT ${compiled("f")}`)})) THEN 'u' ` +
     `WHEN ${found} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef)) ` +
     "THEN 'r' ELSE 'p' END)"
   );

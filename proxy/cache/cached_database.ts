@@ -1,20 +1,20 @@
 /** Per-database query cache state: catalog metadata and table versions. */
 
-import type { CacheFacts, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { TwoGenerations } from "../util/two_generations.ts";
-import type { DatabaseAnswer, FunctionNature, RelationNature } from "./cache_questions.ts";
+import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { GenerationalCache } from "../util/two_generations.ts";
+import type { DatabaseInfo, FunctionEffect, RelationTraits } from "./cache_questions.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
 
 /** The tables on which a statement's result depends, or "never" if it cannot be cached. */
-export type Verdict = Reads | "never";
+export type Cacheability = ReadSet | "never";
 
 /** Keyed by analysis, which is shared per normalized query. */
-type Verdicts = {
-  readonly [H in CacheHint]: WeakMap<StatementFacts, Verdict>;
+type CacheabilityByHint = {
+  readonly [H in CacheHint]: WeakMap<StatementAnalysis, Cacheability>;
 };
 
-const newVerdicts = (): Verdicts => ({
+const newCacheability = (): CacheabilityByHint => ({
   none: new WeakMap(),
   force: new WeakMap(),
   no: new WeakMap(),
@@ -23,64 +23,64 @@ const newVerdicts = (): Verdicts => ({
 /** Catalog metadata cached since the last DDL. */
 export class DatabaseCatalog {
   /** User-defined operators, casts or overloads of built-in functions may do anything. */
-  readonly isOdd: boolean;
+  readonly overridesBuiltins: boolean;
   /** On the query cache's clock. */
-  renewAt = Number.POSITIVE_INFINITY;
+  refreshAt = Number.POSITIVE_INFINITY;
   /** Detects whether a refresh changed anything. */
-  readonly #answer: string;
+  readonly #fingerprint: string;
   /** Functions that run DDL, and tables with such a trigger. */
   readonly ddlNames: ReadonlySet<string>;
-  readonly #wild: ReadonlySet<string>;
+  readonly #opaqueTables: ReadonlySet<string>;
   readonly #rowFunctions: ReadonlySet<string>;
   readonly #edges: ReadonlyMap<string, readonly string[]>;
-  readonly relations: TwoGenerations<RelationNature>;
-  readonly functions: TwoGenerations<FunctionNature>;
-  #verdicts = newVerdicts();
+  readonly relations: GenerationalCache<RelationTraits>;
+  readonly functions: GenerationalCache<FunctionEffect>;
+  #cacheability = newCacheability();
   /** The tables that statements read, whether their results can be cached or not. */
-  readonly dependencies = new WeakMap<StatementFacts, Reads | "anything">();
+  readonly dependencies = new WeakMap<StatementAnalysis, ReadSet | "anything">();
 
-  constructor(answer: DatabaseAnswer, sizeMax: number) {
-    this.#answer = sortedText(answer);
-    this.isOdd = answer.odd;
-    this.#rowFunctions = new Set(answer.rowFunctions);
-    this.ddlNames = new Set(answer.ddlNames);
-    this.#wild = new Set(answer.wild);
-    this.#edges = edgesOf(answer);
-    this.relations = new TwoGenerations({ countMax: sizeMax });
-    this.functions = new TwoGenerations({ countMax: sizeMax });
+  constructor(info: DatabaseInfo, sizeMax: number) {
+    this.#fingerprint = fingerprintOf(info);
+    this.overridesBuiltins = info.odd;
+    this.#rowFunctions = new Set(info.rowFunctions);
+    this.ddlNames = new Set(info.ddlNames);
+    this.#opaqueTables = new Set(info.wild);
+    this.#edges = edgesOf(info);
+    this.relations = new GenerationalCache({ countMax: sizeMax });
+    this.functions = new GenerationalCache({ countMax: sizeMax });
   }
 
-  says(answer: DatabaseAnswer): boolean {
-    return this.#answer === sortedText(answer);
+  matches(info: DatabaseInfo): boolean {
+    return this.#fingerprint === fingerprintOf(info);
   }
 
   /** Whether a name such as `t.f` in the statement may be a call of a user's function. */
-  mayCallByField({ fieldNames }: CacheFacts): boolean {
+  mayCallByField({ fieldNames }: CacheAnalysis): boolean {
     return fieldNames.some((name) => this.#rowFunctions.has(name));
   }
 
   /** Decisions for statements whose metadata is fully cached. */
-  get verdicts(): Verdicts {
-    return this.#verdicts;
+  get cacheability(): CacheabilityByHint {
+    return this.#cacheability;
   }
 
-  forgetVerdicts(): void {
-    this.#verdicts = newVerdicts();
+  clearCacheability(): void {
+    this.#cacheability = newCacheability();
   }
 
   /**
    * Tables that a write to these may change: partitions, parents and targets of referential
    * actions. "unknown" if user code runs or rows are stored elsewhere.
    */
-  writtenWith(names: readonly string[]): readonly string[] | "unknown" {
+  affectedTables(names: readonly string[]): readonly string[] | "unknown" {
     const [only] = names;
     if (names.length === 1 && only !== undefined && !this.#edges.has(only)) {
-      return this.#wild.has(only) ? "unknown" : names;
+      return this.#opaqueTables.has(only) ? "unknown" : names;
     }
     const found = new Set(names);
     // The loop includes names that are added meanwhile.
     for (const name of found) {
-      if (this.#wild.has(name)) return "unknown";
+      if (this.#opaqueTables.has(name)) return "unknown";
       for (const next of this.#edges.get(name) ?? []) found.add(next);
     }
     return [...found];
@@ -88,7 +88,7 @@ export class DatabaseCatalog {
 }
 
 /** Sorted, since the server's row order varies. */
-const sortedText = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: DatabaseAnswer): string =>
+const fingerprintOf = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: DatabaseInfo): string =>
   JSON.stringify([
     odd,
     wild.toSorted(),
@@ -98,12 +98,12 @@ const sortedText = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: Databas
     ddlNames?.toSorted(),
   ]);
 
-function edgesOf({ kin, follows }: DatabaseAnswer): ReadonlyMap<string, readonly string[]> {
+function edgesOf({ kin, follows }: DatabaseInfo): ReadonlyMap<string, readonly string[]> {
   const edges = new Map<string, string[]>();
   const add = (from: string, to: string) => {
-    const known = edges.get(from);
-    if (known === undefined) edges.set(from, [to]);
-    else known.push(to);
+    const targets = edges.get(from);
+    if (targets === undefined) edges.set(from, [to]);
+    else targets.push(to);
   };
   for (const [parent, child] of kin) {
     add(parent, child);
@@ -114,11 +114,11 @@ function edgesOf({ kin, follows }: DatabaseAnswer): ReadonlyMap<string, readonly
 }
 
 /** A table or database on which results depend, with the version of its last change. */
-export class Versioned extends Dependency {
+export class VersionedDependency extends Dependency {
   /** Its unique name. */
   readonly path: string;
   /** Its last known stamp in memcached (shared_results.ts). */
-  seen: string | undefined;
+  lastStamp: string | undefined;
   version = 0;
   /** The number of writers that are committing a change of it. */
   writers = 0;
@@ -129,9 +129,9 @@ export class Versioned extends Dependency {
   }
 }
 
-export class CachedDatabase extends Versioned {
+export class CachedDatabase extends VersionedDependency {
   readonly name: string;
-  readonly tables = new Map<string, Versioned>();
+  readonly tables = new Map<string, VersionedDependency>();
   readonly spaces = new Map<string, ResultSpace>();
   /** Cleared after DDL. */
   catalog: DatabaseCatalog | undefined;
@@ -147,10 +147,10 @@ export class CachedDatabase extends Versioned {
     this.name = name;
   }
 
-  table(name: string): Versioned {
+  table(name: string): VersionedDependency {
     let table = this.tables.get(name);
     if (table === undefined) {
-      table = new Versioned(`t\0${this.name}\0${name}`);
+      table = new VersionedDependency(`t\0${this.name}\0${name}`);
       this.tables.set(name, table);
     }
     return table;
@@ -158,9 +158,9 @@ export class CachedDatabase extends Versioned {
 }
 
 /** The dependencies of a read, shared per normalized query. */
-export type Reads = {
+export type ReadSet = {
   readonly database: CachedDatabase;
-  readonly tables: readonly Versioned[];
+  readonly tables: readonly VersionedDependency[];
   /** These tables, and what all results of the database depend on. */
-  readonly dependencies: readonly Versioned[];
+  readonly dependencies: readonly VersionedDependency[];
 };

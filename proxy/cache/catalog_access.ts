@@ -5,15 +5,15 @@
  */
 import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
-import type { DatabaseFacts } from "./database_facts.ts";
+import type { DatabaseMetadata } from "./database_facts.ts";
 
 /**
  * In order: PUBLIC has access; the current role has; it lacks only pg_proc or pg_get_functiondef();
  * it lacks one of `relationCatalogs`.
  */
-export const accessAnswers = {
+export const accessCodes = {
   all: "@a",
-  own: "@o",
+  currentRole: "@o",
   withoutProc: "@d",
   withoutRelations: "@n",
 } as const;
@@ -30,59 +30,61 @@ const readsFunctions = (role: string): string =>
   `${areGranted(role, ["pg_proc"])} AND pg_catalog.has_function_privilege(${role}, 'pg_catalog.pg_get_functiondef(pg_catalog.oid)', 'EXECUTE')`;
 
 export const catalogAccessSql =
-  `CASE WHEN ${readsFunctions("'public'")} AND ${areGranted("'public'", relationCatalogs)} THEN '${accessAnswers.all}' ` +
-  `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${accessAnswers.withoutRelations}' ` +
-  `WHEN ${readsFunctions("CURRENT_USER")} THEN '${accessAnswers.own}' ELSE '${accessAnswers.withoutProc}' END`;
+  `CASE WHEN ${readsFunctions("'public'")} AND ${areGranted("'public'", relationCatalogs)} THEN '${accessCodes.all}' ` +
+  `WHEN NOT (${areGranted("CURRENT_USER", relationCatalogs)}) THEN '${accessCodes.withoutRelations}' ` +
+  `WHEN ${readsFunctions("CURRENT_USER")} THEN '${accessCodes.currentRole}' ELSE '${accessCodes.withoutProc}' END`;
 
 export class CatalogAccess {
-  readonly #database: DatabaseFacts;
+  readonly #database: DatabaseMetadata;
   /** One of `accessCodes`, for the current role. */
-  #own: string | undefined;
+  #roleAccess: string | undefined;
   /** The transaction has changed the role, which its end may undo. */
   #hasChangedRole = false;
   /** A catalog query has failed recently, so the session sends none. */
   isSuspended = false;
 
-  constructor(database: DatabaseFacts) {
+  constructor(database: DatabaseMetadata) {
     this.#database = database;
   }
 
   /** Undefined if `catalogAccessSql` must run first. */
   get isGranted(): boolean | undefined {
     if (this.isSuspended) return false;
-    if (this.#database.allReadCatalogs) return true;
-    return this.#own === undefined ? undefined : this.#own === accessAnswers.own;
+    if (this.#database.catalogsArePublic) return true;
+    return this.#roleAccess === undefined
+      ? undefined
+      : this.#roleAccess === accessCodes.currentRole;
   }
 
   /** Whether relation lookups are known to be unavailable. */
   get lacksRelations(): boolean {
     if (this.isSuspended) return true;
-    return this.#own === accessAnswers.withoutRelations && !this.#database.allReadCatalogs;
+    return this.#roleAccess === accessCodes.withoutRelations && !this.#database.catalogsArePublic;
   }
 
   /** Returns false if the code is not a `catalogAccessSql` result. */
-  note(code: string | null | undefined): boolean {
+  record(code: string | null | undefined): boolean {
     if (!code?.startsWith("@")) return false;
-    this.#database.allReadCatalogs = code === accessAnswers.all;
-    if (code !== accessAnswers.all) this.#own = code;
+    this.#database.catalogsArePublic = code === accessCodes.all;
+    if (code !== accessCodes.all) this.#roleAccess = code;
     return true;
   }
 
   /** A new role may have different privileges. */
-  noteChanges(changes: readonly SettingChange[]): void {
+  onSettingChanges(changes: readonly SettingChange[]): void {
     if (!changes.some(mayBeRole)) return;
-    this.#own = undefined;
+    this.#roleAccess = undefined;
     this.#hasChangedRole = true;
   }
 
   transactionEnded(): void {
-    if (this.#hasChangedRole) this.#own = undefined;
+    if (this.#hasChangedRole) this.#roleAccess = undefined;
     this.#hasChangedRole = false;
   }
 
   /** Call after a failed lookup: the privilege may have been revoked or the role changed. */
-  doubt(): void {
-    this.#database.allReadCatalogs = false;
-    this.#own = undefined;
+  invalidate(): void {
+    this.#database.catalogsArePublic = false;
+    this.#roleAccess = undefined;
   }
 }

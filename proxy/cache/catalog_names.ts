@@ -42,10 +42,10 @@ export const functionExists = (called: FunctionName): string =>
   `EXISTS (SELECT 1 ${functionFrom(called)}`;
 
 export function functionFrom({ schema, name }: FunctionName): string {
-  const here =
+  const schemaFilter =
     schema === undefined
       ? ""
       : ` AND p.pronamespace ${EQUALS} (SELECT n.oid FROM pg_catalog.pg_namespace AS n ` +
         `WHERE n.nspname ${EQUALS} ${nameLiteral(schema)})`;
-  return `FROM pg_catalog.pg_proc AS p WHERE p.proname ${EQUALS} ${nameLiteral(name)}${here}`;
+  return `FROM pg_catalog.pg_proc AS p WHERE p.proname ${EQUALS} ${nameLiteral(name)}${schemaFilter}`;
 }

@@ -1,12 +1,12 @@
 import { primaryFunctions } from "../../core/sql/analysis/own_functions.ts";
 import { columnsSql } from "../../core/sql/rewrite/table_columns.ts";
 import { versionSql } from "../../core/sql/rewrite/table_version.ts";
-import { withNamesFor } from "../../core/sql/syntax/any_encoding.ts";
+import { convertNames } from "../../core/sql/syntax/any_encoding.ts";
 import type { RelationName } from "../../core/sql/syntax/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/syntax/quoting.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
-import type { CatalogQuestion, RelationAnswer } from "../routing/catalog_lookups.ts";
+import type { CatalogLookup, RelationInfo } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
 import { catalogOid, EQUALS, indexLookup, relationExists, relationFrom } from "./catalog_names.ts";
 import { functionSql } from "./function_question.ts";
@@ -29,13 +29,13 @@ export const ONLY_VERSION = "!";
  * A version lookup may replace a columns lookup, and a privilege check any lookup that reads
  * pg_proc. Without the privilege, relations are looked up without their functions.
  */
-export type SentQuestion =
-  | CatalogQuestion
+export type SentLookup =
+  | CatalogLookup
   | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
   | { readonly kind: "catalog_access" };
 
 /** The code has one flag character per property. */
-export function relationAnswer(code: string): RelationAnswer {
+export function parseRelationInfo(code: string): RelationInfo {
   return {
     systemCatalog: code.includes(SYSTEM),
     unlogged: code.includes(UNLOGGED),
@@ -45,7 +45,10 @@ export function relationAnswer(code: string): RelationAnswer {
 }
 
 /** Assumed when the user cannot read the catalogs. */
-export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isUnreadable: true };
+export const unreadableRelation: RelationInfo = {
+  ...parseRelationInfo(VOLATILE),
+  isUnreadable: true,
+};
 
 /**
  * Runs these lookups in one row. Schema-qualified, so that user objects cannot shadow anything.
@@ -57,23 +60,23 @@ export const unreadRelation: RelationAnswer = { ...relationAnswer(VOLATILE), isU
  * `isQuick`: check once for any temporary object instead of per name, which is ten times faster.
  */
 export function catalogSql(
-  questions: readonly SentQuestion[],
-  mayLook = false,
+  lookups: readonly SentLookup[],
+  mayTakeSnapshot = false,
   isQuick = false,
   encoding = UTF8,
 ): string {
-  const [first] = questions;
-  if (first?.kind === "isolation" && questions.length === 1 && !mayLook) {
+  const [first] = lookups;
+  if (first?.kind === "isolation" && lookups.length === 1 && !mayTakeSnapshot) {
     return "SHOW transaction_isolation";
   }
-  const firstTemporary = questions.find(({ kind }) => kind === "temporary");
-  const columns = questions.map((question) => {
-    if (!isQuick || question.kind !== "temporary") return expressionOf(question, encoding);
-    return question === firstTemporary
+  const firstTemporary = lookups.find(({ kind }) => kind === "temporary");
+  const columns = lookups.map((lookup) => {
+    if (!isQuick || lookup.kind !== "temporary") return expressionOf(lookup, encoding);
+    return lookup === firstTemporary
       ? ifAnyTemporary(SOME_TEMPORARIES, NO_TEMPORARIES)
       : `'${AS_BEFORE}'`;
   });
-  return withNamesFor(encoding, selectWithoutJit(columns));
+  return convertNames(encoding, selectWithoutJit(columns));
 }
 
 /** All objects in a schema depend on it. */
@@ -83,28 +86,28 @@ const ifAnyTemporary = (then: string, otherwise: string): string =>
   `AND d.refobjid ${EQUALS} pg_catalog.pg_my_temp_schema()) ` +
   `THEN '${then}' ELSE '${otherwise}' END`;
 
-function expressionOf(question: SentQuestion, encoding: string): string {
-  switch (question.kind) {
+function expressionOf(lookup: SentLookup, encoding: string): string {
+  switch (lookup.kind) {
     case "relation":
-      return relationSql(question.relation, volatileBelow);
+      return relationSql(lookup.relation, volatileCallsSql);
     case "relation_alone":
-      return relationSql(question.relation, `FROM below WHERE below.relkind ${EQUALS} 'v'`);
+      return relationSql(lookup.relation, `FROM below WHERE below.relkind ${EQUALS} 'v'`);
     case "catalog_access":
       return catalogAccessSql;
     case "temporary": {
       // This includes the parent of such a table, since a read of the parent includes its rows.
-      const found = `EXISTS (WITH RECURSIVE ${belowSql(question.name, undefined)} SELECT 1 FROM below`;
+      const found = `EXISTS (WITH RECURSIVE ${underlyingRelationsSql(lookup.name, undefined)} SELECT 1 FROM below`;
       const temporary = `below.relpersistence ${EQUALS} 't'`;
       return `CASE WHEN ${found} WHERE ${temporary}) THEN '${PRESENT}' ELSE '${ABSENT}' END`;
     }
     case "any_temporary":
       return ifAnyTemporary(PRESENT, ABSENT);
     case "function":
-      return functionSql(question.function);
+      return functionSql(lookup.function);
     case "columns":
-      return `pg_catalog.concat(${versionSql(question.relation)}, ${columnsSql(question.relation, encoding)})`;
+      return `pg_catalog.concat(${versionSql(lookup.relation)}, ${columnsSql(lookup.relation, encoding)})`;
     case "version":
-      return `pg_catalog.concat('${ONLY_VERSION}', ${versionSql(question.relation)})`;
+      return `pg_catalog.concat('${ONLY_VERSION}', ${versionSql(lookup.relation)})`;
     case "isolation":
       return (
         "pg_catalog.concat(pg_catalog.current_setting('transaction_isolation'), ' ', " +
@@ -130,7 +133,7 @@ const readsSystemView =
 function relationSql({ schema, name }: RelationName, fromVolatile: string): string {
   const inCatalog = `${relationExists(name)} AND n.nspname ${EQUALS} 'pg_catalog'`;
   return (
-    `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${belowSql(name, schema)} ` +
+    `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema)} ` +
     `SELECT pg_catalog.concat(COALESCE((SELECT '${PRESENT}' FROM below LIMIT 1), '${ABSENT}'), ` +
     `(SELECT '${SYSTEM}' FROM below WHERE ${readsSystemView} LIMIT 1), ` +
     `(SELECT '${UNLOGGED}' FROM below WHERE below.relpersistence ${EQUALS} 'u' LIMIT 1), ` +
@@ -140,11 +143,12 @@ function relationSql({ schema, name }: RelationName, fromVolatile: string): stri
 }
 
 /** The relations of this name, and all that they read. */
-export function belowSql(name: string, schema: string | undefined): string {
-  const here = schema === undefined ? "" : ` AND n.nspname ${EQUALS} ${nameLiteral(schema)}`;
+export function underlyingRelationsSql(name: string, schema: string | undefined): string {
+  const schemaFilter =
+    schema === undefined ? "" : ` AND n.nspname ${EQUALS} ${nameLiteral(schema)}`;
   return (
     "below (oid, relkind, relpersistence) AS (SELECT c.oid, c.relkind, c.relpersistence " +
-    `${relationFrom(name)}${here} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
+    `${relationFrom(name)}${schemaFilter} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
     "FROM (SELECT pg_catalog.unnest(ARRAY(SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
     `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
     `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
@@ -158,7 +162,7 @@ export function belowSql(name: string, schema: string | undefined): string {
  * Extracts function OIDs from the view's stored parse tree, because pg_depend omits built-in
  * functions.
  */
-const volatileBelow =
+const volatileCallsSql =
   "FROM (SELECT pg_catalog.regexp_matches(r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') " +
   `FROM below, ${indexLookup("pg_rewrite", "ev_class", "below.oid")} AS r ` +
   `WHERE below.relkind ${EQUALS} 'v') AS call (number), ` +

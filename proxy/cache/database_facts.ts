@@ -1,45 +1,45 @@
 /** Per-database entries of the relation cache. */
 
-import type { ColumnsAnswer, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
-import type { FunctionAnswer, RelationAnswer } from "../routing/catalog_lookups.ts";
-import { TwoGenerations } from "../util/two_generations.ts";
+import type { ColumnsInfo, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
+import type { FunctionInfo, RelationInfo } from "../routing/catalog_lookups.ts";
+import { GenerationalCache } from "../util/two_generations.ts";
 
 /** Bounds the GIDs left over when prepared transactions end on another engine. */
-const HARMLESS_MAX = 4096;
+const DDL_FREE_GIDS_MAX = 4096;
 
 export type Entry<T> = { readonly value: T; readonly expiresAt: number };
 
 /** `generation` is incremented on each invalidation. */
-export class DatabaseFacts {
-  readonly relations: TwoGenerations<Entry<RelationAnswer>>;
-  readonly functions: TwoGenerations<Entry<FunctionAnswer>>;
-  readonly columns: TwoGenerations<Entry<TableColumns>>;
+export class DatabaseMetadata {
+  readonly relations: GenerationalCache<Entry<RelationInfo>>;
+  readonly functions: GenerationalCache<Entry<FunctionInfo>>;
+  readonly columns: GenerationalCache<Entry<TableColumns>>;
   /**
    * Columns that are valid only while a server confirms their version (core/sql/rewrite/table_version.ts), by the table's key with
    * that version. An entry under the key without a version shows that some version of the table is known.
    */
-  readonly versions: TwoGenerations<Entry<ColumnsAnswer>>;
+  readonly versions: GenerationalCache<Entry<ColumnsInfo>>;
   /** Functions that ran before their source was looked up. They may be uncommitted, so this survives invalidation. */
-  readonly uncheckedCalls: TwoGenerations<true>;
+  readonly uncheckedCalls: GenerationalCache<true>;
   readonly name: string;
   generation = 0;
   /** PUBLIC can read the catalogs in catalog_access.ts. Survives invalidation. */
-  allReadCatalogs = false;
+  catalogsArePublic = false;
   /** Whether the main node checks deferred keys before commit (deferred_keys.ts). */
   hasDeferredKeys: Entry<boolean> | undefined;
   /**
    * Prepared transactions that ran no DDL. Cleared on invalidation, since a DDL transaction on
    * another engine may have reused a GID.
    */
-  #harmless: Set<string> | undefined;
+  #ddlFreeGids: Set<string> | undefined;
 
   constructor(name: string, sizeMax: number) {
     this.name = name;
-    this.relations = new TwoGenerations({ countMax: sizeMax });
-    this.functions = new TwoGenerations({ countMax: sizeMax });
-    this.uncheckedCalls = new TwoGenerations({ countMax: sizeMax });
-    this.columns = new TwoGenerations({ countMax: sizeMax });
-    this.versions = new TwoGenerations({ countMax: 2 * sizeMax });
+    this.relations = new GenerationalCache({ countMax: sizeMax });
+    this.functions = new GenerationalCache({ countMax: sizeMax });
+    this.uncheckedCalls = new GenerationalCache({ countMax: sizeMax });
+    this.columns = new GenerationalCache({ countMax: sizeMax });
+    this.versions = new GenerationalCache({ countMax: 2 * sizeMax });
   }
 
   invalidate(): void {
@@ -48,32 +48,32 @@ export class DatabaseFacts {
   }
 
   /** Clears a session's private entries if the shared ones were invalidated. */
-  follow(generation: number): void {
+  syncGeneration(generation: number): void {
     if (this.generation === generation) return;
     this.generation = generation;
     this.#clear();
   }
 
-  noteHarmless(gid: string): void {
-    this.#harmless ??= new Set();
-    if (this.#harmless.size >= HARMLESS_MAX) this.#harmless.clear();
-    this.#harmless.add(gid);
+  recordDdlFree(gid: string): void {
+    this.#ddlFreeGids ??= new Set();
+    if (this.#ddlFreeGids.size >= DDL_FREE_GIDS_MAX) this.#ddlFreeGids.clear();
+    this.#ddlFreeGids.add(gid);
   }
 
   /** Call when the prepared transaction ends. Returns whether it is known to be free of DDL. */
-  takeHarmless(gid: string): boolean {
-    return this.#harmless?.delete(gid) === true;
+  takeDdlFree(gid: string): boolean {
+    return this.#ddlFreeGids?.delete(gid) === true;
   }
 
   /** Runs an invalidation that is unrelated to other prepared transactions. */
-  keepingHarmless(task: () => void): void {
-    const harmless = this.#harmless;
+  preservingDdlFree(task: () => void): void {
+    const gids = this.#ddlFreeGids;
     task();
-    this.#harmless = harmless;
+    this.#ddlFreeGids = gids;
   }
 
   #clear(): void {
-    this.#harmless = undefined;
+    this.#ddlFreeGids = undefined;
     this.hasDeferredKeys = undefined;
     this.relations.clear();
     this.functions.clear();

@@ -5,20 +5,20 @@
  */
 
 import type { Clock } from "../../core/base/ports.ts";
-import type { Reads } from "./cached_database.ts";
-import type { Flux, TableVersions } from "./table_versions.ts";
+import type { ReadSet } from "./cached_database.ts";
+import type { PendingCommit, TableVersions } from "./table_versions.ts";
 
 /** A writer still pending after this is probably waiting for a lock, not committing. */
 const WAIT_MS = 200;
-const LOOK_AGAIN_MS = 1;
+const POLL_MS = 1;
 
 export class EarlyCommits {
   readonly #versions: TableVersions;
   readonly #clock: Clock;
   /** The tables that standbys are reading for the session now. */
-  #reading: (Reads | "anything")[] = [];
+  #reading: (ReadSet | "anything")[] = [];
   /** Writers that were committing changes which the session may have read. */
-  #writers: readonly Flux[] = [];
+  #writers: readonly PendingCommit[] = [];
 
   constructor(versions: TableVersions, clock: Clock) {
     this.#versions = versions;
@@ -26,38 +26,38 @@ export class EarlyCommits {
   }
 
   /** A standby is about to run a read of these tables. */
-  read(reads: Reads | "anything"): void {
+  read(reads: ReadSet | "anything"): void {
     if (this.#reading.at(-1) !== reads) this.#reading.push(reads);
   }
 
   /** Called when no responses are pending. */
-  answered(): void {
+  onResponsesComplete(): void {
     if (this.#reading.length === 0) return;
-    if (!this.#versions.isQuiet) {
+    if (!this.#versions.isIdle) {
       const writers = [...new Set(this.#reading)].flatMap((reads) =>
         this.#versions.writersOf(reads),
       );
-      this.#writers = [...this.#writers.filter(({ isOver }) => !isOver), ...writers];
+      this.#writers = [...this.#writers.filter(({ isDone }) => !isDone), ...writers];
     }
     this.#reading.length = 0;
   }
 
   /** Whether data that the session has read may not be visible on the primary yet. */
   get arePending(): boolean {
-    return this.#writers.length > 0 && this.#writers.some(({ isOver }) => !isOver);
+    return this.#writers.length > 0 && this.#writers.some(({ isDone }) => !isDone);
   }
 
   /** Calls `callback` once it is visible, or on timeout. */
-  whenShown(then: () => void): void {
-    const end = this.#clock() + WAIT_MS;
-    const look = () => {
-      if (this.arePending && this.#clock() < end) {
-        setTimeout(look, LOOK_AGAIN_MS);
+  whenVisible(callback: () => void): void {
+    const deadline = this.#clock() + WAIT_MS;
+    const poll = () => {
+      if (this.arePending && this.#clock() < deadline) {
+        setTimeout(poll, POLL_MS);
         return;
       }
       this.#writers = [];
-      then();
+      callback();
     };
-    look();
+    poll();
   }
 }

@@ -5,18 +5,18 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { Changes, FunctionName, StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
-import type { Freshness, FreshnessQuestions } from "../routing/freshness.ts";
-import type { CacheQuestion } from "./cache_questions.ts";
-import type { CachedDatabase, DatabaseCatalog, Reads } from "./cached_database.ts";
+import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
+import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
+import type { CacheLookup } from "./cache_questions.ts";
+import type { CachedDatabase, DatabaseCatalog, ReadSet } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";
 import type { ReadingSession } from "./strict_reads.ts";
 
 /** "anything" for a read of unknown tables. */
-type Dependencies = Reads | "anything";
+type Dependencies = ReadSet | "anything";
 
 export class FreshReads implements Freshness {
   readonly #cache: QueryCache;
@@ -24,13 +24,13 @@ export class FreshReads implements Freshness {
   /** `session`: changes of other sessions count only after this session may have seen them. */
   readonly #scope: "session" | "global";
   readonly #session: ReadingSession;
-  readonly #early: EarlyCommits;
+  readonly #earlyCommits: EarlyCommits;
   /** An internal query has taken the transaction's snapshot on a standby. */
   #hasSnapshot = false;
   /** Lookup rounds for the current routing decision. */
   #rounds = 0;
   /** Tables that were stale on the last node checked. Another standby may be current. */
-  #lacking: Dependencies | undefined;
+  #missing: Dependencies | undefined;
   /** The latest version that this session may have seen. */
   #seen = 0;
   /** The standby of the last read, and its time as a serial number of `StandbyProgress`. */
@@ -47,85 +47,97 @@ export class FreshReads implements Freshness {
     this.#database = options.database;
     this.#scope = options.scope;
     this.#session = options.session;
-    this.#early = new EarlyCommits(this.#cache.versions, this.#cache.clock);
+    this.#earlyCommits = new EarlyCommits(this.#cache.versions, this.#cache.clock);
   }
 
-  of(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
-    this.#lacking = undefined;
-    const found = this.#look(facts, node);
+  of(
+    analysis: StatementAnalysis | undefined,
+    node: NodeId,
+  ): "shown" | "missing" | FreshnessLookups {
+    this.#missing = undefined;
+    const found = this.#check(analysis, node);
     this.#rounds = typeof found === "object" ? this.#rounds + 1 : 0;
     if (this.#rounds <= ROUNDS_MAX) return found;
     this.#rounds = 0;
     return "missing";
   }
 
-  #look(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
-    const own = this.#session.uncommitted();
+  #check(
+    analysis: StatementAnalysis | undefined,
+    node: NodeId,
+  ): "shown" | "missing" | FreshnessLookups {
+    const changes = this.#session.uncommitted();
     // The transaction has uncommitted DDL.
-    if (own.kind === "database" || own.kind === "all") return "missing";
+    if (changes.kind === "database" || changes.kind === "all") return "missing";
     // The snapshot taken now serves all reads of the transaction.
-    const reads = this.#session.keepsSnapshot() ? "anything" : this.#dependenciesOf(facts);
-    if (isQuestions(reads)) return { questions: reads, node: undefined };
-    if (reads !== "anything" && reads.tables.length === 0 && facts?.reachesUnnamed === "nothing")
+    const reads = this.#session.keepsSnapshot() ? "anything" : this.#dependenciesOf(analysis);
+    if (isLookupList(reads)) return { lookups: reads, node: undefined };
+    if (
+      reads !== "anything" &&
+      reads.tables.length === 0 &&
+      analysis?.indirectTempAccess === "nothing"
+    )
       return "shown";
-    if (own.kind === "tables" && this.#concerns(own, reads)) return "missing";
+    if (changes.kind === "tables" && this.#affects(changes, reads)) return "missing";
     // The standby has taken the snapshot before its replay position was known.
     if (this.#hasSnapshot) return "missing";
-    const needed = this.#needed(reads, node);
+    const needed = this.#requiredVersion(reads, node);
     if (needed === undefined) return "missing";
-    if (this.#shows(node, needed)) {
-      this.#readsOn(node, reads);
+    if (this.#hasReplayed(node, needed)) {
+      this.#recordRead(node, reads);
       return "shown";
     }
-    this.#lacking = reads;
-    if (!this.#session.tellsPosition(node)) return "missing";
+    this.#missing = reads;
+    if (!this.#session.reportsWalPosition(node)) return "missing";
     switch (
-      this.#cache.standbys.next(this.#session.serverOf(node), needed, this.#session.mayAsk())
+      this.#cache.standbys.nextQuery(this.#session.serverOf(node), needed, this.#session.canQuery())
     ) {
       case "nothing":
         return "missing";
       case "position":
-        return { questions: [{ kind: "position" }], node: undefined };
+        return { lookups: [{ kind: "position" }], node: undefined };
       case "replayed":
         this.#hasSnapshot = this.#session.keepsSnapshot();
-        return { questions: [{ kind: "replayed" }], node };
+        return { lookups: [{ kind: "replayed" }], node };
     }
   }
 
-  shows(facts: StatementFacts, node: NodeId): boolean {
+  isFresh(analysis: StatementAnalysis, node: NodeId): boolean {
     const { uncommitted, keepsSnapshot } = this.#session;
     if (uncommitted().kind !== "nothing" || keepsSnapshot() || this.#hasSnapshot) return false;
     const { catalog } = this.#database;
-    if (catalog === undefined || this.#cache.mustAsk(catalog)) return false;
-    const reads = catalog.dependencies.get(facts);
-    const needed = reads && this.#needed(reads, node);
-    if (reads === undefined || needed === undefined || !this.#shows(node, needed)) return false;
-    this.#readsOn(node, reads);
+    if (catalog === undefined || this.#cache.needsLookup(catalog)) return false;
+    const reads = catalog.dependencies.get(analysis);
+    const needed = reads && this.#requiredVersion(reads, node);
+    if (reads === undefined || needed === undefined || !this.#hasReplayed(node, needed))
+      return false;
+    this.#recordRead(node, reads);
     return true;
   }
 
-  showsInstead(node: NodeId): boolean {
-    const reads = this.#lacking;
-    const needed = reads && this.#needed(reads, node);
-    if (reads === undefined || needed === undefined || !this.#shows(node, needed)) return false;
-    this.#readsOn(node, reads);
+  isFreshFallback(node: NodeId): boolean {
+    const reads = this.#missing;
+    const needed = reads && this.#requiredVersion(reads, node);
+    if (reads === undefined || needed === undefined || !this.#hasReplayed(node, needed))
+      return false;
+    this.#recordRead(node, reads);
     return true;
   }
 
-  #shows(node: NodeId, needed: number): boolean {
+  #hasReplayed(node: NodeId, needed: number): boolean {
     if (needed === 0 && this.#scope === "session") return true;
     const { serverOf, openSince } = this.#session;
-    return this.#cache.standbys.shows(serverOf(node), needed, openSince(node));
+    return this.#cache.standbys.hasReplayed(serverOf(node), needed, openSince(node));
   }
 
-  #readsOn(node: NodeId, reads: Dependencies): void {
+  #recordRead(node: NodeId, reads: Dependencies): void {
     this.#seen = this.#seenBefore(node);
     this.#reader = this.#session.serverOf(node);
     this.#readAt = this.#cache.standbys.serial;
-    this.#early.read(reads);
+    this.#earlyCommits.read(reads);
   }
 
-  #concerns(changes: Changes, reads: Dependencies): boolean {
+  #affects(changes: Changes, reads: Dependencies): boolean {
     if (reads === "anything") return true;
     const targets = this.#cache.versions.targetsOf(this.#database, changes);
     return targets.some((target) => reads.dependencies.includes(target));
@@ -140,26 +152,26 @@ export class FreshReads implements Freshness {
   }
 
   /** Called when no responses are pending. */
-  answered(): void {
-    this.#early.answered();
+  onResponsesComplete(): void {
+    this.#earlyCommits.onResponsesComplete();
   }
 
   get isAhead(): boolean {
-    return this.#early.arePending;
+    return this.#earlyCommits.arePending;
   }
 
   whenEven(then: () => void): void {
-    this.#early.whenShown(then);
+    this.#earlyCommits.whenVisible(then);
   }
 
-  sawPrimary(): void {
+  onPrimaryResponse(): void {
     this.#seen = this.#latest;
   }
 
   get #latest(): number {
     const { versions } = this.#cache;
     // While a change is being committed, it is unknown whether the session has seen it.
-    return versions.isQuiet ? versions.now : Number.POSITIVE_INFINITY;
+    return versions.isIdle ? versions.now : Number.POSITIVE_INFINITY;
   }
 
   /** The last change that the session may have seen before it reads on this node. */
@@ -172,56 +184,57 @@ export class FreshReads implements Freshness {
   }
 
   /** The version that the node must have replayed; undefined during a pending commit. */
-  #needed(reads: Dependencies, node: NodeId): number | undefined {
+  #requiredVersion(reads: Dependencies, node: NodeId): number | undefined {
     const { versions } = this.#cache;
     // The standby may show the change before the primary does.
-    const inFlux = reads === "anything" ? !versions.isQuiet : versions.isInFlux(reads);
-    if (inFlux) return undefined;
+    const isCommitting = reads === "anything" ? !versions.isIdle : versions.hasPendingCommit(reads);
+    if (isCommitting) return undefined;
     const changedAt = reads === "anything" ? versions.now : versions.changedAt(reads);
     return this.#scope === "session" ? Math.min(changedAt, this.#seenBefore(node)) : changedAt;
   }
 
   /** The statement's read set, or the lookups needed to determine it. */
-  #dependenciesOf(facts: StatementFacts | undefined): Dependencies | readonly CacheQuestion[] {
+  #dependenciesOf(analysis: StatementAnalysis | undefined): Dependencies | readonly CacheLookup[] {
     const { catalog } = this.#database;
-    const known = facts === undefined ? "anything" : catalog?.dependencies.get(facts);
-    if (known !== undefined && catalog !== undefined && !this.#cache.mustAsk(catalog)) return known;
+    const cached = analysis === undefined ? "anything" : catalog?.dependencies.get(analysis);
+    if (cached !== undefined && catalog !== undefined && !this.#cache.needsLookup(catalog))
+      return cached;
     if (this.#cache.isReloadDelayed(this.#database)) return "anything";
     const mayRead = this.#session.mayReadCatalogs();
     if (!mayRead) return mayRead === false ? "anything" : [{ kind: "catalog_access" }];
     const pids = this.#cache.orphans();
-    const isOld = catalog !== undefined && this.#cache.mustRenew(catalog);
-    const questions = questionsAbout(facts, catalog);
-    if (isOld) questions.unshift({ kind: "database" });
-    if (pids !== undefined) questions.unshift({ kind: "processes", pids });
-    if (questions.length > 0 || catalog === undefined) return questions.slice(0, QUESTIONS_MAX);
-    const names = facts && namesRead(facts, catalog);
+    const isOld = catalog !== undefined && this.#cache.claimRefresh(catalog);
+    const lookups = lookupsFor(analysis, catalog);
+    if (isOld) lookups.unshift({ kind: "database" });
+    if (pids !== undefined) lookups.unshift({ kind: "processes", pids });
+    if (lookups.length > 0 || catalog === undefined) return lookups.slice(0, LOOKUPS_MAX);
+    const names = analysis && namesRead(analysis, catalog);
     const reads =
       names === undefined ? "anything" : this.#cache.versions.reads(this.#database, names);
-    if (facts !== undefined) catalog.dependencies.set(facts, reads);
+    if (analysis !== undefined) catalog.dependencies.set(analysis, reads);
     return reads;
   }
 }
 
-function questionsAbout(
-  facts: StatementFacts | undefined,
+function lookupsFor(
+  analysis: StatementAnalysis | undefined,
   catalog: DatabaseCatalog | undefined,
-): CacheQuestion[] {
-  const questions: CacheQuestion[] = catalog === undefined ? [{ kind: "database" }] : [];
-  for (const relation of facts?.cache.reads ?? []) {
+): CacheLookup[] {
+  const lookups: CacheLookup[] = catalog === undefined ? [{ kind: "database" }] : [];
+  for (const relation of analysis?.cache.reads ?? []) {
     if (catalog?.relations.get(relation.key) === undefined)
-      questions.push({ kind: "relation", relation });
+      lookups.push({ kind: "relation", relation });
   }
-  for (const called of facts?.cache.functions ?? []) {
+  for (const called of analysis?.cache.functions ?? []) {
     if (catalog?.functions.get(called.key) === undefined)
-      questions.push({ kind: "function", function: called });
+      lookups.push({ kind: "function", function: called });
   }
-  return questions;
+  return lookups;
 }
 
-const isQuestions = (
-  reads: Dependencies | readonly CacheQuestion[],
-): reads is readonly CacheQuestion[] => Array.isArray(reads);
+const isLookupList = (
+  reads: Dependencies | readonly CacheLookup[],
+): reads is readonly CacheLookup[] => Array.isArray(reads);
 
 /**
  * After this many rounds the read goes to the primary: DDL may outpace the lookups, or the
@@ -230,31 +243,35 @@ const isQuestions = (
 const ROUNDS_MAX = 10;
 
 /** Per query; each lookup is a column. */
-const QUESTIONS_MAX = 500;
+const LOOKUPS_MAX = 500;
 
 /**
  * The names of all tables that the statement reads, without their schema; undefined when they are unknown.
  */
-function namesRead(facts: StatementFacts, catalog: DatabaseCatalog): readonly string[] | undefined {
-  const { cache } = facts;
-  if (!cache.mayForce || catalog.isOdd || catalog.mayCallByField(cache)) return undefined;
+function namesRead(
+  analysis: StatementAnalysis,
+  catalog: DatabaseCatalog,
+): readonly string[] | undefined {
+  const { cache } = analysis;
+  if (!cache.isForceCacheable || catalog.overridesBuiltins || catalog.mayCallByField(cache))
+    return undefined;
   const names = new Set<string>();
   for (const relation of cache.reads) {
-    const nature = catalog.relations.get(relation.key);
-    if (nature === undefined || !isReadable(relation.name)) return undefined;
-    if (nature.isSystem || nature.hasRowSecurity || nature.callsFunctions) return undefined;
+    const traits = catalog.relations.get(relation.key);
+    if (traits === undefined || !isComparableName(relation.name)) return undefined;
+    if (traits.isSystem || traits.hasRowSecurity || traits.callsFunctions) return undefined;
     names.add(relation.name);
-    for (const name of nature.names) names.add(name);
+    for (const name of traits.names) names.add(name);
   }
   for (const called of cache.functions) {
-    const nature = catalog.functions.get(called.key);
-    if (nature !== "plain" && (nature !== "reads" || looksAtTables(called))) return undefined;
+    const traits = catalog.functions.get(called.key);
+    if (traits !== "plain" && (traits !== "reads" || mayReadTables(called))) return undefined;
   }
   return [...names];
 }
 
 /** Built-in functions that run a query or inspect tables and sequences. */
-const looksAtTables = ({ name }: FunctionName): boolean =>
+const mayReadTables = ({ name }: FunctionName): boolean =>
   /^(?:pg_|lo_|has_|ts_stat|ts_rewrite|txid_|query_to_|cursor_to_|table_to_|schema_to_|database_to_|currval|lastval)/.test(
     name,
   );

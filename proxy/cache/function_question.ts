@@ -5,20 +5,20 @@
  */
 import { LOCKING_WORDS } from "../../core/sql/analysis/exclusive_locks.ts";
 import {
-  aimlessFunctions,
-  keepingFunctions,
   primaryFunctions,
+  sideEffectFreeFunctions,
+  statefulFunctions,
 } from "../../core/sql/analysis/own_functions.ts";
-import { ENDING_WORDS } from "../../core/sql/analysis/transaction_block.ts";
+import { TRANSACTION_END_WORDS } from "../../core/sql/analysis/transaction_block.ts";
 import { LOCAL_SET, SET_CLAUSE } from "../../core/sql/analysis/unparsed_texts.ts";
 import type { FunctionName } from "../../core/sql/syntax/parse_tree.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
-import type { FunctionAnswer, FunctionLeaves } from "../routing/catalog_lookups.ts";
+import type { FunctionInfo, FunctionSessionEffect } from "../routing/catalog_lookups.ts";
 import { catalogOid, EQUALS, functionFrom, indexLookup } from "./catalog_names.ts";
 import { runsDdlSql } from "./ddl_functions.ts";
 
 /** The result has one flag per true property, or "-" if the function does not exist. */
-const letters = {
+const flags = {
   exists: "e",
   volatile: "v",
   objects: "o",
@@ -29,37 +29,37 @@ const letters = {
   locks: "l",
   temporary: "m",
   ddl: "d",
-  ofUser: "u",
+  userDefined: "u",
 } as const;
 
-export function functionAnswer(code: string): FunctionAnswer {
+export function parseFunctionInfo(code: string): FunctionInfo {
   return {
-    volatile: code.includes(letters.volatile),
-    leaves: leavesIn(code),
-    ...(code.includes(letters.hidden) && { mayHideSettings: true }),
-    ...(code.includes(letters.role) && { maySetRole: true }),
-    ...(code.includes(letters.locks) && { mayLock: true }),
-    ...(code.includes(letters.temporary) && { mayCreateTemporary: true }),
-    ...(code.includes(letters.ddl) && { mayRunDdl: true }),
+    volatile: code.includes(flags.volatile),
+    sessionEffect: sessionEffectOf(code),
+    ...(code.includes(flags.hidden) && { mayHideSettings: true }),
+    ...(code.includes(flags.role) && { maySetRole: true }),
+    ...(code.includes(flags.locks) && { mayLock: true }),
+    ...(code.includes(flags.temporary) && { mayCreateTemporary: true }),
+    ...(code.includes(flags.ddl) && { mayRunDdl: true }),
   };
 }
 
 /** Assumed when the user cannot read pg_proc. */
-export const unreadFunction: FunctionAnswer = functionAnswer(letters.volatile + letters.hidden);
+export const unreadableFunction: FunctionInfo = parseFunctionInfo(flags.volatile + flags.hidden);
 
 /** A user-defined function may be replaced later. */
-export const isOfUser = (code: string): boolean => code.includes(letters.ofUser);
+export const isUserDefined = (code: string): boolean => code.includes(flags.userDefined);
 
-function leavesIn(code: string): FunctionLeaves {
-  if (code.includes(letters.settings)) return "settings";
-  if (code.includes(letters.local)) return "transaction_settings";
-  return code.includes(letters.objects) ? "objects" : "nothing";
+function sessionEffectOf(code: string): FunctionSessionEffect {
+  if (code.includes(flags.settings)) return "settings";
+  if (code.includes(flags.local)) return "transaction_settings";
+  return code.includes(flags.objects) ? "objects" : "nothing";
 }
 
 const MATCHES = "OPERATOR(pg_catalog.~*)";
 
 /** Neither built-in nor compiled. */
-const isCode =
+const hasSource =
   "p.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid " +
   "AND p.prolang OPERATOR(pg_catalog.<>) ALL ('{12,13}'::pg_catalog.oid[])";
 /** The functions of the extension set_user are compiled, and count as code that sets the role. */
@@ -94,7 +94,7 @@ const argumentsWithStrings = [0, 1].reduce(
  */
 const LOCAL_SETTING = String.raw`set_config\s*\((?:${argumentsWithStrings}|(?!${argumentsWithStrings}\))${callArguments}),\s*true\s*(?:::\s*\w+\s*)?\)|${LOCAL_SET}`;
 const localSetting = literal(LOCAL_SETTING);
-const notLasting = literal(`${LOCAL_SETTING}|${SET_CLAUSE}`);
+const nonSessionSet = literal(`${LOCAL_SETTING}|${SET_CLAUSE}`);
 /** Whitespace and comments. Not stripped first, since an unbalanced quote could then hide code. */
 const gap = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*+[^*/])*\*+/)*`;
 const statementStart = String.raw`(?:^|;|\m(?:begin|then|else|loop)\M)${gap}`;
@@ -125,45 +125,45 @@ const creatingTemporary = literal(
   String.raw`\m(?:create|replace|global|local)\s+temp(?:orary)?\M|\minto\s+temp(?:orary)?\s+(?!(?:from|values|select|default)\M)[\w"]|\mpg_temp"?\s*\.`,
 );
 const hidingWords = literal(String.raw`\m(?:execute|reset)\M`);
-const lasting = `pg_catalog.regexp_replace(c.source, ${notLasting}, '', 'gi')`;
+const sessionLevelSource = `pg_catalog.regexp_replace(c.source, ${nonSessionSet}, '', 'gi')`;
 
 const isAmong = (names: ReadonlySet<string>): string =>
   `c.proname ${EQUALS} ANY ('{${[...names].join()}}'::pg_catalog.name[])`;
 
-/** One expression; see `functionAnswer`. */
+/** One expression; see `parseFunctionInfo`. */
 export function functionSql(called: FunctionName): string {
-  const when = (condition: string, letter: string): string =>
-    `(SELECT '${letter}' FROM calls AS c WHERE ${condition} LIMIT 1)`;
-  const isOwn = "c.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid";
-  const keeps = `c.cursors OR (${isOwn} AND ${isAmong(keepingFunctions)})`;
+  const when = (condition: string, flag: string): string =>
+    `(SELECT '${flag}' FROM calls AS c WHERE ${condition} LIMIT 1)`;
+  const isBuiltin = "c.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid";
+  const isStateful = `c.cursors OR (${isBuiltin} AND ${isAmong(statefulFunctions)})`;
   const writes =
-    `(c.provolatile ${EQUALS} 'v' AND (c.asked OR NOT (${isOwn} AND ${isAmong(aimlessFunctions)}))) ` +
-    `OR (${isOwn} AND ${isAmong(primaryFunctions)})`;
-  const columns = (asked: string): string =>
-    `SELECT p.oid, p.proname, p.provolatile, ${asked}, ` +
+    `(c.provolatile ${EQUALS} 'v' AND (c.asked OR NOT (${isBuiltin} AND ${isAmong(sideEffectFreeFunctions)}))) ` +
+    `OR (${isBuiltin} AND ${isAmong(primaryFunctions)})`;
+  const columns = (isRoot: string): string =>
+    `SELECT p.oid, p.proname, p.provolatile, ${isRoot}, ` +
     `p.prorettype ${EQUALS} 1790::pg_catalog.oid OR 1790::pg_catalog.oid ${EQUALS} ANY ` +
     "(COALESCE(p.proallargtypes, p.proargtypes::pg_catalog.oid[])), " +
-    `CASE WHEN ${isCode} THEN ${source} WHEN ${isOfSetUser} THEN 'SET ROLE r' END `;
+    `CASE WHEN ${hasSource} THEN ${source} WHEN ${isOfSetUser} THEN 'SET ROLE r' END `;
   return (
     "(WITH RECURSIVE calls (oid, proname, provolatile, asked, cursors, source) AS (" +
     `${columns("true")}${functionFrom(called)} ` +
     `UNION ${columns("false")}FROM (SELECT DISTINCT pg_catalog.regexp_matches(${callingCode}, ${calledName}, 'g') ` +
     "FROM calls AS c) AS called (parts), " +
     `${indexLookup("pg_proc", "proname", "called.parts[1]::pg_catalog.name")} AS p) ` +
-    `SELECT pg_catalog.concat(COALESCE((SELECT '${letters.exists}' FROM calls LIMIT 1), '-'), ` +
-    `${when(`NOT ${isOwn}`, letters.ofUser)}, ` +
-    `${when(writes, letters.volatile)}, ${when(keeps, letters.objects)}, ` +
-    `${when(`c.source ${MATCHES} ${localSetting}`, letters.local)}, ` +
-    `${when(`c.source ${MATCHES} ${hidingWords}`, letters.hidden)}, ` +
-    `${when(`c.source ${MATCHES} ${locking} AND c.provolatile ${EQUALS} 'v'`, letters.locks)}, ` +
-    `${when(`c.source ${MATCHES} ${creatingTemporary} AND c.provolatile ${EQUALS} 'v'`, letters.temporary)}, ` +
-    `${when(`${runsDdlSql("c.source")} AND c.provolatile ${EQUALS} 'v'`, letters.ddl)}, ` +
-    `${when(`${lasting} ${MATCHES} ${roleSetting}`, letters.role)}, ` +
-    `${when(`${lasting} ${MATCHES} ${anySetting}`, letters.settings)}))`
+    `SELECT pg_catalog.concat(COALESCE((SELECT '${flags.exists}' FROM calls LIMIT 1), '-'), ` +
+    `${when(`NOT ${isBuiltin}`, flags.userDefined)}, ` +
+    `${when(writes, flags.volatile)}, ${when(isStateful, flags.objects)}, ` +
+    `${when(`c.source ${MATCHES} ${localSetting}`, flags.local)}, ` +
+    `${when(`c.source ${MATCHES} ${hidingWords}`, flags.hidden)}, ` +
+    `${when(`c.source ${MATCHES} ${locking} AND c.provolatile ${EQUALS} 'v'`, flags.locks)}, ` +
+    `${when(`c.source ${MATCHES} ${creatingTemporary} AND c.provolatile ${EQUALS} 'v'`, flags.temporary)}, ` +
+    `${when(`${runsDdlSql("c.source")} AND c.provolatile ${EQUALS} 'v'`, flags.ddl)}, ` +
+    `${when(`${sessionLevelSource} ${MATCHES} ${roleSetting}`, flags.role)}, ` +
+    `${when(`${sessionLevelSource} ${MATCHES} ${anySetting}`, flags.settings)}))`
   );
 }
 
-const endingWords = literal(`\\m${ENDING_WORDS}\\M`);
+const endingWords = literal(`\\m${TRANSACTION_END_WORDS}\\M`);
 
 /** Code in other languages may commit in a library, which its source does not show. */
 const isSqlOrPlpgsql =

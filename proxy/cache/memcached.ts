@@ -4,11 +4,11 @@
  * sync.
  */
 import { connect, type Socket } from "node:net";
-import type { SharedMemory } from "./shared_memory.ts";
+import type { SharedStore } from "./shared_memory.ts";
 
 const TIMEOUT_MS = 1000;
 /** memcached reads larger numbers as absolute times. */
-const LIFE_MAX_SECONDS = 30 * 24 * 3600;
+const TTL_MAX_SECONDS = 30 * 24 * 3600;
 /** Maximum length of a response line. */
 const LINE_LENGTH_MAX = 2048;
 /** The largest item in memcached. By default it is 1 MB. */
@@ -18,18 +18,18 @@ const newline = Buffer.from("\r\n");
 const storedOrTooLarge = /^(?:STORED|SERVER_ERROR (?:object too large|out of memory).*)$/;
 
 /** The status line, and the value for a `get` hit. */
-type Reply = { readonly line: string; readonly value: Buffer | undefined };
+type MemcachedResponse = { readonly line: string; readonly value: Buffer | undefined };
 
-type Asked = {
-  readonly resolve: (reply: Reply) => void;
-  readonly reject: (why: Error) => void;
+type PendingCommand = {
+  readonly resolve: (response: MemcachedResponse) => void;
+  readonly reject: (error: Error) => void;
   readonly timer: ReturnType<typeof setTimeout>;
 };
 
-export class Memcached implements SharedMemory {
+export class Memcached implements SharedStore {
   readonly #host: string;
   readonly #port: number;
-  #line: Line | undefined;
+  #connection: MemcachedConnection | undefined;
 
   /** `host` is a name or an address. An IPv6 address may be in brackets. */
   constructor(host: string, port: number) {
@@ -38,13 +38,13 @@ export class Memcached implements SharedMemory {
   }
 
   async get(key: string): Promise<Uint8Array | undefined> {
-    const { value } = await this.#say(/^END$/, `get ${key}`);
+    const { value } = await this.#request(/^END$/, `get ${key}`);
     return value;
   }
 
   async set(key: string, value: Uint8Array, seconds: number): Promise<boolean> {
-    const command = `set ${key} 0 ${lifeOf(seconds)} ${value.length}`;
-    const { line } = await this.#say(storedOrTooLarge, command, value);
+    const command = `set ${key} 0 ${clampTtl(seconds)} ${value.length}`;
+    const { line } = await this.#request(storedOrTooLarge, command, value);
     return line === "STORED";
   }
 
@@ -52,124 +52,129 @@ export class Memcached implements SharedMemory {
     const word = by === 1 ? "incr" : "decr";
     // Between the two commands another client may create the counter, or it may expire.
     for (let tries = 0; tries < 3; tries++) {
-      const { line } = await this.#say(/^(?:\d+ *|NOT_FOUND)$/, `${word} ${key} 1`);
+      const { line } = await this.#request(/^(?:\d+ *|NOT_FOUND)$/, `${word} ${key} 1`);
       if (line !== "NOT_FOUND" || by === -1) return;
-      const add = `add ${key} 0 ${lifeOf(seconds)} 1`;
-      const made = await this.#say(/^(?:NOT_)?STORED$/, add, Buffer.from("1"));
-      if (made.line === "STORED") return;
+      const add = `add ${key} 0 ${clampTtl(seconds)} 1`;
+      const added = await this.#request(/^(?:NOT_)?STORED$/, add, Buffer.from("1"));
+      if (added.line === "STORED") return;
     }
     throw new Error("a counter comes and goes");
   }
 
   async delete(key: string): Promise<void> {
-    await this.#say(/^(?:DELETED|NOT_FOUND)$/, `delete ${key}`);
+    await this.#request(/^(?:DELETED|NOT_FOUND)$/, `delete ${key}`);
   }
 
   close(): void {
-    this.#line?.end(new Error("closed"));
-    this.#line = undefined;
+    this.#connection?.end(new Error("closed"));
+    this.#connection = undefined;
   }
 
   /** An unexpected response closes the connection, since later ones cannot be trusted. */
-  async #say(expected: RegExp, command: string, value?: Uint8Array): Promise<Reply> {
-    if (this.#line?.isOver !== false) this.#line = new Line(this.#host, this.#port);
-    const line = this.#line;
-    const reply = await line.say(command, value);
-    if (expected.test(reply.line)) return reply;
-    const error = new Error(`memcached answered ${JSON.stringify(reply.line.slice(0, 100))}`);
+  async #request(
+    expected: RegExp,
+    command: string,
+    value?: Uint8Array,
+  ): Promise<MemcachedResponse> {
+    if (this.#connection?.isClosed !== false)
+      this.#connection = new MemcachedConnection(this.#host, this.#port);
+    const line = this.#connection;
+    const response = await line.send(command, value);
+    if (expected.test(response.line)) return response;
+    const error = new Error(`memcached answered ${JSON.stringify(response.line.slice(0, 100))}`);
     line.end(error);
     throw error;
   }
 }
 
-const lifeOf = (seconds: number): number => Math.min(seconds, LIFE_MAX_SECONDS);
+const clampTtl = (seconds: number): number => Math.min(seconds, TTL_MAX_SECONDS);
 
-class Line {
+class MemcachedConnection {
   readonly #socket: Socket;
-  readonly #asked: Asked[] = [];
+  readonly #pending: PendingCommand[] = [];
   /** Received data that were not read yet. */
-  #rest: Buffer = Buffer.alloc(0);
+  #buffer: Buffer = Buffer.alloc(0);
   /** Later chunks, until there are enough data to continue. */
-  #pieces: Buffer[] = [];
-  #piecesSize = 0;
-  #wanted = 0;
+  #chunks: Buffer[] = [];
+  #chunksSize = 0;
+  #bytesNeeded = 0;
   #value: Buffer | undefined;
-  isOver = false;
+  isClosed = false;
 
   constructor(host: string, port: number) {
     this.#socket = connect({ host, port, noDelay: true, keepAlive: true });
     this.#socket.unref();
-    this.#socket.on("data", (chunk: Buffer) => this.#heard(chunk));
+    this.#socket.on("data", (chunk: Buffer) => this.#onData(chunk));
     this.#socket.on("error", (error) => this.end(error));
     this.#socket.on("close", () => this.end(new Error("memcached closed the connection")));
   }
 
-  say(command: string, value: Uint8Array | undefined): Promise<Reply> {
-    const { promise, resolve, reject } = Promise.withResolvers<Reply>();
+  send(command: string, value: Uint8Array | undefined): Promise<MemcachedResponse> {
+    const { promise, resolve, reject } = Promise.withResolvers<MemcachedResponse>();
     const timer = setTimeout(
       () => this.end(new Error(`no answer in ${TIMEOUT_MS} ms`)),
       TIMEOUT_MS,
     );
-    this.#asked.push({ resolve, reject, timer });
+    this.#pending.push({ resolve, reject, timer });
     const head = Buffer.from(`${command}\r\n`, "latin1");
     this.#socket.write(value === undefined ? head : Buffer.concat([head, value, newline]));
     return promise;
   }
 
   /** Closes the connection and rejects pending commands. */
-  end(why: Error): void {
-    if (this.isOver) return;
-    this.isOver = true;
+  end(error: Error): void {
+    if (this.isClosed) return;
+    this.isClosed = true;
     this.#socket.destroy();
-    for (const { reject, timer } of this.#asked.splice(0)) {
+    for (const { reject, timer } of this.#pending.splice(0)) {
       clearTimeout(timer);
-      reject(why);
+      reject(error);
     }
   }
 
-  #heard(chunk: Buffer): void {
-    this.#pieces.push(chunk);
-    this.#piecesSize += chunk.length;
-    if (this.#rest.length + this.#piecesSize < this.#wanted) return;
-    this.#rest = Buffer.concat([this.#rest, ...this.#pieces]);
-    this.#pieces = [];
-    this.#piecesSize = 0;
-    while (!this.isOver && this.#readOne());
+  #onData(chunk: Buffer): void {
+    this.#chunks.push(chunk);
+    this.#chunksSize += chunk.length;
+    if (this.#buffer.length + this.#chunksSize < this.#bytesNeeded) return;
+    this.#buffer = Buffer.concat([this.#buffer, ...this.#chunks]);
+    this.#chunks = [];
+    this.#chunksSize = 0;
+    while (!this.isClosed && this.#readOne());
   }
 
   /** Reads one line, and the value after it if it announces one. False when data are missing. */
   #readOne(): boolean {
-    const end = this.#rest.indexOf(newline);
-    this.#wanted = this.#rest.length + 1;
+    const end = this.#buffer.indexOf(newline);
+    this.#bytesNeeded = this.#buffer.length + 1;
     if (end < 0) {
-      if (this.#rest.length > LINE_LENGTH_MAX) this.end(new Error("this is no memcached"));
+      if (this.#buffer.length > LINE_LENGTH_MAX) this.end(new Error("this is no memcached"));
       return false;
     }
-    const line = this.#rest.toString("latin1", 0, end);
+    const line = this.#buffer.toString("latin1", 0, end);
     const announced = /^VALUE \S+ \d+ (\d+)/.exec(line);
     const valueAt = end + newline.length;
     if (announced === null) {
-      this.#rest = this.#rest.subarray(valueAt);
-      this.#answered(line);
+      this.#buffer = this.#buffer.subarray(valueAt);
+      this.#onResponse(line);
       return true;
     }
     const size = Number(announced[1]);
     if (size > VALUE_SIZE_MAX) this.end(new Error("a value is too large"));
-    this.#wanted = valueAt + size + newline.length;
-    if (this.#rest.length < this.#wanted) return false;
-    this.#value = Buffer.from(this.#rest.subarray(valueAt, valueAt + size));
-    this.#rest = this.#rest.subarray(this.#wanted);
+    this.#bytesNeeded = valueAt + size + newline.length;
+    if (this.#buffer.length < this.#bytesNeeded) return false;
+    this.#value = Buffer.from(this.#buffer.subarray(valueAt, valueAt + size));
+    this.#buffer = this.#buffer.subarray(this.#bytesNeeded);
     return true;
   }
 
-  #answered(line: string): void {
-    const asked = this.#asked.shift();
-    if (asked === undefined) {
+  #onResponse(line: string): void {
+    const pending = this.#pending.shift();
+    if (pending === undefined) {
       this.end(new Error("an answer that nobody has asked for"));
       return;
     }
-    clearTimeout(asked.timer);
-    asked.resolve({ line, value: this.#value });
+    clearTimeout(pending.timer);
+    pending.resolve({ line, value: this.#value });
     this.#value = undefined;
   }
 }

@@ -8,15 +8,19 @@ import type { Clock } from "../../core/base/ports.ts";
 import { anchoredPattern } from "../../core/base/posix_regex.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Changes, RelationName } from "../../core/sql/analysis/facts.ts";
-import type { DatabaseAnswer, RelationNature } from "./cache_questions.ts";
-import { type CachedDatabase, DatabaseCatalog, type Versioned } from "./cached_database.ts";
-import { KeptRequests } from "./kept_requests.ts";
-import { KeptResult, ResultSpace, ResultStore } from "./result_store.ts";
+import type { DatabaseInfo, RelationTraits } from "./cache_questions.ts";
+import {
+  type CachedDatabase,
+  DatabaseCatalog,
+  type VersionedDependency,
+} from "./cached_database.ts";
+import { RequestCache } from "./kept_requests.ts";
+import { CachedResult, ResultSpace, ResultStore } from "./result_store.ts";
 import type { SharedResults } from "./shared_results.ts";
 import { StandbyProgress } from "./standby_progress.ts";
 import {
-  type Flux,
   type InvalidationCause,
+  type PendingCommit,
   type ReadMark,
   TableVersions,
 } from "./table_versions.ts";
@@ -41,28 +45,28 @@ export type QueryCacheParams = Pick<
  */
 type Orphan = {
   readonly database: CachedDatabase;
-  readonly flux: Flux;
+  readonly commit: PendingCommit;
   readonly pid: number;
   /** For `invalidateIfDdl`. */
   readonly names: ReadonlySet<string> | undefined;
-  readonly counted: readonly Versioned[];
+  readonly counted: readonly VersionedDependency[];
 };
 
 /** Minimum per-database cache capacity for table and function metadata. */
-const NATURES_MIN = 1000;
-const BELIEVED_MS = 60_000;
+const TRAITS_MIN = 1000;
+const CATALOG_TTL_MS = 60_000;
 /** After this, another session retries the refresh. */
-const RENEWAL_MS = 5000;
+const REFRESH_TIMEOUT_MS = 5000;
 /** A trigger may run DDL on every write, so reloading the catalog after that is rate-limited. */
 const RELOAD_DELAY_MS = 1000;
 const UNCHECKED_NAMES_MAX = 10_000;
 /** Poll interval for the backends of orphaned writers. */
-const ORPHANS_ASKED_MS = 1000;
+const ORPHAN_CHECK_MS = 1000;
 
 export class QueryCache {
   readonly store: ResultStore;
   /** Finds the same results faster. */
-  readonly requests = new KeptRequests();
+  readonly requests = new RequestCache();
   readonly versions: TableVersions;
   readonly standbys: StandbyProgress;
   /** The results in memcached; undefined when they are kept in this process. */
@@ -73,21 +77,21 @@ export class QueryCache {
   readonly #countMax: number;
   readonly #bytesMax: number;
   readonly #expireMs: number;
-  readonly #naturesMax: number;
-  #mindsFreshness = false;
+  readonly #traitsMax: number;
+  #enforcesConsistency = false;
   readonly #isStrict: boolean;
   readonly resultMax: number;
   /** False when it only records changes, for `read_consistency`. */
-  readonly keepsResults: boolean;
+  readonly cachesResults: boolean;
   #safe: readonly RegExp[] = [];
   #unsafe: readonly RegExp[] = [];
   /** memqcache_auto_cache_invalidation. DDL and privilege changes always invalidate. */
-  heedsWrites = true;
+  invalidatesOnWrite = true;
   hits = 0;
   /** SELECTs that were not answered from the cache. */
   selects = 0;
   #orphans: readonly Orphan[] = [];
-  #orphansAskedAt = Number.NEGATIVE_INFINITY;
+  #orphansCheckedAt = Number.NEGATIVE_INFINITY;
 
   /** `clock` must be monotonic, in milliseconds. */
   constructor(options: {
@@ -97,7 +101,7 @@ export class QueryCache {
      * Makes the connection to memcached. The argument is called when another pgpool has changed
      * something.
      */
-    readonly shared?: (onChanged: (dependency: Versioned) => void) => SharedResults;
+    readonly shared?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
   }) {
     const { params, clock } = options;
     this.clock = clock;
@@ -108,22 +112,22 @@ export class QueryCache {
     this.resultMax = params.memqcache_maxcache;
     this.#isStrict = params.read_consistency === "strict";
     // Writes that did not come through pgpool are unknown here.
-    this.keepsResults = params.memory_cache_enabled && !this.#isStrict;
-    this.#naturesMax = Math.max(NATURES_MIN, params.relcache_size);
+    this.cachesResults = params.memory_cache_enabled && !this.#isStrict;
+    this.#traitsMax = Math.max(TRAITS_MIN, params.relcache_size);
     this.store = new ResultStore({ bytesMax: this.#bytesMax, countMax: this.#countMax });
     this.versions = new TableVersions(this.store);
     this.standbys = new StandbyProgress(clock);
-    this.shared = options.shared?.((dependency) => this.versions.changedElsewhere(dependency));
+    this.shared = options.shared?.((dependency) => this.versions.onRemoteChange(dependency));
     this.configure(params);
   }
 
   /** Called on reload. */
   configure(params: QueryCacheParams): void {
-    this.#mindsFreshness = params.read_consistency !== "eventual";
-    this.heedsWrites = params.memqcache_auto_cache_invalidation || this.#mindsFreshness;
+    this.#enforcesConsistency = params.read_consistency !== "eventual";
+    this.invalidatesOnWrite = params.memqcache_auto_cache_invalidation || this.#enforcesConsistency;
     this.#safe = patterns(params.cache_safe_memqcache_table_list);
     this.#unsafe = patterns(params.cache_unsafe_memqcache_table_list);
-    this.versions.forgetVerdicts();
+    this.versions.clearCacheability();
   }
 
   /** Must be called once a second. */
@@ -135,9 +139,9 @@ export class QueryCache {
   // ---------------------------------------------------------------- cacheability
 
   /** Whether the lists and the properties of this table allow caching its results. */
-  mayKeep(relation: RelationName, nature: RelationNature): boolean {
-    if (nature.isSystem || nature.isForeign || nature.hasRowSecurity) return false;
-    return !nature.needsVouching || matches(this.#safe, relation);
+  isCacheable(relation: RelationName, traits: RelationTraits): boolean {
+    if (traits.isSystem || traits.isForeign || traits.hasRowSecurity) return false;
+    return !traits.needsSafeList || matches(this.#safe, relation);
   }
 
   isUnsafe(relation: RelationName): boolean {
@@ -145,19 +149,19 @@ export class QueryCache {
   }
 
   /** Stores a database lookup result, unless DDL ran since the lookup was sent. */
-  learn(database: CachedDatabase, answer: DatabaseAnswer, generation: number): void {
+  updateCatalog(database: CachedDatabase, info: DatabaseInfo, generation: number): void {
     if (database.generation !== generation) return;
     const before = database.catalog;
-    if (before !== undefined && this.coarseNow < before.renewAt - RENEWAL_MS) return;
-    const isSame = before?.says(answer);
+    if (before !== undefined && this.coarseNow < before.refreshAt - REFRESH_TIMEOUT_MS) return;
+    const isSame = before?.matches(info);
     // A new catalog has no function entries, so calls would invalidate results. read_consistency
     // needs a new one to detect changed views.
-    const kept = isSame === true && !this.#mindsFreshness ? before : undefined;
-    database.catalog = kept ?? new DatabaseCatalog(answer, this.#naturesMax);
-    database.catalog.renewAt = this.coarseNow + BELIEVED_MS;
-    this.versions.extendFluxes(database);
+    const reused = isSame === true && !this.#enforcesConsistency ? before : undefined;
+    database.catalog = reused ?? new DatabaseCatalog(info, this.#traitsMax);
+    database.catalog.refreshAt = this.coarseNow + CATALOG_TTL_MS;
+    this.versions.extendCommits(database);
     // Recent writes may have affected more tables than the old catalog showed.
-    if (isSame === false) this.versions.forget(database, wholeDatabase, "definition");
+    if (isSame === false) this.versions.invalidate(database, wholeDatabase, "definition");
     this.invalidateIfDdl(database, database.uncheckedNames);
     database.uncheckedNames.clear();
   }
@@ -170,7 +174,7 @@ export class QueryCache {
       if (uncheckedNames.size <= UNCHECKED_NAMES_MAX) return false;
       uncheckedNames.clear();
     } else if (catalog.ddlNames.isDisjointFrom(names)) return false;
-    this.versions.forget(database, { kind: "database", definitions: true }, "definition");
+    this.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
     database.reloadAt = this.clock() + RELOAD_DELAY_MS;
     return true;
   }
@@ -184,15 +188,15 @@ export class QueryCache {
    * Periodic refreshes detect DDL that bypassed pgpool. Returns true for one session; the others
    * keep using the cached catalog.
    */
-  mustRenew(catalog: DatabaseCatalog): boolean {
-    if (this.coarseNow < catalog.renewAt) return false;
-    catalog.renewAt = this.coarseNow + RENEWAL_MS;
+  claimRefresh(catalog: DatabaseCatalog): boolean {
+    if (this.coarseNow < catalog.refreshAt) return false;
+    catalog.refreshAt = this.coarseNow + REFRESH_TIMEOUT_MS;
     return true;
   }
 
   /** Whether the next read must first refresh the catalog or check orphaned writers. */
-  mustAsk({ renewAt }: DatabaseCatalog): boolean {
-    return this.coarseNow >= renewAt || this.#orphans.length > 0;
+  needsLookup({ refreshAt }: DatabaseCatalog): boolean {
+    return this.coarseNow >= refreshAt || this.#orphans.length > 0;
   }
 
   // ---------------------------------------------------------------- results
@@ -201,7 +205,7 @@ export class QueryCache {
     let space = database.spaces.get(settings);
     if (space === undefined) {
       // Clients choose their settings, so those without results are removed.
-      if (database.spaces.size >= SPACES_SWEPT) sweep(database.spaces);
+      if (database.spaces.size >= SWEEP_THRESHOLD) sweep(database.spaces);
       space = new ResultSpace(database.name, settings);
       database.spaces.set(settings, space);
     }
@@ -209,20 +213,20 @@ export class QueryCache {
   }
 
   /** The cached result, if still valid. */
-  find(space: ResultSpace, key: string): KeptResult | undefined {
+  find(space: ResultSpace, key: string): CachedResult | undefined {
     return this.store.find(space, key, this.clock);
   }
 
   /** Caches a result unless a dependency changed after the query was sent. */
-  keep(space: ResultSpace, key: string, bytes: Uint8Array, mark: ReadMark): boolean {
-    if (!this.versions.holds(mark)) return false;
+  put(space: ResultSpace, key: string, bytes: Uint8Array, mark: ReadMark): boolean {
+    if (!this.versions.isValid(mark)) return false;
     const expiresAt =
       this.#expireMs === 0 ? Number.POSITIVE_INFINITY : this.clock() + this.#expireMs;
     const { tables: dependencies, database } = mark.reads;
     // The session may reference a space that was swept while empty.
     const listed = database.spaces.get(space.settings) ?? space;
     if (listed === space) database.spaces.set(space.settings, space);
-    return this.store.add(new KeptResult({ space: listed, key, bytes, dependencies, expiresAt }));
+    return this.store.add(new CachedResult({ space: listed, key, bytes, dependencies, expiresAt }));
   }
 
   /** The key of a result in memcached. */
@@ -231,7 +235,7 @@ export class QueryCache {
   }
 
   /** PGPOOL SET CACHE DELETE: removes the results of a text in this database, for all settings. */
-  deleteText(name: string, sql: string): boolean {
+  deleteQuery(name: string, sql: string): boolean {
     let found = false;
     for (const space of this.versions.database(name).spaces.values()) {
       const { results } = space;
@@ -242,7 +246,7 @@ export class QueryCache {
       for (const [key, result] of results) {
         if (textOf(key) !== sql) continue;
         this.store.remove(result);
-        this.versions.forgotten.command++;
+        this.versions.invalidated.command++;
         found = true;
       }
     }
@@ -250,33 +254,33 @@ export class QueryCache {
   }
 
   /** Clients of other pgpools may have written until now, so all tables count as changed. */
-  othersWrote(): void {
-    this.versions.forget(this.versions.database(""), everything, "failover");
+  onExternalWrites(): void {
+    this.versions.invalidate(this.versions.database(""), everything, "failover");
   }
 
   /**
    * Another process may write until the returned function is called. Meanwhile nothing is cached
    * and no standby is current. Undefined if memcached already tracks those writes.
    */
-  doubtWrites(): (() => void) | undefined {
-    if (this.shared !== undefined && !this.#mindsFreshness) return undefined;
+  beginExternalWrites(): (() => void) | undefined {
+    if (this.shared !== undefined && !this.#enforcesConsistency) return undefined;
     const database = this.versions.database("");
-    const flux = this.versions.beginFlux(database, everything);
-    return () => this.versions.endFlux(database, flux);
+    const commit = this.versions.beginCommit(database, everything);
+    return () => this.versions.endCommit(database, commit);
   }
 
   /** Removes all results. */
   clear(cause: InvalidationCause): void {
     void this.shared?.clear();
     if (cause === "failover") {
-      this.standbys.forget();
-      for (const { flux, counted } of this.#orphans) {
-        this.versions.cancelFlux(flux);
-        void this.shared?.countOut(counted);
+      this.standbys.clear();
+      for (const { commit, counted } of this.#orphans) {
+        this.versions.cancelCommit(commit);
+        void this.shared?.unregisterWriter(counted);
       }
       this.#orphans = [];
     }
-    this.versions.forget(this.versions.database(""), everything, cause);
+    this.versions.invalidate(this.versions.database(""), everything, cause);
   }
 
   // ---------------------------------------------------------------- orphans
@@ -284,14 +288,14 @@ export class QueryCache {
   /** The connection of a writer was lost or closed, and it is unknown whether it has committed. */
   abandon(
     database: CachedDatabase,
-    flux: Flux,
-    counted: readonly Versioned[],
+    commit: PendingCommit,
+    counted: readonly VersionedDependency[],
     pid: number,
     names?: ReadonlySet<string>,
   ): void {
     // Strict reads query WAL positions, so only other pgpools may have to wait for this writer.
-    if (this.#isStrict && counted.length === 0) this.versions.endFlux(database, flux);
-    else this.#orphans = [...this.#orphans, { database, flux, pid, counted, names }];
+    if (this.#isStrict && counted.length === 0) this.versions.endCommit(database, commit);
+    else this.#orphans = [...this.#orphans, { database, commit, pid, counted, names }];
   }
 
   /**
@@ -301,19 +305,19 @@ export class QueryCache {
   orphans(): readonly number[] | undefined {
     if (this.#orphans.length === 0) return undefined;
     const now = this.clock();
-    if (now - this.#orphansAskedAt < ORPHANS_ASKED_MS) return undefined;
-    this.#orphansAskedAt = now;
+    if (now - this.#orphansCheckedAt < ORPHAN_CHECK_MS) return undefined;
+    this.#orphansCheckedAt = now;
     return this.#orphans.map(({ pid }) => pid);
   }
 
   /** These processes have ended, so their commits are visible now. */
-  orphansGone(pids: readonly number[]): void {
+  onOrphansExited(pids: readonly number[]): void {
     const gone = this.#orphans.filter(({ pid }) => pids.includes(pid));
     this.#orphans = this.#orphans.filter(({ pid }) => !pids.includes(pid));
-    for (const { database, flux, counted, names } of gone) {
-      this.versions.endFlux(database, flux);
+    for (const { database, commit, counted, names } of gone) {
+      this.versions.endCommit(database, commit);
       if (names !== undefined) this.invalidateIfDdl(database, names);
-      void this.shared?.countOut(counted);
+      void this.shared?.unregisterWriter(counted);
     }
   }
 
@@ -322,21 +326,21 @@ export class QueryCache {
   /** The values for SHOW pool_cache, whose columns are about Pgpool-II's blocks of shared memory. */
   view(): CacheView {
     const { store, versions } = this;
-    const isHere = this.shared === undefined;
+    const isLocal = this.shared === undefined;
     const used = store.resultBytes + ITEM_OVERHEAD * store.count;
     return {
       hits: this.hits,
       selects: this.selects,
-      hashEntries: isHere ? 2 ** Math.ceil(Math.log2(Math.max(1, this.#countMax))) : 0,
+      hashEntries: isLocal ? 2 ** Math.ceil(Math.log2(Math.max(1, this.#countMax))) : 0,
       usedHashEntries: store.count,
       entries: store.count,
       usedSize: used,
-      freeSize: isHere ? Math.max(0, this.#bytesMax - used) : 0,
+      freeSize: isLocal ? Math.max(0, this.#bytesMax - used) : 0,
       fragmentSize: 0,
       evicted: store.counters.evicted,
       expired: store.counters.expired,
       added: store.counters.added,
-      forgotten: { ...versions.forgotten },
+      forgotten: { ...versions.invalidated },
     };
   }
 }
@@ -349,10 +353,10 @@ function textOf(key: string): string {
 
 /** The size of an entry in Pgpool-II's memory without the result. */
 const ITEM_OVERHEAD = 48;
-const SPACES_SWEPT = 1000;
+const SWEEP_THRESHOLD = 1000;
 
 const everything: Changes = { kind: "all" };
-const wholeDatabase: Changes = { kind: "database", definitions: false };
+const wholeDatabase: Changes = { kind: "database", isDdl: false };
 
 function sweep(spaces: Map<string, ResultSpace>): void {
   for (const [key, { results }] of spaces) if (results.size === 0) spaces.delete(key);
@@ -363,6 +367,6 @@ const patterns = (items: readonly string[]): readonly RegExp[] =>
 
 /** Compares the name with and without its schema, since the list may have either. */
 function matches(list: readonly RegExp[], { schema, name }: RelationName): boolean {
-  const whole = schema === undefined ? undefined : `${schema}.${name}`;
-  return list.some((each) => each.test(name) || (whole !== undefined && each.test(whole)));
+  const qualified = schema === undefined ? undefined : `${schema}.${name}`;
+  return list.some((each) => each.test(name) || (qualified !== undefined && each.test(qualified)));
 }

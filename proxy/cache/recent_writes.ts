@@ -19,7 +19,7 @@ export type TrackingParams = {
   readonly track_table_mutation_cold_start_duration: number;
 };
 
-type Written = { readonly first: number; last: number };
+type WriteTimes = { readonly first: number; last: number };
 
 /**
  * The least time for which a write counts as recent, in milliseconds. It is also used before a delay was
@@ -37,9 +37,9 @@ export class RecentWrites {
   /** When this pgpool was started. For some time after that earlier writes are unknown. */
   #coldSince: number;
   /** In the order of last writes. */
-  readonly #tables = new Map<string, Written>();
+  readonly #tables = new Map<string, WriteTimes>();
   /** The last write among removed entries. Any unknown table may be one of them. */
-  #forgottenAt = Number.NEGATIVE_INFINITY;
+  #lastEvictedWrite = Number.NEGATIVE_INFINITY;
 
   constructor(options: {
     readonly clock: Clock;
@@ -64,7 +64,7 @@ export class RecentWrites {
   }
 
   /** The largest measured delay of a live standby; 0 when it is unknown. */
-  noteDelay(delayMs: number): void {
+  recordDelay(delayMs: number): void {
     if (delayMs <= 0 || delayMs === this.#delayMs) return;
     this.#delayMs = delayMs;
     this.#setTtl();
@@ -96,23 +96,23 @@ export class RecentWrites {
   }
 
   #record(key: string, now: number): void {
-    const known = this.#tables.get(key);
-    if (known !== undefined) {
+    const previous = this.#tables.get(key);
+    if (previous !== undefined) {
       this.#tables.delete(key);
       // Pgpool-II always counts from the first write. Here a new series begins after a pause.
-      const series = now - known.last < this.#ttlMs ? known.first : now;
+      const series = now - previous.last < this.#ttlMs ? previous.first : now;
       this.#tables.set(key, { first: series, last: now });
       return;
     }
-    this.#makeRoom(now);
+    this.#evict(now);
     this.#tables.set(key, { first: now, last: now });
   }
 
-  #makeRoom(now: number): void {
+  #evict(now: number): void {
     for (const [key, { last }] of this.#tables) {
       const expired = now - last >= this.#ttlMs;
       if (!expired && this.#tables.size < this.#sizeMax) return;
-      if (!expired) this.#forgottenAt = Math.max(this.#forgottenAt, last);
+      if (!expired) this.#lastEvictedWrite = Math.max(this.#lastEvictedWrite, last);
       this.#tables.delete(key);
     }
   }
@@ -121,7 +121,7 @@ export class RecentWrites {
   isStale(database: string, table: string): boolean {
     const now = this.#clock();
     const written = this.#tables.get(keyOf(database, table));
-    if (written === undefined) return now - this.#forgottenAt < this.#ttlMs;
+    if (written === undefined) return now - this.#lastEvictedWrite < this.#ttlMs;
     if (now - written.last >= this.#ttlMs) return false;
     const { track_table_mutation_max_staleness: cap } = this.#params;
     return cap === 0 || now - written.first < cap;
@@ -129,11 +129,11 @@ export class RecentWrites {
 
   /** The view of a session of this database. */
   of(database: string): RecentlyWritten {
-    return new WritesOf(this, database);
+    return new DatabaseWrites(this, database);
   }
 }
 
-class WritesOf implements RecentlyWritten {
+class DatabaseWrites implements RecentlyWritten {
   readonly #all: RecentWrites;
   readonly #database: string;
 

@@ -9,17 +9,17 @@
 
 import type { Clock } from "../../core/base/ports.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
-import { DatabaseFacts } from "./database_facts.ts";
+import { DatabaseMetadata } from "./database_facts.ts";
 import { type Client, SessionCatalog } from "./session_catalog.ts";
 
 /** The relation cache of one engine. */
 export class RelationCache {
-  readonly #databases = new Map<string, DatabaseFacts>();
+  readonly #databases = new Map<string, DatabaseMetadata>();
   readonly sizeMax: number;
   readonly expireMs: number;
   readonly clock: Clock;
   readonly #shared: boolean;
-  readonly #onRedefined: ((database: string | undefined) => void) | undefined;
+  readonly #onDdl: ((database: string | undefined) => void) | undefined;
 
   /**
    * `sizeMax` is relcache_size, for tables and functions each. `expireMs`: 0 for never. `shared` is
@@ -32,41 +32,41 @@ export class RelationCache {
     readonly clock: Clock;
     readonly shared?: boolean;
     /** Called after DDL in a database; undefined means all databases. */
-    readonly onRedefined?: (database: string | undefined) => void;
+    readonly onDdl?: (database: string | undefined) => void;
   }) {
     this.sizeMax = options.sizeMax;
     this.expireMs = options.expireMs;
     this.clock = options.clock;
     this.#shared = options.shared ?? true;
-    this.#onRedefined = options.onRedefined;
+    this.#onDdl = options.onDdl;
   }
 
   /** Creates a session's view of the cache. */
   session(database: string, client: Client = { encoding: UTF8 }): SessionCatalog {
-    const facts = this.#facts(database);
-    const lasting = this.#shared ? facts : new DatabaseFacts(database, this.sizeMax);
-    return new SessionCatalog(this, facts, lasting, client);
+    const metadata = this.#metadata(database);
+    const persistent = this.#shared ? metadata : new DatabaseMetadata(database, this.sizeMax);
+    return new SessionCatalog(this, metadata, persistent, client);
   }
 
   /** A session of this engine ran DDL; undefined means all databases. */
-  noteRedefined(database: string | undefined): void {
+  recordDdl(database: string | undefined): void {
     this.invalidate(database);
-    this.#onRedefined?.(database);
+    this.#onDdl?.(database);
   }
 
   /** Undefined means all databases. */
   invalidate(database: string | undefined): void {
     if (database !== undefined) this.#databases.get(database)?.invalidate();
-    else for (const facts of this.#databases.values()) facts.invalidate();
+    else for (const metadata of this.#databases.values()) metadata.invalidate();
   }
 
   /** One entry for each database with clients, so PostgreSQL limits their number. */
-  #facts(database: string): DatabaseFacts {
-    let facts = this.#databases.get(database);
-    if (facts === undefined) {
-      facts = new DatabaseFacts(database, this.sizeMax);
-      this.#databases.set(database, facts);
+  #metadata(database: string): DatabaseMetadata {
+    let metadata = this.#databases.get(database);
+    if (metadata === undefined) {
+      metadata = new DatabaseMetadata(database, this.sizeMax);
+      this.#databases.set(database, metadata);
     }
-    return facts;
+    return metadata;
   }
 }

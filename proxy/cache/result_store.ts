@@ -12,7 +12,7 @@ export class ResultSpace {
   readonly path: string;
   /** Identifies it in its database. */
   readonly settings: string;
-  readonly results = new Map<string, KeptResult>();
+  readonly results = new Map<string, CachedResult>();
   /** Whether a result was stored in memcached. */
   used = false;
 
@@ -25,10 +25,10 @@ export class ResultSpace {
 /** A table or database on which results depend. */
 export class Dependency {
   /** The results in any order. Each one stores its index. */
-  readonly results: KeptResult[] = [];
+  readonly results: CachedResult[] = [];
 }
 
-export class KeptResult {
+export class CachedResult {
   readonly space: ResultSpace;
   readonly key: string;
   /**
@@ -40,10 +40,10 @@ export class KeptResult {
   /** Milliseconds of the store's clock. */
   readonly expiresAt: number;
   /** Its index among the results of each dependency. */
-  readonly places: number[] = [];
+  readonly positions: number[] = [];
   used = false;
-  next: KeptResult = this;
-  previous: KeptResult = this;
+  next: CachedResult = this;
+  previous: CachedResult = this;
 
   constructor(options: {
     readonly space: ResultSpace;
@@ -66,7 +66,7 @@ export class KeptResult {
 }
 
 const OVERHEAD = 450;
-const nothing = new Uint8Array(0);
+const EMPTY = new Uint8Array(0);
 
 type StoreCounters = {
   added: number;
@@ -86,7 +86,7 @@ export class ResultStore {
    * The next result that the clock algorithm examines. New ones are inserted just before it, and so come
    * last.
    */
-  #hand: KeptResult | undefined;
+  #hand: CachedResult | undefined;
 
   constructor(options: { readonly bytesMax: number; readonly countMax: number }) {
     this.#bytesMax = options.bytesMax;
@@ -104,13 +104,13 @@ export class ResultStore {
   }
 
   /** `clock` must be monotonic, in milliseconds. */
-  find(space: ResultSpace, key: string, clock: Clock): KeptResult | undefined {
+  find(space: ResultSpace, key: string, clock: Clock): CachedResult | undefined {
     const result = space.results.get(key);
     return result !== undefined && this.use(result, clock) ? result : undefined;
   }
 
   /** Whether the result is still valid. */
-  use(result: KeptResult, clock: Clock): boolean {
+  use(result: CachedResult, clock: Clock): boolean {
     if (result.bytes.length === 0) return false;
     const { expiresAt } = result;
     if (expiresAt !== Number.POSITIVE_INFINITY && clock() >= expiresAt) {
@@ -123,7 +123,7 @@ export class ResultStore {
   }
 
   /** Adds a result, and replaces an older one with the same key. False when it is too large. */
-  add(result: KeptResult): boolean {
+  add(result: CachedResult): boolean {
     const { size } = result;
     if (size > this.#bytesMax) return false;
     const older = result.space.results.get(result.key);
@@ -131,7 +131,7 @@ export class ResultStore {
     while (this.#bytes + size > this.#bytesMax || this.#count >= this.#countMax) this.#evict();
     this.#link(result);
     result.space.results.set(result.key, result);
-    for (const { results } of result.dependencies) result.places.push(results.push(result) - 1);
+    for (const { results } of result.dependencies) result.positions.push(results.push(result) - 1);
     this.#bytes += size;
     this.#resultBytes += result.bytes.length;
     this.#count++;
@@ -139,22 +139,22 @@ export class ResultStore {
     return true;
   }
 
-  remove(result: KeptResult): void {
+  remove(result: CachedResult): void {
     const { space, key } = result;
     if (space.results.get(key) !== result) return;
     space.results.delete(key);
-    for (let i = 0; i < result.dependencies.length; i++) leave(result, i);
+    for (let i = 0; i < result.dependencies.length; i++) removeFromDependency(result, i);
     this.#unlink(result);
     this.#bytes -= result.size;
     this.#resultBytes -= result.bytes.length;
     this.#count--;
-    result.bytes = nothing;
+    result.bytes = EMPTY;
   }
 
   /** Returns how many results were removed. */
   removeAllOf({ results }: Dependency): number {
     const { length } = results;
-    for (let i = length - 1; i >= 0; i--) this.remove(results[i] as KeptResult);
+    for (let i = length - 1; i >= 0; i--) this.remove(results[i] as CachedResult);
     return length;
   }
 
@@ -180,7 +180,7 @@ export class ResultStore {
     }
   }
 
-  #link(result: KeptResult): void {
+  #link(result: CachedResult): void {
     const hand = this.#hand;
     if (hand === undefined) {
       this.#hand = result;
@@ -192,7 +192,7 @@ export class ResultStore {
     hand.previous = result;
   }
 
-  #unlink(result: KeptResult): void {
+  #unlink(result: CachedResult): void {
     if (this.#hand === result) this.#hand = result.next === result ? undefined : result.next;
     result.previous.next = result.next;
     result.next.previous = result.previous;
@@ -202,11 +202,11 @@ export class ResultStore {
 }
 
 /** Removes the result from the list of a dependency. The last result takes its index. */
-function leave(result: KeptResult, index: number): void {
+function removeFromDependency(result: CachedResult, index: number): void {
   const dependency = result.dependencies[index] as Dependency;
-  const place = result.places[index] as number;
+  const position = result.positions[index] as number;
   const last = dependency.results.pop();
   if (last === undefined || last === result) return;
-  dependency.results[place] = last;
-  last.places[last.dependencies.indexOf(dependency)] = place;
+  dependency.results[position] = last;
+  last.positions[last.dependencies.indexOf(dependency)] = position;
 }

@@ -4,11 +4,11 @@
  */
 
 import type { Clock } from "../../core/base/ports.ts";
-import { emptyMap, ownMap } from "../../core/base/shared_empty.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { undoesPart } from "../../core/sql/analysis/transaction_end.ts";
+import { emptyMap, writableMap } from "../../core/base/shared_empty.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
 import {
-  type ColumnsAnswer,
+  type ColumnsInfo,
   noTable,
   readColumns,
   type TableColumns,
@@ -18,10 +18,10 @@ import type { FunctionName, RelationName } from "../../core/sql/syntax/parse_tre
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type {
+  CatalogLookup,
   CatalogLookups,
-  CatalogQuestion,
-  FunctionAnswer,
-  RelationAnswer,
+  FunctionInfo,
+  RelationInfo,
 } from "../routing/catalog_lookups.ts";
 import { CatalogAccess } from "./catalog_access.ts";
 import {
@@ -31,34 +31,34 @@ import {
   NO_TEMPORARIES,
   ONLY_VERSION,
   PRESENT,
-  relationAnswer,
-  type SentQuestion,
+  parseRelationInfo,
+  type SentLookup,
   SOME_TEMPORARIES,
-  unreadRelation,
+  unreadableRelation,
 } from "./catalog_sql.ts";
-import type { DatabaseFacts, Entry } from "./database_facts.ts";
-import { functionAnswer, isOfUser, unreadFunction } from "./function_question.ts";
+import type { DatabaseMetadata, Entry } from "./database_facts.ts";
+import { isUserDefined, parseFunctionInfo, unreadableFunction } from "./function_question.ts";
 
 /**
  * TTL of negative entries and of those from a standby or an old snapshot. Short enough to notice
  * DDL that bypasses pgpool, while avoiding repeated lookups of CTE names.
  */
-const DOUBTFUL_EXPIRE_MS = 10_000;
+const SHORT_TTL_MS = 10_000;
 
 export type Client = { readonly encoding: string };
 
 /** The parts of the relation cache that a session uses. */
-interface CommonCache {
+interface SharedCache {
   readonly sizeMax: number;
   readonly expireMs: number;
   readonly clock: Clock;
-  noteRedefined(database: string | undefined): void;
+  recordDdl(database: string | undefined): void;
 }
 
 /** Entries scoped to one routing decision or transaction. */
-class Answers {
-  readonly relations = new Map<string, RelationAnswer>();
-  readonly functions = new Map<string, FunctionAnswer>();
+class LookupResults {
+  readonly relations = new Map<string, RelationInfo>();
+  readonly functions = new Map<string, FunctionInfo>();
   readonly temporaries = new Map<string, boolean>();
   readonly columns = new Map<string, TableColumns>();
   /** `needed`: some columns are valid only with the settings at lookup time. */
@@ -67,14 +67,14 @@ class Answers {
 
 /** Where to store a result. A TTL of 0 means relcache_expire. */
 type Stores = {
-  readonly decision: Answers;
-  transaction: Answers | undefined;
-  lasting: DatabaseFacts | undefined;
-  readonly lifeMs: number;
-  readonly doubtsFunctions: boolean;
+  readonly decision: LookupResults;
+  transaction: LookupResults | undefined;
+  persistent: DatabaseMetadata | undefined;
+  readonly ttlMs: number;
+  readonly needsCurrentFunctions: boolean;
 };
 
-type AnswerSource = {
+type LookupSource = {
   /** An old snapshot may miss concurrent DDL, so the result is shared only if none is known. */
   readonly oldSnapshot: boolean;
   /** A standby may lag, so the result gets a short TTL. */
@@ -83,76 +83,83 @@ type AnswerSource = {
    * Set if it matters that a function was changed to write after the snapshot: the call would fail
    * on a standby or reach only one replica.
    */
-  readonly doubtsFunctions?: boolean;
+  readonly needsCurrentFunctions?: boolean;
 };
 
 /** Getters never block. On a miss, the session must run a catalog query. */
 export class SessionCatalog implements CatalogLookups {
-  readonly #cache: CommonCache;
+  readonly #cache: SharedCache;
   readonly #client: Client;
   /** Shared entries, whose generation signals invalidation. */
-  readonly #shared: DatabaseFacts;
+  readonly #shared: DatabaseMetadata;
   /** Entries that outlive the transaction, either shared or private. */
-  readonly #lasting: DatabaseFacts;
+  readonly #persistent: DatabaseMetadata;
   #temporaries: Map<string, boolean> = emptyMap;
   /** Holds all entries for the current routing decision, even if the cache is small. */
-  #decision: Answers | undefined;
-  #transaction: Answers | undefined;
+  #decision: LookupResults | undefined;
+  #transaction: LookupResults | undefined;
   /** The current transaction ran DDL, so shared entries do not apply to it. */
-  #redefined = false;
+  #ranDdl = false;
   /**
    * Separate because the success of PREPARE TRANSACTION may be recorded after the transaction ends.
    */
-  #redefinedSincePrepare = false;
+  #ranDdlSincePrepare = false;
   #temporariesChanged = false;
-  #askedGeneration = 0;
-  #isUnanswered = false;
+  #requestGeneration = 0;
+  #isLookupPending = false;
   readonly catalogAccess: CatalogAccess;
   /**
    * The generation at the last lookup result. Statements wait for a lookup, so later transactions
    * have newer snapshots.
    */
-  #answeredGeneration: number;
+  #responseGeneration: number;
   /** A generation from before the transaction's snapshot; undefined when that may be imported. */
   #snapshotGeneration: number | undefined;
 
-  constructor(cache: CommonCache, shared: DatabaseFacts, lasting: DatabaseFacts, client: Client) {
+  constructor(
+    cache: SharedCache,
+    shared: DatabaseMetadata,
+    persistent: DatabaseMetadata,
+    client: Client,
+  ) {
     this.#client = client;
     this.#cache = cache;
     this.#shared = shared;
-    this.#lasting = lasting;
+    this.#persistent = persistent;
     this.catalogAccess = new CatalogAccess(shared);
-    this.#answeredGeneration = shared.generation;
+    this.#responseGeneration = shared.generation;
     this.#snapshotGeneration = shared.generation;
   }
 
-  relation(name: RelationName): RelationAnswer | undefined {
-    if (this.catalogAccess.lacksRelations) return unreadRelation;
-    const own =
+  relation(name: RelationName): RelationInfo | undefined {
+    if (this.catalogAccess.lacksRelations) return unreadableRelation;
+    const local =
       this.#decision?.relations.get(name.key) ?? this.#transaction?.relations.get(name.key);
-    if (own !== undefined || this.#redefined) return own;
-    this.#lasting.follow(this.#shared.generation);
-    return this.#fresh(this.#lasting.relations.get(name.key));
+    if (local !== undefined || this.#ranDdl) return local;
+    this.#persistent.syncGeneration(this.#shared.generation);
+    return this.#unexpired(this.#persistent.relations.get(name.key));
   }
 
-  function(name: FunctionName): FunctionAnswer | undefined {
-    const own =
+  function(name: FunctionName): FunctionInfo | undefined {
+    const local =
       this.#decision?.functions.get(name.key) ?? this.#transaction?.functions.get(name.key);
-    if (own !== undefined) return own;
-    this.#lasting.follow(this.#shared.generation);
-    const known = this.#redefined ? undefined : this.#fresh(this.#lasting.functions.get(name.key));
-    return known ?? (this.catalogAccess.isGranted === false ? unreadFunction : undefined);
+    if (local !== undefined) return local;
+    this.#persistent.syncGeneration(this.#shared.generation);
+    const cached = this.#ranDdl
+      ? undefined
+      : this.#unexpired(this.#persistent.functions.get(name.key));
+    return cached ?? (this.catalogAccess.isGranted === false ? unreadableFunction : undefined);
   }
 
   /** Undefined if the main node must be queried. */
   get hasDeferredKeys(): boolean | undefined {
-    return this.#redefined ? undefined : this.#fresh(this.#shared.hasDeferredKeys);
+    return this.#ranDdl ? undefined : this.#unexpired(this.#shared.hasDeferredKeys);
   }
 
   /** Records the main node's result. `generation` is from before the query. */
-  noteDeferredKeys(hasKeys: boolean, generation: number, oldSnapshot: boolean): void {
-    this.#answeredGeneration = generation;
-    if (!this.mayHaveChanged(generation) && !(oldSnapshot && this.othersMayHaveRedefined))
+  recordDeferredKeys(hasKeys: boolean, generation: number, oldSnapshot: boolean): void {
+    this.#responseGeneration = generation;
+    if (!this.mayHaveChanged(generation) && !(oldSnapshot && this.mayHaveConcurrentDdl))
       this.#shared.hasDeferredKeys = this.#entry(hasKeys, 0);
   }
 
@@ -168,16 +175,16 @@ export class SessionCatalog implements CatalogLookups {
 
   /** Whether DDL may have run since this generation. */
   mayHaveChanged(generation: number): boolean {
-    return this.#redefined || this.#shared.generation !== generation;
+    return this.#ranDdl || this.#shared.generation !== generation;
   }
 
   /** Whether the current transaction ran DDL. */
-  get hasRedefined(): boolean {
-    return this.#redefined;
+  get ranDdl(): boolean {
+    return this.#ranDdl;
   }
 
   /** Whether other sessions may have run DDL since the transaction's snapshot. */
-  get othersMayHaveRedefined(): boolean {
+  get mayHaveConcurrentDdl(): boolean {
     return this.#snapshotGeneration !== this.#shared.generation;
   }
 
@@ -189,37 +196,38 @@ export class SessionCatalog implements CatalogLookups {
    * `none`: the server found no temporary objects, and none can have been created since. `some`:
    * each name must be looked up.
    */
-  #found: "unknown" | "none" | "some" = "unknown";
+  #tempObjects: "unknown" | "none" | "some" = "unknown";
 
   /** A statement is sent that may create a temporary table, or that drops them all. */
-  noteTemporaries(what: "created" | "discarded"): void {
-    this.#discardsTemporaries = what === "discarded";
-    if (what === "created") this.temporariesPossible = true;
-    if (what === "discarded") this.#found = "unknown";
-    else this.doubtTemporaries();
+  recordTempChange(change: "created" | "discarded"): void {
+    this.#discardsTemporaries = change === "discarded";
+    if (change === "created") this.temporariesPossible = true;
+    if (change === "discarded") this.#tempObjects = "unknown";
+    else this.recheckTemporaries();
   }
 
   /** Temporary objects may exist again, for example after a DROP is rolled back. */
-  doubtTemporaries(): void {
-    if (this.#found === "none") this.#found = "unknown";
+  recheckTemporaries(): void {
+    if (this.#tempObjects === "none") this.#tempObjects = "unknown";
   }
 
   temporary(name: string): boolean | undefined {
     if (!this.temporariesPossible) return false;
-    const known = this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
-    if (known !== undefined || this.#found !== "none") return known ?? this.#unaskedTemporary;
-    this.#keepTemporary(name, false);
+    const cached = this.#decision?.temporaries.get(name) ?? this.#temporaries.get(name);
+    if (cached !== undefined || this.#tempObjects !== "none")
+      return cached ?? this.#assumedTemporary;
+    this.#cacheTemporary(name, false);
     return false;
   }
 
   /** Without catalog access, assume that any name may be temporary. */
-  get #unaskedTemporary(): true | undefined {
+  get #assumedTemporary(): true | undefined {
     return this.catalogAccess.lacksRelations || undefined;
   }
 
-  #keepTemporary(name: string, exists: boolean): void {
+  #cacheTemporary(name: string, exists: boolean): void {
     if (this.#temporaries.size >= this.#cache.sizeMax) this.#temporaries.clear();
-    this.#temporaries = ownMap(this.#temporaries);
+    this.#temporaries = writableMap(this.#temporaries);
     this.#temporaries.set(name, exists);
   }
 
@@ -231,17 +239,17 @@ export class SessionCatalog implements CatalogLookups {
 
   columns(name: RelationName): TableColumns | undefined {
     const key = this.#columnsKey(name);
-    const own =
+    const local =
       this.#usedColumns.get(key) ??
       this.#decision?.columns.get(key) ??
       this.#transaction?.columns.get(key);
-    if (own !== undefined || this.#redefined) return own;
+    if (local !== undefined || this.#ranDdl) return local;
     const temporary = this.temporary(name.name);
     // A temporary table of this session may hide the other table of this name.
-    if (temporary !== false) return temporary ? this.#ownColumns.get(key) : undefined;
-    this.#lasting.follow(this.#shared.generation);
-    const shared = this.#fresh(this.#lasting.columns.get(key));
-    if (shared !== undefined) this.#usedColumns = ownMap(this.#usedColumns).set(key, shared);
+    if (temporary !== false) return temporary ? this.#tempColumns.get(key) : undefined;
+    this.#persistent.syncGeneration(this.#shared.generation);
+    const shared = this.#unexpired(this.#persistent.columns.get(key));
+    if (shared !== undefined) this.#usedColumns = writableMap(this.#usedColumns).set(key, shared);
     return shared;
   }
 
@@ -249,13 +257,13 @@ export class SessionCatalog implements CatalogLookups {
   #usedColumns: Map<string, TableColumns> = emptyMap;
 
   /** Called when a routing decision starts, or restarts after a lookup. */
-  deciding(): void {
+  beginDecision(): void {
     this.#usedColumns = emptyMap;
   }
 
   /** Whether some entries are valid only in the current transaction. */
-  get hasFactsOfTransaction(): boolean {
-    return this.#transaction !== undefined || this.#redefined;
+  get hasTransactionEntries(): boolean {
+    return this.#transaction !== undefined || this.#ranDdl;
   }
 
   get dependsOnSettings(): boolean {
@@ -266,26 +274,26 @@ export class SessionCatalog implements CatalogLookups {
    * A statement may change search_path. It may still need the cached columns, so `endDecision`
    * clears them.
    */
-  doubtSettings(): void {
+  invalidateSettings(): void {
     if (this.#transaction !== undefined) this.#transaction.settings = "changed";
   }
 
   anyTemporary(): boolean | undefined {
-    return this.temporariesPossible ? (this.#anyTemporary ?? this.#unaskedTemporary) : false;
+    return this.temporariesPossible ? (this.#anyTemporary ?? this.#assumedTemporary) : false;
   }
   #anyTemporary: boolean | undefined;
 
   /** The columns of temporary tables. */
-  #ownColumns: Map<string, TableColumns> = emptyMap;
+  #tempColumns: Map<string, TableColumns> = emptyMap;
 
-  forgetTemporaries(): void {
+  clearTemporaries(): void {
     this.#temporaries.clear();
-    this.#ownColumns.clear();
+    this.#tempColumns.clear();
     this.#anyTemporary = undefined;
-    this.doubtTemporaries();
+    this.recheckTemporaries();
   }
 
-  #fresh<T>(entry: Entry<T> | undefined): T | undefined {
+  #unexpired<T>(entry: Entry<T> | undefined): T | undefined {
     if (entry === undefined) return undefined;
     if (entry.expiresAt !== Number.POSITIVE_INFINITY && this.#cache.clock() >= entry.expiresAt) {
       return undefined;
@@ -303,105 +311,108 @@ export class SessionCatalog implements CatalogLookups {
   #firstExpiry = Number.POSITIVE_INFINITY;
 
   /** A standby cannot see this transaction's DDL. */
-  get standbyKnows(): boolean {
-    return !this.#redefined;
+  get canUseStandby(): boolean {
+    return !this.#ranDdl;
   }
 
   /** Returns a one-row SELECT with a column per lookup. Call when sending it. */
-  ask(questions: readonly CatalogQuestion[], mayLook = false): string {
-    this.#askedGeneration = this.#shared.generation;
-    this.#isUnanswered = true;
+  beginLookup(lookups: readonly CatalogLookup[], mayTakeSnapshot = false): string {
+    this.#requestGeneration = this.#shared.generation;
+    this.#isLookupPending = true;
     // Where columns are stored depends on whether their table is temporary.
-    const hasColumns = questions.some(({ kind }) => kind === "columns");
-    const isQuick = this.#found !== "some" && !hasColumns;
-    const sent = questions.map((question) => this.#asSent(question, hasColumns));
-    return catalogSql(sent, mayLook, isQuick, this.#client.encoding);
+    const hasColumns = lookups.some(({ kind }) => kind === "columns");
+    const isQuick = this.#tempObjects !== "some" && !hasColumns;
+    const sent = lookups.map((lookup) => this.#asSent(lookup, hasColumns));
+    return catalogSql(sent, mayTakeSnapshot, isQuick, this.#client.encoding);
   }
 
-  #asSent(question: CatalogQuestion, hasColumns: boolean): SentQuestion {
+  #asSent(lookup: CatalogLookup, hasColumns: boolean): SentLookup {
     const { isGranted } = this.catalogAccess;
-    const isOfTemporaries = question.kind === "temporary" || question.kind === "any_temporary";
+    const isOfTemporaries = lookup.kind === "temporary" || lookup.kind === "any_temporary";
     if (isGranted === undefined && isOfTemporaries && !hasColumns)
       return { kind: "catalog_access" };
-    if (!isGranted && (question.kind === "relation" || question.kind === "function")) {
-      const isAlone = isGranted === false && question.kind === "relation";
-      return isAlone ? { ...question, kind: "relation_alone" } : { kind: "catalog_access" };
+    if (!isGranted && (lookup.kind === "relation" || lookup.kind === "function")) {
+      const isAlone = isGranted === false && lookup.kind === "relation";
+      return isAlone ? { ...lookup, kind: "relation_alone" } : { kind: "catalog_access" };
     }
-    if (question.kind !== "columns") return question;
-    const { relation } = question;
-    return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : question;
+    if (lookup.kind !== "columns") return lookup;
+    const { relation } = lookup;
+    return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : lookup;
   }
 
-  #versioned(key: string): ColumnsAnswer | undefined {
-    this.#lasting.follow(this.#shared.generation);
-    return this.#redefined ? undefined : this.#fresh(this.#lasting.versions.get(key));
+  #versioned(key: string): ColumnsInfo | undefined {
+    this.#persistent.syncGeneration(this.#shared.generation);
+    return this.#ranDdl ? undefined : this.#unexpired(this.#persistent.versions.get(key));
   }
 
   /** Stores the result. Returns whether other sessions can use it too. */
-  answer(
-    questions: readonly CatalogQuestion[],
+  record(
+    lookups: readonly CatalogLookup[],
     row: readonly (string | null)[],
-    source: AnswerSource,
+    source: LookupSource,
   ): boolean {
-    this.#isUnanswered = false;
-    this.#decision ??= new Answers();
+    this.#isLookupPending = false;
+    this.#decision ??= new LookupResults();
     const stores: Stores = {
       decision: this.#decision,
       transaction: undefined,
-      lasting: undefined,
-      doubtsFunctions: source.doubtsFunctions === true,
-      lifeMs: source.standby || source.oldSnapshot ? DOUBTFUL_EXPIRE_MS : 0,
+      persistent: undefined,
+      needsCurrentFunctions: source.needsCurrentFunctions === true,
+      ttlMs: source.standby || source.oldSnapshot ? SHORT_TTL_MS : 0,
     };
-    if (source.oldSnapshot || this.#redefined) {
-      this.#transaction ??= new Answers();
+    if (source.oldSnapshot || this.#ranDdl) {
+      this.#transaction ??= new LookupResults();
       stores.transaction = this.#transaction;
     }
-    this.#answeredGeneration = this.#askedGeneration;
+    this.#responseGeneration = this.#requestGeneration;
     // Share a result only if it is newer than the last DDL.
-    const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#askedGeneration;
-    if (seen === this.#shared.generation && !this.#redefined) {
-      this.#lasting.follow(this.#shared.generation);
-      stores.lasting = this.#lasting;
+    const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#requestGeneration;
+    if (seen === this.#shared.generation && !this.#ranDdl) {
+      this.#persistent.syncGeneration(this.#shared.generation);
+      stores.persistent = this.#persistent;
     }
-    for (const [index, question] of questions.entries()) {
-      this.#store(question, row[index] ?? ABSENT, stores);
+    for (const [index, lookup] of lookups.entries()) {
+      this.#store(lookup, row[index] ?? ABSENT, stores);
     }
-    return stores.lasting === this.#shared && questions.some(({ kind }) => lastingKinds.has(kind));
+    return (
+      stores.persistent === this.#shared && lookups.some(({ kind }) => shareableKinds.has(kind))
+    );
   }
 
-  #store(question: CatalogQuestion, code: string, stores: Stores): void {
-    if (this.catalogAccess.note(code)) return;
-    switch (question.kind) {
+  #store(lookup: CatalogLookup, code: string, stores: Stores): void {
+    if (this.catalogAccess.record(code)) return;
+    switch (lookup.kind) {
       case "relation": {
-        const { key } = question.relation;
-        const answer = relationAnswer(code);
-        stores.decision.relations.set(key, answer);
-        stores.transaction?.relations.set(key, answer);
+        const { key } = lookup.relation;
+        const record = parseRelationInfo(code);
+        stores.decision.relations.set(key, record);
+        stores.transaction?.relations.set(key, record);
         // Other users may find that the view calls no such function.
-        if (answer.callsVolatile && this.catalogAccess.isGranted === false) return;
-        const lifeMs = code === ABSENT ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
-        stores.lasting?.relations.set(key, this.#entry(answer, lifeMs));
+        if (record.callsVolatile && this.catalogAccess.isGranted === false) return;
+        const ttlMs = code === ABSENT ? SHORT_TTL_MS : stores.ttlMs;
+        stores.persistent?.relations.set(key, this.#entry(record, ttlMs));
         return;
       }
       case "function": {
-        const { key, schema } = question.function;
-        const answer = functionAnswer(code);
-        this.#checkCall(key, answer);
-        stores.decision.functions.set(key, answer);
-        stores.transaction?.functions.set(key, answer);
-        const doubtful = code === ABSENT && schema !== "pg_catalog";
+        const { key, schema } = lookup.function;
+        const record = parseFunctionInfo(code);
+        this.#checkCall(key, record);
+        stores.decision.functions.set(key, record);
+        stores.transaction?.functions.set(key, record);
+        const mayBeStale = code === ABSENT && schema !== "pg_catalog";
         // A writing function may have been created or substituted since the snapshot.
-        const mayWrite = doubtful || (stores.doubtsFunctions && isOfUser(code) && !answer.volatile);
+        const mayWrite =
+          mayBeStale || (stores.needsCurrentFunctions && isUserDefined(code) && !record.volatile);
         if (mayWrite && stores.transaction !== undefined) return;
-        const lifeMs = doubtful ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
-        stores.lasting?.functions.set(key, this.#entry(answer, lifeMs));
+        const ttlMs = mayBeStale ? SHORT_TTL_MS : stores.ttlMs;
+        stores.persistent?.functions.set(key, this.#entry(record, ttlMs));
         return;
       }
       case "columns":
-        this.#storeColumns(question.relation, code, stores);
+        this.#storeColumns(lookup.relation, code, stores);
         return;
       case "temporary":
-        this.#storeTemporary(question.name, code, stores);
+        this.#storeTemporary(lookup.name, code, stores);
         return;
       case "any_temporary":
         this.#anyTemporary = code === PRESENT;
@@ -413,155 +424,156 @@ export class SessionCatalog implements CatalogLookups {
 
   /** If the quick check finds temporary objects, the name needs a second lookup. */
   #storeTemporary(name: string, code: string, stores: Stores): void {
-    if (code === NO_TEMPORARIES) this.#found = "none";
-    if (code === SOME_TEMPORARIES) this.#found = "some";
-    if (code === SOME_TEMPORARIES || (code === AS_BEFORE && this.#found === "some")) return;
-    this.#keepTemporary(name, code === PRESENT);
+    if (code === NO_TEMPORARIES) this.#tempObjects = "none";
+    if (code === SOME_TEMPORARIES) this.#tempObjects = "some";
+    if (code === SOME_TEMPORARIES || (code === AS_BEFORE && this.#tempObjects === "some")) return;
+    this.#cacheTemporary(name, code === PRESENT);
     stores.decision.temporaries.set(name, code === PRESENT);
   }
 
   #storeColumns(name: RelationName, code: string, stores: Stores): void {
     const key = this.#columnsKey(name);
     const isVersion = code.startsWith(ONLY_VERSION);
-    const answer = isVersion
+    const record = isVersion
       ? this.#confirmed(key, code.slice(ONLY_VERSION.length))
       : this.#read(name, code, stores);
-    if (answer === undefined) return;
-    const { table, ownOnly } = answer;
+    if (record === undefined) return;
+    const { table, sessionOnly } = record;
     stores.decision.columns.set(key, table);
     const isTemporary = this.#temporaries.get(name.name) === true;
     stores.transaction?.columns.set(key, table);
-    if (stores.transaction && ownOnly && !isTemporary) stores.transaction.settings = "needed";
+    if (stores.transaction && sessionOnly && !isTemporary) stores.transaction.settings = "needed";
     if (isTemporary) {
-      if (this.#ownColumns.size >= this.#cache.sizeMax) this.#ownColumns.clear();
-      this.#ownColumns = ownMap(this.#ownColumns);
-      this.#ownColumns.set(key, table);
+      if (this.#tempColumns.size >= this.#cache.sizeMax) this.#tempColumns.clear();
+      this.#tempColumns = writableMap(this.#tempColumns);
+      this.#tempColumns.set(key, table);
     }
     // With outdated columns the nodes could differ, so those from an old snapshot are shared only by their version.
-    if (ownOnly || stores.transaction !== undefined) return;
-    const lifeMs = table === noTable || isVersion ? DOUBTFUL_EXPIRE_MS : stores.lifeMs;
-    stores.lasting?.columns.set(key, this.#entry(table, lifeMs));
+    if (sessionOnly || stores.transaction !== undefined) return;
+    const ttlMs = table === noTable || isVersion ? SHORT_TTL_MS : stores.ttlMs;
+    stores.persistent?.columns.set(key, this.#entry(table, ttlMs));
   }
 
   /** An unknown version makes the next lookup fetch the columns. */
-  #confirmed(key: string, version: string): ColumnsAnswer | undefined {
-    const known = version === "" ? undefined : this.#versioned(`${key}\0${version}`);
-    if (known !== undefined) return known;
-    this.#lasting.versions.delete(key);
-    this.#lasting.columns.delete(key);
+  #confirmed(key: string, version: string): ColumnsInfo | undefined {
+    const cached = version === "" ? undefined : this.#versioned(`${key}\0${version}`);
+    if (cached !== undefined) return cached;
+    this.#persistent.versions.delete(key);
+    this.#persistent.columns.delete(key);
     return undefined;
   }
 
-  #read(name: RelationName, code: string, stores: Stores): ColumnsAnswer {
+  #read(name: RelationName, code: string, stores: Stores): ColumnsInfo {
     const [version, columns] = splitVersion(code);
-    const answer = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
-    if (version === "" || this.#temporaries.get(name.name) === true) return answer;
-    const [key, entry] = [this.#columnsKey(name), this.#entry(answer, DOUBTFUL_EXPIRE_MS)];
-    stores.lasting?.versions.set(`${key}\0${version}`, entry);
-    stores.lasting?.versions.set(key, entry);
-    return answer;
+    const record = readColumns(name, columns === "" || columns === ABSENT ? null : columns);
+    if (version === "" || this.#temporaries.get(name.name) === true) return record;
+    const [key, entry] = [this.#columnsKey(name), this.#entry(record, SHORT_TTL_MS)];
+    stores.persistent?.versions.set(`${key}\0${version}`, entry);
+    stores.persistent?.versions.set(key, entry);
+    return record;
   }
 
   /** `ttlMs`: 0 for relcache_expire. */
-  #entry<T>(value: T, lifeMs: number): Entry<T> {
+  #entry<T>(value: T, ttlMs: number): Entry<T> {
     const { expireMs, clock } = this.#cache;
-    const life = lifeMs === 0 || expireMs === 0 ? lifeMs + expireMs : Math.min(lifeMs, expireMs);
-    return { value, expiresAt: life === 0 ? Number.POSITIVE_INFINITY : clock() + life };
+    const ttl = ttlMs === 0 || expireMs === 0 ? ttlMs + expireMs : Math.min(ttlMs, expireMs);
+    return { value, expiresAt: ttl === 0 ? Number.POSITIVE_INFINITY : clock() + ttl };
   }
 
   /** Releases the entries of the routing decision. */
-  decided(): void {
+  endDecision(): void {
     this.#decision = undefined;
     if (this.#transaction?.settings === "changed") this.#transaction = undefined;
   }
 
   /** The statement may have run DDL or ended the transaction. */
-  noteSuccess(facts: StatementFacts, inTransaction: boolean): void {
+  onSuccess(analysis: StatementAnalysis, inTransaction: boolean): void {
     // Other statements outside of a block may be part of a segment, which is one transaction up to its Sync.
-    if (!inTransaction && facts.statement.kind === "transaction") this.transactionEnded();
-    if (inTransaction && mayImportSnapshot(facts)) this.#snapshotGeneration = undefined;
-    this.#noteTwoPhase(facts);
-    this.catalogAccess.noteChanges(facts.settingChanges);
-    if (facts.statement.kind === "create_temp_table") this.#found = "some";
-    if (this.#discardsTemporaries && discardsAll(facts.statement)) this.temporariesPossible = false;
-    this.noteRedefinitions(facts, inTransaction);
+    if (!inTransaction && analysis.statement.kind === "transaction") this.transactionEnded();
+    if (inTransaction && mayImportSnapshot(analysis)) this.#snapshotGeneration = undefined;
+    this.#trackTwoPhase(analysis);
+    this.catalogAccess.onSettingChanges(analysis.settingChanges);
+    if (analysis.statement.kind === "create_temp_table") this.#tempObjects = "some";
+    if (this.#discardsTemporaries && discardsAll(analysis.statement))
+      this.temporariesPossible = false;
+    this.trackDdl(analysis, inTransaction);
   }
 
-  noteRedefinitions(facts: StatementFacts, inTransaction: boolean): void {
-    if (this.#temporariesChanged && (facts.multiStatement || undoesPart(facts.statement))) {
+  trackDdl(analysis: StatementAnalysis, inTransaction: boolean): void {
+    if (this.#temporariesChanged && (analysis.multiStatement || isRollbackTo(analysis.statement))) {
       // ROLLBACK TO may have undone DDL.
       this.#transaction = undefined;
-      this.forgetTemporaries();
+      this.clearTemporaries();
     }
-    const runsDdl = facts.runs.length > 0 && this.#recordCalls(facts.runs);
-    if (facts.redefines === "nothing" && !runsDdl) return;
+    const runsDdl = analysis.userFunctions.length > 0 && this.#recordCalls(analysis.userFunctions);
+    if (analysis.ddlScope === "nothing" && !runsDdl) return;
     this.#transaction?.columns.clear();
-    this.forgetTemporaries();
+    this.clearTemporaries();
     this.#temporariesChanged = true;
-    if (facts.redefines === "temporary" && !runsDdl) return;
-    if (facts.redefines === "databases") this.#cache.noteRedefined(undefined);
+    if (analysis.ddlScope === "temporary" && !runsDdl) return;
+    if (analysis.ddlScope === "databases") this.#cache.recordDdl(undefined);
     // Other sessions may read the catalogs before the commit, which in a pipeline is at Sync. So
     // invalidate now and again at transaction end.
-    this.#redefined = true;
-    this.#redefinedSincePrepare = true;
+    this.#ranDdl = true;
+    this.#ranDdlSincePrepare = true;
     this.#transaction = undefined;
-    if (!inTransaction) this.#cache.noteRedefined(this.#shared.name);
+    if (!inTransaction) this.#cache.recordDdl(this.#shared.name);
   }
 
   /** Returns whether one of these functions is known to run DDL. */
   #recordCalls(calls: readonly FunctionName[]): boolean {
     for (const called of calls) {
-      const answer = this.function(called);
-      if (answer?.mayRunDdl) return true;
-      if (answer === undefined) this.#shared.uncheckedCalls.set(called.key, true);
+      const record = this.function(called);
+      if (record?.mayRunDdl) return true;
+      if (record === undefined) this.#shared.uncheckedCalls.set(called.key, true);
     }
     return false;
   }
 
-  #checkCall(key: string, { mayRunDdl }: FunctionAnswer): void {
+  #checkCall(key: string, { mayRunDdl }: FunctionInfo): void {
     const { uncheckedCalls } = this.#shared;
     if (!mayRunDdl || !uncheckedCalls.get(key)) return;
     uncheckedCalls.delete(key);
-    this.#redefined = true; // the call may be uncommitted
+    this.#ranDdl = true; // the call may be uncommitted
     this.invalidate();
   }
 
   /** Invalidates the entries of this database in all sessions. */
   invalidate(): void {
-    this.#cache.noteRedefined(this.#shared.name);
+    this.#cache.recordDdl(this.#shared.name);
   }
 
   /** A prepared transaction's DDL becomes visible at COMMIT PREPARED, which any session may run. */
-  #noteTwoPhase({ statement, multiStatement }: StatementFacts): void {
+  #trackTwoPhase({ statement, multiStatement }: StatementAnalysis): void {
     if (statement.kind !== "transaction" || statement.control.kind !== "two_phase") return;
     const { step, gid } = statement.control;
-    const isHarmless = this.#shared.takeHarmless(gid);
-    if (step === "commit_prepared" && !isHarmless)
-      this.#shared.keepingHarmless(() => this.#cache.noteRedefined(this.#shared.name));
+    const isDdlFree = this.#shared.takeDdlFree(gid);
+    if (step === "commit_prepared" && !isDdlFree)
+      this.#shared.preservingDdlFree(() => this.#cache.recordDdl(this.#shared.name));
     if (step !== "prepare" || multiStatement) return;
-    if (!this.#redefinedSincePrepare) this.#shared.noteHarmless(gid);
-    this.#redefinedSincePrepare = false;
+    if (!this.#ranDdlSincePrepare) this.#shared.recordDdlFree(gid);
+    this.#ranDdlSincePrepare = false;
   }
 
   /** ReadyForQuery has the status "idle": a transaction has ended. */
   transactionEnded(): void {
-    if (this.#isUnanswered) this.catalogAccess.doubt();
+    if (this.#isLookupPending) this.catalogAccess.invalidate();
     this.catalogAccess.transactionEnded();
-    this.#isUnanswered = false;
-    this.#snapshotGeneration = this.#answeredGeneration;
+    this.#isLookupPending = false;
+    this.#snapshotGeneration = this.#responseGeneration;
     this.#transaction = undefined;
-    if (this.#temporariesChanged) this.forgetTemporaries();
+    if (this.#temporariesChanged) this.clearTemporaries();
     this.#temporariesChanged = false;
-    if (!this.#redefined) return;
-    this.#redefined = false;
-    this.#cache.noteRedefined(this.#shared.name);
+    if (!this.#ranDdl) return;
+    this.#ranDdl = false;
+    this.#cache.recordDdl(this.#shared.name);
   }
 }
 
-const mayImportSnapshot = ({ reason, multiStatement }: StatementFacts): boolean =>
+const mayImportSnapshot = ({ reason, multiStatement }: StatementAnalysis): boolean =>
   multiStatement || reason === "snapshot_setting";
 
 /** Lookups whose results are valid beyond this session and transaction. */
-const lastingKinds: ReadonlySet<CatalogQuestion["kind"]> = new Set([
+const shareableKinds: ReadonlySet<CatalogLookup["kind"]> = new Set([
   ...(["relation", "function", "columns"] as const),
 ]);

@@ -1,5 +1,5 @@
 /** The memcached operations in use. All reject on connection failure or timeout. */
-export interface SharedMemory {
+export interface SharedStore {
   get(key: string): Promise<Uint8Array | undefined>;
   /** Stores a value. False when it is too large. `seconds`: 0 for no expiry. */
   set(key: string, value: Uint8Array, seconds: number): Promise<boolean>;

@@ -14,8 +14,8 @@
  */
 import { createHash, createHmac } from "node:crypto";
 import type { Clock } from "../../core/base/ports.ts";
-import type { Versioned } from "./cached_database.ts";
-import type { SharedMemory } from "./shared_memory.ts";
+import type { VersionedDependency } from "./cached_database.ts";
+import type { SharedStore } from "./shared_memory.ts";
 import { RENEW_MS, SharedWriters } from "./shared_writers.ts";
 
 export type Fetched =
@@ -26,15 +26,15 @@ export type Fetched =
   | { readonly kind: "none" };
 
 type SharedOptions = {
-  readonly memory: SharedMemory;
+  readonly client: SharedStore;
   /** The key of the HMAC, which must be the same for all pgpools that share results. */
   readonly secret: string;
   readonly randomBytes: (size: number) => Uint8Array;
   readonly expireSeconds: number;
   /** Called when a client of another pgpool has changed this. */
-  readonly onChanged: (dependency: Versioned) => void;
-  readonly onLost: (why: string) => void;
-  readonly onFound: () => void;
+  readonly onChanged: (dependency: VersionedDependency) => void;
+  readonly onLost: (reason: string) => void;
+  readonly onConnected: () => void;
   readonly after: (ms: number, task: () => void) => void;
   /** Wall clock, which must be roughly synchronized across hosts. */
   readonly clock: Clock;
@@ -50,7 +50,7 @@ const GENERATION_KEY = "pgpool:generation";
 
 export class SharedResults {
   readonly #options: SharedOptions;
-  readonly #memory: SharedMemory;
+  readonly #client: SharedStore;
   readonly #writers: SharedWriters;
   #isRenewing = false;
   #generation = "";
@@ -64,8 +64,8 @@ export class SharedResults {
 
   constructor(options: SharedOptions) {
     this.#options = options;
-    this.#memory = options.memory;
-    this.#writers = new SharedWriters(options.memory, options.clock, (name) =>
+    this.#client = options.client;
+    this.#writers = new SharedWriters(options.client, options.clock, (name) =>
       this.#keyOf("w", name),
     );
   }
@@ -81,11 +81,11 @@ export class SharedResults {
   async begin(renew: boolean): Promise<void> {
     this.#mustRenew ||= renew;
     try {
-      do await this.#learnGeneration();
+      do await this.#syncGeneration();
       while (this.#mustRenew); // a change was made meanwhile and could not be stored
       this.#isReady = true;
       if (this.#wasLost) this.#settle();
-      this.#options.onFound();
+      this.#options.onConnected();
     } catch {
       if (!this.#isClosed) this.#options.after(RETRY_MS, () => void this.begin(false));
     }
@@ -104,16 +104,16 @@ export class SharedResults {
     this.#isReady = false;
   }
 
-  async #learnGeneration(): Promise<void> {
-    const known = this.#mustRenew ? undefined : await this.#memory.get(GENERATION_KEY);
-    if (known !== undefined && known.length === STAMP_SIZE) {
-      this.#generation = textOf(known);
+  async #syncGeneration(): Promise<void> {
+    const cached = this.#mustRenew ? undefined : await this.#client.get(GENERATION_KEY);
+    if (cached !== undefined && cached.length === STAMP_SIZE) {
+      this.#generation = textOf(cached);
       return;
     }
     this.#mustRenew = false;
     const fresh = this.#options.randomBytes(STAMP_SIZE);
     try {
-      await this.#memory.set(GENERATION_KEY, fresh, 0);
+      await this.#client.set(GENERATION_KEY, fresh, 0);
     } catch (error) {
       this.#mustRenew = true;
       throw error;
@@ -121,22 +121,22 @@ export class SharedResults {
     this.#generation = textOf(fresh);
   }
 
-  #lose(why: unknown): void {
+  #onFailure(reason: unknown): void {
     this.#mustRenew = true;
     if (!this.#isReady) return;
     this.#isReady = false;
     this.#wasLost = true;
-    this.#options.onLost(why instanceof Error ? why.message : String(why));
+    this.#options.onLost(reason instanceof Error ? reason.message : String(reason));
     if (!this.#isClosed) this.#options.after(RETRY_MS, () => void this.begin(false));
   }
 
-  async #guarded<T>(otherwise: T, work: () => Promise<T>): Promise<T> {
-    if (!this.#isReady) return otherwise;
+  async #guarded<T>(fallback: T, work: () => Promise<T>): Promise<T> {
+    if (!this.#isReady) return fallback;
     try {
       return await work();
     } catch (error) {
-      this.#lose(error);
-      return otherwise;
+      this.#onFailure(error);
+      return fallback;
     }
   }
 
@@ -144,22 +144,22 @@ export class SharedResults {
   async clear(): Promise<void> {
     await this.#guarded(undefined, async () => {
       this.#mustRenew = true;
-      await this.#learnGeneration();
+      await this.#syncGeneration();
     });
   }
 
   /** On a miss, returns the stamps needed to store a result. */
-  fetch(key: string, dependencies: readonly Versioned[]): Promise<Fetched> {
+  fetch(key: string, dependencies: readonly VersionedDependency[]): Promise<Fetched> {
     if (this.#unsettled > 0) return Promise.resolve({ kind: "none" });
     return this.#guarded<Fetched>({ kind: "none" }, async () => {
       const generation = this.#generation;
       const entryKey = this.#keyOf("r", key);
       // The result must be read before the stamps.
-      const entry = this.#memory.get(entryKey);
+      const entry = this.#client.get(entryKey);
       const stamps = this.#stampsOf(dependencies);
       const [value, found] = await Promise.all([entry, stamps]);
       if (found === undefined || generation !== this.#generation) return { kind: "none" };
-      const bytes = value && this.#opened(entryKey, value, found);
+      const bytes = value && this.#verify(entryKey, value, found);
       return bytes === undefined ? { kind: "miss", stamps: found } : { kind: "hit", bytes };
     });
   }
@@ -167,7 +167,7 @@ export class SharedResults {
   /** Stores a result, unless a dependency has changed since. */
   store(
     key: string,
-    dependencies: readonly Versioned[],
+    dependencies: readonly VersionedDependency[],
     stamps: readonly Uint8Array[],
     bytes: Uint8Array,
   ): Promise<void> {
@@ -175,25 +175,25 @@ export class SharedResults {
       const found = await this.#stampsOf(dependencies);
       if (found === undefined || !found.every((stamp, i) => isEqual(stamp, stamps[i]))) return;
       const entryKey = this.#keyOf("r", key);
-      const sealed = this.#sealed(entryKey, stamps, bytes);
-      await this.#memory.set(entryKey, sealed, this.#options.expireSeconds);
+      const signed = this.#sign(entryKey, stamps, bytes);
+      await this.#client.set(entryKey, signed, this.#options.expireSeconds);
     });
   }
 
   delete(key: string): Promise<void> {
-    return this.#guarded(undefined, () => this.#memory.delete(this.#keyOf("r", key)));
+    return this.#guarded(undefined, () => this.#client.delete(this.#keyOf("r", key)));
   }
 
   /**
    * Increments the writer counters and resolves to the targets. Reads `common` first, so that
    * `onChanged` applies remote changes before `targets` is evaluated.
    */
-  countIn(
-    common: readonly Versioned[],
-    targets: () => readonly Versioned[],
-  ): Promise<readonly Versioned[]> {
+  registerWriter(
+    common: readonly VersionedDependency[],
+    targets: () => readonly VersionedDependency[],
+  ): Promise<readonly VersionedDependency[]> {
     if (!this.#isReady) this.#mustRenew = true;
-    return this.#guarded<readonly Versioned[]>([], async () => {
+    return this.#guarded<readonly VersionedDependency[]>([], async () => {
       await this.#stampsOf(common);
       const chosen = targets();
       await Promise.all([
@@ -215,7 +215,7 @@ export class SharedResults {
   }
 
   /** Decrements the counters: the change was committed and is visible, or was not committed. */
-  countOut(targets: readonly Versioned[]): Promise<void> {
+  unregisterWriter(targets: readonly VersionedDependency[]): Promise<void> {
     const counters = this.#writers.leave(targets);
     return this.#guarded(undefined, async () => {
       await this.#checkGeneration();
@@ -225,57 +225,59 @@ export class SharedResults {
   }
 
   /** Current stamps; undefined if there are writers or the generation changed. */
-  async #stampsOf(dependencies: readonly Versioned[]): Promise<readonly Uint8Array[] | undefined> {
+  async #stampsOf(
+    dependencies: readonly VersionedDependency[],
+  ): Promise<readonly Uint8Array[] | undefined> {
     const generation = this.#checkGeneration();
     const read = dependencies.map(async (each) => {
       const [stamp, writers] = await Promise.all([
-        this.#memory.get(this.#keyOf("s", each.path)),
-        this.#memory.get(this.#writers.key(each)),
+        this.#client.get(this.#keyOf("s", each.path)),
+        this.#client.get(this.#writers.key(each)),
       ]);
-      const isCalm = writers === undefined || /^0*\s*$/.test(Buffer.from(writers).toString());
-      return { stamp: stamp ?? (await this.#restamp(each)), isCalm };
+      const hasNoWriters = writers === undefined || /^0*\s*$/.test(Buffer.from(writers).toString());
+      return { stamp: stamp ?? (await this.#restamp(each)), hasNoWriters };
     });
     const [isSame, found] = await Promise.all([generation, Promise.all(read)]);
     for (const [i, { stamp }] of found.entries()) this.#observe(dependencies[i], stamp);
-    if (!isSame || !found.every(({ isCalm }) => isCalm)) return undefined;
+    if (!isSame || !found.every(({ hasNoWriters }) => hasNoWriters)) return undefined;
     return found.map(({ stamp }) => stamp);
   }
 
   async #checkGeneration(): Promise<boolean> {
-    const found = await this.#memory.get(GENERATION_KEY);
+    const found = await this.#client.get(GENERATION_KEY);
     if (found !== undefined && textOf(found) === this.#generation) return true;
-    await this.#learnGeneration();
+    await this.#syncGeneration();
     return false;
   }
 
-  async #restamp(dependency: Versioned): Promise<Uint8Array> {
+  async #restamp(dependency: VersionedDependency): Promise<Uint8Array> {
     const stamp = this.#options.randomBytes(STAMP_SIZE);
-    dependency.seen = textOf(stamp);
-    await this.#memory.set(this.#keyOf("s", dependency.path), stamp, 0);
+    dependency.lastStamp = textOf(stamp);
+    await this.#client.set(this.#keyOf("s", dependency.path), stamp, 0);
     return stamp;
   }
 
-  #observe(dependency: Versioned | undefined, stamp: Uint8Array): void {
+  #observe(dependency: VersionedDependency | undefined, stamp: Uint8Array): void {
     if (dependency === undefined) return;
     const text = textOf(stamp);
-    if (dependency.seen === text) return;
-    dependency.seen = text;
+    if (dependency.lastStamp === text) return;
+    dependency.lastStamp = text;
     this.#options.onChanged(dependency);
   }
 
   /** memcached keys are limited to 250 bytes without whitespace. */
   #keyOf(kind: "r" | "s" | "w", name: string): string {
-    const sum = createHash("sha256").update(`${this.#generation}\0${name}`).digest("base64url");
-    return `pgpool:${kind}:${sum}`;
+    const hash = createHash("sha256").update(`${this.#generation}\0${name}`).digest("base64url");
+    return `pgpool:${kind}:${hash}`;
   }
 
-  #sealed(key: string, stamps: readonly Uint8Array[], bytes: Uint8Array): Uint8Array {
+  #sign(key: string, stamps: readonly Uint8Array[], bytes: Uint8Array): Uint8Array {
     const body = Buffer.concat([Buffer.of(stamps.length), ...stamps, bytes]);
     return Buffer.concat([MAGIC, this.#macOf(key, body), body]);
   }
 
   /** Returns the result if its HMAC and stamps match. */
-  #opened(key: string, value: Uint8Array, stamps: readonly Uint8Array[]): Uint8Array | undefined {
+  #verify(key: string, value: Uint8Array, stamps: readonly Uint8Array[]): Uint8Array | undefined {
     const bodyAt = MAGIC.length + MAC_SIZE;
     if (value.length <= bodyAt || !isEqual(value.subarray(0, MAGIC.length), MAGIC))
       return undefined;

@@ -3,31 +3,31 @@
  * decrements, so each counter covers one time period, and active writers also increment the next.
  */
 import type { Clock } from "../../core/base/ports.ts";
-import type { Versioned } from "./cached_database.ts";
-import type { SharedMemory } from "./shared_memory.ts";
+import type { VersionedDependency } from "./cached_database.ts";
+import type { SharedStore } from "./shared_memory.ts";
 
 const PERIOD_MS = 20_000;
-const LIFE_SECONDS = (4 * PERIOD_MS) / 1000;
+const TTL_SECONDS = (4 * PERIOD_MS) / 1000;
 /** How often `renew` must be called, well before half a period is over. */
 export const RENEW_MS = PERIOD_MS / 4;
 
 type Writing = { count: number; readonly keys: Set<string> };
 
 export class SharedWriters {
-  readonly #memory: SharedMemory;
+  readonly #client: SharedStore;
   readonly #clock: Clock;
   readonly #keyOf: (name: string) => string;
-  readonly #writing = new Map<Versioned, Writing>();
+  readonly #writing = new Map<VersionedDependency, Writing>();
 
   /** `clock` is the wall clock. Skew between pgpools must be under half a period. */
-  constructor(memory: SharedMemory, clock: Clock, keyOf: (name: string) => string) {
-    this.#memory = memory;
+  constructor(client: SharedStore, clock: Clock, keyOf: (name: string) => string) {
+    this.#client = client;
     this.#clock = clock;
     this.#keyOf = keyOf;
   }
 
   /** The counter key for the current period. */
-  key({ path }: Versioned): string {
+  key({ path }: VersionedDependency): string {
     return this.#keyOf(`${Math.floor(this.#clock() / PERIOD_MS)} ${path}`);
   }
 
@@ -36,14 +36,14 @@ export class SharedWriters {
   }
 
   /** Increments the counters. Rejects when that fails, and then none is incremented. */
-  async enter(targets: readonly Versioned[]): Promise<void> {
+  async enter(targets: readonly VersionedDependency[]): Promise<void> {
     for (const target of targets) {
       const writing = this.#writing.get(target) ?? { count: 0, keys: new Set() };
       writing.count++;
       this.#writing.set(target, writing);
     }
     try {
-      await this.#coverAll();
+      await this.#incrementAll();
     } catch (error) {
       this.leave(targets);
       throw error;
@@ -51,7 +51,7 @@ export class SharedWriters {
   }
 
   /** Unregisters locally. Pass the returned keys to `release` to update memcached. */
-  leave(targets: readonly Versioned[]): readonly string[] {
+  leave(targets: readonly VersionedDependency[]): readonly string[] {
     return targets.flatMap((target) => {
       const writing = this.#writing.get(target);
       if (writing === undefined || --writing.count > 0) return [];
@@ -61,20 +61,22 @@ export class SharedWriters {
   }
 
   async release(keys: readonly string[]): Promise<void> {
-    await Promise.all(keys.map((key) => this.#memory.count(key, -1, LIFE_SECONDS)));
+    await Promise.all(keys.map((key) => this.#client.count(key, -1, TTL_SECONDS)));
   }
 
   /** Must be called every `RENEW_MS` while there are writers. */
   renew(): Promise<void> {
-    return this.#coverAll();
+    return this.#incrementAll();
   }
 
-  async #coverAll(): Promise<void> {
-    await Promise.all([...this.#writing].map(([target, writing]) => this.#cover(target, writing)));
+  async #incrementAll(): Promise<void> {
+    await Promise.all(
+      [...this.#writing].map(([target, writing]) => this.#increment(target, writing)),
+    );
   }
 
   /** Increments the counters of this period and the nearest other one, since the clocks may differ. */
-  async #cover({ path }: Versioned, { keys }: Writing): Promise<void> {
+  async #increment({ path }: VersionedDependency, { keys }: Writing): Promise<void> {
     const now = this.#clock() / PERIOD_MS;
     const period = Math.floor(now);
     const nearest = now - period < 0.5 ? period - 1 : period + 1;
@@ -82,6 +84,6 @@ export class SharedWriters {
       .map((each) => this.#keyOf(`${each} ${path}`))
       .filter((key) => !keys.has(key));
     for (const key of missing) keys.add(key);
-    await Promise.all(missing.map((key) => this.#memory.count(key, 1, LIFE_SECONDS)));
+    await Promise.all(missing.map((key) => this.#client.count(key, 1, TTL_SECONDS)));
   }
 }

@@ -18,13 +18,13 @@ type Position = WalPosition & { readonly version: number; readonly at: number };
 type Standby = {
   readonly timeline: TimelineCheck;
   confirmed: { readonly version: number; readonly serial: number } | undefined;
-  askedAt: number;
+  queriedAt: number;
 };
 
 /** Restarts and closed connections leave entries behind. Evicting a live one only costs a query. */
 const STANDBYS_MAX = 4096;
 /** Minimum interval between queries of the same kind. */
-const ASK_AGAIN_MS = 50;
+const QUERY_INTERVAL_MS = 50;
 /** Older positions are retained more sparsely, for standbys with high lag. */
 const POSITIONS_MAX = 256;
 /** A position is removed when its neighbours are closer to each other than this fraction of its age. */
@@ -38,7 +38,7 @@ export class StandbyProgress {
   readonly #clock: Clock;
   readonly #positions: Position[] = [];
   readonly #standbys = new Map<ServerKey, Standby>();
-  #positionAskedAt = Number.NEGATIVE_INFINITY;
+  #positionQueriedAt = Number.NEGATIVE_INFINITY;
   #serial = 0;
 
   constructor(clock: Clock) {
@@ -47,8 +47,8 @@ export class StandbyProgress {
 
   /** The serial number at which the connection opened. Call first when it is new. */
   since(connection: object): number {
-    const known = this.#connections.get(connection);
-    if (known !== undefined) return known;
+    const cached = this.#connections.get(connection);
+    if (cached !== undefined) return cached;
     this.#connections.set(connection, ++this.#serial);
     return this.#serial;
   }
@@ -63,13 +63,13 @@ export class StandbyProgress {
    * Whether the server has replayed all changes up to `version`, for a connection that has been open since
    * `since`.
    */
-  shows(server: ServerKey, version: number, since: number): boolean {
+  hasReplayed(server: ServerKey, version: number, since: number): boolean {
     const confirmed = this.#standbys.get(server)?.confirmed;
     return confirmed !== undefined && confirmed.version >= version && confirmed.serial > since;
   }
 
   /** Whether the primary's position after all changes up to `version` is known. */
-  knows(version: number): boolean {
+  hasPosition(version: number): boolean {
     return (this.#positions.at(-1)?.version ?? -1) >= version;
   }
 
@@ -77,58 +77,62 @@ export class StandbyProgress {
    * The next query needed; "nothing" if rate-limited. Without `willSend` the query is deferred and
    * decided again later.
    */
-  next(server: ServerKey, version: number, isAsked = true): "position" | "replayed" | "nothing" {
+  nextQuery(
+    server: ServerKey,
+    version: number,
+    willSend = true,
+  ): "position" | "replayed" | "nothing" {
     const now = this.#clock();
     const latest = this.#positions.at(-1);
     if (latest === undefined || latest.version < version) {
-      if (now - this.#positionAskedAt < ASK_AGAIN_MS) return "nothing";
-      if (isAsked) this.#positionAskedAt = now;
+      if (now - this.#positionQueriedAt < QUERY_INTERVAL_MS) return "nothing";
+      if (willSend) this.#positionQueriedAt = now;
       return "position";
     }
     const standby = this.#standby(server);
-    if (now - standby.askedAt < ASK_AGAIN_MS) return "nothing";
-    if (isAsked) standby.askedAt = now;
+    if (now - standby.queriedAt < QUERY_INTERVAL_MS) return "nothing";
+    if (willSend) standby.queriedAt = now;
     return "replayed";
   }
 
   /** Whether the known position is so old that a commit should also read a new one. */
   get isOutdated(): boolean {
-    const since = this.#clock() - ASK_AGAIN_MS;
-    return this.#commitAskedAt <= since && this.#positionAskedAt <= since;
+    const since = this.#clock() - QUERY_INTERVAL_MS;
+    return this.#commitQueriedAt <= since && this.#positionQueriedAt <= since;
   }
 
   /** A commit reads the position now. */
-  askedWithCommit(): void {
-    this.#commitAskedAt = this.#clock();
+  recordCommitQuery(): void {
+    this.#commitQueriedAt = this.#clock();
   }
-  #commitAskedAt = Number.NEGATIVE_INFINITY;
+  #commitQueriedAt = Number.NEGATIVE_INFINITY;
 
   /**
    * Records the primary's WAL position covering `version`; undefined if there was no response. The
    * interval starts at the response, to avoid overloading a slow server.
    */
-  notePosition(version: number, position: WalPosition | undefined): void {
-    this.#positionAskedAt = this.#clock();
-    this.noteCommitted(version, position);
+  recordPosition(version: number, position: WalPosition | undefined): void {
+    this.#positionQueriedAt = this.#clock();
+    this.recordCommitted(version, position);
   }
 
   /** For a position queried with a commit, which does not rate-limit reads. */
-  noteCommitted(version: number, position: WalPosition | undefined): void {
+  recordCommitted(version: number, position: WalPosition | undefined): void {
     const at = this.#clock();
     if (position === undefined) return;
     const { lsn, timeline } = position;
     const latest = this.#positions.at(-1);
     if (latest !== undefined) {
       // The primary's address can move to a promoted server without a failover in pgpool.
-      if (timeline > latest.timeline) this.forget();
+      if (timeline > latest.timeline) this.clear();
       else if (timeline < latest.timeline || latest.version >= version || latest.lsn > lsn) return;
     }
     this.#positions.push({ version, lsn, timeline, at });
-    if (this.#positions.length > POSITIONS_MAX) this.#forgetOne(at);
+    if (this.#positions.length > POSITIONS_MAX) this.#evictPosition(at);
   }
 
   /** Removes the oldest position that is not needed, or else the oldest one. */
-  #forgetOne(now: number): void {
+  #evictPosition(now: number): void {
     const isClose = ({ at }: Position, index: number) => {
       const [before, after] = [this.#positions[index - 1], this.#positions[index + 1]];
       if (before === undefined || after === undefined) return false;
@@ -138,9 +142,9 @@ export class StandbyProgress {
   }
 
   /** Stores the replay position of a standby. After a restart it may be lower than before. */
-  noteReplayed(server: ServerKey, position: WalPosition | undefined): void {
+  recordReplayed(server: ServerKey, position: WalPosition | undefined): void {
     const standby = this.#standby(server);
-    standby.askedAt = this.#clock();
+    standby.queriedAt = this.#clock();
     if (position === undefined) return;
     const { lsn } = position;
     // The primary's position includes the header of a new segment, although there is no record after it
@@ -159,7 +163,7 @@ export class StandbyProgress {
       standby = {
         timeline: new TimelineCheck(),
         confirmed: undefined,
-        askedAt: Number.NEGATIVE_INFINITY,
+        queriedAt: Number.NEGATIVE_INFINITY,
       };
       this.#standbys.set(server, standby);
     }
@@ -167,10 +171,10 @@ export class StandbyProgress {
   }
 
   /** The primary has changed, so the old positions are invalid. */
-  forget(): void {
+  clear(): void {
     this.#positions.length = 0;
     this.#standbys.clear();
-    this.#positionAskedAt = Number.NEGATIVE_INFINITY;
-    this.#commitAskedAt = Number.NEGATIVE_INFINITY;
+    this.#positionQueriedAt = Number.NEGATIVE_INFINITY;
+    this.#commitQueriedAt = Number.NEGATIVE_INFINITY;
   }
 }

@@ -5,8 +5,8 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { Changes, StatementFacts } from "../../core/sql/analysis/facts.ts";
-import type { Freshness, FreshnessQuestions } from "../routing/freshness.ts";
+import type { Changes, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";
 
@@ -17,9 +17,9 @@ export type ReadingSession = {
   /** Since when the connection to this node has been open, as a serial number of `StandbyProgress`. */
   readonly openSince: (node: NodeId) => number;
   /** Whether this node and the primary can return WAL positions. */
-  readonly tellsPosition: (node: NodeId) => boolean;
+  readonly reportsWalPosition: (node: NodeId) => boolean;
   /** Whether a query can be sent now; else the read waits and is decided on again. */
-  readonly mayAsk: () => boolean;
+  readonly canQuery: () => boolean;
   /**
    * Whether the session can read pg_proc and the relation catalogs; undefined if not checked yet.
    */
@@ -37,7 +37,7 @@ export class StrictReads implements Freshness {
   readonly #cache: QueryCache;
   readonly #session: ReadingSession;
   /** The version that the current read must see. */
-  #wanted: number | undefined;
+  #requiredVersion: number | undefined;
   #rounds = 0;
 
   constructor(cache: QueryCache, session: ReadingSession) {
@@ -45,70 +45,78 @@ export class StrictReads implements Freshness {
     this.#session = session;
   }
 
-  of(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
-    this.#lacking = undefined;
-    const found = this.#look(facts, node);
+  of(
+    analysis: StatementAnalysis | undefined,
+    node: NodeId,
+  ): "shown" | "missing" | FreshnessLookups {
+    this.#missing = undefined;
+    const found = this.#check(analysis, node);
     if (typeof found === "object" && ++this.#rounds <= ROUNDS_MAX) return found;
     this.readFailed();
     return found === "shown" ? "shown" : "missing";
   }
 
-  #look(facts: StatementFacts | undefined, node: NodeId): "shown" | "missing" | FreshnessQuestions {
-    if (facts !== undefined && readsNothing(facts)) return "shown";
+  #check(
+    analysis: StatementAnalysis | undefined,
+    node: NodeId,
+  ): "shown" | "missing" | FreshnessLookups {
+    if (analysis !== undefined && readsNothing(analysis)) return "shown";
     const { standbys, versions } = this.#cache;
-    const { serverOf, openSince, tellsPosition, uncommitted, keepsSnapshot } = this.#session;
+    const { serverOf, openSince, reportsWalPosition, uncommitted, keepsSnapshot } = this.#session;
     // The query would take the transaction's snapshot before the replay position is known.
     if (uncommitted().kind !== "nothing" || keepsSnapshot()) return "missing";
-    this.#wanted ??= versions.mark();
-    if (standbys.shows(serverOf(node), this.#wanted, openSince(node))) return "shown";
-    this.#lacking = this.#wanted;
-    if (!tellsPosition(node)) return "missing";
-    if (!standbys.knows(this.#wanted)) {
+    this.#requiredVersion ??= versions.mark();
+    if (standbys.hasReplayed(serverOf(node), this.#requiredVersion, openSince(node)))
+      return "shown";
+    this.#missing = this.#requiredVersion;
+    if (!reportsWalPosition(node)) return "missing";
+    if (!standbys.hasPosition(this.#requiredVersion)) {
       // Other pgpools sharing memcached cannot cache an orphaned writer's tables until its backend
       // exits.
       const pids = this.#cache.orphans();
-      const aboutWriters = pids === undefined ? [] : [{ kind: "processes", pids } as const];
-      return { questions: [{ kind: "position" }, ...aboutWriters], node: undefined };
+      const orphanLookups = pids === undefined ? [] : [{ kind: "processes", pids } as const];
+      return { lookups: [{ kind: "position" }, ...orphanLookups], node: undefined };
     }
-    if (this.#hasAsked === this.#wanted) return "missing";
-    if (this.#session.mayAsk()) this.#hasAsked = this.#wanted;
-    return { questions: [{ kind: "replayed" }], node };
+    if (this.#queriedVersion === this.#requiredVersion) return "missing";
+    if (this.#session.canQuery()) this.#queriedVersion = this.#requiredVersion;
+    return { lookups: [{ kind: "replayed" }], node };
   }
   /** The version for which the standby was last queried. */
-  #hasAsked: number | undefined;
+  #queriedVersion: number | undefined;
 
   /** The next read must also see later commits. */
   readFailed(): void {
-    this.#wanted = undefined;
+    this.#requiredVersion = undefined;
     this.#rounds = 0;
   }
 
   /** Every read needs a new query. */
-  shows(): boolean {
+  isFresh(): boolean {
     return false;
   }
 
   /** A concurrent session may have queried another standby. */
-  showsInstead(node: NodeId): boolean {
+  isFreshFallback(node: NodeId): boolean {
     const { serverOf, openSince } = this.#session;
-    const wanted = this.#lacking;
+    const required = this.#missing;
     return (
-      wanted !== undefined && this.#cache.standbys.shows(serverOf(node), wanted, openSince(node))
+      required !== undefined &&
+      this.#cache.standbys.hasReplayed(serverOf(node), required, openSince(node))
     );
   }
   /** The change that was missing on the last node. */
-  #lacking: number | undefined;
+  #missing: number | undefined;
 
-  readonly alwaysAsks = true;
+  readonly alwaysQueries = true;
   readonly isAhead = false;
   whenEven(): void {}
-  answered(): void {}
-  sawPrimary(): void {}
+  onResponsesComplete(): void {}
+  onPrimaryResponse(): void {}
   transactionEnded(): void {}
 }
 
-const readsNothing = ({ cache, reachesUnnamed }: StatementFacts): boolean =>
-  cache.mayForce &&
+const readsNothing = ({ cache, indirectTempAccess }: StatementAnalysis): boolean =>
+  cache.isForceCacheable &&
   cache.reads.length === 0 &&
   cache.functions.length === 0 &&
-  reachesUnnamed === "nothing";
+  indirectTempAccess === "nothing";

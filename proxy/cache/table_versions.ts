@@ -10,7 +10,12 @@
 
 import type { Changes } from "../../core/sql/analysis/cache_facts.ts";
 import { ChangingSet, type Member } from "../util/changing_set.ts";
-import { CachedDatabase, type DatabaseCatalog, type Reads, Versioned } from "./cached_database.ts";
+import {
+  CachedDatabase,
+  type DatabaseCatalog,
+  type ReadSet,
+  VersionedDependency,
+} from "./cached_database.ts";
 import type { ResultStore } from "./result_store.ts";
 
 /** Exceeding this resets the database's cache, since clients can invent table names. */
@@ -21,29 +26,29 @@ export type InvalidationCause = "write" | "definition" | "command" | "failover";
 
 /** A running read whose result may be cached. */
 export type ReadMark = {
-  readonly reads: Reads;
+  readonly reads: ReadSet;
   readonly sentAt: number;
   /** The latest version among its dependencies. */
   readonly changedAt: number;
 };
 
 /** Must be ended or canceled once the outcome is known. */
-export type Flux = Member & {
+export type PendingCommit = Member & {
   readonly database: CachedDatabase;
-  targets: readonly Versioned[];
+  targets: readonly VersionedDependency[];
   readonly changes: Changes;
   /** The catalog used to compute `targets`. */
   readonly catalog: DatabaseCatalog | undefined;
-  isOver: boolean;
+  isDone: boolean;
 };
 
 export class TableVersions {
   readonly #store: ResultStore;
   readonly #databases = new Map<string, CachedDatabase>();
-  readonly #everything = new Versioned("");
+  readonly #everything = new VersionedDependency("");
   #now = 1;
   /** The number of removed results, by cause. */
-  readonly forgotten: { readonly [C in InvalidationCause]: number } & Record<
+  readonly invalidated: { readonly [C in InvalidationCause]: number } & Record<
     InvalidationCause,
     number
   > = { write: 0, definition: 0, command: 0, failover: 0 };
@@ -79,15 +84,15 @@ export class TableVersions {
   #committed = 1;
 
   /** The result is valid as long as `database.catalog` stays the same. */
-  reads(database: CachedDatabase, names: Iterable<string>): Reads {
-    if (database.tables.size > TABLES_MAX) this.#startAfresh(database);
-    const tables: Versioned[] = [];
+  reads(database: CachedDatabase, names: Iterable<string>): ReadSet {
+    if (database.tables.size > TABLES_MAX) this.#reset(database);
+    const tables: VersionedDependency[] = [];
     for (const name of names) tables.push(database.table(name));
     return { database, tables, dependencies: [...this.commonOf(database), ...tables] };
   }
 
   /** Call before sending a read. Undefined if a dependency has a pending commit. */
-  begin(reads: Reads): ReadMark | undefined {
+  begin(reads: ReadSet): ReadMark | undefined {
     let changedAt = 0;
     for (const { writers, version } of reads.dependencies) {
       if (writers > 0) return undefined;
@@ -97,50 +102,57 @@ export class TableVersions {
   }
 
   /** The latest version among the dependencies. */
-  changedAt({ dependencies }: Reads): number {
+  changedAt({ dependencies }: ReadSet): number {
     let changedAt = 0;
     for (const { version } of dependencies) if (version > changedAt) changedAt = version;
     return changedAt;
   }
 
-  isInFlux({ dependencies }: Reads): boolean {
+  hasPendingCommit({ dependencies }: ReadSet): boolean {
     return dependencies.some(({ writers }) => writers > 0);
   }
 
   /** Whether no commit is pending. */
-  get isQuiet(): boolean {
-    return this.#fluxes.size === 0;
+  get isIdle(): boolean {
+    return this.#pendingCommits.size === 0;
   }
-  readonly #fluxes = new ChangingSet<Flux>();
+  readonly #pendingCommits = new ChangingSet<PendingCommit>();
 
   /** The writers that are committing changes of these tables. */
-  writersOf(reads: Reads | "anything"): readonly Flux[] {
-    const all = [...this.#fluxes];
+  writersOf(reads: ReadSet | "anything"): readonly PendingCommit[] {
+    const all = [...this.#pendingCommits];
     if (reads === "anything") return all;
     return all.filter(({ targets }) => targets.some((each) => reads.dependencies.includes(each)));
   }
 
   /** Whether no dependency of the read has changed since. */
-  holds({ reads, sentAt }: ReadMark): boolean {
+  isValid({ reads, sentAt }: ReadMark): boolean {
     if (sentAt === this.#now) return true;
     return reads.dependencies.every(({ version, writers }) => writers === 0 && version <= sentAt);
   }
 
-  forgetVerdicts(): void {
-    for (const { catalog } of this.#databases.values()) catalog?.forgetVerdicts();
+  clearCacheability(): void {
+    for (const { catalog } of this.#databases.values()) catalog?.clearCacheability();
   }
 
   /** Call this before a message is sent that may commit these changes. */
-  beginFlux(database: CachedDatabase, changes: Changes): Flux {
+  beginCommit(database: CachedDatabase, changes: Changes): PendingCommit {
     const targets = this.targetsOf(database, changes);
     this.#addWriter(targets);
     const { catalog } = database;
-    const flux: Flux = { database, targets, changes, catalog, isOver: false, indexInSet: -1 };
-    this.#fluxes.add(flux);
-    return flux;
+    const commit: PendingCommit = {
+      database,
+      targets,
+      changes,
+      catalog,
+      isDone: false,
+      indexInSet: -1,
+    };
+    this.#pendingCommits.add(commit);
+    return commit;
   }
 
-  #addWriter(targets: readonly Versioned[]): void {
+  #addWriter(targets: readonly VersionedDependency[]): void {
     for (const target of targets) {
       target.writers++;
       this.#change(target, "write");
@@ -148,67 +160,66 @@ export class TableVersions {
   }
 
   /** Call this when the catalogs were read again. A new trigger, for example, adds tables to running writes. */
-  extendFluxes(database: CachedDatabase): void {
-    for (const flux of this.#fluxes) {
-      if (flux.database !== database) continue;
-      const known = new Set(flux.targets);
-      const more = this.targetsOf(database, flux.changes).filter((each) => !known.has(each));
+  extendCommits(database: CachedDatabase): void {
+    for (const commit of this.#pendingCommits) {
+      if (commit.database !== database) continue;
+      const existing = new Set(commit.targets);
+      const more = this.targetsOf(database, commit.changes).filter((each) => !existing.has(each));
       this.#addWriter(more);
-      flux.targets = [...flux.targets, ...more];
+      commit.targets = [...commit.targets, ...more];
     }
   }
 
   /** The changes were committed, or may have been. */
-  endFlux(database: CachedDatabase, flux: Flux): void {
-    this.cancelFlux(flux);
-    const { changes, targets, catalog } = flux;
-    const redefines =
-      changes.kind === "all" || (changes.kind === "database" && changes.definitions);
-    if (redefines) this.forget(database, changes, "definition");
-    else if (catalog !== database.catalog) this.forget(database, changes, "write");
+  endCommit(database: CachedDatabase, commit: PendingCommit): void {
+    this.cancelCommit(commit);
+    const { changes, targets, catalog } = commit;
+    const isDdl = changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
+    if (isDdl) this.invalidate(database, changes, "definition");
+    else if (catalog !== database.catalog) this.invalidate(database, changes, "write");
     else this.#changeAll(targets, "write");
   }
 
   /** The changes were not committed. */
-  cancelFlux(flux: Flux): void {
-    this.#fluxes.delete(flux);
-    flux.isOver = true;
-    for (const target of flux.targets) target.writers--;
+  cancelCommit(commit: PendingCommit): void {
+    this.#pendingCommits.delete(commit);
+    commit.isDone = true;
+    for (const target of commit.targets) target.writers--;
   }
 
   /** A client of another pgpool has changed this. */
-  changedElsewhere(dependency: Versioned): void {
+  onRemoteChange(dependency: VersionedDependency): void {
     const isEverything = dependency === this.#everything;
-    if (isEverything) for (const each of this.#databases.values()) redefine(each);
-    else if (dependency instanceof CachedDatabase) redefine(dependency);
+    if (isEverything) for (const each of this.#databases.values()) invalidateCatalog(each);
+    else if (dependency instanceof CachedDatabase) invalidateCatalog(dependency);
     this.#change(dependency, "write");
     this.#committed = this.#now;
   }
 
   /** The dependencies of all results of a database. */
-  commonOf(database: CachedDatabase): readonly Versioned[] {
+  commonOf(database: CachedDatabase): readonly VersionedDependency[] {
     return [this.#everything, database];
   }
 
-  forget(database: CachedDatabase, changes: Changes, cause: InvalidationCause): void {
+  invalidate(database: CachedDatabase, changes: Changes, cause: InvalidationCause): void {
     if (changes.kind === "all") {
-      for (const each of this.#databases.values()) redefine(each);
-    } else if (changes.kind === "database" && changes.definitions) redefine(database);
+      for (const each of this.#databases.values()) invalidateCatalog(each);
+    } else if (changes.kind === "database" && changes.isDdl) invalidateCatalog(database);
     this.#changeAll(this.targetsOf(database, changes), cause);
   }
 
-  #changeAll(targets: readonly Versioned[], cause: InvalidationCause): void {
+  #changeAll(targets: readonly VersionedDependency[], cause: InvalidationCause): void {
     for (const target of targets) this.#change(target, cause);
     this.#committed = this.#now;
   }
 
-  #change(target: Versioned, cause: InvalidationCause): void {
+  #change(target: VersionedDependency, cause: InvalidationCause): void {
     target.version = ++this.#now;
-    this.forgotten[cause] += this.#removeAllOf(target);
+    this.invalidated[cause] += this.#removeAllOf(target);
   }
 
   /** Results are indexed only by table, since database-wide invalidation is rare. */
-  #removeAllOf(target: Versioned): number {
+  #removeAllOf(target: VersionedDependency): number {
     if (target instanceof CachedDatabase) return this.#store.removeSpaces(target.spaces.values());
     if (target !== this.#everything) return this.#store.removeAllOf(target);
     let count = 0;
@@ -219,7 +230,7 @@ export class TableVersions {
   }
 
   /** All dependencies that these changes affect. */
-  targetsOf(database: CachedDatabase, changes: Changes): readonly Versioned[] {
+  targetsOf(database: CachedDatabase, changes: Changes): readonly VersionedDependency[] {
     switch (changes.kind) {
       case "nothing":
         return [];
@@ -230,22 +241,22 @@ export class TableVersions {
       case "tables": {
         // Without the catalog, any table may be affected.
         if (database.catalog === undefined) return [database];
-        const names = database.catalog.writtenWith(changes.names);
+        const names = database.catalog.affectedTables(changes.names);
         return names === "unknown" ? [database] : names.map((name) => database.table(name));
       }
     }
   }
 
-  #startAfresh(database: CachedDatabase): void {
+  #reset(database: CachedDatabase): void {
     this.#change(database, "command");
     this.#committed = this.#now;
-    redefine(database);
+    invalidateCatalog(database);
     for (const [name, table] of database.tables)
       if (table.writers === 0) database.tables.delete(name);
   }
 }
 
-function redefine(database: CachedDatabase): void {
+function invalidateCatalog(database: CachedDatabase): void {
   database.generation++;
   database.catalog = undefined;
 }

@@ -6,114 +6,114 @@ import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Readable } from "node:stream";
 import type { Log } from "../../core/base/ports.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
-import { pause } from "../backend/connection.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { sleep } from "../backend/connection.ts";
 
 /** Maximum bytes logged per command. The rest is discarded. */
 const OUTPUT_MAX = 64 * 1024;
 /** Maximum characters per line. */
 const LINE_MAX = 1024;
-const LONG_MS = 30_000;
+const SLOW_WARNING_MS = 30_000;
 /** Retry policy for a spawn that fails from resource exhaustion. */
-const START_TRIES = 30;
-const START_PAUSE_MS = 1000;
+const SPAWN_ATTEMPTS = 30;
+const SPAWN_RETRY_MS = 1000;
 
 /**
  * Resolves to true on exit status 0, and logs any other status. Never rejects. After an abort the
  * command keeps running, but its pipes close when this process exits.
  */
 export async function runCommand(
-  text: string,
+  command: string,
   log: Log,
   signal: AbortSignal,
-  triesMax = START_TRIES,
+  triesMax = SPAWN_ATTEMPTS,
 ): Promise<boolean> {
-  log.write("LOG", `execute command: ${text}`);
+  log.write("LOG", `execute command: ${command}`);
   for (let tries = 1; !signal.aborted; tries++) {
     try {
-      const child = spawn("/bin/sh", ["-c", text], { stdio: ["ignore", "pipe", "pipe"] });
+      const child = spawn("/bin/sh", ["-c", command], { stdio: ["ignore", "pipe", "pipe"] });
       // A failed spawn has no pipes and reports its error as an event.
       if (child.pid === undefined) await once(child, "spawn");
-      return await untilEnded(child, text, log, signal);
+      return await waitForExit(child, command, log, signal);
     } catch (error) {
-      const lack = lackOf(error);
-      const detail = `${text}: ${lack ?? (error instanceof Error ? error.message : error)}`;
-      if (lack === undefined || tries === triesMax) {
+      const resourceError = resourceErrorOf(error);
+      const detail = `${command}: ${resourceError ?? (error instanceof Error ? error.message : error)}`;
+      if (resourceError === undefined || tries === triesMax) {
         log.write("WARNING", "could not execute a command", { detail });
         break;
       }
       if (tries === 1) log.write("WARNING", "a command cannot be started yet", { detail });
-      await pause(START_PAUSE_MS, signal);
+      await sleep(SPAWN_RETRY_MS, signal);
     }
   }
   return false;
 }
 
-function untilEnded(
+function waitForExit(
   child: ChildProcessByStdio<null, Readable, Readable>,
-  text: string,
+  command: string,
   log: Log,
   signal: AbortSignal,
 ): Promise<boolean> {
   return new Promise((resolve) => {
     const slow = setTimeout(() => {
-      log.write("WARNING", `a command still runs after ${LONG_MS / 1000} seconds`, {
-        detail: text,
+      log.write("WARNING", `a command still runs after ${SLOW_WARNING_MS / 1000} seconds`, {
+        detail: command,
       });
-    }, LONG_MS);
-    const output = new Output(log);
-    output.take(child.stdout);
-    output.take(child.stderr);
-    const over = (successful: boolean) => {
+    }, SLOW_WARNING_MS);
+    const output = new OutputLogger(log);
+    output.consume(child.stdout);
+    output.consume(child.stderr);
+    const finish = (successful: boolean) => {
       clearTimeout(slow);
-      signal.removeEventListener("abort", left);
+      signal.removeEventListener("abort", onAbort);
       resolve(successful);
     };
-    const left = () => {
+    const onAbort = () => {
       child.unref();
-      over(false);
+      finish(false);
     };
-    signal.addEventListener("abort", left, { once: true });
+    signal.addEventListener("abort", onAbort, { once: true });
     // Not "close", since a server that the script has started may keep the pipes open.
-    child.once("exit", (code, by) => {
+    child.once("exit", (code, exitSignal) => {
       if (code !== 0) {
-        const end = by === null ? `exited with ${code}` : `was ended by ${by}`;
-        log.write("WARNING", `a command ${end}`, { detail: text });
+        const end = exitSignal === null ? `exited with ${code}` : `was ended by ${exitSignal}`;
+        log.write("WARNING", `a command ${end}`, { detail: command });
       }
-      over(code === 0);
+      finish(code === 0);
     });
   });
 }
 
 /** Logs the output of a command line by line. */
-class Output {
+class OutputLogger {
   readonly #log: Log;
-  #left = OUTPUT_MAX;
+  #remaining = OUTPUT_MAX;
 
   constructor(log: Log) {
     this.#log = log;
   }
 
-  take(stream: Readable): void {
+  consume(stream: Readable): void {
     let rest = "";
-    const say = (line: string) => {
-      if (line !== "" && this.#left > 0) this.#say(line);
+    const logLine = (line: string) => {
+      if (line !== "" && this.#remaining > 0) this.#logLine(line);
     };
     stream.on("data", (chunk: Buffer) => {
-      if (this.#left <= 0) return;
+      if (this.#remaining <= 0) return;
       const lines = (rest + chunk.toString()).split("\n");
       rest = (lines.pop() ?? "").slice(0, LINE_MAX);
-      for (const line of lines) say(line);
+      for (const line of lines) logLine(line);
     });
-    stream.on("end", () => say(rest));
+    stream.on("end", () => logLine(rest));
     stream.on("error", () => {}); // "exit" reports the end of the command
     if ("unref" in stream && typeof stream.unref === "function") stream.unref();
   }
 
-  #say(line: string): void {
-    this.#left -= line.length + 1;
+  #logLine(line: string): void {
+    this.#remaining -= line.length + 1;
     this.#log.write("LOG", `command output: ${line.slice(0, LINE_MAX)}`);
-    if (this.#left <= 0) {
+    if (this.#remaining <= 0) {
       this.#log.write("WARNING", `more than ${OUTPUT_MAX} bytes of output are not logged`);
     }
   }

@@ -16,45 +16,45 @@ import {
   replicates,
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { fenceText } from "../../core/cluster/command_text.ts";
+import { fenceCommand } from "../../core/cluster/command_text.ts";
 import type {
+  AdminResult,
   ClusterControl,
   Drained,
-  Hold,
-  OrderResult,
-  OtherPgpools,
   PromoteOptions,
+  TransitionLock,
+  WatchdogPeers,
 } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
-import type { HealthFacts, NodeHealth } from "../../core/cluster/health.ts";
-import { whyOutdated } from "../../core/cluster/refusals.ts";
+import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
+import { staleReason } from "../../core/cluster/refusals.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import {
-  failingOf,
-  type ProbeWorld,
-  pause,
+  classifyFailure,
+  type ProbeDeps,
+  ProbeTimeout,
   reasonOf,
-  TooSlow,
+  sleep,
   withBackend,
 } from "../backend/connection.ts";
-import type { EngineControl, LossSign } from "../backend/engine_control.ts";
+import type { DisconnectKind, EngineControl } from "../backend/engine_control.ts";
 import { runCommand } from "./command.ts";
 import { Controller, type StatusStore } from "./controller.ts";
 import { Failover } from "./failover.ts";
-import { HealthChecks, type TryResult } from "./health_check.ts";
-import { StreamingCheck, srChecker } from "./probes.ts";
+import { HealthChecks, type ProbeResult } from "./health_check.ts";
+import { StreamingCheck, srCheckLogin } from "./probes.ts";
 import { Promotion } from "./promotion.ts";
-import { Returns } from "./returns.ts";
-import { askStatsReaders, StatsReaders } from "./stats_readers.ts";
+import { Reattacher } from "./returns.ts";
+import { queryStatsReaders, StatsReaders } from "./stats_readers.ts";
 
 export type ControlPlaneOptions = {
-  readonly world: ProbeWorld;
+  readonly deps: ProbeDeps;
   readonly store: StatusStore;
   readonly log: Log;
   /** Wall clock, for display only. */
   readonly clock: Clock;
   /** In milliseconds. */
-  readonly steadyClock: Clock;
+  readonly monotonicClock: Clock;
   readonly pid: number;
   /**
    * For health_check_test: the content of the file backend_down_request in work_dir; undefined when there
@@ -66,15 +66,15 @@ export type ControlPlaneOptions = {
    */
   readonly drain: (nodes: readonly NodeId[], timeoutMs: number) => Promise<Drained>;
   /** May be set even without a watchdog. */
-  readonly otherPgpools?: OtherPgpools | undefined;
+  readonly peers?: WatchdogPeers | undefined;
 };
 
 /** Minimum interval between health checks triggered by lost connections. */
-const HURRY_MS = 250;
-const STATS_READERS_MS = 5000;
+const RECHECK_MIN_MS = 250;
+const STATS_READERS_TIMEOUT_MS = 5000;
 /** How often to check whether a primary that leaves the cluster has a successor, in milliseconds. */
-const LEAVE_MS = 500;
-const LACK_MS = 1000;
+const SUCCESSOR_POLL_MS = 500;
+const RESOURCE_RETRY_MS = 1000;
 const SWITCHOVER_PROBE_MS = 3000;
 const SWITCHOVER_CONFIRM_MS = 3000;
 const SWITCHOVER_POLL_MS = 100;
@@ -86,45 +86,45 @@ export class ControlPlane implements ClusterControl, EngineControl {
   readonly #streaming: StreamingCheck;
   readonly #health: HealthChecks;
   readonly #promotion: Promotion;
-  readonly #returns: Returns;
+  readonly #reattacher: Reattacher;
   readonly #statsReaders: StatsReaders;
   readonly #stop = new AbortController();
   /** Nodes that are checked after a lost connection. */
   readonly #suspected = new Set<NodeId>();
-  readonly #hurriedAt = new Map<NodeId, number>();
+  readonly #recheckedAt = new Map<NodeId, number>();
 
   constructor(options: ControlPlaneOptions) {
     this.#options = options;
-    const { world, log, clock: timeOfDay, steadyClock: clock, pid, store, otherPgpools } = options;
-    const config = world.config();
+    const { deps, log, clock: timeOfDay, monotonicClock: clock, pid, store, peers } = options;
+    const config = deps.config();
     const { backends, backend_clustering_mode: mode } = config;
     const areAwaited = isFailoverExternal(config);
     this.#controller = new Controller({ mode, backends, store, areAwaited, log, clock: timeOfDay });
     const controller = this.#controller;
     this.#streaming = new StreamingCheck({
-      world: { ...world, log: logOf(log, pid, "WORKER", "sr_check_worker") },
+      deps: { ...deps, log: logOf(log, pid, "WORKER", "sr_check_worker") },
       controller,
-      mayJudge: () =>
-        !this.#failover.busy && !this.#failover.following && otherPgpools?.isFollowing !== true,
-      learnStatsReaders: (users) => this.#statsReaders.learn(users),
-      succeed: (succession) => void this.#failover.request({ kind: "succeed", ...succession }),
+      mayCheck: () =>
+        !this.#failover.busy && !this.#failover.following && peers?.isFollowing !== true,
+      setStatsReaders: (users) => this.#statsReaders.set(users),
+      onPrimaryChange: (change) => void this.#failover.request({ kind: "succeed", ...change }),
       detachIneligible: (node, why) => {
-        if (!this.#leads) return;
+        if (!this.#isLeader) return;
         log.write("WARNING", `detaching node ${node}: ${why}`, {
           hint: "Check its address, or rebuild it as a standby of the current primary.",
         });
         const request = { kind: "detach", nodes: [node], why } as const;
         void this.#failover.request(request, { confirmed: true, switchover: true });
       },
-      detachFalse: (node) => {
-        if (!this.#leads) return;
+      detachFalseNode: (node) => {
+        if (!this.#isLeader) return;
         const why = "it calls itself the primary, and is not";
         const request = { kind: "detach", nodes: [node], why } as const;
         void this.#failover.request(request, { confirmed: true, switchover: true });
       },
     });
     this.#promotion = new Promotion({
-      world,
+      deps,
       state: () => controller.state,
       log,
       hasWatchdog: config.use_watchdog,
@@ -133,36 +133,36 @@ export class ControlPlane implements ClusterControl, EngineControl {
         void this.#failover.request(request, { confirmed: true });
       },
       // No retries, since the old primary must be probed again before another attempt.
-      fence: (lost, heir) =>
-        runCommand(fenceText(world.config(), lost, heir), log, this.#stop.signal, 1),
+      fence: (lost, nextPrimary) =>
+        runCommand(fenceCommand(deps.config(), lost, nextPrimary), log, this.#stop.signal, 1),
     });
     this.#failover = new Failover({
       controller,
-      rules: world.config,
+      rules: deps.config,
       log,
       pid,
       findPrimary: () => this.#streaming.findPrimary(),
       findSuccessor: (lost) => this.#streaming.findSuccessor(lost),
-      isBack: async (node) => {
-        const answer = this.#isSaidDown(node) ? undefined : await this.#streaming.answerOf(node);
-        return answer === "primary" || answer === "there";
+      mayBePrimary: async (node) => {
+        const role = this.#isSimulatedDown(node) ? undefined : await this.#streaming.roleOf(node);
+        return role === "primary" || role === "there";
       },
-      elect: async (lost) => (this.#leads ? await this.#promotion.elect(lost) : undefined),
+      elect: async (lost) => (this.#isLeader ? await this.#promotion.elect(lost) : undefined),
       run: async (text) => void (await runCommand(text, log, this.#stop.signal)),
-      pause,
+      pause: sleep,
       clock,
-      judge: async (request, details) => (await otherPgpools?.judge(request, details)) ?? "proceed",
-      leaderSince: () => otherPgpools?.leaderSince,
-      follow: async (begins) => await otherPgpools?.follow(begins),
-      awaitOthers: async () => await otherPgpools?.awaitOthers(),
+      decide: async (request, details) => (await peers?.decide(request, details)) ?? "proceed",
+      leaderSince: () => peers?.leaderSince,
+      follow: async (begins) => await peers?.notifyFollowPrimary(begins),
+      waitForPeers: async () => await peers?.waitForPeers(),
     });
     const healthLog = logOf(log, pid, "HEALTH_CHECK", "health_check");
     this.#health = new HealthChecks({
-      factsOf: (node) => this.#healthFacts(node),
+      inputOf: (node) => this.#healthInput(node),
       clock,
       after,
       log: healthLog,
-      attempt: (node, timeoutMs, signal) => this.#attempt(node, timeoutMs, signal),
+      attempt: (node, timeoutMs, signal) => this.#probe(node, timeoutMs, signal),
       detach: (node, why, switchover) => this.#detach(node, why, switchover),
       attach: (node, restore) => {
         // the node may have missed a write, so an operator has to decide
@@ -171,19 +171,19 @@ export class ControlPlane implements ClusterControl, EngineControl {
         void this.#failover.request(request, { confirmed: true });
       },
     });
-    this.#returns = new Returns({
+    this.#reattacher = new Reattacher({
       state: () => controller.state,
       mayAct: () =>
-        this.#leads && controller.state.ongoing === undefined && !this.#failover.following,
+        this.#isLeader && controller.state.ongoing === undefined && !this.#failover.following,
       promoter: () => {
-        const { failover_command, failover_method } = world.config();
+        const { failover_command, failover_method } = deps.config();
         if (failover_command !== "") return "command";
         const isWatched = failover_method === "promote" && this.state.lostPrimary !== undefined;
         return isWatched ? "pgpool" : "nobody";
       },
-      ask: async (node) => {
-        const answer = this.#isSaidDown(node) ? undefined : await this.#streaming.answerOf(node);
-        return answer === "primary" && this.#streaming.whyIneligible(node) ? undefined : answer;
+      probe: async (node) => {
+        const role = this.#isSimulatedDown(node) ? undefined : await this.#streaming.roleOf(node);
+        return role === "primary" && this.#streaming.whyIneligible(node) ? undefined : role;
       },
       lineages: () => this.#streaming.lineages,
       attach: (node, asBefore) =>
@@ -192,12 +192,12 @@ export class ControlPlane implements ClusterControl, EngineControl {
       after,
       log,
     });
-    this.subscribe((state) => this.#returns.clusterChanged(state));
+    this.subscribe((state) => this.#reattacher.clusterChanged(state));
     this.#statsReaders = new StatsReaders({
-      whomToAsk: () => primaryOrMain(this.state),
-      ask: (node) => {
-        const limit = { limitMs: STATS_READERS_MS, signal: this.#stop.signal };
-        return withBackend(world, node, srChecker(world.config()), limit, askStatsReaders);
+      targetNode: () => primaryOrMain(this.state),
+      query: (node) => {
+        const limit = { timeoutMs: STATS_READERS_TIMEOUT_MS, signal: this.#stop.signal };
+        return withBackend(deps, node, srCheckLogin(deps.config()), limit, queryStatsReaders);
       },
       clock,
     });
@@ -208,7 +208,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   get isFailingOver(): boolean {
-    return this.#failover.isUnderWay;
+    return this.#failover.inProgress;
   }
 
   /** Called with every subsequent snapshot. */
@@ -217,8 +217,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /** Reads pgpool_status, or discards it. Call this before `start`. */
-  recall(discard: boolean): void {
-    this.#controller.recall(discard);
+  loadStatus(discard: boolean): void {
+    this.#controller.loadStatus(discard);
   }
 
   /** Resolves after the first search for the primary. The search and the checks continue. */
@@ -227,7 +227,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.subscribe((state) => {
       const { joined, primary } = changeOf(before, state);
       const streaming = state.nodes.filter((node) => streamsAgain(before.nodes[node.id], node));
-      const { backends } = this.#options.world.config();
+      const { backends } = this.#options.deps.config();
       const unchecked = state.nodes.filter(
         ({ id, status }) =>
           status === "quarantine" &&
@@ -235,18 +235,18 @@ export class ControlPlane implements ClusterControl, EngineControl {
           backends[id]?.health_check_period === 0,
       );
       before = state;
-      const due = [...joined, ...[...streaming, ...unchecked].map(({ id }) => id)];
-      if (due.length > 0) this.#health.check(due);
+      const toCheck = [...joined, ...[...streaming, ...unchecked].map(({ id }) => id)];
+      if (toCheck.length > 0) this.#health.check(toCheck);
       this.#streaming.clusterChanged();
-      if (!this.#leads) return;
+      if (!this.#isLeader) return;
       this.#promotion.joined(joined);
       if (primary !== undefined) this.#promotion.primaryChanged();
     });
     // The watchdog leader may have reported the primary, or a failover that a local search would
     // end.
-    const isLed =
-      detachedPrimary(this.state) && this.#options.otherPgpools?.leaderSince === undefined;
-    if (this.state.primary === undefined && !isLed) await this.#failover.search();
+    const leaderIsFailingOver =
+      detachedPrimary(this.state) && this.#options.peers?.leaderSince === undefined;
+    if (this.state.primary === undefined && !leaderIsFailingOver) await this.#failover.search();
     if (this.#stop.signal.aborted) return;
     this.#streaming.start();
     this.#promotion.start();
@@ -259,13 +259,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#health.stop();
     this.#streaming.stop();
     this.#promotion.stop();
-    this.#returns.stop();
+    this.#reattacher.stop();
     this.#failover.stop();
   }
 
   /** Called after a reload, once `deps.config()` returns the new configuration. */
   reconfigured(): void {
-    this.#controller.reconfigure(this.#options.world.config().backends);
+    this.#controller.reconfigure(this.#options.deps.config().backends);
     this.#streaming.clusterChanged();
     this.#health.check(this.state.nodes.map(({ id }) => id));
   }
@@ -274,25 +274,25 @@ export class ControlPlane implements ClusterControl, EngineControl {
    * Drains a server that left the cluster, and resolves once no session uses it. A working primary
    * stays in use until it is replaced, as the source may merely have lost contact with it.
    */
-  async leave(node: NodeId): Promise<void> {
+  async removeNode(node: NodeId): Promise<void> {
     const isUsed = () => {
       const state = this.state.nodes[node];
       return state !== undefined && isLive(state);
     };
     const { signal } = this.#stop;
     while (this.state.primary === node && isUsed() && !signal.aborted)
-      await pause(LEAVE_MS, signal);
+      await sleep(SUCCESSOR_POLL_MS, signal);
     if (!isUsed() || signal.aborted) return;
     const { kind } = await this.detachNode(node, { gracefully: true });
     if (kind !== "refused") return;
-    if (this.state.primary === node) await this.leave(node);
+    if (this.state.primary === node) await this.removeNode(node);
     else await this.detachNode(node, { gracefully: false });
   }
 
   /** Applies the leader and replication lags reported by Patroni. */
-  heard(leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>): void {
-    if (leader !== undefined && leader !== this.state.primary) this.#streaming.look();
-    if (this.#options.world.config().sr_check_period > 0) return;
+  onTopology(leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>): void {
+    if (leader !== undefined && leader !== this.state.primary) this.#streaming.checkNow();
+    if (this.#options.deps.config().sr_check_period > 0) return;
     for (const [node, delay] of lags) this.#controller.report(node, { delay, delayByTime: false });
   }
 
@@ -301,7 +301,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   healthOf(node: NodeId): NodeHealth {
-    return { stats: this.#health.statsOf(node), answers: this.#health.answers(node) };
+    return { stats: this.#health.statsOf(node), isReachable: this.#health.isReachable(node) };
   }
 
   /** Whether this user can see other users' queries without being a superuser. */
@@ -316,13 +316,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   suspect(node: NodeId, why: string): void {
-    this.#health.refuted(node);
+    this.#health.markUnreachable(node);
     this.#checkSoon(node);
     this.#detach(node, why);
   }
 
   /** No vote is needed, since only this pgpool saw the mismatched responses. */
-  async disagreed(nodes: readonly NodeId[], why: string): Promise<OrderResult> {
+  async disagreed(nodes: readonly NodeId[], why: string): Promise<AdminResult> {
     return await this.#failover.request({ kind: "detach", nodes, why }, { confirmed: true });
   }
 
@@ -330,39 +330,40 @@ export class ControlPlane implements ClusterControl, EngineControl {
    * A connection was lost. A shutdown, pg_terminate_backend and a single process crash look the
    * same, so the server is probed.
    */
-  lost(node: NodeId, sign: LossSign, why: string): void {
+  lost(node: NodeId, sign: DisconnectKind, why: string): void {
     const state = this.state.nodes[node];
     if (state === undefined || !isLive(state) || this.#stop.signal.aborted) return;
-    const config = this.#options.world.config();
+    const config = this.#options.deps.config();
     this.#checkSoon(node);
-    if (node === this.state.primary) this.#streaming.look();
+    if (node === this.state.primary) this.#streaming.checkNow();
     // In native replication all sessions wait until it is known whether the node is detached.
-    const all = replicates(this.state);
-    const grave =
-      ((sign === "error" || (sign === "eof" && all)) && config.failover_on_backend_error) ||
-      (sign === "shutdown" && (config.failover_on_backend_shutdown || all));
+    const isReplicated = replicates(this.state);
+    const triggersFailover =
+      ((sign === "error" || (sign === "eof" && isReplicated)) &&
+        config.failover_on_backend_error) ||
+      (sign === "shutdown" && (config.failover_on_backend_shutdown || isReplicated));
     const allowed = config.backends[node]?.flag.allowToFailover !== false;
-    if (grave && allowed) void this.#lookInto(node, why);
+    if (triggersFailover && allowed) void this.#confirmFailure(node, why);
   }
 
   /** Checks the node immediately, rate-limited because many connections may close together. */
   #checkSoon(node: NodeId): void {
-    const now = this.#options.steadyClock();
-    if (now - (this.#hurriedAt.get(node) ?? Number.NEGATIVE_INFINITY) < HURRY_MS) return;
-    this.#hurriedAt.set(node, now);
+    const now = this.#options.monotonicClock();
+    if (now - (this.#recheckedAt.get(node) ?? Number.NEGATIVE_INFINITY) < RECHECK_MIN_MS) return;
+    this.#recheckedAt.set(node, now);
     this.#health.check([node]);
   }
 
-  async #lookInto(node: NodeId, why: string): Promise<void> {
+  async #confirmFailure(node: NodeId, why: string): Promise<void> {
     if (this.#suspected.has(node)) return;
     this.#suspected.add(node);
     try {
-      const timeoutMs = this.#options.world.addressOf(node).connectTimeoutMs;
+      const timeoutMs = this.#options.deps.addressOf(node).connectTimeoutMs;
       const { signal } = this.#stop;
-      let result = await this.#attempt(node, timeoutMs, signal);
+      let result = await this.#probe(node, timeoutMs, signal);
       while (result.kind === "lacking" && !signal.aborted) {
-        await pause(LACK_MS, signal);
-        result = await this.#attempt(node, timeoutMs, signal);
+        await sleep(RESOURCE_RETRY_MS, signal);
+        result = await this.#probe(node, timeoutMs, signal);
       }
       if (result.kind === "failed" && !signal.aborted) {
         this.#detach(node, `${why}; then: ${result.why}`);
@@ -380,38 +381,38 @@ export class ControlPlane implements ClusterControl, EngineControl {
    * True if standalone or the watchdog leader. Only then does this pgpool run
    * follow_primary_command and detach false primaries.
    */
-  get #leads(): boolean {
-    return this.#options.otherPgpools?.isLeader ?? true;
+  get #isLeader(): boolean {
+    return this.#options.peers?.isLeader ?? true;
   }
 
   // ---------------------------------------------------------------- watchdog requests
 
   /** Executes a request without a vote. */
-  async carryOut(request: FailoverRequest): Promise<OrderResult> {
+  async execute(request: FailoverRequest): Promise<AdminResult> {
     return await this.#failover.request(request, { decided: true });
   }
 
   /**
    * Votes again on each backend in quarantine, since other pgpools may have noticed the failure meanwhile.
    */
-  async voteAgain(): Promise<void> {
+  async revote(): Promise<void> {
     const quarantined = this.state.nodes.filter(({ status }) => status === "quarantine");
     for (const { id } of quarantined) {
       const why = "it is in quarantine, and other pgpool nodes have lost it too";
-      const details = { again: true, switchover: id !== this.state.quarantinedPrimary };
+      const details = { isRevote: true, switchover: id !== this.state.quarantinedPrimary };
       await this.#failover.request({ kind: "detach", nodes: [id], why }, details);
     }
   }
 
   // ---------------------------------------------------------------- admin commands
 
-  async detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<OrderResult> {
+  async detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<AdminResult> {
     const why = "by order of an operator";
     const request = { kind: "detach", nodes: [node], why, byOperator: true } as const;
-    return await this.#order(request, options.gracefully);
+    return await this.#runAdminCommand(request, options.gracefully);
   }
 
-  async attachNode(node: NodeId): Promise<OrderResult> {
+  async attachNode(node: NodeId): Promise<AdminResult> {
     const others = this.state.nodes.some((each) => isLive(each) && each.id !== node);
     if (replicates(this.state) && others) {
       const message = `node ${node} is attached as it is: what was written without it, it does not have`;
@@ -419,29 +420,29 @@ export class ControlPlane implements ClusterControl, EngineControl {
       this.#options.log.write("WARNING", message, { hint });
     }
     this.#streaming.allowAsPrimary(node);
-    return await this.#order({ kind: "attach", node }, false);
+    return await this.#runAdminCommand({ kind: "attach", node }, false);
   }
 
-  async promoteNode(node: NodeId, options: PromoteOptions): Promise<OrderResult> {
+  async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {
     if (!options.switchover)
-      return await this.#order({ kind: "promote", node }, options.gracefully);
+      return await this.#runAdminCommand({ kind: "promote", node }, options.gracefully);
     const request = { kind: "switchover", node } as const;
     const { primary } = this.state;
     const why =
       this.#failover.refusalOf(request) ??
       (await this.#probeSwitchoverTarget(node)) ??
-      whyOutdated(request, primary, this.state.primary);
+      staleReason(request, primary, this.state.primary);
     if (why !== undefined) return { kind: "refused", why };
-    const result = await this.#order(request, options.gracefully);
+    const result = await this.#runAdminCommand(request, options.gracefully);
     return result.kind === "done" ? await this.#confirmSwitchover(node) : result;
   }
 
   /** Waits briefly, because a watchdog standby learns the new primary from the leader. */
-  async #confirmSwitchover(node: NodeId): Promise<OrderResult> {
+  async #confirmSwitchover(node: NodeId): Promise<AdminResult> {
     const { signal } = this.#stop;
     let remainingMs = SWITCHOVER_CONFIRM_MS;
     while (this.state.primary !== node && remainingMs > 0 && !signal.aborted) {
-      await pause(SWITCHOVER_POLL_MS, signal);
+      await sleep(SWITCHOVER_POLL_MS, signal);
       if (this.state.ongoing === undefined) remainingMs -= SWITCHOVER_POLL_MS;
     }
     const { primary } = this.state;
@@ -458,16 +459,16 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   /** Returns the reason for a refusal. The node's status may be stale, as health checks are optional. */
   async #probeSwitchoverTarget(node: NodeId): Promise<string | undefined> {
-    const result = await this.#attempt(node, SWITCHOVER_PROBE_MS, this.#stop.signal);
+    const result = await this.#probe(node, SWITCHOVER_PROBE_MS, this.#stop.signal);
     if (result.kind === "answered") return undefined;
     return `cannot switch over to node ${node}, which is unreachable: ${result.why}`;
   }
 
-  async hold(): Promise<Hold> {
-    return await this.#failover.hold();
+  async lockTransitions(): Promise<TransitionLock> {
+    return await this.#failover.lockTransitions();
   }
 
-  async #order(request: FailoverRequest, gracefully: boolean): Promise<OrderResult> {
+  async #runAdminCommand(request: FailoverRequest, gracefully: boolean): Promise<AdminResult> {
     const switchover = request.kind === "detach";
     const details = { confirmed: true, isAwaited: true, switchover, gracefully };
     if (!gracefully) return await this.#failover.request(request, details);
@@ -476,7 +477,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const { primary } = this.state;
     const leaving =
       request.kind === "detach" ? request.nodes : primary === undefined ? [] : [primary];
-    const { recovery_timeout: seconds } = this.#options.world.config();
+    const { recovery_timeout: seconds } = this.#options.deps.config();
     // In native replication the nodes are detached before they are drained, because a node that has missed
     // a write must not be used again.
     const first = replicates(this.state) && (await this.#failover.request(request, details));
@@ -484,7 +485,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const drained = await this.#options.drain(leaving, seconds * 1000);
     try {
       if (first !== false) return first;
-      const why = whyOutdated(request, primary, this.state.primary);
+      const why = staleReason(request, primary, this.state.primary);
       if (why !== undefined) return { kind: "refused", why };
       // Shutdown also ends the wait, and the request is then refused with that reason.
       if (drained.empty || this.#stop.signal.aborted)
@@ -498,8 +499,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   // ---------------------------------------------------------------- health
 
-  #healthFacts(id: NodeId): Omit<HealthFacts, "now"> | undefined {
-    const config = this.#options.world.config();
+  #healthInput(id: NodeId): Omit<HealthInput, "now"> | undefined {
+    const config = this.#options.deps.config();
     const node = this.state.nodes[id];
     const settings = config.backends[id];
     if (node === undefined || settings === undefined) return undefined;
@@ -518,36 +519,36 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /** For health_check_test: whether backend_down_request marks the node down. */
-  #isSaidDown(node: NodeId): boolean {
-    const { world, downRequests } = this.#options;
-    return world.config().health_check_test && isDownInFile(downRequests(), node);
+  #isSimulatedDown(node: NodeId): boolean {
+    const { deps, downRequests } = this.#options;
+    return deps.config().health_check_test && isDownInFile(downRequests(), node);
   }
 
-  async #attempt(node: NodeId, limitMs: number, signal: AbortSignal): Promise<TryResult> {
-    const { world } = this.#options;
-    const config = world.config();
+  async #probe(node: NodeId, limitMs: number, signal: AbortSignal): Promise<ProbeResult> {
+    const { deps } = this.#options;
+    const config = deps.config();
     const backend = config.backends[node];
-    if (this.#isSaidDown(node)) {
+    if (this.#isSimulatedDown(node)) {
       return { kind: "failed", why: "backend_down_request says so", timedOut: false };
     }
     // A starting server rejects a login without a user just as a running one does, which would
     // wrongly end a quarantine.
-    const anyUser = this.state.nodes[node]?.status === "quarantine" ? "pgpool" : "";
-    const asker = {
-      user: backend?.health_check_user || anyUser,
+    const fallbackUser = this.state.nodes[node]?.status === "quarantine" ? "pgpool" : "";
+    const login = {
+      user: backend?.health_check_user || fallbackUser,
       password: backend?.health_check_password ?? "",
       database: backend?.health_check_database || "postgres",
       applicationName: `health_check${node}`,
       parameter: "health_check_user",
     };
     try {
-      await withBackend(world, node, asker, { limitMs, signal }, async () => {});
+      await withBackend(deps, node, login, { timeoutMs: limitMs, signal }, async () => {});
       return { kind: "answered" };
     } catch (error) {
-      const [failing, why] = [failingOf(error), reasonOf(error)];
-      if (failing === "alive") return { kind: "answered", complaint: why };
-      if (failing === "unseen") return { kind: "lacking", why };
-      return { kind: "failed", why, timedOut: error instanceof TooSlow };
+      const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
+      if (failureKind === "alive") return { kind: "answered", warning: why };
+      if (failureKind === "unseen") return { kind: "lacking", why };
+      return { kind: "failed", why, timedOut: error instanceof ProbeTimeout };
     }
   }
 }

@@ -87,15 +87,15 @@ export class Controller {
   }
 
   /** Reads pgpool_status, or discards it. */
-  recall(discard: boolean): void {
+  loadStatus(discard: boolean): void {
     const { path } = this.#store;
     if (discard) {
-      this.#attempt("remove", () => this.#store.remove());
+      this.#tryFileOperation("remove", () => this.#store.remove());
       this.#log.write("LOG", `Backend status file ${path} discarded`);
-      this.record();
+      this.saveStatus();
       return;
     }
-    const content = this.#attempt("read", () => this.#store.read() ?? "missing");
+    const content = this.#tryFileOperation("read", () => this.#store.read() ?? "missing");
     if (content === "missing") {
       this.#log.write("LOG", `Backend status file ${path} does not exist`);
     } else if (content !== undefined) {
@@ -104,26 +104,26 @@ export class Controller {
         this.#log.write("WARNING", "invalid data in status file, ignoring...");
       }
       for (const [id, status] of file.statuses?.entries() ?? [])
-        this.#recallNode(nodeId(id), status);
+        this.#loadNodeStatus(nodeId(id), status);
     }
-    this.record();
+    this.saveStatus();
   }
 
   /** Errors are not fatal: each distinct one is logged once, and undefined is returned. */
-  #attempt<T>(verb: string, deed: () => T): T | undefined {
+  #tryFileOperation<T>(verb: string, operation: () => T): T | undefined {
     try {
-      return deed();
+      return operation();
     } catch (error) {
       const detail = error instanceof Error ? error.message : String(error);
       const message = `could not ${verb} status file ${this.#store.path}`;
-      if (this.#complaint !== detail) this.#log.write("WARNING", message, { detail });
-      this.#complaint = detail;
+      if (this.#lastWarning !== detail) this.#log.write("WARNING", message, { detail });
+      this.#lastWarning = detail;
       return undefined;
     }
   }
-  #complaint: string | undefined;
+  #lastWarning: string | undefined;
 
-  #recallNode(id: NodeId, status: RecordedStatus): void {
+  #loadNodeStatus(id: NodeId, status: RecordedStatus): void {
     const node = this.#state.nodes[id];
     if (node === undefined || node.status === "unused") return;
     this.#log.write("LOG", `reading status file: ${id} th backend is set to ${status} status`);
@@ -158,12 +158,12 @@ export class Controller {
     for (const [id, status] of statuses ?? []) {
       // A status change invalidates earlier check results.
       const flags = { isRetired: byOperator === true, isAwaited: awaited === true };
-      const change = { status, ...flags, ...this.#forgotten };
+      const change = { status, ...flags, ...this.#emptyReport };
       nodes = withNode({ ...this.#state, nodes }, id, change, now).nodes;
     }
-    const led = primary === undefined ? this.#state : withPrimary(this.#state, primary.is);
+    const base = primary === undefined ? this.#state : withPrimary(this.#state, primary.is);
     this.#publish({
-      ...led,
+      ...base,
       version: this.#state.version + 1,
       nodes,
       ...(lostPrimary !== undefined && { lostPrimary }),
@@ -174,7 +174,7 @@ export class Controller {
   }
 
   /** Called when the primary search ends. The main node is then used instead. */
-  forgetLostPrimary(): void {
+  clearLostPrimary(): void {
     if (this.#state.lostPrimary === undefined) return;
     const version = this.#state.version + 1;
     this.#publish({ ...this.#state, version, lostPrimary: undefined });
@@ -208,14 +208,14 @@ export class Controller {
     });
     const { primary } = this.#state;
     const primaryNode = primary === undefined ? undefined : nodes[primary];
-    const isThere = primaryNode !== undefined && isLive(primaryNode);
-    const led = isThere ? this.#state : withPrimary(this.#state, undefined);
-    this.#publish({ ...led, version: this.#state.version + 1, nodes });
-    this.record();
+    const isPrimaryLive = primaryNode !== undefined && isLive(primaryNode);
+    const base = isPrimaryLive ? this.#state : withPrimary(this.#state, undefined);
+    this.#publish({ ...base, version: this.#state.version + 1, nodes });
+    this.saveStatus();
   }
 
   /** A node's values before its first check. Only streaming replication has a delay. */
-  get #forgotten() {
+  get #emptyReport() {
     const delay = this.#state.mode === "streaming_replication" ? Number.POSITIVE_INFINITY : 0;
     return {
       serverRole: "unknown",
@@ -227,7 +227,7 @@ export class Controller {
 
   #setStatus(id: NodeId, status: NodeStatus): void {
     this.#publish(withNode(this.#state, id, { status }, this.#clock()));
-    this.record();
+    this.saveStatus();
   }
 
   #publish(state: ClusterState): void {
@@ -237,7 +237,7 @@ export class Controller {
   }
 
   /** Writes pgpool_status. When all nodes are down the file stays as it is, since it would be useless. */
-  record(): void {
+  saveStatus(): void {
     clearTimeout(this.#retry);
     const { nodes } = this.#state;
     if (nodes.length > 0 && !nodes.some(isLive)) {
@@ -246,12 +246,12 @@ export class Controller {
       return;
     }
     const text = formatStatusFile(nodes.map(recordedStatus));
-    const written = this.#attempt("write", () => {
+    const written = this.#tryFileOperation("write", () => {
       this.#store.write(text);
       return true;
     });
-    if (written) this.#complaint = undefined;
-    else this.#retry = setTimeout(() => this.record(), RETRY_MS).unref();
+    if (written) this.#lastWarning = undefined;
+    else this.#retry = setTimeout(() => this.saveStatus(), RETRY_MS).unref();
   }
 }
 

@@ -34,21 +34,25 @@ export async function delaysByCommand(
   log.write("DEBUG1", "executing replication delay command", { detail: line });
   const ended = await runForOutput(line, config.replication_delay_source_timeout * 1000, signal);
   if (ended.kind === "failed") {
-    const detail = ended.words.trim() || undefined;
+    const detail = ended.stderr.trim() || undefined;
     const message = `replication delay command ${ended.how}: ${command}`;
     if (!signal.aborted) log.write("ERROR", message, { detail });
     return new Map();
   }
-  const { delays, complaints } = parseDelays(ended.output, targets);
-  for (const { severity, message } of complaints) log.write(severity, message);
+  const { delays, warnings } = parseDelays(ended.output, targets);
+  for (const { severity, message } of warnings) log.write(severity, message);
   return delays;
 }
 
-type Ended =
+type CommandResult =
   | { readonly kind: "done"; readonly output: string }
-  | { readonly kind: "failed"; readonly how: string; readonly words: string };
+  | { readonly kind: "failed"; readonly how: string; readonly stderr: string };
 
-function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Promise<Ended> {
+function runForOutput(
+  line: string,
+  timeoutMs: number,
+  signal: AbortSignal,
+): Promise<CommandResult> {
   return new Promise((resolve) => {
     // Use a separate process group so that its children are killed too.
     const child = spawn("/bin/sh", ["-c", line], {
@@ -58,45 +62,45 @@ function runForOutput(line: string, timeoutMs: number, signal: AbortSignal): Pro
     if (child.pid === undefined) {
       // A failed spawn may have no pipes.
       child.once("error", ({ message }) =>
-        resolve({ kind: "failed", how: `failed (${message})`, words: "" }),
+        resolve({ kind: "failed", how: `failed (${message})`, stderr: "" }),
       );
       return;
     }
     let output = "";
-    let words = "";
+    let stderr = "";
     let ended = false;
-    const end = (how: Ended) => {
+    const finish = (how: CommandResult) => {
       if (ended) return;
       ended = true;
       clearTimeout(timer);
-      signal.removeEventListener("abort", giveUp);
+      signal.removeEventListener("abort", onAbort);
       child.stdout.destroy();
       child.stderr.destroy();
       resolve(how);
     };
-    const fail = (how: string) => end({ kind: "failed", how, words });
+    const fail = (how: string) => finish({ kind: "failed", how, stderr });
     const kill = (how: string) => {
       fail(how);
       killGroup(child.pid);
     };
-    const giveUp = () => kill("was given up");
+    const onAbort = () => kill("was given up");
     const timer = setTimeout(
       () => kill(`timed out after ${timeoutMs / 1000} seconds`),
       clampDelay(timeoutMs),
     );
-    signal.addEventListener("abort", giveUp, { once: true });
+    signal.addEventListener("abort", onAbort, { once: true });
     child.stdout.on("data", (chunk: Buffer) => {
       output = (output + chunk.toString("latin1")).slice(0, OUTPUT_MAX);
     });
     child.stderr.on("data", (chunk: Buffer) => {
-      words = (words + chunk.toString()).slice(0, OUTPUT_MAX);
+      stderr = (stderr + chunk.toString()).slice(0, OUTPUT_MAX);
     });
-    child.once("close", (code, by) => {
-      if (by !== null) fail(`terminated by signal ${by}`);
+    child.once("close", (code, exitSignal) => {
+      if (exitSignal !== null) fail(`terminated by signal ${exitSignal}`);
       else if (code !== 0) fail(`failed with exit code ${code}`);
-      else end({ kind: "done", output });
+      else finish({ kind: "done", output });
     });
-    if (signal.aborted) giveUp();
+    if (signal.aborted) onAbort();
   });
 }
 

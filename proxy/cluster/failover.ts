@@ -11,13 +11,13 @@ import {
   mainNode,
   type NodeId,
 } from "../../core/base/state.ts";
-import type { OrderResult, RequestDetails, Verdict } from "../../core/cluster/control.ts";
+import type { AdminResult, ClusterDecision, RequestDetails } from "../../core/cluster/control.ts";
 import {
-  carryOut,
+  type EffectResult,
+  executeTransition,
   type FailoverEffect,
-  type FailoverFacts,
   type FailoverRules,
-  type FollowRun,
+  type FollowCommand,
   type LostPrimary,
 } from "../../core/cluster/failover.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
@@ -35,7 +35,7 @@ export type FailoverPorts = {
   /** Probes the live nodes once for one that was promoted to replace `lost`. */
   readonly findSuccessor: (lost: NodeId) => Promise<NodeId | undefined>;
   /** Probes a detached node once: true if it is running and not a standby. */
-  readonly isBack: (node: NodeId) => Promise<boolean>;
+  readonly mayBePrimary: (node: NodeId) => Promise<boolean>;
   /** Tries once to promote a successor; undefined when that is not safe or has failed. */
   readonly elect: (lost: LostPrimary) => Promise<NodeId | undefined>;
   /** Runs a configured shell command. Never rejects. */
@@ -44,13 +44,13 @@ export type FailoverPorts = {
   readonly pause: (ms: number, signal: AbortSignal) => Promise<void>;
   readonly clock: () => number;
   /** Requests the watchdog cluster's decision. Always "proceed" without a watchdog. */
-  readonly judge: (request: FailoverRequest, details: RequestDetails) => Promise<Verdict>;
+  readonly decide: (request: FailoverRequest, details: RequestDetails) => Promise<ClusterDecision>;
   /** See `WatchdogPeers`. */
   readonly leaderSince: () => number | undefined;
   /** Reports the beginning and the end of follow_primary_command. Never rejects. */
   readonly follow: (begins: boolean) => Promise<void>;
   /** See `WatchdogPeers`. */
-  readonly awaitOthers: () => Promise<void>;
+  readonly waitForPeers: () => Promise<void>;
 };
 
 export type RequestOptions = Partial<RequestDetails> & {
@@ -60,15 +60,15 @@ export type RequestOptions = Partial<RequestDetails> & {
 
 /** Same limit as in Pgpool-II. */
 const QUEUE_MAX = 10;
-const SEARCH_PAUSE_MS = 1000;
+const SEARCH_INTERVAL_MS = 1000;
 /** Poll faster for this long after a failure, because a promotion is likely. */
-const SOON_MS = 15_000;
-const SOON_PAUSE_MS = 200;
+const FAST_SEARCH_WINDOW_MS = 15_000;
+const FAST_SEARCH_INTERVAL_MS = 200;
 /** How long a transition waits for the primary. Then it ends without one, so that reads can continue. */
-const SEARCH_PATIENCE_MS = 5000;
+const SEARCH_WAIT_MS = 5000;
 
 /** Whether the watchdog cluster decides on the request and the leader executes it. */
-const IS_COMMON: { readonly [K in FailoverRequest["kind"]]: boolean } = {
+const IS_CLUSTER_WIDE: { readonly [K in FailoverRequest["kind"]]: boolean } = {
   detach: true,
   attach: true,
   promote: true,
@@ -81,27 +81,27 @@ const IS_COMMON: { readonly [K in FailoverRequest["kind"]]: boolean } = {
   find: false,
 };
 
-type Item = {
+type QueuedRequest = {
   readonly request: FailoverRequest;
   /** Identifies the leader term in which the request was accepted. */
   readonly leaderSince: number | undefined;
-  readonly done: Promise<OrderResult>;
-  readonly settle: (result: OrderResult) => void;
+  readonly done: Promise<AdminResult>;
+  readonly settle: (result: AdminResult) => void;
 };
 
 export class Failover {
   readonly #ports: FailoverPorts;
-  readonly #queue: Item[] = [];
+  readonly #queue: QueuedRequest[] = [];
   #working: Promise<void> | undefined;
   #interrupt = new AbortController();
   readonly #stop = new AbortController();
   /** The lost primary, while it has no successor. */
   #lost: LostPrimary | undefined;
   /** An interrupted primary search must be resumed. */
-  #unfinished = false;
+  #searchPending = false;
   /** Start of the current search in milliseconds, if any. */
   #searchingSince: number | undefined;
-  #holders = 0;
+  #lockCount = 0;
   #following: Promise<void> | undefined;
 
   constructor(ports: FailoverPorts) {
@@ -118,27 +118,28 @@ export class Failover {
   }
 
   /** Includes the search for a lost primary's successor, and follow_primary_command. */
-  get isUnderWay(): boolean {
+  get inProgress(): boolean {
     const isSearching = this.#lost !== undefined && this.busy;
     const { ongoing } = this.#ports.controller.state;
     return ongoing !== undefined || this.#queue.length > 0 || isSearching || this.following;
   }
 
   /** Resolves once the request is executed or refused. Never rejects. */
-  async request(request: FailoverRequest, options: RequestOptions = {}): Promise<OrderResult> {
+  async request(request: FailoverRequest, options: RequestOptions = {}): Promise<AdminResult> {
     const refusal = this.refusalOf(request);
     if (refusal !== undefined) return refused(refusal);
-    const agreed = options.decided === true ? request : await this.#agreed(request, options);
+    const agreed = options.decided === true ? request : await this.#getConsensus(request, options);
     if ("done" in agreed) return agreed.done;
-    const asked = agreed;
+    const approved = agreed;
     // The vote took time, and other sessions may have sent the same request.
-    const again = this.refusalOf(asked);
+    const again = this.refusalOf(approved);
     if (again !== undefined) return refused(again);
-    const isSame = (item: Item) => isSameRequest(item.request, asked) && this.#isValid(item);
-    const last = this.#queue.findLast((item) => isSame(item) || mayUndo(item.request, asked));
+    const isSame = (item: QueuedRequest) =>
+      isSameRequest(item.request, approved) && this.#isValid(item);
+    const last = this.#queue.findLast((item) => isSame(item) || mayUndo(item.request, approved));
     if (last !== undefined && isSame(last)) return await last.done;
     if (this.#queue.length >= QUEUE_MAX) return refused("too many failover requests are waiting");
-    return await this.#push(asked);
+    return await this.#enqueue(approved);
   }
 
   /**
@@ -148,20 +149,23 @@ export class Failover {
   async search(): Promise<void> {
     if (!hasPrimary(this.#ports.controller.state)) return;
     const { promise, resolve } = Promise.withResolvers<void>();
-    this.#searched = resolve;
-    void this.#work(() => this.#findAlone()).then(resolve);
+    this.#onSearchRound = resolve;
+    void this.#runExclusive(() => this.#searchInBackground()).then(resolve);
     await promise;
-    this.#searched = () => {};
+    this.#onSearchRound = () => {};
   }
-  #searched: () => void = () => {};
+  #onSearchRound: () => void = () => {};
 
-  async #findAlone(): Promise<void> {
-    await this.#perform({ kind: "find", lost: this.#lost?.node });
+  async #searchInBackground(): Promise<void> {
+    await this.#execute({ kind: "find", lost: this.#lost?.node });
   }
 
   /** See `ClusterControl.lockTransitions`. */
-  async hold(): Promise<{ attach(node: NodeId): Promise<OrderResult>; release(): void }> {
-    this.#holders++;
+  async lockTransitions(): Promise<{
+    attach(node: NodeId): Promise<AdminResult>;
+    release(): void;
+  }> {
+    this.#lockCount++;
     this.#interrupt.abort();
     while (this.#working !== undefined) await this.#working;
     let held = true;
@@ -170,14 +174,14 @@ export class Failover {
         const request = { kind: "attach", node } as const;
         const refusal = this.refusalOf(request);
         if (refusal !== undefined) return refused(refusal);
-        const agreed = await this.#agreed(request, { confirmed: true });
-        return "done" in agreed ? agreed.done : await this.#perform(agreed);
+        const agreed = await this.#getConsensus(request, { confirmed: true });
+        return "done" in agreed ? agreed.done : await this.#execute(agreed);
       },
       release: () => {
         if (!held) return;
         held = false;
-        this.#holders--;
-        this.#kick();
+        this.#lockCount--;
+        this.#runNext();
       },
     };
   }
@@ -204,21 +208,21 @@ export class Failover {
     return refusal;
   }
 
-  async #agreed(
+  async #getConsensus(
     request: FailoverRequest,
     options: RequestOptions,
-  ): Promise<FailoverRequest | { readonly done: OrderResult }> {
-    if (!IS_COMMON[request.kind]) return request;
-    const { confirmed = false, switchover = false, again = false } = options;
+  ): Promise<FailoverRequest | { readonly done: AdminResult }> {
+    if (!IS_CLUSTER_WIDE[request.kind]) return request;
+    const { confirmed = false, switchover = false, isRevote = false } = options;
     const { gracefully = false, isAwaited = false } = options;
-    const details = { confirmed, switchover, again, gracefully, isAwaited };
-    const verdict = await this.#ports.judge(request, details);
-    switch (verdict) {
+    const details = { confirmed, switchover, isRevote, gracefully, isAwaited };
+    const decision = await this.#ports.decide(request, details);
+    switch (decision) {
       case "proceed":
         return request;
       case "quarantine":
         // After a repeated vote the node is already in quarantine.
-        if (request.kind === "detach" && !again) return { ...request, kind: "quarantine" };
+        if (request.kind === "detach" && !isRevote) return { ...request, kind: "quarantine" };
         return { done: refused(NOT_AGREED) };
       case "done_elsewhere":
         return { done: { kind: "done" } };
@@ -229,39 +233,39 @@ export class Failover {
     }
   }
 
-  #push(request: FailoverRequest): Promise<OrderResult> {
+  #enqueue(request: FailoverRequest): Promise<AdminResult> {
     if (request.kind !== "adopt" && request.kind !== "succeed") {
-      this.#ports.log.write("LOG", `received ${nameOf(request, this.#ports.pid)}`);
+      this.#ports.log.write("LOG", `received ${describeRequest(request, this.#ports.pid)}`);
     }
-    const { promise: done, resolve: settle } = Promise.withResolvers<OrderResult>();
+    const { promise: done, resolve: settle } = Promise.withResolvers<AdminResult>();
     const item = { request, leaderSince: this.#ports.leaderSince(), done, settle };
     this.#queue.push(item);
     this.#interrupt.abort(); // the primary search resumes after this request
-    this.#kick();
+    this.#runNext();
     return done;
   }
 
   // ---------------------------------------------------------------- queue
 
-  #kick(): void {
+  #runNext(): void {
     if (this.#working !== undefined) return;
     const item = this.#nextItem();
     if (item !== undefined) {
-      void this.#work(async () => item.settle(await this.#begin(item)));
-    } else if (this.#unfinished && this.#holders === 0 && !this.#stop.signal.aborted) {
-      this.#unfinished = false;
-      void this.#work(() => this.#findAlone());
+      void this.#runExclusive(async () => item.settle(await this.#begin(item)));
+    } else if (this.#searchPending && this.#lockCount === 0 && !this.#stop.signal.aborted) {
+      this.#searchPending = false;
+      void this.#runExclusive(() => this.#searchInBackground());
     }
   }
 
   /** Status syncs from the watchdog leader bypass the transition lock. */
-  #nextItem(): Item | undefined {
-    if (this.#holders === 0) return this.#queue.shift();
+  #nextItem(): QueuedRequest | undefined {
+    if (this.#lockCount === 0) return this.#queue.shift();
     const at = this.#queue.findIndex(({ request }) => request.kind === "adopt");
     return at < 0 ? undefined : this.#queue.splice(at, 1)[0];
   }
 
-  async #work(job: () => Promise<void>): Promise<void> {
+  async #runExclusive(job: () => Promise<void>): Promise<void> {
     while (this.#working !== undefined) await this.#working;
     const working = job().catch((error: unknown) => {
       const detail = error instanceof Error ? (error.stack ?? error.message) : String(error);
@@ -270,36 +274,36 @@ export class Failover {
     this.#working = working;
     await working;
     this.#working = undefined;
-    this.#kick();
+    this.#runNext();
   }
 
-  async #begin(item: Item): Promise<OrderResult> {
-    if (this.#isValid(item)) return await this.#perform(item.request);
+  async #begin(item: QueuedRequest): Promise<AdminResult> {
+    if (this.#isValid(item)) return await this.#execute(item.request);
     const { log, pid } = this.#ports;
-    log.write("LOG", `${nameOf(item.request, pid)} is canceled`, { detail: NOT_LEADER });
+    log.write("LOG", `${describeRequest(item.request, pid)} is canceled`, { detail: NOT_LEADER });
     return refused(NOT_LEADER);
   }
 
   /**
    * While a request was queued, another leader may have executed it or become responsible for it.
    */
-  #isValid({ request, leaderSince }: Item): boolean {
-    return !IS_COMMON[request.kind] || leaderSince === this.#ports.leaderSince();
+  #isValid({ request, leaderSince }: QueuedRequest): boolean {
+    return !IS_CLUSTER_WIDE[request.kind] || leaderSince === this.#ports.leaderSince();
   }
 
-  async #perform(request: FailoverRequest): Promise<OrderResult> {
+  async #execute(request: FailoverRequest): Promise<AdminResult> {
     const { controller, rules } = this.#ports;
     if (request.kind === "adopt") {
       // The leader searches for the new primary.
       this.#lost = undefined;
-      this.#unfinished = false;
+      this.#searchPending = false;
       this.#searchingSince = undefined;
     }
     try {
-      const steps = carryOut(request, controller.state, rules());
+      const steps = executeTransition(request, controller.state, rules());
       let step = steps.next();
-      while (step.done !== true) step = steps.next(await this.#do(step.value));
-      if (request.kind === "adopt" && request.isSearching !== true) controller.forgetLostPrimary();
+      while (step.done !== true) step = steps.next(await this.#applyEffect(step.value));
+      if (request.kind === "adopt" && request.isSearching !== true) controller.clearLostPrimary();
       return step.value === "done" ? { kind: "done" } : refused(REFUSALS[step.value]);
     } catch (error) {
       const detail = error instanceof Error ? (error.stack ?? error.message) : String(error);
@@ -311,7 +315,7 @@ export class Failover {
     }
   }
 
-  async #do(effect: FailoverEffect): Promise<FailoverFacts> {
+  async #applyEffect(effect: FailoverEffect): Promise<EffectResult> {
     const { controller, log } = this.#ports;
     let primary: NodeId | undefined;
     switch (effect.kind) {
@@ -322,10 +326,10 @@ export class Failover {
         controller.change(effect);
         break;
       case "record":
-        controller.record();
+        controller.saveStatus();
         break;
       case "await_others":
-        await this.#ports.awaitOthers();
+        await this.#ports.waitForPeers();
         break;
       case "run":
         await this.#ports.run(effect.text);
@@ -335,13 +339,13 @@ export class Failover {
           this.#lost = effect.lost;
           this.#searchingSince = undefined;
         }
-        primary = await this.#untilFound();
+        primary = await this.#waitForPrimary();
         break;
       case "find_successor":
         primary = await this.#ports.findSuccessor(effect.lost);
         break;
       case "ask_former":
-        if (await this.#ports.isBack(effect.node)) primary = effect.node;
+        if (await this.#ports.mayBePrimary(effect.node)) primary = effect.node;
         break;
       case "follow":
         this.#follow(effect.runs);
@@ -356,7 +360,7 @@ export class Failover {
    * Searches until search_primary_node_timeout or the next request. A slow search continues in the
    * background, and the transition ends without a primary.
    */
-  async #untilFound(): Promise<NodeId | undefined> {
+  async #waitForPrimary(): Promise<NodeId | undefined> {
     const { controller, log, clock, pause } = this.#ports;
     if (this.#following !== undefined && controller.state.primary !== undefined) {
       return controller.state.primary;
@@ -364,34 +368,35 @@ export class Failover {
     log.write("LOG", "find_primary_node_repeatedly: waiting for finding a primary node");
     this.#interrupt = new AbortController();
     const signal = AbortSignal.any([this.#interrupt.signal, this.#stop.signal]);
-    const begunAt = clock();
-    this.#searchingSince ??= begunAt;
-    this.#unfinished = false;
+    const startedAt = clock();
+    this.#searchingSince ??= startedAt;
+    this.#searchPending = false;
     for (;;) {
       const found = await this.#findOnce();
       // A search that has succeeded resolves later, when the state has the primary.
-      if (found === undefined) this.#searched();
+      if (found === undefined) this.#onSearchRound();
       else this.#lost = undefined;
-      if (found !== undefined || this.#isHopeless(this.#searchingSince)) {
+      if (found !== undefined || this.#shouldStopSearch(this.#searchingSince)) {
         this.#searchingSince = undefined;
-        if (found === undefined) controller.forgetLostPrimary();
+        if (found === undefined) controller.clearLostPrimary();
         return found;
       }
       // If no primary was lost, there is no reason to expect one soon.
-      const patienceMs = this.#lost === undefined ? 0 : SEARCH_PATIENCE_MS;
-      const long = clock() - begunAt >= patienceMs && controller.state.ongoing !== undefined;
-      const cutShort = () => long || signal.aborted || this.#queue.length > 0;
-      const isMissed = this.#lost !== undefined || controller.state.lostPrimary !== undefined;
-      const isSoon = isMissed && clock() - this.#searchingSince < SOON_MS;
-      if (!cutShort()) await pause(isSoon ? SOON_PAUSE_MS : SEARCH_PAUSE_MS, signal);
-      if (cutShort()) {
-        this.#unfinished = true;
+      const waitMs = this.#lost === undefined ? 0 : SEARCH_WAIT_MS;
+      const waitExpired = clock() - startedAt >= waitMs && controller.state.ongoing !== undefined;
+      const isInterrupted = () => waitExpired || signal.aborted || this.#queue.length > 0;
+      const isPrimaryLost = this.#lost !== undefined || controller.state.lostPrimary !== undefined;
+      const pollFast = isPrimaryLost && clock() - this.#searchingSince < FAST_SEARCH_WINDOW_MS;
+      if (!isInterrupted())
+        await pause(pollFast ? FAST_SEARCH_INTERVAL_MS : SEARCH_INTERVAL_MS, signal);
+      if (isInterrupted()) {
+        this.#searchPending = true;
         return undefined;
       }
     }
   }
 
-  #isHopeless(since: number): boolean {
+  #shouldStopSearch(since: number): boolean {
     const { controller, log, clock, rules } = this.#ports;
     const { search_primary_node_timeout: seconds, failover_method } = rules();
     // With failover_method = promote the lost primary may return without an order.
@@ -415,8 +420,8 @@ export class Failover {
     const found = await findPrimary();
     if (found !== undefined && isUsable(controller.state, found)) return found;
     const { failover_method, failover_command } = rules();
-    const isOurs = failover_method === "promote" && failover_command === "";
-    if (!isOurs || this.#lost === undefined || controller.state.primary !== undefined) {
+    const promotesInternally = failover_method === "promote" && failover_command === "";
+    if (!promotesInternally || this.#lost === undefined || controller.state.primary !== undefined) {
       return undefined;
     }
     return await elect(this.#lost);
@@ -424,7 +429,7 @@ export class Failover {
 
   // ---------------------------------------------------------------- follow_primary_command
 
-  #follow(runs: readonly FollowRun[]): void {
+  #follow(runs: readonly FollowCommand[]): void {
     const { controller, log } = this.#ports;
     const { primary } = controller.state;
     const before = this.#following ?? Promise.resolve();
@@ -433,7 +438,7 @@ export class Failover {
       for (const { node, text } of runs) {
         const detail = this.#stop.signal.aborted
           ? STOPPING
-          : whyNotFollowed(primary, controller.state);
+          : followSkipReason(primary, controller.state);
         if (detail !== undefined) {
           log.write("LOG", `follow primary command for node ${node} is not run`, { detail });
           continue;
@@ -455,19 +460,19 @@ function isUsable(state: ClusterState, id: NodeId): boolean {
 }
 
 /** Earlier commands may take so long that the node for the next one has become the primary itself. */
-function whyNotFollowed(primary: NodeId | undefined, state: ClusterState): string | undefined {
+function followSkipReason(primary: NodeId | undefined, state: ClusterState): string | undefined {
   const isReplaced = state.primary !== undefined && state.primary !== primary;
   const isDown = state.nodes.some(({ id, status }) => id === primary && status === "down");
   return isReplaced || isDown ? `node ${primary} is not the primary any more` : undefined;
 }
 
 /** Matches Pgpool-II's log wording. */
-function nameOf(request: FailoverRequest, pid: number): string {
+function describeRequest(request: FailoverRequest, pid: number): string {
   const nodes = nodesOf(request).join(", ");
-  return `${WORDS[request.kind]} request for node_id: ${nodes} from pid [${pid}]`;
+  return `${REQUEST_LABELS[request.kind]} request for node_id: ${nodes} from pid [${pid}]`;
 }
 
-const WORDS: { readonly [K in FailoverRequest["kind"]]: string } = {
+const REQUEST_LABELS: { readonly [K in FailoverRequest["kind"]]: string } = {
   detach: "degenerate backend",
   quarantine: "degenerate backend",
   attach: "failback",
@@ -484,4 +489,4 @@ const STOPPING = "pgpool is shutting down";
 const NOT_LEADER = "this pgpool node has ceased to be the leader since the request was accepted";
 const NOT_AGREED = "the other pgpool nodes did not agree";
 
-const refused = (why: string): OrderResult => ({ kind: "refused", why });
+const refused = (why: string): AdminResult => ({ kind: "refused", why });

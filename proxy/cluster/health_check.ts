@@ -8,29 +8,29 @@ import type { NodeId } from "../../core/base/state.ts";
 import {
   type HealthEffect,
   type HealthEvent,
-  type HealthFacts,
+  type HealthInput,
   type HealthState,
-  healthAtStart,
-  hurried,
-  refuted,
+  initialHealth,
+  markUnreachable,
+  scheduleNow,
   stepHealth,
   wakeAt,
 } from "../../core/cluster/health.ts";
 
-export type TryResult =
-  | { readonly kind: "answered"; readonly complaint?: string }
+export type ProbeResult =
+  | { readonly kind: "answered"; readonly warning?: string }
   | { readonly kind: "lacking"; readonly why: string }
   | { readonly kind: "failed"; readonly why: string; readonly timedOut: boolean };
 
 export type HealthPorts = {
   /** Returns undefined for an unknown node. */
-  readonly factsOf: (node: NodeId) => Omit<HealthFacts, "now"> | undefined;
+  readonly inputOf: (node: NodeId) => Omit<HealthInput, "now"> | undefined;
   readonly clock: () => number;
   /** Starts a one-shot timer and returns its cancel function. */
   readonly after: (ms: number, wake: () => void) => () => void;
   readonly log: Log;
   /** Makes one connection attempt. A `timeoutMs` of 0 disables the timeout. */
-  readonly attempt: (node: NodeId, timeoutMs: number, signal: AbortSignal) => Promise<TryResult>;
+  readonly attempt: (node: NodeId, timeoutMs: number, signal: AbortSignal) => Promise<ProbeResult>;
   readonly detach: (node: NodeId, why: string, switchover: boolean) => void;
   readonly attach: (node: NodeId, restore: boolean) => void;
 };
@@ -56,13 +56,13 @@ export class HealthChecks {
         check = new NodeCheck(node, this.#ports, this.#stop.signal);
         this.#checks.set(node, check);
       }
-      check.hurry();
+      check.checkNow();
     }
   }
 
   /** A client's connection to the node has failed. */
-  refuted(node: NodeId): void {
-    this.#checks.get(node)?.refuted();
+  markUnreachable(node: NodeId): void {
+    this.#checks.get(node)?.markUnreachable();
   }
 
   /** Undefined for a node that is not checked. */
@@ -71,13 +71,13 @@ export class HealthChecks {
   }
 
   /** Result of the last check; undefined if checks are disabled. */
-  answers(node: NodeId): boolean | undefined {
-    return this.#checks.get(node)?.state.answers;
+  isReachable(node: NodeId): boolean | undefined {
+    return this.#checks.get(node)?.state.isReachable;
   }
 
   stop(): void {
     this.#stop.abort(new Error("stopping"));
-    for (const check of this.#checks.values()) check.end();
+    for (const check of this.#checks.values()) check.stop();
   }
 }
 
@@ -86,8 +86,8 @@ class NodeCheck {
   readonly #ports: HealthPorts;
   readonly #signal: AbortSignal;
   #cancel: (() => void) | undefined;
-  #complaint: string | undefined;
-  state: HealthState = healthAtStart;
+  #lastWarning: string | undefined;
+  state: HealthState = initialHealth;
 
   constructor(node: NodeId, ports: HealthPorts, signal: AbortSignal) {
     this.#node = node;
@@ -95,27 +95,27 @@ class NodeCheck {
     this.#signal = signal;
   }
 
-  hurry(): void {
-    this.state = hurried(this.state);
+  checkNow(): void {
+    this.state = scheduleNow(this.state);
     this.#step({ kind: "tick" });
   }
 
-  refuted(): void {
-    this.state = refuted(this.state);
+  markUnreachable(): void {
+    this.state = markUnreachable(this.state);
   }
 
-  end(): void {
+  stop(): void {
     this.#cancel?.();
   }
 
   #step(event: HealthEvent): void {
     if (this.#signal.aborted) return;
-    const facts = this.#ports.factsOf(this.#node);
-    if (facts === undefined) return;
+    const input = this.#ports.inputOf(this.#node);
+    if (input === undefined) return;
     const now = this.#ports.clock();
-    const [state, effects] = stepHealth(this.state, event, { ...facts, now });
+    const [state, effects] = stepHealth(this.state, event, { ...input, now });
     this.state = state;
-    for (const effect of effects) this.#do(effect);
+    for (const effect of effects) this.#applyEffect(effect);
     this.#cancel?.();
     const at = wakeAt(this.state);
     if (at === undefined) return;
@@ -123,14 +123,14 @@ class NodeCheck {
     this.#cancel = this.#ports.after(delayMs, () => this.#step({ kind: "tick" }));
   }
 
-  #do(effect: HealthEffect): void {
+  #applyEffect(effect: HealthEffect): void {
     const { log, detach, attach } = this.#ports;
     switch (effect.kind) {
       case "log":
         log.write(effect.severity, effect.message, { detail: effect.detail });
         break;
       case "try":
-        void this.#try(effect.timeoutMs);
+        void this.#probe(effect.timeoutMs);
         break;
       case "detach":
         detach(this.#node, effect.why, effect.switchover);
@@ -141,18 +141,18 @@ class NodeCheck {
     }
   }
 
-  async #try(timeoutMs: number): Promise<void> {
+  async #probe(timeoutMs: number): Promise<void> {
     const result = await this.#ports.attempt(this.#node, timeoutMs, this.#signal);
-    if (result.kind === "answered") this.#noteComplaint(result.complaint);
+    if (result.kind === "answered") this.#warnLoginFailure(result.warning);
     this.#step(result);
   }
 
   /** Logs once that the server is up but rejects the login. */
-  #noteComplaint(complaint: string | undefined): void {
-    if (complaint !== undefined && complaint !== this.#complaint) {
+  #warnLoginFailure(warning: string | undefined): void {
+    if (warning !== undefined && warning !== this.#lastWarning) {
       const message = `health check of node ${this.#node} could not log in, but the server answers`;
-      this.#ports.log.write("WARNING", message, { detail: complaint });
+      this.#ports.log.write("WARNING", message, { detail: warning });
     }
-    this.#complaint = complaint;
+    this.#lastWarning = warning;
   }
 }

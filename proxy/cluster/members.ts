@@ -3,47 +3,47 @@
  * source is unreachable or returns no servers.
  */
 import {
-  formatPlaces,
-  isSameUse,
-  type Places,
-  parsePlaces,
-  placesAfter,
-  withoutAllLeft,
-  withoutLeft,
-  withPresent,
+  assignNodeIds,
+  formatMembersFile,
+  hasSameServers,
+  type MemberTable,
+  markAllGone,
+  markGone,
+  parseMembersFile,
+  withActiveMembers,
 } from "../../core/base/members.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../core/base/state.ts";
-import type { Told } from "../../core/cluster/patroni.ts";
-import { pause } from "../backend/connection.ts";
+import type { Topology } from "../../core/cluster/patroni.ts";
+import { sleep } from "../backend/connection.ts";
 import type { StatusStore } from "./controller.ts";
-import type { Source } from "./sources.ts";
+import type { TopologySource } from "./sources.ts";
 
 export type MemberPorts = {
-  readonly source: Source;
+  readonly source: TopologySource;
   /** The endpoints of Patroni, or the DNS name. */
   readonly sources: () => readonly string[];
   /** The file `pgpool_members`. */
   readonly store: StatusStore;
   /** The servers in pgpool.conf, by their node ids. */
-  readonly named: Places;
+  readonly configured: MemberTable;
   readonly log: Log;
   readonly clock: Clock;
 };
 
 /** Called after changes in the source. */
-export type MemberOrders = {
+export type MemberCallbacks = {
   /** The set of servers or their addresses changed. */
   readonly changed: () => void;
   /** Drains a node. Resolves when no session uses it any more. */
   readonly leave: (node: NodeId) => Promise<void>;
   /** The primary, and the replication lags in bytes. */
-  readonly heard: (leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>) => void;
+  readonly onTopology: (leader: NodeId | undefined, lags: ReadonlyMap<NodeId, number>) => void;
   /** Excludes a node from load balancing, or includes it again. */
   readonly exclude: (node: NodeId, isExcluded: boolean) => void;
 };
 
-const ASK_MS = 1000;
+const POLL_INTERVAL_MS = 1000;
 
 export class Members {
   readonly #ports: MemberPorts;
@@ -51,83 +51,83 @@ export class Members {
   readonly #leaving = new Set<number>();
   /** Why a node is excluded from load balancing. */
   readonly #exclusions = new Map<NodeId, string>();
-  #places: Places;
-  #orders: MemberOrders | undefined;
-  #complaint = "";
+  #slots: MemberTable;
+  #callbacks: MemberCallbacks | undefined;
+  #lastWarning = "";
   #isPaused = false;
   /** The sources last written to the file. */
-  #recorded = "";
-  #isUnwritten = false;
+  #savedSources = "";
+  #isDirty = false;
 
   constructor(ports: MemberPorts) {
     this.#ports = ports;
-    this.#places = [...ports.named];
-    this.#recall();
+    this.#slots = [...ports.configured];
+    this.#load();
   }
 
   /** By node id. */
-  get places(): Places {
-    return this.#places;
+  get places(): MemberTable {
+    return this.#slots;
   }
 
   /** Resolves when at least one server is known. */
-  async find(): Promise<void> {
+  async discover(): Promise<void> {
     const { signal } = this.#stop;
-    await this.#ask();
-    const isKnown = (place: Places[number]) => place !== undefined && place.state !== "gone";
-    while (!signal.aborted && !this.#places.some(isKnown)) {
-      await pause(ASK_MS, signal);
-      await this.#ask();
+    await this.#poll();
+    const isKnown = (slot: MemberTable[number]) => slot !== undefined && slot.state !== "gone";
+    while (!signal.aborted && !this.#slots.some(isKnown)) {
+      await sleep(POLL_INTERVAL_MS, signal);
+      await this.#poll();
     }
   }
 
   /** Polls until `stop`. */
-  follow(orders: MemberOrders): void {
-    this.#orders = orders;
-    for (const node of this.#exclusions.keys()) orders.exclude(node, true);
-    void this.#goOn();
+  watch(callbacks: MemberCallbacks): void {
+    this.#callbacks = callbacks;
+    for (const node of this.#exclusions.keys()) callbacks.exclude(node, true);
+    void this.#pollLoop();
   }
 
   stop(): void {
     this.#stop.abort(new Error("stopping"));
   }
 
-  async #goOn(): Promise<void> {
+  async #pollLoop(): Promise<void> {
     const { signal } = this.#stop;
     while (!signal.aborted) {
-      await pause(ASK_MS, signal);
-      await this.#ask();
+      await sleep(POLL_INTERVAL_MS, signal);
+      await this.#poll();
     }
   }
 
-  async #ask(): Promise<void> {
+  async #poll(): Promise<void> {
     const { source, log } = this.#ports;
     const { signal } = this.#stop;
     if (signal.aborted) return;
     try {
-      const told = await unlessAborted(source(signal), signal);
-      if (told.members.length === 0) throw new Error("it names no server");
-      if (this.#complaint !== "") log.write("LOG", "the source of the cluster answers again");
-      this.#complaint = "";
+      const reported = await unlessAborted(source(signal), signal);
+      if (reported.members.length === 0) throw new Error("it names no server");
+      if (this.#lastWarning !== "") log.write("LOG", "the source of the cluster answers again");
+      this.#lastWarning = "";
       if (signal.aborted) return;
-      this.#take(told);
-      if (this.#isUnwritten || this.#recorded !== this.#ports.sources().join()) this.#record();
+      this.#applyTopology(reported);
+      if (this.#isDirty || this.#savedSources !== this.#ports.sources().join()) this.#save();
     } catch (error) {
       if (signal.aborted) return;
       const detail = error instanceof Error ? error.message : String(error);
-      if (detail === this.#complaint) return;
-      this.#complaint = detail;
-      const isKnown = this.#places.some((place) => place !== undefined);
+      if (detail === this.#lastWarning) return;
+      this.#lastWarning = detail;
+      const isKnown = this.#slots.some((slot) => slot !== undefined);
       const message = `the source of the cluster does not answer: ${isKnown ? "the servers known so far are used" : "clients wait until it does"}`;
       log.write("WARNING", message, { detail });
     }
   }
 
-  #take({ members, leader, lags, exclusions, isPaused = false }: Told): void {
+  #applyTopology({ members, leader, lags, exclusions, isPaused = false }: Topology): void {
     const { clock, log } = this.#ports;
     // While Patroni is paused for maintenance, missing servers are still used.
-    const all = isPaused ? withPresent(this.#places, members) : members;
-    this.#use(placesAfter(this.#places, all, clock()));
+    const all = isPaused ? withActiveMembers(this.#slots, members) : members;
+    this.#updateSlots(assignNodeIds(this.#slots, all, clock()));
     if (isPaused !== this.#isPaused) {
       this.#isPaused = isPaused;
       log.write(
@@ -135,16 +135,16 @@ export class Members {
         `Patroni's maintenance mode is ${isPaused ? "on: it promotes nobody" : "off"}`,
       );
     }
-    const idOf = (name: string) => this.#places.findIndex((place) => place?.name === name);
+    const idOf = (name: string) => this.#slots.findIndex((slot) => slot?.name === name);
     for (const { name } of members) this.#setExclusion(nodeId(idOf(name)), exclusions?.get(name));
-    const chief = leader === undefined ? -1 : idOf(leader);
-    const behind = [...(lags ?? [])].map(([name, lag]) => [nodeId(idOf(name)), lag] as const);
-    this.#orders?.heard(chief < 0 ? undefined : nodeId(chief), new Map(behind));
+    const leaderId = leader === undefined ? -1 : idOf(leader);
+    const nodeLags = [...(lags ?? [])].map(([name, lag]) => [nodeId(idOf(name)), lag] as const);
+    this.#callbacks?.onTopology(leaderId < 0 ? undefined : nodeId(leaderId), new Map(nodeLags));
   }
 
   #setExclusion(node: NodeId, reason: string | undefined): void {
     // Also when unchanged, because a new address resets the node's state.
-    this.#orders?.exclude(node, reason !== undefined);
+    this.#callbacks?.exclude(node, reason !== undefined);
     if (reason === this.#exclusions.get(node)) return;
     if (reason === undefined) this.#exclusions.delete(node);
     else this.#exclusions.set(node, reason);
@@ -152,27 +152,27 @@ export class Members {
     this.#ports.log.write("LOG", `node ${node} is ${change} load balancing`, { detail: reason });
   }
 
-  #use(told: Places): void {
-    const before = this.#places;
+  #updateSlots(reported: MemberTable): void {
+    const before = this.#slots;
     // Before startup there are no sessions to drain.
-    const isServing = this.#orders !== undefined;
-    const places = isServing ? told : withoutAllLeft(told);
-    this.#places = places;
-    if (!isSameUse(before, places)) {
-      this.#record();
-      this.#tell(before);
-      this.#orders?.changed();
+    const isServing = this.#callbacks !== undefined;
+    const places = isServing ? reported : markAllGone(reported);
+    this.#slots = places;
+    if (!hasSameServers(before, places)) {
+      this.#save();
+      this.#logChanges(before);
+      this.#callbacks?.changed();
     }
-    const { leave } = this.#orders ?? {};
-    for (const [id, place] of places.entries()) {
-      if (leave === undefined || place?.state !== "leaving" || this.#leaving.has(id)) continue;
+    const { leave } = this.#callbacks ?? {};
+    for (const [id, slot] of places.entries()) {
+      if (leave === undefined || slot?.state !== "leaving" || this.#leaving.has(id)) continue;
       void this.#drain(id, leave);
     }
   }
 
-  #tell(before: Places): void {
-    for (const [id, place] of this.#places.entries()) {
-      const { name, host, port, state } = place ?? {};
+  #logChanges(before: MemberTable): void {
+    for (const [id, slot] of this.#slots.entries()) {
+      const { name, host, port, state } = slot ?? {};
       const old = before[id];
       const isSame = old?.host === host && old?.port === port && old?.state !== "gone";
       if (state !== "member" || isSame) continue;
@@ -180,37 +180,37 @@ export class Members {
     }
   }
 
-  async #drain(id: number, leave: MemberOrders["leave"]): Promise<void> {
+  async #drain(id: number, leave: MemberCallbacks["leave"]): Promise<void> {
     const { log } = this.#ports;
     this.#leaving.add(id);
-    const name = this.#places[id]?.name;
+    const name = this.#slots[id]?.name;
     log.write("LOG", `server "${name}" has left the cluster: node ${id} is drained`);
     await leave(nodeId(id));
     this.#leaving.delete(id);
-    if (!this.#stop.signal.aborted) this.#use(withoutLeft(this.#places, id));
+    if (!this.#stop.signal.aborted) this.#updateSlots(markGone(this.#slots, id));
   }
 
   // ---------------------------------------------------------------- persistence
 
   /** Reads the file. Servers in pgpool.conf take precedence. */
-  #recall(): void {
+  #load(): void {
     const { store, log } = this.#ports;
     try {
       const content = store.read();
       if (content === undefined) return;
-      const { sources, places: known } = parsePlaces(new TextDecoder().decode(content));
+      const { sources, entries: known } = parseMembersFile(new TextDecoder().decode(content));
       if (!sources.some((each) => this.#ports.sources().includes(each))) {
         const detail = `They were told of by ${sources.join(", ")}.`;
         log.write("LOG", `the servers in ${store.path} are not used`, { detail });
         return;
       }
-      const named = this.#places;
-      const isNamed = (place: Places[number]) =>
-        named.some((each) => each?.host === place?.host && each?.port === place?.port);
-      const length = Math.max(known.length, named.length);
-      this.#places = Array.from(
+      const configured = this.#slots;
+      const isConfigured = (slot: MemberTable[number]) =>
+        configured.some((each) => each?.host === slot?.host && each?.port === slot?.port);
+      const length = Math.max(known.length, configured.length);
+      this.#slots = Array.from(
         { length },
-        (_, id) => named[id] ?? (isNamed(known[id]) ? undefined : known[id]),
+        (_, id) => configured[id] ?? (isConfigured(known[id]) ? undefined : known[id]),
       );
     } catch (error) {
       const detail = error instanceof Error ? error.message : String(error);
@@ -218,16 +218,16 @@ export class Members {
     }
   }
 
-  #record(): void {
+  #save(): void {
     const { store, log } = this.#ports;
     const sources = this.#ports.sources();
-    this.#recorded = sources.join();
+    this.#savedSources = sources.join();
     try {
-      store.write(formatPlaces({ sources, places: this.#places }));
-      this.#isUnwritten = false;
+      store.write(formatMembersFile({ sources, entries: this.#slots }));
+      this.#isDirty = false;
     } catch (error) {
-      if (this.#isUnwritten) return;
-      this.#isUnwritten = true;
+      if (this.#isDirty) return;
+      this.#isDirty = true;
       const detail = error instanceof Error ? error.message : String(error);
       log.write("WARNING", `could not write ${store.path}`, { detail });
     }
@@ -237,8 +237,8 @@ export class Members {
 /** Rejects as soon as `signal` aborts, since a DNS lookup cannot be canceled. */
 function unlessAborted<T>(work: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
-    const giveUp = () => reject(signal.reason);
-    signal.addEventListener("abort", giveUp, { once: true });
-    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", giveUp));
+    const onAbort = () => reject(signal.reason);
+    signal.addEventListener("abort", onAbort, { once: true });
+    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", onAbort));
   });
 }

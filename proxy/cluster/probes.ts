@@ -14,25 +14,25 @@ import {
 import { clampDelay } from "../../core/base/timer.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
 import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
-import { lsnOf, lsnText } from "../../core/cluster/lsn.ts";
+import { formatLsn, parseLsn } from "../../core/cluster/lsn.ts";
 import {
-  judgePrimary,
   type Lineage,
-  type PrimaryVerdict,
-  type RoleAnswer,
-  succeeds,
+  type PrimarySelection,
+  type RoleReport,
+  selectPrimary,
+  supersedes,
   whyIneligible,
 } from "../../core/cluster/primary.ts";
-import type { ServerAnswer } from "../../core/cluster/returns.ts";
-import { type Succession, successionOf } from "../../core/cluster/succession.ts";
+import type { ProbedRole } from "../../core/cluster/returns.ts";
+import { detectPrimaryChange, type PrimaryChange } from "../../core/cluster/succession.ts";
 import { serverIdSql, standbyTimelineSql, TimelineCheck } from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import {
-  type Asker,
-  failingOf,
-  type ProbeWorld,
+  classifyFailure,
+  type InternalLogin,
+  type ProbeDeps,
   reasonOf,
   withBackend,
 } from "../backend/connection.ts";
@@ -40,10 +40,10 @@ import { identifyServer, lineageOf } from "../backend/server_identity.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { type Address, backendAt } from "./places.ts";
-import { askStatsReaders } from "./stats_readers.ts";
+import { queryStatsReaders } from "./stats_readers.ts";
 
 /** One node's results in one round. */
-export type NodeAnswer = Omit<RoleAnswer, "streamsFrom"> & {
+export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
   /** For a standby: the server from which it streams. Only read with detach_false_primary. */
   readonly source?: Address | undefined;
   readonly identity?: ServerIdentity | undefined;
@@ -90,7 +90,7 @@ export function lagOf(row: StandbyRow | undefined): number | undefined {
   return lag === 0 && (state === "startup" || state === "catchup") ? undefined : lag;
 }
 
-export const srChecker = (config: Config): Asker => ({
+export const srCheckLogin = (config: Config): InternalLogin => ({
   user: config.sr_check_user,
   password: config.sr_check_password,
   database: config.sr_check_database,
@@ -99,72 +99,78 @@ export const srChecker = (config: Config): Asker => ({
 });
 
 /** Caps connect_timeout, which is otherwise the probe timeout. */
-const QUESTION_MS_MAX = 10_000;
+const QUERY_TIMEOUT_MS = 10_000;
 /** Shorter, so that a hung standby does not delay the primary search. */
-const SEARCH_MS_MAX = 3000;
+const SEARCH_TIMEOUT_MS = 3000;
 
-export async function askNode(
-  world: ProbeWorld,
+export async function probeNode(
+  deps: ProbeDeps,
   node: NodeId,
   signal: AbortSignal,
-  limitMsMax = QUESTION_MS_MAX,
-): Promise<NodeAnswer> {
-  const config = world.config();
+  maxTimeoutMs = QUERY_TIMEOUT_MS,
+): Promise<NodeProbe> {
+  const config = deps.config();
   // A server that accepts the connection and then hangs must not block the check or startup.
-  const limitMs = Math.min(world.addressOf(node).connectTimeoutMs || limitMsMax, limitMsMax);
+  const limitMs = Math.min(deps.addressOf(node).connectTimeoutMs || maxTimeoutMs, maxTimeoutMs);
   const startedAt = Date.now();
-  return await withBackend(world, node, srChecker(config), { limitMs, signal }, async (backend) => {
-    let error: BackendRefused | undefined;
-    // Managed services lack some of these functions. The role must be known regardless.
-    const optional = (sql: string) =>
-      queryRows(backend, sql).catch((cause: unknown) => {
-        if (!(cause instanceof BackendRefused)) throw cause;
-        error ??= cause;
-        return [];
-      });
-    const identity = await identifyServer(backend, startedAt);
-    const inRecovery = identity?.inRecovery ?? (await isInRecovery(backend));
-    const [position] = await optional(inRecovery ? replayLsnSql : primaryLsnSql);
-    const lsn = lsnOf(position?.[0]);
-    if (inRecovery) {
-      const [row] = await optional(replaySql);
-      const replay = row && {
-        serverId: row[0] ?? "",
-        timeline: Number.parseInt(row[1] ?? "0", 16),
-      };
-      const [receiver] = config.detach_false_primary ? await optional(receiverSql) : [];
+  return await withBackend(
+    deps,
+    node,
+    srCheckLogin(config),
+    { timeoutMs: limitMs, signal },
+    async (backend) => {
+      let error: BackendRefused | undefined;
+      // Managed services lack some of these functions. The role must be known regardless.
+      const optional = (sql: string) =>
+        queryRows(backend, sql).catch((cause: unknown) => {
+          if (!(cause instanceof BackendRefused)) throw cause;
+          error ??= cause;
+          return [];
+        });
+      const identity = await identifyServer(backend, startedAt);
+      const inRecovery = identity?.inRecovery ?? (await isInRecovery(backend));
+      const [position] = await optional(inRecovery ? replayLsnSql : primaryLsnSql);
+      const lsn = parseLsn(position?.[0]);
+      if (inRecovery) {
+        const [row] = await optional(replaySql);
+        const replay = row && {
+          serverId: row[0] ?? "",
+          timeline: Number.parseInt(row[1] ?? "0", 16),
+        };
+        const [receiver] = config.detach_false_primary ? await optional(receiverSql) : [];
+        return {
+          node,
+          inRecovery,
+          lsn,
+          replay,
+          identity,
+          standbys: new Map(),
+          source: sourceOf(receiver),
+          error,
+        };
+      }
+      const rows = await optional(standbySql);
+      const standbys = new Map(
+        rows.map(([name, state, syncState, lag]) => [
+          name ?? "",
+          { state, syncState: syncState ?? "", replayLagMicroseconds: Number(lag) },
+        ]),
+      );
+      // An error here does not matter for the search.
+      const statsReaders = await queryStatsReaders(backend).catch(() => undefined);
+      const lineage = await lineageOf(backend).catch(() => undefined);
       return {
         node,
         inRecovery,
         lsn,
-        replay,
-        identity,
-        standbys: new Map(),
-        source: sourceOf(receiver),
+        identity: identity && { ...identity, lineage },
+        lineage,
+        standbys,
+        statsReaders,
         error,
       };
-    }
-    const rows = await optional(standbySql);
-    const standbys = new Map(
-      rows.map(([name, state, syncState, lag]) => [
-        name ?? "",
-        { state, syncState: syncState ?? "", replayLagMicroseconds: Number(lag) },
-      ]),
-    );
-    // An error here does not matter for the search.
-    const statsReaders = await askStatsReaders(backend).catch(() => undefined);
-    const lineage = await lineageOf(backend).catch(() => undefined);
-    return {
-      node,
-      inRecovery,
-      lsn,
-      identity: identity && { ...identity, lineage },
-      lineage,
-      standbys,
-      statsReaders,
-      error,
-    };
-  });
+    },
+  );
 }
 
 export async function isInRecovery(backend: Backend): Promise<boolean> {
@@ -176,25 +182,25 @@ export async function isInRecovery(backend: Backend): Promise<boolean> {
 const streamingSql = `SELECT EXISTS (SELECT
   FROM pg_catalog.pg_stat_wal_receiver WHERE pid IS NOT NULL AND COALESCE(status, 'streaming') = 'streaming')`;
 
-type Role = { readonly answer: ServerAnswer; readonly lineage?: Lineage | undefined };
+type Role = { readonly result: ProbedRole; readonly lineage?: Lineage | undefined };
 
 /** Returns undefined if the server is unreachable. */
-async function askRole(
-  world: ProbeWorld,
+async function probeRole(
+  deps: ProbeDeps,
   node: NodeId,
   signal: AbortSignal,
 ): Promise<Role | undefined> {
-  const limit = { limitMs: SEARCH_MS_MAX, signal };
+  const limit = { timeoutMs: SEARCH_TIMEOUT_MS, signal };
   try {
-    return await withBackend(world, node, srChecker(world.config()), limit, async (backend) => {
+    return await withBackend(deps, node, srCheckLogin(deps.config()), limit, async (backend) => {
       if (await isInRecovery(backend)) {
         const [row] = await queryRows(backend, streamingSql).catch(() => []);
-        return { answer: row?.[0] === "t" ? "streaming" : "standby" };
+        return { result: row?.[0] === "t" ? "streaming" : "standby" };
       }
-      return { answer: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
+      return { result: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
     });
   } catch (error) {
-    return failingOf(error) === "alive" ? { answer: "there" } : undefined;
+    return classifyFailure(error) === "alive" ? { result: "there" } : undefined;
   }
 }
 
@@ -208,71 +214,71 @@ function sourceOf(row: readonly (string | undefined)[] | undefined): Address | u
 }
 
 /** Probes all live nodes concurrently. Errors go to `failed`. */
-async function askNodes(
-  world: ProbeWorld,
+async function probeNodes(
+  deps: ProbeDeps,
   state: ClusterState,
   signal: AbortSignal,
   failed: (node: NodeId, error: unknown) => void,
-  limitMsMax?: number,
-): Promise<readonly NodeAnswer[]> {
+  maxTimeoutMs?: number,
+): Promise<readonly NodeProbe[]> {
   const nodes = state.nodes.filter(isLive).map(({ id }) => id);
-  const asked = nodes.map(async (node) => {
+  const probes = nodes.map(async (node) => {
     try {
-      return await askNode(world, node, signal, limitMsMax);
+      return await probeNode(deps, node, signal, maxTimeoutMs);
     } catch (error) {
       if (!signal.aborted) failed(node, error);
       return undefined;
     }
   });
-  return (await Promise.all(asked)).filter((answer) => answer !== undefined);
+  return (await Promise.all(probes)).filter((result) => result !== undefined);
 }
 
 /** In other modes the WAL positions of the servers are independent, and several may accept writes. */
-const streams = ({ mode }: ClusterState): boolean => mode === "streaming_replication";
+const isStreamingMode = ({ mode }: ClusterState): boolean => mode === "streaming_replication";
 
 /** Selects the primary from the probe results. An ALWAYS_PRIMARY node overrides them. */
-async function judge(
-  world: ProbeWorld,
+async function resolvePrimary(
+  deps: ProbeDeps,
   state: ClusterState,
-  answers: readonly NodeAnswer[],
+  reports: readonly NodeProbe[],
   lineages: ReadonlyMap<NodeId, Lineage>,
-): Promise<PrimaryVerdict> {
-  const config = world.config();
+): Promise<PrimarySelection> {
+  const config = deps.config();
   const { backends } = config;
-  const roles = answers.map(async ({ node, inRecovery, source, lineage }) => {
+  const roles = reports.map(async ({ node, inRecovery, source, lineage }) => {
     const streamsFrom = source && (await backendAt(source, node, backends));
-    return { node, inRecovery, streamsFrom, lineage: streams(state) ? lineage : undefined };
+    return { node, inRecovery, streamsFrom, lineage: isStreamingMode(state) ? lineage : undefined };
   });
-  return judgePrimary(await Promise.all(roles), {
+  return selectPrimary(await Promise.all(roles), {
     alwaysPrimary: state.nodes.find((node) => isLive(node) && backends[node.id]?.flag.alwaysPrimary)
       ?.id,
-    detachFalsePrimary: config.detach_false_primary && streams(state),
+    detachFalsePrimary: config.detach_false_primary && isStreamingMode(state),
     // Without this an old primary with a lower id would become the primary again.
-    present: state.primary,
-    presentLineage: state.primary === undefined ? undefined : lineages.get(state.primary),
+    current: state.primary,
+    currentLineage: state.primary === undefined ? undefined : lineages.get(state.primary),
   });
 }
 
 export type StreamingCheckPorts = {
-  readonly world: ProbeWorld;
+  readonly deps: ProbeDeps;
   readonly controller: Controller;
   /** False during follow_primary_command and other transitions. */
-  readonly mayJudge: () => boolean;
-  readonly learnStatsReaders: (users: ReadonlySet<string>) => void;
+  readonly mayCheck: () => boolean;
+  readonly setStatsReaders: (users: ReadonlySet<string>) => void;
   /** Called when the primary was changed externally. */
-  readonly succeed: (succession: Succession) => void;
+  readonly onPrimaryChange: (change: PrimaryChange) => void;
   /** Detaches a false primary, with detach_false_primary. */
-  readonly detachFalse: (node: NodeId) => void;
+  readonly detachFalseNode: (node: NodeId) => void;
   readonly detachIneligible: (node: NodeId, why: string) => void;
 };
 
 /** How often to check whether a reload enabled the check. */
-const OFF_MS = 30_000;
+const DISABLED_POLL_MS = 30_000;
 /** Minimum interval between on-demand rounds. */
-const LOOK_MS = 250;
-const LEADERLESS_MS = 500;
+const RECHECK_MIN_MS = 250;
+const NO_PRIMARY_INTERVAL_MS = 500;
 /** Interval while a node is expected to rejoin as a standby. */
-const AWAITED_MS = 2000;
+const FAILBACK_INTERVAL_MS = 2000;
 
 const noDelays: ReadonlyMap<NodeId, number> = new Map();
 
@@ -308,34 +314,38 @@ export class StreamingCheck {
 
   /** For a node that has just answered as a primary. */
   whyIneligible(node: NodeId, primary = this.#lastPrimary): string | undefined {
-    const { controller, world } = this.#ports;
-    if (primary === undefined || !streams(controller.state) || this.#allowedByOperator.has(node))
+    const { controller, deps } = this.#ports;
+    if (
+      primary === undefined ||
+      !isStreamingMode(controller.state) ||
+      this.#allowedByOperator.has(node)
+    )
       return undefined;
-    const isExternal = world.config().failover_method === "external";
+    const isExternal = deps.config().failover_method === "external";
     return whyIneligible(this.#lineages.get(node), this.#lineages.get(primary), isExternal);
   }
 
-  #judge(state: ClusterState, answers: readonly NodeAnswer[]): Promise<PrimaryVerdict> {
+  #judge(state: ClusterState, reports: readonly NodeProbe[]): Promise<PrimarySelection> {
     // While the primary is up, detach_false_primary must see the other writable servers.
-    const isPrimaryUp = answers.some(
+    const isPrimaryUp = reports.some(
       ({ node, inRecovery }) => node === state.primary && !inRecovery,
     );
-    const eligible = answers.filter(
+    const eligible = reports.filter(
       ({ node, lineage }) =>
         isPrimaryUp || lineage === undefined || this.whyIneligible(node) === undefined,
     );
-    return judge(this.#ports.world, state, eligible, this.#lineages);
+    return resolvePrimary(this.#ports.deps, state, eligible, this.#lineages);
   }
 
   /**
    * Without a primary, writes fall back to the main node, which must not be one of these servers. With
    * external failover they are detached early, since they are reattached automatically once repaired.
    */
-  #detachIneligible(answers: readonly NodeAnswer[], primary: NodeId | undefined): void {
-    const { controller, world, detachIneligible } = this.#ports;
-    const { failover_method, backends } = world.config();
+  #detachIneligible(reports: readonly NodeProbe[], primary: NodeId | undefined): void {
+    const { controller, deps, detachIneligible } = this.#ports;
+    const { failover_method, backends } = deps.config();
     if (primary !== undefined && failover_method !== "external") return;
-    for (const { node, lineage } of answers) {
+    for (const { node, lineage } of reports) {
       if (node === controller.state.primary || !backends[node]?.flag.allowToFailover) continue;
       const why = lineage && this.whyIneligible(node, primary);
       if (why !== undefined) detachIneligible(node, why);
@@ -356,21 +366,21 @@ export class StreamingCheck {
    * applied.
    */
   async findPrimary(): Promise<NodeId | undefined> {
-    const { controller, world } = this.#ports;
+    const { controller, deps } = this.#ports;
     const { state } = controller;
-    const answers = await this.#ask(state, SEARCH_MS_MAX);
-    const { primary, invalid } = await this.#judge(state, answers);
+    const reports = await this.#probeAll(state, SEARCH_TIMEOUT_MS);
+    const { primary, invalid } = await this.#judge(state, reports);
     // With replication_delay_source_cmd the delays are measured in the regular rounds.
-    const byCommand = world.config().replication_delay_source_cmd !== "";
-    this.#report(answers, primary, byCommand ? noDelays : undefined);
-    this.#detachIneligible(answers, primary);
+    const byCommand = deps.config().replication_delay_source_cmd !== "";
+    this.#report(reports, primary, byCommand ? noDelays : undefined);
+    this.#detachIneligible(reports, primary);
     if (primary === undefined) return undefined;
-    for (const { node, inRecovery } of answers) {
+    for (const { node, inRecovery } of reports) {
       const role = inRecovery ? "standby" : node === primary ? "primary" : undefined;
       if (role !== undefined) {
-        world.log.write("LOG", `find_primary_node: ${role} node is ${node}`);
+        deps.log.write("LOG", `find_primary_node: ${role} node is ${node}`);
       } else if (invalid.includes(node)) {
-        world.log.write("LOG", `find_primary_node: invalid node ${node}`);
+        deps.log.write("LOG", `find_primary_node: invalid node ${node}`);
       }
     }
     return primary;
@@ -378,20 +388,20 @@ export class StreamingCheck {
 
   /** Returns the node that was externally promoted to replace `lost`. */
   async findSuccessor(lost: NodeId): Promise<NodeId | undefined> {
-    const { controller, world } = this.#ports;
+    const { controller, deps } = this.#ports;
     const known = this.#lineages.get(lost);
     if (known === undefined) return undefined;
-    const answers = await this.#ask(controller.state, SEARCH_MS_MAX);
-    const { primary } = await judge(world, controller.state, answers, this.#lineages);
-    const heir = answers.find(({ node }) => node === primary);
-    return succeeds(heir?.lineage, known) ? primary : undefined;
+    const reports = await this.#probeAll(controller.state, SEARCH_TIMEOUT_MS);
+    const { primary } = await resolvePrimary(deps, controller.state, reports, this.#lineages);
+    const nextPrimary = reports.find(({ node }) => node === primary);
+    return supersedes(nextPrimary?.lineage, known) ? primary : undefined;
   }
 
   /** Probes a server, even a detached one. Returns undefined if it is unreachable. */
-  async answerOf(node: NodeId): Promise<ServerAnswer | undefined> {
-    const role = await askRole(this.#ports.world, node, this.#stop.signal);
+  async roleOf(node: NodeId): Promise<ProbedRole | undefined> {
+    const role = await probeRole(this.#ports.deps, node, this.#stop.signal);
     if (role?.lineage !== undefined) this.#lineages.set(node, role.lineage);
-    return role?.answer;
+    return role?.result;
   }
 
   /** The last known lineage of each server that was a primary. */
@@ -399,111 +409,115 @@ export class StreamingCheck {
     return this.#lineages;
   }
 
-  async #ask(state: ClusterState, limitMsMax?: number): Promise<readonly NodeAnswer[]> {
-    const failed = (node: NodeId, error: unknown) => this.#noteFailure(node, error);
-    const answers = await askNodes(this.#ports.world, state, this.#stop.signal, failed, limitMsMax);
-    for (const { node, lineage, error } of answers) {
+  async #probeAll(state: ClusterState, maxTimeoutMs?: number): Promise<readonly NodeProbe[]> {
+    const failed = (node: NodeId, error: unknown) => this.#logFailure(node, error);
+    const reports = await probeNodes(
+      this.#ports.deps,
+      state,
+      this.#stop.signal,
+      failed,
+      maxTimeoutMs,
+    );
+    for (const { node, lineage, error } of reports) {
       if (error !== undefined) this.#warnOnce(node, error);
       this.#failures.delete(node);
       if (lineage !== undefined) this.#lineages.set(node, lineage);
     }
-    return answers;
+    return reports;
   }
 
   #warnOnce(node: NodeId, error: BackendRefused): void {
     if (this.#warned.has(node)) return;
     this.#warned.add(node);
-    this.#ports.world.log.write(
-      "WARNING",
-      `could not read the replication status of node ${node}`,
-      {
-        detail: reasonOf(error),
-        hint: "The role is still detected. To load balance reads without WAL positions, set read_consistency = eventual and delay_threshold = 0.",
-      },
-    );
+    this.#ports.deps.log.write("WARNING", `could not read the replication status of node ${node}`, {
+      detail: reasonOf(error),
+      hint: "The role is still detected. To load balance reads without WAL positions, set read_consistency = eventual and delay_threshold = 0.",
+    });
   }
 
   /** Logs an error once, until the node recovers or the error changes. */
-  #noteFailure(node: NodeId, error: unknown): void {
+  #logFailure(node: NodeId, error: unknown): void {
     const reason = reasonOf(error);
     if (this.#failures.get(node) === reason) return;
     this.#failures.set(node, reason);
     const message = `could not ask DB node id: ${node} for its role`;
-    const isTurnedAway = failingOf(error) === "alive";
-    const hint = isTurnedAway ? "sr_check_user must be able to log in to every server" : undefined;
-    this.#ports.world.log.write("WARNING", message, { detail: reason, hint });
+    const isLoginRejected = classifyFailure(error) === "alive";
+    const hint = isLoginRejected
+      ? "sr_check_user must be able to log in to every server"
+      : undefined;
+    this.#ports.deps.log.write("WARNING", message, { detail: reason, hint });
   }
 
   #schedule(): void {
     if (this.#stop.signal.aborted) return;
-    this.#pauseMs = this.#pauseNow();
+    this.#intervalMs = this.#currentInterval();
     const isOn = this.#isOn;
-    this.#timer = setTimeout(() => void this.#round(isOn), clampDelay(this.#pauseMs));
+    this.#timer = setTimeout(() => void this.#round(isOn), clampDelay(this.#intervalMs));
   }
 
   /** Always enabled with `cluster_source`, since the primary may change externally. */
   get #isOn(): boolean {
-    const { sr_check_period: seconds, cluster_source: source } = this.#ports.world.config();
+    const { sr_check_period: seconds, cluster_source: source } = this.#ports.deps.config();
     return seconds > 0 || source !== "static";
   }
 
   /** Reschedules the next round if the interval has changed. */
   clusterChanged(): void {
-    if (this.#timer === undefined || this.#pauseNow() === this.#pauseMs) return;
+    if (this.#timer === undefined || this.#currentInterval() === this.#intervalMs) return;
     clearTimeout(this.#timer);
     this.#schedule();
   }
-  #pauseMs = 0;
+  #intervalMs = 0;
 
   /** Called when the primary may have changed. */
-  look(): void {
+  checkNow(): void {
     const now = performance.now();
-    if (this.#timer === undefined || now - this.#lookedAt < LOOK_MS) return;
-    this.#lookedAt = now;
+    if (this.#timer === undefined || now - this.#recheckedAt < RECHECK_MIN_MS) return;
+    this.#recheckedAt = now;
     clearTimeout(this.#timer);
     void this.#round(this.#isOn);
   }
-  #lookedAt = 0;
+  #recheckedAt = 0;
 
   /**
    * Short while auto_failback waits for a node, since only this check sees it resume streaming.
    * With the check disabled, short while a former primary is attached.
    */
-  #pauseNow(): number {
-    const { sr_check_period: seconds, auto_failback } = this.#ports.world.config();
-    if (seconds === 0) return this.#superseded.length > 0 ? AWAITED_MS : OFF_MS;
+  #currentInterval(): number {
+    const { sr_check_period: seconds, auto_failback } = this.#ports.deps.config();
+    if (seconds === 0) return this.#superseded.length > 0 ? FAILBACK_INTERVAL_MS : DISABLED_POLL_MS;
     const { nodes, lostPrimary } = this.#ports.controller.state;
-    if (lostPrimary !== undefined) return LEADERLESS_MS;
+    if (lostPrimary !== undefined) return NO_PRIMARY_INTERVAL_MS;
     const isAwaited = auto_failback && nodes.some(({ status }) => status === "down");
-    return isAwaited ? Math.min(seconds * 1000, AWAITED_MS) : seconds * 1000;
+    return isAwaited ? Math.min(seconds * 1000, FAILBACK_INTERVAL_MS) : seconds * 1000;
   }
 
   async #round(enabled: boolean): Promise<void> {
     this.#timer = undefined;
-    const { controller, mayJudge, succeed } = this.#ports;
-    if (!enabled) await this.#askSuperseded();
-    if (enabled && hasPrimary(controller.state) && mayJudge()) {
+    const { controller, mayCheck, onPrimaryChange } = this.#ports;
+    if (!enabled) await this.#probeSuperseded();
+    if (enabled && hasPrimary(controller.state) && mayCheck()) {
       // Run the command first: it may be slow, which would make the probe results stale.
       const delays = await this.#delaysByCommand(controller.state.primary);
       const { state } = controller;
-      const answers = await this.#ask(state);
-      const { primary: found, invalid } = await this.#judge(state, answers);
+      const reports = await this.#probeAll(state);
+      const { primary: found, invalid } = await this.#judge(state, reports);
       // A concurrent state change makes these results stale.
       const hasLostNodes = changeOf(state, controller.state).lost.length > 0;
-      if (!hasLostNodes && controller.state.ongoing === undefined && mayJudge()) {
-        const present = controller.state.primary;
+      if (!hasLostNodes && controller.state.ongoing === undefined && mayCheck()) {
+        const current = controller.state.primary;
         const lineages = this.#lineages;
-        const succession =
-          present !== undefined && streams(state)
-            ? successionOf({ present, found, answers, lineages })
+        const change =
+          current !== undefined && isStreamingMode(state)
+            ? detectPrimaryChange({ current, found, reports, lineages })
             : undefined;
-        const primary = succession === undefined ? (present ?? found) : succession.primary;
-        this.#report(answers, primary, delays);
-        this.#forgetSilent(state, answers);
-        if (present === undefined && primary !== undefined) controller.setPrimary(primary);
-        if (succession !== undefined) succeed(succession);
-        for (const node of invalid) this.#reportFalse(node);
-        if (succession === undefined) this.#detachIneligible(answers, primary);
+        const primary = change === undefined ? (current ?? found) : change.primary;
+        this.#report(reports, primary, delays);
+        this.#clearUnreachable(state, reports);
+        if (current === undefined && primary !== undefined) controller.setPrimary(primary);
+        if (change !== undefined) onPrimaryChange(change);
+        for (const node of invalid) this.#reportFalsePrimary(node);
+        if (change === undefined) this.#detachIneligible(reports, primary);
       }
     }
     this.#schedule();
@@ -516,33 +530,33 @@ export class StreamingCheck {
   }
 
   /** While the check is off, nothing else notices that a former primary has become a standby. */
-  async #askSuperseded(): Promise<void> {
+  async #probeSuperseded(): Promise<void> {
     for (const { id } of this.#superseded) {
-      const answer = await this.answerOf(id);
-      if (answer === "standby" || answer === "streaming")
+      const result = await this.roleOf(id);
+      if (result === "standby" || result === "streaming")
         this.#ports.controller.report(id, { isSuperseded: false });
     }
   }
 
   /** Clears the stale role of servers that did not respond. */
-  #forgetSilent({ nodes }: ClusterState, answers: readonly NodeAnswer[]): void {
-    const silent = nodes.filter(({ id }) => !answers.some(({ node }) => node === id));
-    for (const node of silent) {
+  #clearUnreachable({ nodes }: ClusterState, reports: readonly NodeProbe[]): void {
+    const unreachable = nodes.filter(({ id }) => !reports.some(({ node }) => node === id));
+    for (const node of unreachable) {
       if (isLive(node)) this.#ports.controller.report(node.id, { serverRole: "unknown" });
     }
   }
 
-  #reportFalse(node: NodeId): void {
-    const { world, detachFalse } = this.#ports;
-    world.log.write("LOG", `pgpool_worker_child: invalid node found ${node}`);
-    detachFalse(node);
+  #reportFalsePrimary(node: NodeId): void {
+    const { deps, detachFalseNode } = this.#ports;
+    deps.log.write("LOG", `pgpool_worker_child: invalid node found ${node}`);
+    detachFalseNode(node);
   }
 
   /** Microseconds by node when a command measures them, else undefined. */
   async #delaysByCommand(primary: NodeId | undefined) {
-    const { controller, world } = this.#ports;
-    const { config, log } = world;
-    if (!streams(controller.state)) return undefined;
+    const { controller, deps } = this.#ports;
+    const { config, log } = deps;
+    if (!isStreamingMode(controller.state)) return undefined;
     return await delaysByCommand(config(), primary, log, this.#stop.signal);
   }
 
@@ -551,42 +565,42 @@ export class StreamingCheck {
    * An unknown delay stays the same.
    */
   #report(
-    answers: readonly NodeAnswer[],
+    reports: readonly NodeProbe[],
     primary: NodeId | undefined,
-    commanded?: ReadonlyMap<NodeId, number>,
+    commandDelays?: ReadonlyMap<NodeId, number>,
   ): void {
-    const { controller, world } = this.#ports;
-    const config = world.config();
-    const primaryAnswer = answers.find((answer) => answer.node === primary);
-    const delayByTime = commanded !== undefined || config.delay_threshold_by_time > 0;
-    for (const answer of answers) {
-      const { node, inRecovery, lsn, lineage } = answer;
+    const { controller, deps } = this.#ports;
+    const config = deps.config();
+    const primaryReport = reports.find((result) => result.node === primary);
+    const delayByTime = commandDelays !== undefined || config.delay_threshold_by_time > 0;
+    for (const result of reports) {
+      const { node, inRecovery, lsn, lineage } = result;
       const serverRole = inRecovery ? "standby" : "primary";
-      const row = node === primary || commanded ? undefined : this.#rowOf(primaryAnswer, node);
-      const behind = primaryAnswer && this.#bytesBehind(primaryAnswer, answer);
+      const row = node === primary || commandDelays ? undefined : this.#rowOf(primaryReport, node);
+      const lagBytes = primaryReport && this.#bytesBehind(primaryReport, result);
       const lag = lagOf(row);
-      const byTime = commanded === undefined ? lag : commanded.get(node);
-      const lags = node !== primary && streams(controller.state);
-      const isMissing = delayByTime && commanded === undefined && primaryAnswer !== undefined;
+      const byTime = commandDelays === undefined ? lag : commandDelays.get(node);
+      const lags = node !== primary && isStreamingMode(controller.state);
+      const isMissing = delayByTime && commandDelays === undefined && primaryReport !== undefined;
       const unknown = isMissing ? Number.POSITIVE_INFINITY : undefined;
-      const delay = !lags ? 0 : ((delayByTime ? byTime : behind) ?? unknown);
+      const delay = !lags ? 0 : ((delayByTime ? byTime : lagBytes) ?? unknown);
       controller.report(node, {
         serverRole,
-        ...(answer.identity && { identity: answer.identity }),
-        ...(primaryAnswer && { isSuperseded: succeeds(primaryAnswer.lineage, lineage) }),
+        ...(result.identity && { identity: result.identity }),
+        ...(primaryReport && { isSuperseded: supersedes(primaryReport.lineage, lineage) }),
         replicationState: row?.state ?? "",
         replicationSyncState: row?.syncState ?? "",
-        ...(lsn === undefined ? {} : { walPosition: lsnText(lsn) }),
+        ...(lsn === undefined ? {} : { walPosition: formatLsn(lsn) }),
         ...(delay === undefined ? {} : { delay, delayByTime }),
       });
-      if (delayByTime && commanded === undefined) this.#noteUnknown(node, delay, row);
+      if (delayByTime && commandDelays === undefined) this.#warnUnknownDelay(node, delay, row);
       if (primary !== undefined && delay !== undefined && node !== primary) {
-        this.#logDelay(node, primary, delay, delayByTime, commanded !== undefined);
+        this.#logDelay(node, primary, delay, delayByTime, commandDelays !== undefined);
       }
     }
-    if (primaryAnswer?.statsReaders !== undefined)
-      this.#ports.learnStatsReaders(primaryAnswer.statsReaders);
-    if (primaryAnswer !== undefined) this.#reportAbsent(primaryAnswer, answers);
+    if (primaryReport?.statsReaders !== undefined)
+      this.#ports.setStatsReaders(primaryReport.statsReaders);
+    if (primaryReport !== undefined) this.#reportAbsent(primaryReport, reports);
     // The delay unit must be correct even for an unreachable node.
     for (const { id, delay } of controller.state.nodes) {
       if (delay === Number.POSITIVE_INFINITY) controller.report(id, { delayByTime });
@@ -594,7 +608,7 @@ export class StreamingCheck {
   }
 
   /** Infinite when the positions cannot be compared, unless no later check would correct that. */
-  #bytesBehind(primary: NodeAnswer, { node, lsn, replay }: NodeAnswer): number | undefined {
+  #bytesBehind(primary: NodeProbe, { node, lsn, replay }: NodeProbe): number | undefined {
     const unknown = this.#isOn ? Number.POSITIVE_INFINITY : undefined;
     if (primary.lsn === undefined || lsn === undefined) return unknown;
     if (primary.lineage !== undefined && replay !== undefined) {
@@ -609,12 +623,12 @@ export class StreamingCheck {
   }
 
   /** Logs once, with a hint on how to make the delay visible. */
-  #noteUnknown(node: NodeId, delay: number | undefined, row: StandbyRow | undefined): void {
-    if (delay !== undefined && delay !== Number.POSITIVE_INFINITY) this.#unknown.delete(node);
-    if (delay !== Number.POSITIVE_INFINITY || this.#unknown.has(node)) return;
+  #warnUnknownDelay(node: NodeId, delay: number | undefined, row: StandbyRow | undefined): void {
+    if (delay !== undefined && delay !== Number.POSITIVE_INFINITY) this.#unknownDelays.delete(node);
+    if (delay !== Number.POSITIVE_INFINITY || this.#unknownDelays.has(node)) return;
     if (row?.state !== undefined) return; // the standby does not stream yet, which its state shows
-    this.#unknown.add(node);
-    const { log, config } = this.#ports.world;
+    this.#unknownDelays.add(node);
+    const { log, config } = this.#ports.deps;
     const { backends, sr_check_user: user } = config();
     const name = backends[node]?.application_name ?? "";
     const why =
@@ -629,14 +643,14 @@ export class StreamingCheck {
           };
     log.write("WARNING", `the replication delay of node ${node} is not known`, why);
   }
-  readonly #unknown = new Set<NodeId>();
+  readonly #unknownDelays = new Set<NodeId>();
 
   /** The primary knows whether detached and unreachable nodes stream. auto_failback depends on this. */
-  #reportAbsent(primaryAnswer: NodeAnswer, answers: readonly NodeAnswer[]): void {
+  #reportAbsent(primaryReport: NodeProbe, reports: readonly NodeProbe[]): void {
     const { controller } = this.#ports;
     for (const { id, status } of controller.state.nodes) {
-      if (status === "unused" || answers.some(({ node }) => node === id)) continue;
-      const row = this.#rowOf(primaryAnswer, id);
+      if (status === "unused" || reports.some(({ node }) => node === id)) continue;
+      const row = this.#rowOf(primaryReport, id);
       controller.report(id, {
         replicationState: row?.state ?? "",
         replicationSyncState: row?.syncState ?? "",
@@ -644,9 +658,9 @@ export class StreamingCheck {
     }
   }
 
-  #rowOf(primaryAnswer: NodeAnswer | undefined, node: NodeId): StandbyRow | undefined {
-    const name = this.#ports.world.config().backends[node]?.application_name ?? "";
-    return primaryAnswer?.standbys.get(name);
+  #rowOf(primaryReport: NodeProbe | undefined, node: NodeId): StandbyRow | undefined {
+    const name = this.#ports.deps.config().backends[node]?.application_name ?? "";
+    return primaryReport?.standbys.get(name);
   }
 
   #logDelay(
@@ -656,18 +670,18 @@ export class StreamingCheck {
     byTime: boolean,
     byCommand: boolean,
   ): void {
-    const { log, config: configOf } = this.#ports.world;
+    const { log, config: configOf } = this.#ports.deps;
     const config = configOf();
     const limit = byTime ? config.delay_threshold_by_time * 1000 : config.delay_threshold;
     const over = limit > 0 && delay > limit;
-    const wanted =
+    const shouldLog =
       (config.log_standby_delay === "always" && delay > 0) ||
       (config.log_standby_delay === "if_over_threshold" && over);
-    if (!wanted) return;
+    if (!shouldLog) return;
     if (delay === Number.POSITIVE_INFINITY) return;
     const seconds = (delay / 1e6).toFixed(byCommand ? 3 : 6);
-    const much = byTime ? `${seconds} second(s)` : `${delay} bytes`;
-    const message = `Replication of node: ${node} is behind ${much} from the primary server (node: ${primary})`;
+    const amount = byTime ? `${seconds} second(s)` : `${delay} bytes`;
+    const message = `Replication of node: ${node} is behind ${amount} from the primary server (node: ${primary})`;
     log.write("LOG", byCommand ? `${message} [external command]` : message);
   }
 }

@@ -11,16 +11,16 @@ import {
   type Conninfo,
   formatConninfo,
   parseConninfo,
-  redirected,
   serversOf,
+  withServerAddress,
 } from "../../core/cluster/conninfo.ts";
 import type { LostPrimary } from "../../core/cluster/failover.ts";
-import { lsnOf } from "../../core/cluster/lsn.ts";
+import { parseLsn } from "../../core/cluster/lsn.ts";
 import { decidePromotion } from "../../core/cluster/promotion.ts";
 import type {
   Fence,
   OldPrimary,
-  PrimaryMemory,
+  PrimaryInfo,
   StandbyReport,
 } from "../../core/cluster/promotion_facts.ts";
 import { withFormerStandbys } from "../../core/cluster/synchronous.ts";
@@ -28,19 +28,19 @@ import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import {
-  type Asker,
-  failingOf,
+  classifyFailure,
+  type InternalLogin,
   isSerializableStandby,
-  type ProbeWorld,
-  pause,
+  type ProbeDeps,
   reasonOf,
+  sleep,
   withBackend,
 } from "../backend/connection.ts";
-import { takesWrites } from "../backend/server_questions.ts";
+import { acceptsWrites } from "../backend/server_questions.ts";
 import { type Address, backendAt } from "./places.ts";
 
 export type PromotionPorts = {
-  readonly world: ProbeWorld;
+  readonly deps: ProbeDeps;
   readonly state: () => ClusterState;
   readonly log: Log;
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
@@ -48,43 +48,43 @@ export type PromotionPorts = {
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
   readonly attach: (node: NodeId, asBefore: boolean) => void;
   /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
-  readonly fence: (lost: NodeId, heir: NodeId) => Promise<boolean>;
+  readonly fence: (lost: NodeId, nextPrimary: NodeId) => Promise<boolean>;
 };
 
 /** How often `PrimaryInfo` is refreshed. */
-const LEARN_MS = 2000;
-const QUESTION_MS = 3000;
+const REFRESH_INTERVAL_MS = 2000;
+const QUERY_TIMEOUT_MS = 3000;
 /** Timeout for pg_promote(). */
 const PROMOTE_SECONDS = 60;
 /** Retry policy when a promotion is likely to become possible soon. */
-const SOON_MS = 20;
-const SOON_TRIES = 100;
-const PROMOTED_MS = 5;
+const FAST_RETRY_MS = 20;
+const FAST_RETRIES = 100;
+const PROMOTE_POLL_MS = 5;
 /** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
 const CONTESTED_MS = 3000;
 
 export class Promotion {
   readonly #ports: PromotionPorts;
   readonly #stop = new AbortController();
-  #memory: PrimaryMemory | undefined;
+  #primaryInfo: PrimaryInfo | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
-  #learning = false;
-  #learnAgain = false;
+  #refreshing = false;
+  #refreshAgain = false;
   /** The node that pg_promote() was called on, while its result is unknown. */
-  #told: NodeId | undefined;
+  #promoting: NodeId | undefined;
   /** The lost primary that fence_command has shut down, while it has no successor. */
   #fenced: NodeId | undefined;
   /** Standbys that may not follow the primary yet, with the last error. */
-  readonly #astray = new Map<NodeId, Astray>();
-  #said = "";
-  #complaint = "";
+  readonly #pendingRepoints = new Map<NodeId, PendingRepoint>();
+  #lastWaitReason = "";
+  #lastWarning = "";
 
   constructor(ports: PromotionPorts) {
     this.#ports = ports;
   }
 
   start(): void {
-    void this.#learn();
+    void this.#refresh();
   }
 
   stop(): void {
@@ -98,7 +98,7 @@ export class Promotion {
   async elect(lost: LostPrimary): Promise<NodeId | undefined> {
     let mayDefer = !this.#ports.hasWatchdog;
     for (let tries = 1; ; tries++) {
-      const decision = decidePromotion(await this.#facts(lost));
+      const decision = decidePromotion(await this.#collectInput(lost));
       if (this.#stop.signal.aborted) return undefined;
       switch (decision.kind) {
         case "return":
@@ -114,7 +114,7 @@ export class Promotion {
           return undefined;
         case "fence":
           if (!(await this.#ports.fence(lost.node, decision.node))) {
-            this.#say(`fence_command did not succeed for node ${lost.node}`);
+            this.#logWaitReason(`fence_command did not succeed for node ${lost.node}`);
             return undefined;
           }
           this.#fenced = lost.node;
@@ -122,26 +122,26 @@ export class Promotion {
         case "promote":
           if (decision.isContested && mayDefer) {
             mayDefer = false;
-            await pause(CONTESTED_MS, this.#stop.signal);
+            await sleep(CONTESTED_MS, this.#stop.signal);
             continue;
           }
-          this.#said = "";
+          this.#lastWaitReason = "";
           return await this.#promote(decision.node, decision.why);
         case "wait":
-          if (decision.soon && tries < SOON_TRIES) {
-            await pause(SOON_MS, this.#stop.signal);
+          if (decision.soon && tries < FAST_RETRIES) {
+            await sleep(FAST_RETRY_MS, this.#stop.signal);
             continue;
           }
-          this.#say(decision.why);
+          this.#logWaitReason(decision.why);
           return undefined;
       }
     }
   }
 
   /** Suppresses consecutive duplicates. */
-  #say(why: string): void {
-    if (this.#said === why) return;
-    this.#said = why;
+  #logWaitReason(why: string): void {
+    if (this.#lastWaitReason === why) return;
+    this.#lastWaitReason = why;
     this.#ports.log.write("WARNING", "no standby is promoted", { detail: why });
   }
 
@@ -150,72 +150,73 @@ export class Promotion {
   /** Called when the primary is lost or replaced. A new one is queried immediately. */
   primaryChanged(): void {
     this.#fenced = undefined;
-    if (this.#ports.state().primary !== undefined) this.#told = undefined;
-    if (this.#learning) this.#learnAgain = true;
-    else if (this.#timer !== undefined) void this.#learn();
+    if (this.#ports.state().primary !== undefined) this.#promoting = undefined;
+    if (this.#refreshing) this.#refreshAgain = true;
+    else if (this.#timer !== undefined) void this.#refresh();
   }
 
   /** Nodes were attached. A standby among them may still follow an old primary. */
   joined(nodes: readonly NodeId[]): void {
-    for (const node of nodes) this.#astray.set(node, { when: "its source is down" });
+    for (const node of nodes) this.#pendingRepoints.set(node, { when: "its source is down" });
   }
 
-  async #learn(): Promise<void> {
+  async #refresh(): Promise<void> {
     clearTimeout(this.#timer);
-    this.#learning = true;
-    this.#learnAgain = false;
+    this.#refreshing = true;
+    this.#refreshAgain = false;
     const { primary, ongoing } = this.#ports.state();
-    if (this.#isWanted && primary !== undefined) {
-      const learnt = await this.#ask(primary, memoryOf).catch((error) => {
-        this.#complain(primary, reasonOf(error));
+    if (this.#isEnabled && primary !== undefined) {
+      const info = await this.#withNode(primary, queryPrimaryInfo).catch((error) => {
+        this.#warnOnce(primary, reasonOf(error));
         return undefined;
       });
       // Keep the cached info if the primary does not respond.
-      if (learnt !== undefined && this.#ports.state().primary === primary) this.#remember(learnt);
-      if (ongoing === undefined) void this.#leadAstray(primary);
+      if (info !== undefined && this.#ports.state().primary === primary)
+        this.#savePrimaryInfo(info);
+      if (ongoing === undefined) void this.#repointStandbys(primary);
     }
-    this.#learning = false;
+    this.#refreshing = false;
     if (this.#stop.signal.aborted) return;
-    if (this.#learnAgain) void this.#learn();
-    else this.#timer = setTimeout(() => void this.#learn(), LEARN_MS);
+    if (this.#refreshAgain) void this.#refresh();
+    else this.#timer = setTimeout(() => void this.#refresh(), REFRESH_INTERVAL_MS);
   }
 
-  get #isWanted(): boolean {
-    const { failover_method: method } = this.#ports.world.config();
+  get #isEnabled(): boolean {
+    const { failover_method: method } = this.#ports.deps.config();
     return method === "promote" && this.#ports.state().mode === "streaming_replication";
   }
 
   /** Warns once for each reason that a promotion would not be possible. */
-  #complain(node: NodeId, reason: string): void {
-    if (reason === this.#complaint || this.#stop.signal.aborted) return;
-    this.#complaint = reason;
+  #warnOnce(node: NodeId, reason: string): void {
+    if (reason === this.#lastWarning || this.#stop.signal.aborted) return;
+    this.#lastWarning = reason;
     const message = `node ${node} could not be asked what a promotion would have to know`;
     this.#ports.log.write("WARNING", message, { detail: reason });
   }
 
   /** Caches the primary info and logs changes. */
-  #remember({ lsn, ...learnt }: PrimaryAnswer): void {
-    const { node, timeline, syncNames } = learnt;
-    const before = this.#memory;
-    const standbys = this.#ports.world
+  #savePrimaryInfo({ lsn, ...info }: PrimaryReport): void {
+    const { node, timeline, syncNames } = info;
+    const before = this.#primaryInfo;
+    const standbys = this.#ports.deps
       .config()
       .backends.filter((each) => isUsed(each) && each.id !== node);
     const names = standbys.map(({ application_name }) => application_name);
-    this.#memory = withFormerStandbys(learnt, lsn, before, names);
-    this.#complaint = "";
+    this.#primaryInfo = withFormerStandbys(info, lsn, before, names);
+    this.#lastWarning = "";
     const same =
       before?.node === node && before.timeline === timeline && before.syncNames === syncNames;
     if (same) return;
-    const promise = syncNames === "" ? "asynchronous" : `synchronous with ${syncNames}`;
-    const detail = `timeline ${timeline}, ${promise}`;
+    const syncMode = syncNames === "" ? "asynchronous" : `synchronous with ${syncNames}`;
+    const detail = `timeline ${timeline}, ${syncMode}`;
     this.#ports.log.write("LOG", `if node ${node} is lost a standby will be promoted`, { detail });
   }
 
   // ---------------------------------------------------------------- promotion
 
-  async #facts(lost: LostPrimary) {
+  async #collectInput(lost: LostPrimary) {
     const state = this.#ports.state();
-    const { backends, fence_command: fencing } = this.#ports.world.config();
+    const { backends, fence_command: fencing } = this.#ports.deps.config();
     const fence: Fence = this.#fenced === lost.node ? "done" : fencing === "" ? "none" : "possible";
     const nodes = state.nodes.filter(({ id, port }) => port !== 0 && id !== lost.node);
     const live = nodes.filter(isLive);
@@ -224,9 +225,9 @@ export class Promotion {
       nodes.filter((node) => !isLive(node)),
       nodes,
     );
-    const [oldPrimary, told, attached] = await Promise.all([
-      this.#look(lost.node),
-      this.#lookAtTold(lost.node),
+    const [oldPrimary, pendingPromotion, attached] = await Promise.all([
+      this.#probe(lost.node),
+      this.#probePromoting(lost.node),
       this.#reportsOf(live, live),
     ]);
     return {
@@ -234,9 +235,9 @@ export class Promotion {
       lostName: backends[lost.node]?.application_name ?? "",
       mayReturn: lost.mayReturn,
       oldPrimary,
-      told,
+      pendingPromotion,
       fence,
-      memory: this.#memory?.node === lost.node ? this.#memory : undefined,
+      primaryInfo: this.#primaryInfo?.node === lost.node ? this.#primaryInfo : undefined,
       standbys: attached.filter(({ inRecovery }) => inRecovery),
       detached: detached.filter(({ inRecovery }) => inRecovery),
       primaries: [...attached, ...detached].filter(({ inRecovery }) => !inRecovery),
@@ -260,12 +261,12 @@ export class Promotion {
     id: NodeId,
     upstreams: readonly BackendNode[],
   ): Promise<ServerReport | undefined> {
-    const said = await this.#ask(id, reportOf).catch((error: unknown) => {
-      if (error instanceof BackendRefused) this.#complain(id, reasonOf(error));
+    const reported = await this.#withNode(id, reportOf).catch((error: unknown) => {
+      if (error instanceof BackendRefused) this.#warnOnce(id, reasonOf(error));
       return undefined;
     });
-    if (said === undefined) return undefined;
-    const { source, ...report } = said;
+    if (reported === undefined) return undefined;
+    const { source, ...report } = reported;
     if (source === undefined) return { ...report, streaming: false };
     // If the source is hidden, it may be the old primary.
     if (source === "hidden") return { ...report, streaming: true, isSourceHidden: true };
@@ -273,27 +274,30 @@ export class Promotion {
   }
 
   /** Probes the old primary, or the target of a pending promotion. */
-  async #look(node: NodeId): Promise<OldPrimary> {
+  async #probe(node: NodeId): Promise<OldPrimary> {
     try {
-      const inRecovery = await this.#ask(node, async (backend) => !(await takesWrites(backend)));
+      const inRecovery = await this.#withNode(
+        node,
+        async (backend) => !(await acceptsWrites(backend)),
+      );
       return { kind: inRecovery ? "standby" : "primary" };
     } catch (error) {
-      const [failing, why] = [failingOf(error), reasonOf(error)];
-      if (failing === "refused") return { kind: "refused" };
-      if (failing === "unseen") return { kind: "unseen", why };
-      return { kind: "unclear", why, lives: failing === "alive" };
+      const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
+      if (failureKind === "refused") return { kind: "refused" };
+      if (failureKind === "unseen") return { kind: "unseen", why };
+      return { kind: "unclear", why, isAlive: failureKind === "alive" };
     }
   }
 
-  async #lookAtTold(lost: NodeId) {
+  async #probePromoting(lost: NodeId) {
     // the promotion was successful, and now this primary is lost
-    if (this.#told === lost) this.#told = undefined;
-    const node = this.#told;
-    return node === undefined ? undefined : { node, found: await this.#look(node) };
+    if (this.#promoting === lost) this.#promoting = undefined;
+    const node = this.#promoting;
+    return node === undefined ? undefined : { node, found: await this.#probe(node) };
   }
 
   async #promote(node: NodeId, why: string): Promise<NodeId | undefined> {
-    const { log, world } = this.#ports;
+    const { log, deps } = this.#ports;
     log.write("LOG", `promoting node ${node}`, { detail: why });
     const others = this.#ports
       .state()
@@ -303,12 +307,12 @@ export class Promotion {
       // The slots for the other standbys must exist before the new primary writes WAL.
       const slots = await this.#slotsOf(others);
       const limitMs = (PROMOTE_SECONDS + 10) * 1000;
-      const done = await this.#ask(
+      const done = await this.#withNode(
         node,
         async (backend) => {
-          for (const slot of slots) await this.#makeSlot(backend, slot);
-          this.#told = node;
-          return await promoted(backend);
+          for (const slot of slots) await this.#createSlot(backend, slot);
+          this.#promoting = node;
+          return await promoteAndWait(backend);
         },
         limitMs,
       );
@@ -321,12 +325,12 @@ export class Promotion {
       return undefined;
     }
     log.write("LOG", `node ${node} is promoted`);
-    this.#told = undefined;
+    this.#promoting = undefined;
     this.#fenced = undefined;
-    this.#astray.clear();
-    if (world.config().follow_primary_command === "") {
-      for (const other of others) this.#astray.set(other, { when: "at once" });
-      void this.#leadAstray(node);
+    this.#pendingRepoints.clear();
+    if (deps.config().follow_primary_command === "") {
+      for (const other of others) this.#pendingRepoints.set(other, { when: "at once" });
+      void this.#repointStandbys(node);
     }
     return node;
   }
@@ -335,7 +339,7 @@ export class Promotion {
    * Without a slot a standby can only follow as long as wal_keep_size allows. An error here must not
    * prevent the promotion.
    */
-  async #makeSlot(backend: Backend, name: string): Promise<void> {
+  async #createSlot(backend: Backend, name: string): Promise<void> {
     try {
       await queryRows(
         backend,
@@ -352,7 +356,7 @@ export class Promotion {
   async #slotsOf(nodes: readonly NodeId[]): Promise<readonly string[]> {
     const names = await Promise.all(
       nodes.map((node) =>
-        this.#ask(node, async (backend) => {
+        this.#withNode(node, async (backend) => {
           const [row] = await queryRows(
             backend,
             "SELECT pg_catalog.current_setting('primary_slot_name')",
@@ -367,75 +371,76 @@ export class Promotion {
   // ---------------------------------------------------------------- repointing standbys
 
   /** Also covers standbys that were unreachable earlier or attached later. */
-  async #leadAstray(primary: NodeId): Promise<void> {
-    const { state, world } = this.#ports;
-    if (this.#leading || world.config().follow_primary_command !== "") return;
-    this.#leading = true;
-    const led = [...this.#astray.keys()].map(async (node) => {
+  async #repointStandbys(primary: NodeId): Promise<void> {
+    const { state, deps } = this.#ports;
+    if (this.#repointing || deps.config().follow_primary_command !== "") return;
+    this.#repointing = true;
+    const repointed = [...this.#pendingRepoints.keys()].map(async (node) => {
       const status = state().nodes[node];
-      if (node === primary || status === undefined || !isLive(status)) this.#astray.delete(node);
-      else await this.#lead(node, primary);
+      if (node === primary || status === undefined || !isLive(status))
+        this.#pendingRepoints.delete(node);
+      else await this.#repoint(node, primary);
     });
-    await Promise.all(led);
-    this.#leading = false;
+    await Promise.all(repointed);
+    this.#repointing = false;
   }
-  #leading = false;
+  #repointing = false;
 
   /** Makes a standby stream from `primary`. The other settings in its conninfo stay the same. */
-  async #lead(node: NodeId, primary: NodeId): Promise<void> {
-    const { log, world } = this.#ports;
-    const target = world.config().backends[primary];
-    const astray = this.#astray.get(node);
-    if (target === undefined || astray === undefined) return;
+  async #repoint(node: NodeId, primary: NodeId): Promise<void> {
+    const { log, deps } = this.#ports;
+    const target = deps.config().backends[primary];
+    const pending = this.#pendingRepoints.get(node);
+    if (target === undefined || pending === undefined) return;
     try {
-      const led = await this.#ask(node, async (backend) => {
+      const repointed = await this.#withNode(node, async (backend) => {
         const [row] = await queryRows(backend, followingSql);
         if (row?.[0] !== "t") return false; // a false primary is detached elsewhere
         const conninfo = parseConninfo(row[1] ?? "");
         if (conninfo === undefined) throw new Error("its primary_conninfo is not understood");
-        const mayStay = astray.when === "its source is down";
+        const mayStay = pending.when === "its source is down";
         if (mayStay && !(await this.#isDown(conninfo, node))) return false;
-        const text = formatConninfo(redirected(conninfo, target.hostname, target.port));
+        const text = formatConninfo(withServerAddress(conninfo, target.hostname, target.port));
         await queryRows(backend, `ALTER SYSTEM SET primary_conninfo = ${literal(text)}`);
         if (row[2] !== "t") throw new Error("before PostgreSQL 13 it needs a restart to follow");
         await queryRows(backend, "SELECT pg_catalog.pg_reload_conf()");
         return true;
       });
-      if (this.#astray.get(node) === astray) this.#astray.delete(node);
-      if (led) log.write("LOG", `node ${node} follows node ${primary}`);
+      if (this.#pendingRepoints.get(node) === pending) this.#pendingRepoints.delete(node);
+      if (repointed) log.write("LOG", `node ${node} follows node ${primary}`);
     } catch (error) {
-      const said = reasonOf(error);
-      if (said === astray.said || this.#stop.signal.aborted) return;
-      this.#astray.set(node, { ...astray, said });
+      const reported = reasonOf(error);
+      if (reported === pending.reported || this.#stop.signal.aborted) return;
+      this.#pendingRepoints.set(node, { ...pending, reported });
       const message = `node ${node} could not be led to the new primary ${primary}`;
-      log.write("WARNING", message, { detail: said });
+      log.write("WARNING", message, { detail: reported });
     }
   }
 
   /** Whether the conninfo refers to a node that is not in use. */
-  async #isDown(conninfo: Conninfo, saidBy: NodeId): Promise<boolean> {
+  async #isDown(conninfo: Conninfo, reportedBy: NodeId): Promise<boolean> {
     const { nodes } = this.#ports.state();
     const servers = serversOf(conninfo);
-    const ids = await Promise.all(servers.map((server) => backendAt(server, saidBy, nodes)));
+    const ids = await Promise.all(servers.map((server) => backendAt(server, reportedBy, nodes)));
     const named = nodes.filter(({ id }) => ids.includes(id));
     return named.length > 0 && !named.some(isLive);
   }
 
-  async #ask<T>(
+  async #withNode<T>(
     node: NodeId,
-    ask: (backend: Backend) => Promise<T>,
-    limitMs = QUESTION_MS,
+    run: (backend: Backend) => Promise<T>,
+    limitMs = QUERY_TIMEOUT_MS,
   ): Promise<T> {
-    const { world } = this.#ports;
-    const limit = { limitMs, signal: this.#stop.signal };
-    return await withBackend(world, node, promoter(world.config()), limit, ask);
+    const { deps } = this.#ports;
+    const limit = { timeoutMs: limitMs, signal: this.#stop.signal };
+    return await withBackend(deps, node, promotionLogin(deps.config()), limit, run);
   }
 }
 
-type Astray = {
+type PendingRepoint = {
   readonly when: "at once" | "its source is down";
   /** The last logged error. */
-  readonly said?: string;
+  readonly reported?: string;
 };
 
 const followingSql = `SELECT pg_catalog.pg_is_in_recovery(),
@@ -443,20 +448,20 @@ const followingSql = `SELECT pg_catalog.pg_is_in_recovery(),
   pg_catalog.current_setting('server_version_num')::int >= 130000`;
 
 /** The user for promotions: recovery_user, which is a superuser, else sr_check_user. */
-function promoter(config: Config): Asker {
-  const recovers = config.recovery_user !== "";
+function promotionLogin(config: Config): InternalLogin {
+  const hasRecoveryUser = config.recovery_user !== "";
   return {
-    user: recovers ? config.recovery_user : config.sr_check_user,
-    password: recovers ? config.recovery_password : config.sr_check_password,
-    database: recovers ? config.recovery_database || "postgres" : config.sr_check_database,
+    user: hasRecoveryUser ? config.recovery_user : config.sr_check_user,
+    password: hasRecoveryUser ? config.recovery_password : config.sr_check_password,
+    database: hasRecoveryUser ? config.recovery_database || "postgres" : config.sr_check_database,
     applicationName: "pgpool",
-    parameter: recovers ? "recovery_user" : "sr_check_user",
+    parameter: hasRecoveryUser ? "recovery_user" : "sr_check_user",
   };
 }
 
-type PrimaryAnswer = PrimaryMemory & { readonly lsn: bigint };
+type PrimaryReport = PrimaryInfo & { readonly lsn: bigint };
 
-async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
+async function queryPrimaryInfo(backend: Backend): Promise<PrimaryReport | undefined> {
   const [row] = await queryRows(
     backend,
     `SELECT NOT pg_catalog.pg_is_in_recovery(),
@@ -474,7 +479,7 @@ async function memoryOf(backend: Backend): Promise<PrimaryAnswer | undefined> {
   // disconnected.
   const [flushed] = await queryRows(backend, "SELECT pg_catalog.pg_current_wal_flush_lsn()");
   return {
-    lsn: lsnOf(flushed?.[0]) ?? 0n,
+    lsn: parseLsn(flushed?.[0]) ?? 0n,
     node: backend.node,
     systemIdentifier: row[1] ?? "",
     timeline: Number.parseInt(row[2] ?? "0", 16),
@@ -509,15 +514,15 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
 
 type ServerReport = StandbyReport & { readonly inRecovery: boolean };
 
-type Said = Omit<ServerReport, "streaming"> & {
+type RawReport = Omit<ServerReport, "streaming"> & {
   /** The upstream server; undefined if not streaming, "hidden" if the user lacks the privilege. */
   readonly source: Address | "hidden" | undefined;
 };
 
-async function reportOf(backend: Backend): Promise<Said | undefined> {
+async function reportOf(backend: Backend): Promise<RawReport | undefined> {
   const [row] = await queryRows(backend, reportSql);
   const inRecovery = row?.[0] === "t";
-  const lsn = inRecovery ? lsnOf(row[3]) : 0n;
+  const lsn = inRecovery ? parseLsn(row[3]) : 0n;
   if (row === undefined || lsn === undefined) return undefined;
   const [host, port] = [row[6], Number(row[7])];
   const source = host === undefined || !(port > 0) ? "hidden" : { host, port };
@@ -538,7 +543,7 @@ async function reportOf(backend: Backend): Promise<Said | undefined> {
  * Polls for completion, since pg_promote() itself checks only ten times a second. Returns false on
  * timeout.
  */
-export async function promoted(backend: Backend): Promise<boolean> {
+export async function promoteAndWait(backend: Backend): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
   // Since PostgreSQL 13, promotion resumes paused replay automatically.
   if (backend.major === 12) {
@@ -548,9 +553,9 @@ export async function promoted(backend: Backend): Promise<boolean> {
   }
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
   for (;;) {
-    if (await takesWrites(backend)) return true;
+    if (await acceptsWrites(backend)) return true;
     if (performance.now() >= end) return false;
-    await new Promise((resolve) => setTimeout(resolve, PROMOTED_MS));
+    await new Promise((resolve) => setTimeout(resolve, PROMOTE_POLL_MS));
   }
 }
 

@@ -6,37 +6,37 @@ import type { ClusterEvent } from "../../core/admin/events.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
-import type { ClusterControl, Hold, Quiesced } from "../../core/cluster/control.ts";
-import { lsnOf } from "../../core/cluster/lsn.ts";
+import type { ClusterControl, Quiesced, TransitionLock } from "../../core/cluster/control.ts";
+import { parseLsn } from "../../core/cluster/lsn.ts";
 import {
-  bytesLacking,
   callSql,
-  type History,
   type HostCommand,
   historySql,
+  missingWalBytes,
   planRecovery,
   programSql,
   RecoveryFailed,
   type RecoveryPlan,
   remoteStartCommand,
   stageCommand,
+  type WalHistory,
 } from "../../core/cluster/recovery.ts";
-import { progressText, type RecoveryProgress } from "../../core/cluster/recovery_progress.ts";
+import { formatProgress, type RecoveryProgress } from "../../core/cluster/recovery_progress.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import {
-  type Asker,
+  type InternalLogin,
   isSerializableStandby,
-  type ProbeWorld,
-  pause,
+  type ProbeDeps,
   reasonOf,
+  sleep,
   withBackend,
 } from "../backend/connection.ts";
 
 export type RecoveryOptions = {
-  readonly world: ProbeWorld;
+  readonly deps: ProbeDeps;
   readonly control: ClusterControl;
   readonly log: Log;
   readonly clock: Clock;
@@ -51,20 +51,20 @@ export type RecoveryOptions = {
  * Startup time allowed before recovery_timeout starts counting. Pgpool-II makes 4 attempts, 3 s
  * apart.
  */
-const FIRST_TRIES_MS = 12_000;
-const TRY_EVERY_MS = 1000;
-const TRY_LIMIT_MS = 3000;
+const STARTUP_GRACE_MS = 12_000;
+const CONNECT_RETRY_MS = 1000;
+const CONNECT_TIMEOUT_MS = 3000;
 
 const UNDEFINED_FUNCTION = "42883";
 
 /** Scripts and the wait for clients may take long. Older servers lack some of these settings. */
-const noLimitsSql = `SELECT set_config(name, '0', false) FROM pg_settings
+const disableTimeoutsSql = `SELECT set_config(name, '0', false) FROM pg_settings
   WHERE name IN ('transaction_timeout', 'idle_session_timeout')`;
 
 const COPYING = "copying the data";
-const LOOK_EVERY_MS = 500;
+const PROGRESS_POLL_MS = 500;
 /** Combined progress of the running base backups; NULL if there are none. */
-const copiedSql =
+const backupProgressSql =
   "SELECT sum(backup_streamed) / nullif(sum(backup_total), 0) FROM pg_stat_progress_basebackup";
 
 export class OnlineRecovery {
@@ -83,10 +83,10 @@ export class OnlineRecovery {
 
   /** The progress for the list of events; undefined when no recovery is running. */
   get event(): Omit<ClusterEvent, "at"> | undefined {
-    return this.#progress && { node: this.#progress.node, text: progressText(this.#progress) };
+    return this.#progress && { node: this.#progress.node, text: formatProgress(this.#progress) };
   }
 
-  #tell({ node }: RecoveryPlan, step: string, share?: number): void {
+  #setProgress({ node }: RecoveryPlan, step: string, share?: number): void {
     this.#progress = { node, step, share };
   }
 
@@ -110,7 +110,7 @@ export class OnlineRecovery {
       this.#options.log.write("LOG", `starting recovering node ${node}`, {
         detail: `from node ${plan.source}`,
       });
-      await (plan.stopsClients ? this.#recoverQuietly(plan) : this.#recoverStreaming(plan));
+      await (plan.stopsClients ? this.#recoverQuiesced(plan) : this.#recoverStreaming(plan));
       this.#options.log.write("LOG", "recovery done", { detail: `node ${node}` });
     } catch (error) {
       this.#options.log.write("WARNING", `recovery of node ${node} failed`, {
@@ -127,12 +127,12 @@ export class OnlineRecovery {
 
   async #recoverStreaming(plan: RecoveryPlan): Promise<void> {
     const { control } = this.#options;
-    await this.#onSource(plan, async (source) => {
+    await this.#withSource(plan, async (source) => {
       await this.#copy(source, plan);
       await this.#startServer(source, plan);
     });
-    this.#tell(plan, "waiting until the server answers");
-    await this.#untilServing(plan);
+    this.#setProgress(plan, "waiting until the server answers");
+    await this.#waitUntilReady(plan);
     const isInUse = () => control.state.nodes.some((node) => node.id === plan.node && isLive(node));
     // With `cluster_source` a standby may have been attached already, when it began to stream.
     if (isInUse()) return;
@@ -150,47 +150,50 @@ export class OnlineRecovery {
    * For native replication: the second stage copies the last writes with no clients connected.
    * Clients are drained before transitions are locked, so no session waits for a blocked detach.
    */
-  async #recoverQuietly(plan: RecoveryPlan): Promise<void> {
-    const { control, world, log, quiesce } = this.#options;
-    const config = world.config();
+  async #recoverQuiesced(plan: RecoveryPlan): Promise<void> {
+    const { control, deps, log, quiesce } = this.#options;
+    const config = deps.config();
     const { recovery_timeout: seconds } = config;
-    let hold: Hold | undefined;
+    let lock: TransitionLock | undefined;
     // Shutdown aborts the work on the source immediately, even while it waits for clients.
-    let quieting: Promise<Quiesced> | undefined;
-    let end: History | undefined;
+    let quiescing: Promise<Quiesced> | undefined;
+    let end: WalHistory | undefined;
     try {
-      await this.#onSource(plan, async (source) => {
+      await this.#withSource(plan, async (source) => {
         await queryRows(source, "CHECKPOINT");
         await this.#copy(source, plan);
-        this.#tell(plan, "waiting for clients to leave");
+        this.#setProgress(plan, "waiting for clients to leave");
         log.write("LOG", "waiting for clients to leave, before the 2nd stage", {
           detail: `for up to recovery_timeout (${seconds} seconds); new ones wait meanwhile`,
         });
-        quieting = quiesce(seconds * 1000);
-        if (!(await quieting).empty) {
+        quiescing = quiesce(seconds * 1000);
+        if (!(await quiescing).empty) {
           const message =
             "node recovery failed, waiting connection closed in the other pgpools timeout";
           throw new RecoveryFailed(message);
         }
-        hold = await control.hold();
+        lock = await control.lockTransitions();
         requireLive(control.state.nodes[plan.source]);
         await queryRows(source, "CHECKPOINT");
         end = await this.#historyOf(source);
-        this.#tell(plan, "copying the last writes");
+        this.#setProgress(plan, "copying the last writes");
         await this.#stage(source, plan, "2nd stage", config.recovery_2nd_stage_command);
         await this.#startServer(source, plan);
       });
-      this.#tell(plan, "waiting until the server answers");
-      await this.#untilServing(plan, end);
-      const doubt = await (await quieting)?.doubt();
-      if (doubt !== undefined) {
-        throw new RecoveryFailed("node recovery failed, another pgpool was lost meanwhile", doubt);
+      this.#setProgress(plan, "waiting until the server answers");
+      await this.#waitUntilReady(plan, end);
+      const unsafeReason = await (await quiescing)?.verify();
+      if (unsafeReason !== undefined) {
+        throw new RecoveryFailed(
+          "node recovery failed, another pgpool was lost meanwhile",
+          unsafeReason,
+        );
       }
-      const result = await hold?.attach(plan.node);
+      const result = await lock?.attach(plan.node);
       if (result?.kind === "refused") throw new RecoveryFailed(result.why, result.detail);
     } finally {
-      hold?.release();
-      quieting?.then(
+      lock?.release();
+      quiescing?.then(
         ({ release }) => release(),
         () => {}, // no client was blocked
       );
@@ -199,8 +202,8 @@ export class OnlineRecovery {
 
   /** The first stage, which copies the data. The source server reports its progress. */
   async #copy(source: Backend, plan: RecoveryPlan): Promise<void> {
-    const { recovery_1st_stage_command: script } = this.#options.world.config();
-    this.#tell(plan, COPYING);
+    const { recovery_1st_stage_command: script } = this.#options.deps.config();
+    this.#setProgress(plan, COPYING);
     const done = new AbortController();
     const watched = this.#watchCopy(plan, AbortSignal.any([this.#stop.signal, done.signal]));
     try {
@@ -212,18 +215,18 @@ export class OnlineRecovery {
   }
 
   async #watchCopy(plan: RecoveryPlan, signal: AbortSignal): Promise<void> {
-    const asker = this.#asker(this.#options.world.config().recovery_database);
+    const login = this.#login(this.#options.deps.config().recovery_database);
     try {
       await withBackend(
-        this.#options.world,
+        this.#options.deps,
         plan.source,
-        asker,
-        { limitMs: 0, signal },
-        async (on) => {
+        login,
+        { timeoutMs: 0, signal },
+        async (connection) => {
           while (!signal.aborted) {
-            const [[share] = []] = await queryRows(on, copiedSql);
-            if (share) this.#tell(plan, COPYING, Math.min(1, Number(share)));
-            await pause(LOOK_EVERY_MS, signal);
+            const [[share] = []] = await queryRows(connection, backupProgressSql);
+            if (share) this.#setProgress(plan, COPYING, Math.min(1, Number(share)));
+            await sleep(PROGRESS_POLL_MS, signal);
           }
         },
       );
@@ -232,15 +235,15 @@ export class OnlineRecovery {
     }
   }
 
-  async #onSource(plan: RecoveryPlan, work: (source: Backend) => Promise<void>): Promise<void> {
-    const asker = this.#asker(this.#options.world.config().recovery_database);
+  async #withSource(plan: RecoveryPlan, work: (source: Backend) => Promise<void>): Promise<void> {
+    const login = this.#login(this.#options.deps.config().recovery_database);
     let reached = false;
     try {
       // A base backup has no timeout.
-      const limit = { limitMs: 0, signal: this.#stop.signal };
-      await withBackend(this.#options.world, plan.source, asker, limit, async (source) => {
+      const limit = { timeoutMs: 0, signal: this.#stop.signal };
+      await withBackend(this.#options.deps, plan.source, login, limit, async (source) => {
         reached = true;
-        await queryRows(source, `SET statement_timeout TO 0; ${noLimitsSql}`);
+        await queryRows(source, `SET statement_timeout TO 0; ${disableTimeoutsSql}`);
         await work(source);
       });
     } catch (error) {
@@ -257,8 +260,8 @@ export class OnlineRecovery {
 
   async #stage(source: Backend, plan: RecoveryPlan, stage: string, script: string): Promise<void> {
     if (script === "") return;
-    const { log, world } = this.#options;
-    const command = stageCommand(world.config(), plan, script);
+    const { log, deps } = this.#options;
+    const command = stageCommand(deps.config(), plan, script);
     log.write("LOG", `executing recovery`, { detail: `starting recovery command: "${script}"` });
     try {
       await this.#run(source, command);
@@ -271,9 +274,9 @@ export class OnlineRecovery {
   }
 
   async #startServer(source: Backend, plan: RecoveryPlan): Promise<void> {
-    this.#tell(plan, "starting the server");
+    this.#setProgress(plan, "starting the server");
     try {
-      await this.#run(source, remoteStartCommand(this.#options.world.config(), plan));
+      await this.#run(source, remoteStartCommand(this.#options.deps.config(), plan));
     } catch (error) {
       throw new RecoveryFailed(`executing remote start failed with error: "${reasonOf(error)}"`);
     }
@@ -291,11 +294,11 @@ export class OnlineRecovery {
   }
 
   /** Undefined when the user may not read it. Then the copy cannot be checked. */
-  async #historyOf(backend: Backend): Promise<History | undefined> {
+  async #historyOf(backend: Backend): Promise<WalHistory | undefined> {
     try {
       const [row] = await queryRows(backend, historySql);
       const [standby, system = "", timeline, lsn, branches = ""] = row ?? [];
-      return { inRecovery: standby === "t", system, timeline, lsn: lsnOf(lsn), branches };
+      return { inRecovery: standby === "t", system, timeline, lsn: parseLsn(lsn), branches };
     } catch (error) {
       if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
       const message = `could not ask DB node id: ${backend.node} where its WAL ends`;
@@ -308,18 +311,18 @@ export class OnlineRecovery {
    * Waits until the recovered server accepts connections. In native replication it must also have ended its
    * recovery, with all WAL of the source up to `end`.
    */
-  async #untilServing({ node, stopsClients }: RecoveryPlan, end?: History): Promise<void> {
-    const { world, clock } = this.#options;
-    const { recovery_timeout, recovery_user, backends } = world.config();
-    const until = clock() + FIRST_TRIES_MS + recovery_timeout * 1000;
+  async #waitUntilReady({ node, stopsClients }: RecoveryPlan, end?: WalHistory): Promise<void> {
+    const { deps, clock } = this.#options;
+    const { recovery_timeout, recovery_user, backends } = deps.config();
+    const deadline = clock() + STARTUP_GRACE_MS + recovery_timeout * 1000;
     const signal = this.#stop.signal;
     let isUp = false;
     for (;;) {
       for (const database of ["postgres", "template1"]) {
-        let copy: History | undefined;
+        let copy: WalHistory | undefined;
         try {
-          const limit = { limitMs: TRY_LIMIT_MS, signal };
-          copy = await withBackend(world, node, this.#asker(database), limit, async (backend) =>
+          const limit = { timeoutMs: CONNECT_TIMEOUT_MS, signal };
+          copy = await withBackend(deps, node, this.#login(database), limit, async (backend) =>
             stopsClients ? await this.#historyOf(backend) : undefined,
           );
         } catch {
@@ -331,8 +334,8 @@ export class OnlineRecovery {
         if (stopsClients) this.#requireComplete(node, end, copy);
         return;
       }
-      if (clock() >= until) break;
-      await pause(TRY_EVERY_MS, signal);
+      if (clock() >= deadline) break;
+      await sleep(CONNECT_RETRY_MS, signal);
     }
     if (isUp) {
       const detail = `after ${recovery_timeout} seconds the server of node ${node} is still in recovery: is all of the WAL in the archive?`;
@@ -345,19 +348,19 @@ export class OnlineRecovery {
     );
   }
 
-  #requireComplete(node: NodeId, end: History | undefined, copy: History | undefined): void {
-    const lacking = end && copy && bytesLacking(end, copy);
-    if (lacking === undefined) {
+  #requireComplete(node: NodeId, end: WalHistory | undefined, copy: WalHistory | undefined): void {
+    const missingBytes = end && copy && missingWalBytes(end, copy);
+    if (missingBytes === undefined) {
       const message = `whether node ${node} has all that was written cannot be told by its WAL`;
       this.#options.log.write("LOG", message);
-    } else if (lacking > 0n) {
-      const detail = `the last ${lacking} bytes of WAL were not replayed: see recovery_2nd_stage_command`;
+    } else if (missingBytes > 0n) {
+      const detail = `the last ${missingBytes} bytes of WAL were not replayed: see recovery_2nd_stage_command`;
       throw new RecoveryFailed(`node ${node} does not have all that was written`, detail);
     }
   }
 
-  #asker(database: string): Asker {
-    const { recovery_user: user, recovery_password: password } = this.#options.world.config();
+  #login(database: string): InternalLogin {
+    const { recovery_user: user, recovery_password: password } = this.#options.deps.config();
     return {
       user,
       password,

@@ -5,54 +5,54 @@
 
 import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { OrderResult } from "../../core/cluster/control.ts";
+import type { AdminResult } from "../../core/cluster/control.ts";
 import type { Lineage } from "../../core/cluster/primary.ts";
 import {
-  askedNodes,
-  decideReturns,
   type LostNodes,
+  nodesToProbe,
+  nodesToReattach,
   noneLost,
-  noteChange,
-  type ReturnFacts,
-  type ServerAnswer,
+  type ProbedRole,
+  type ReattachInput,
+  updateLostNodes,
 } from "../../core/cluster/returns.ts";
 
-export type ReturnPorts = {
+export type ReattacherPorts = {
   readonly state: () => ClusterState;
   /** False while another pgpool is the leader or a transition is in progress. */
   readonly mayAct: () => boolean;
-  readonly promoter: () => ReturnFacts["promoter"];
+  readonly promoter: () => ReattachInput["promoter"];
   /** Resolves to undefined if the server is unreachable. */
-  readonly ask: (node: NodeId) => Promise<ServerAnswer | undefined>;
+  readonly probe: (node: NodeId) => Promise<ProbedRole | undefined>;
   /** The last known lineage of each server that was a primary. */
   readonly lineages: () => ReadonlyMap<NodeId, Lineage>;
-  readonly attach: (node: NodeId, asBefore: boolean) => Promise<OrderResult>;
+  readonly attach: (node: NodeId, asBefore: boolean) => Promise<AdminResult>;
   readonly clock: () => number;
   /** Starts a one-shot timer and returns its cancel function. */
   readonly after: (ms: number, wake: () => void) => () => void;
   readonly log: Log;
 };
 
-const ASK_MS = 1000;
+const POLL_INTERVAL_MS = 1000;
 /** How long a recovered standby waits for the primary. */
-const PATIENCE_MS = 10_000;
+const PRIMARY_WAIT_MS = 10_000;
 
-export class Returns {
-  readonly #ports: ReturnPorts;
+export class Reattacher {
+  readonly #ports: ReattacherPorts;
   #lost: LostNodes = noneLost;
   #before: ClusterState;
-  #heardAt: number | undefined;
+  #firstResponseAt: number | undefined;
   #cancel: (() => void) | undefined;
-  #asking = false;
+  #probing = false;
   #stopped = false;
 
-  constructor(ports: ReturnPorts) {
+  constructor(ports: ReattacherPorts) {
     this.#ports = ports;
     this.#before = ports.state();
   }
 
   clusterChanged(state: ClusterState): void {
-    this.#lost = noteChange(this.#lost, this.#before, state);
+    this.#lost = updateLostNodes(this.#lost, this.#before, state);
     this.#before = state;
     this.#schedule();
   }
@@ -63,41 +63,42 @@ export class Returns {
   }
 
   #schedule(): void {
-    const isIdle = this.#stopped || askedNodes(this.#lost, this.#before).length === 0;
-    if (isIdle || this.#asking || this.#cancel !== undefined) return;
-    this.#cancel = this.#ports.after(ASK_MS, () => {
+    const isIdle = this.#stopped || nodesToProbe(this.#lost, this.#before).length === 0;
+    if (isIdle || this.#probing || this.#cancel !== undefined) return;
+    this.#cancel = this.#ports.after(POLL_INTERVAL_MS, () => {
       this.#cancel = undefined;
       void this.#round();
     });
   }
 
   async #round(): Promise<void> {
-    this.#asking = true;
-    if (this.#ports.mayAct()) await this.#attachThoseBack();
-    this.#asking = false;
+    this.#probing = true;
+    if (this.#ports.mayAct()) await this.#reattach();
+    this.#probing = false;
     this.#schedule();
   }
 
-  async #attachThoseBack(): Promise<void> {
-    const { ask, attach, clock, lineages, log, mayAct, promoter, state } = this.#ports;
-    const answers = new Map<NodeId, ServerAnswer>();
-    const asked = askedNodes(this.#lost, state()).map(async (node) => {
-      const answer = await ask(node);
-      if (answer !== undefined) answers.set(node, answer);
+  async #reattach(): Promise<void> {
+    const { probe, attach, clock, lineages, log, mayAct, promoter, state } = this.#ports;
+    const roles = new Map<NodeId, ProbedRole>();
+    const probes = nodesToProbe(this.#lost, state()).map(async (node) => {
+      const role = await probe(node);
+      if (role !== undefined) roles.set(node, role);
     });
-    await Promise.all(asked);
-    this.#heardAt = answers.size === 0 ? undefined : (this.#heardAt ?? clock());
+    await Promise.all(probes);
+    this.#firstResponseAt = roles.size === 0 ? undefined : (this.#firstResponseAt ?? clock());
     if (!mayAct() || this.#stopped) return;
-    const back = decideReturns({
+    const nodes = nodesToReattach({
       lost: this.#lost,
       state: state(),
-      answers,
+      roles,
       lineages: lineages(),
       promoter: promoter(),
-      isLate: this.#heardAt !== undefined && clock() - this.#heardAt >= PATIENCE_MS,
+      waitExpired:
+        this.#firstResponseAt !== undefined && clock() - this.#firstResponseAt >= PRIMARY_WAIT_MS,
     });
     const { lastPrimary } = this.#lost;
-    for (const node of back) {
+    for (const node of nodes) {
       const { kind } = await attach(node, node === lastPrimary);
       if (kind === "done") log.write("LOG", `node ${node} answers again, and was attached`);
     }

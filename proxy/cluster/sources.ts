@@ -1,11 +1,11 @@
 /** Discovers the cluster's servers from Patroni or DNS. */
 import { lookup, Resolver } from "node:dns/promises";
 import { isIP } from "node:net";
-import { readPatroni, type Told } from "../../core/cluster/patroni.ts";
+import { parsePatroniCluster, type Topology } from "../../core/cluster/patroni.ts";
 import type { Config } from "../../core/config/schema.ts";
 
 /** Rejects if there is no valid response. */
-export type Source = (signal: AbortSignal) => Promise<Told>;
+export type TopologySource = (signal: AbortSignal) => Promise<Topology>;
 
 /** Contents of the `patroni_*` certificate files; undefined where unset. */
 export type PatroniTls = {
@@ -15,20 +15,20 @@ export type PatroniTls = {
 };
 
 /** On timeout the next endpoint is tried. */
-const ENDPOINT_MS = 1500;
+const ENDPOINT_TIMEOUT_MS = 1500;
 
 /** Tries the last successful endpoint first. */
-export function patroniSource(config: () => Config, tls: () => PatroniTls): Source {
+export function patroniSource(config: () => Config, tls: () => PatroniTls): TopologySource {
   let preferred = "";
   return async (signal) => {
     const { patroni_endpoints: endpoints } = config();
     const failures: string[] = [];
     for (const endpoint of endpoints.toSorted((one) => (one === preferred ? -1 : 0))) {
       try {
-        const told = await askPatroni(endpoint, config(), tls(), signal);
-        if (told.members.length === 0) throw new Error("it names no server");
+        const topology = await queryPatroni(endpoint, config(), tls(), signal);
+        if (topology.members.length === 0) throw new Error("it names no server");
         preferred = endpoint;
-        return told;
+        return topology;
       } catch (error) {
         failures.push(`${endpoint}: ${error instanceof Error ? error.message : String(error)}`);
       }
@@ -37,12 +37,12 @@ export function patroniSource(config: () => Config, tls: () => PatroniTls): Sour
   };
 }
 
-async function askPatroni(
+async function queryPatroni(
   endpoint: string,
   { patroni_user: user, patroni_password: password }: Config,
   tls: PatroniTls,
   signal: AbortSignal,
-): Promise<Told> {
+): Promise<Topology> {
   const headers = new Headers();
   if (user !== "") {
     headers.set("authorization", `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`);
@@ -51,11 +51,11 @@ async function askPatroni(
     headers,
     proxy: false, // http_proxy must not receive cluster traffic or credentials
     redirect: "error",
-    signal: AbortSignal.any([signal, AbortSignal.timeout(ENDPOINT_MS)]),
+    signal: AbortSignal.any([signal, AbortSignal.timeout(ENDPOINT_TIMEOUT_MS)]),
     tls: { ...tls },
   });
   if (!response.ok) throw new Error(`it answers ${response.status} ${response.statusText}`);
-  return readPatroni(await response.text());
+  return parsePatroniCluster(await response.text());
 }
 
 /** Keeps a reverse proxy's path prefix, but not a route of Patroni itself, as in a member's `api_url`. */
@@ -66,27 +66,28 @@ function clusterUrl(endpoint: string): URL {
 }
 
 /** Each address of the DNS name is a server, whose name is the address. */
-export function dnsSource(config: () => Config): Source {
+export function dnsSource(config: () => Config): TopologySource {
   return async () => {
     const { dns_name: name, dns_port: port, dns_server: server } = config();
-    const hosts = server === "" ? await addressesHere(name) : await addressesAt(server, name);
+    const hosts =
+      server === "" ? await resolveWithSystem(name) : await resolveWithServer(server, name);
     return { members: [...new Set(hosts)].map((host) => ({ name: host, host, port })) };
   };
 }
 
-async function addressesHere(name: string): Promise<readonly string[]> {
+async function resolveWithSystem(name: string): Promise<readonly string[]> {
   const found = await lookup(name, { all: true });
   return found.map(({ address }) => address);
 }
 
 /** Rejects when there is no address at all. */
-async function addressesAt(server: string, name: string): Promise<readonly string[]> {
+async function resolveWithServer(server: string, name: string): Promise<readonly string[]> {
   if (isIP(name) !== 0) return [name];
-  const resolver = new Resolver({ timeout: ENDPOINT_MS, tries: 2 });
+  const resolver = new Resolver({ timeout: ENDPOINT_TIMEOUT_MS, tries: 2 });
   resolver.setServers([server]);
-  const answers = await Promise.allSettled([resolver.resolve4(name), resolver.resolve6(name)]);
-  const hosts = answers.flatMap((each) => (each.status === "fulfilled" ? each.value : []));
-  const failed = answers.find((each) => each.status === "rejected");
+  const results = await Promise.allSettled([resolver.resolve4(name), resolver.resolve6(name)]);
+  const hosts = results.flatMap((each) => (each.status === "fulfilled" ? each.value : []));
+  const failed = results.find((each) => each.status === "rejected");
   if (hosts.length === 0 && failed !== undefined) throw failed.reason;
   return hosts;
 }

@@ -13,48 +13,48 @@ const readersSql = `WITH RECURSIVE reader (id) AS (
   UNION SELECT member FROM pg_catalog.pg_auth_members JOIN reader ON roleid = id)
   SELECT rolname FROM pg_catalog.pg_roles JOIN reader ON oid = id`;
 
-export async function askStatsReaders(backend: Backend): Promise<ReadonlySet<string>> {
+export async function queryStatsReaders(backend: Backend): Promise<ReadonlySet<string>> {
   const rows = await queryRows(backend, readersSql);
   return new Set(rows.map(([name]) => name ?? ""));
 }
 
 export type StatsReaderPorts = {
   /** The node to query, if any. */
-  readonly whomToAsk: () => NodeId | undefined;
-  readonly ask: (node: NodeId) => Promise<ReadonlySet<string>>;
+  readonly targetNode: () => NodeId | undefined;
+  readonly query: (node: NodeId) => Promise<ReadonlySet<string>>;
   readonly clock: () => number;
 };
 
-const FRESH_MS = 15_000;
+const CACHE_TTL_MS = 15_000;
 
 export class StatsReaders {
   readonly #ports: StatsReaderPorts;
   #users: ReadonlySet<string> = new Set();
-  #askedAt = Number.NEGATIVE_INFINITY;
+  #refreshedAt = Number.NEGATIVE_INFINITY;
 
   constructor(ports: StatsReaderPorts) {
     this.#ports = ports;
   }
 
-  learn(users: ReadonlySet<string>): void {
+  set(users: ReadonlySet<string>): void {
     this.#users = users;
-    this.#askedAt = this.#ports.clock();
+    this.#refreshedAt = this.#ports.clock();
   }
 
   /** Whether the user was a member at the last query. */
   includes(user: string): boolean {
-    if (this.#ports.clock() - this.#askedAt > FRESH_MS) void this.refresh();
+    if (this.#ports.clock() - this.#refreshedAt > CACHE_TTL_MS) void this.refresh();
     return this.#users.has(user);
   }
 
   /** Never rejects: on failure the cache is unchanged. */
   async refresh(): Promise<void> {
-    const { whomToAsk, ask, clock } = this.#ports;
-    const node = whomToAsk();
+    const { targetNode, query, clock } = this.#ports;
+    const node = targetNode();
     if (node === undefined) return;
-    this.#askedAt = clock();
+    this.#refreshedAt = clock();
     try {
-      this.learn(await ask(node));
+      this.set(await query(node));
     } catch {
       // Health checks report unreachable servers.
     }

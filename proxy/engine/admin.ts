@@ -3,23 +3,23 @@
  * SHOW, SET and RESET.
  */
 import {
-  type AdminAnswer,
   type AdminCommand,
-  answerAdmin,
+  type AdminResponse,
+  executeAdmin,
   isPoolShowName,
 } from "../../core/admin/answer.ts";
-import { clientSeenBy, loginDelaysSeenBy, seenBy } from "../../core/admin/privacy.ts";
+import { redactClient, redactLoginDelays, redactProcess } from "../../core/admin/privacy.ts";
 import type {
   AdminView,
   NodeView,
+  PooledClientView,
   PoolView,
   ProcessView,
-  SharingClientView,
   WaitingView,
 } from "../../core/admin/view.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import { Client } from "../frontend/client.ts";
 import type { ClientLogin } from "../frontend/client_login.ts";
 import type { BackendSet } from "../pool/pool.ts";
@@ -29,31 +29,31 @@ import type { PeerAddress } from "../transport/conn.ts";
 import type { Engine } from "./engine.ts";
 
 /** Executes an admin command. PGPOOL SET changes are stored in the client. */
-export function adminAnswer(
+export function adminResponse(
   view: AdminView,
   client: Client,
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   readsAllStats: (user: string) => boolean,
-): AdminAnswer {
+): AdminResponse {
   const { user } = client.request;
   const mayReadAll = () => isSuperuser(client) || readsAllStats(user);
   const processes = () => {
     const all = view.processes();
-    return mayReadAll() ? all : all.map((process) => seenBy(user, process));
+    return mayReadAll() ? all : all.map((process) => redactProcess(user, process));
   };
   const sharingClients = () => {
-    const all = view.sharingClients();
-    return mayReadAll() ? all : all.map((client) => clientSeenBy(user, client));
+    const all = view.pooledClients();
+    return mayReadAll() ? all : all.map((client) => redactClient(user, client));
   };
   const loginDelays = () => {
     const all = view.loginDelays();
-    return mayReadAll() ? all : loginDelaysSeenBy(user, all);
+    return mayReadAll() ? all : redactLoginDelays(user, all);
   };
-  const seen = { ...view, processes, sharingClients, loginDelays };
-  const answer = answerAdmin(commandOf(facts), seen);
-  if (answer.kind === "done") client.configure(answer.config);
-  if (answer.kind === "error") client.logFrontendError(answer.error);
-  return answer;
+  const filtered = { ...view, processes, pooledClients: sharingClients, loginDelays };
+  const response = executeAdmin(commandOf(analysis), filtered);
+  if (response.kind === "done") client.configure(response.config);
+  if (response.kind === "error") client.logFrontendError(response.error);
+  return response;
 }
 
 /** Uses the reported `is_superuser`, which follows SET ROLE. */
@@ -63,7 +63,7 @@ function isSuperuser({ set }: Client): boolean {
   return frames.length > 0 && frames.every((frame) => Buffer.from(frame).includes("\0on\0"));
 }
 
-function commandOf({ statement }: StatementFacts): AdminCommand {
+function commandOf({ statement }: StatementAnalysis): AdminCommand {
   if (statement.kind === "pgpool" && statement.command.kind !== "explain_route") {
     return statement.command;
   }
@@ -81,11 +81,11 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     cluster: engine.state,
     loadBalanceNode: client?.session.router.loadBalanceNode,
     version: compatibleVersion,
-    startedAt: dayTime(engine, engine.startedAt),
+    startedAt: wallTime(engine, engine.startedAt),
     node: (id) => nodeViewOf(engine, id),
     processes: () => engine.slots.all.map((slot) => processOf(engine, slot)),
-    sharingClients: () => {
-      const found: SharingClientView[] = [];
+    pooledClients: () => {
+      const found: PooledClientView[] = [];
       for (const each of engine.clients.inSession) {
         if (each.leases !== undefined) found.push(sharingClientOf(engine, each, each.leases));
       }
@@ -94,34 +94,35 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     serverPools: () => engine.sharedPools.view(),
     cache: () => engine.queryCache?.view(),
     waiting: () =>
-      [...engine.clients.waiting, ...heldClients(engine)].map((each) => ({
+      [...engine.clients.waiting, ...pausedClients(engine)].map((each) => ({
         ...each,
-        since: dayTime(engine, each.since),
+        since: wallTime(engine, each.since),
       })),
     times: () => engine.meters,
     gate: engine.gate,
-    refusals: () => engine.counters.refusals,
+    loginFailures: () => engine.counters.refusals,
     loginDelays: () => engine.loginDelays.view(),
     deleteCached: (query) => {
       const database = client?.request.database;
-      return database !== undefined && engine.queryCache?.deleteText(database, query) === true;
+      return database !== undefined && engine.queryCache?.deleteQuery(database, query) === true;
     },
   };
 }
 
 /** Clients blocked only by PAUSE. */
-function heldClients({ gate, clients }: Engine): readonly WaitingView[] {
-  if (!gate.isShut) return [];
-  return [...clients.inSession].flatMap(({ held, session, request: { database, user } }) =>
-    held?.isEmpty === false && !session.busy
-      ? [{ database, user, since: held.since, isLoggedIn: true }]
-      : [],
+function pausedClients({ gate, clients }: Engine): readonly WaitingView[] {
+  if (!gate.isAnyPaused) return [];
+  return [...clients.inSession].flatMap(
+    ({ pausedMessages, session, request: { database, user } }) =>
+      pausedMessages?.isEmpty === false && !session.busy
+        ? [{ database, user, since: pausedMessages.since, isLoggedIn: true }]
+        : [],
   );
 }
 
 function nodeViewOf(engine: Engine, id: NodeId): NodeView {
-  const { stats, answers } = engine.control.healthOf(id);
-  const pgStatus = answers === undefined ? "unknown" : answers ? "up" : "down";
+  const { stats, isReachable } = engine.control.healthOf(id);
+  const pgStatus = isReachable === undefined ? "unknown" : isReachable ? "up" : "down";
   const { counters } = engine;
   return {
     counters: counters.of(id),
@@ -145,9 +146,9 @@ function poolOf(
   return {
     database: identity.database,
     user: identity.user,
-    openedAt: dayTime(engine, set.openedAt),
-    clientConnectedAt: dayTime(engine, set.takenAt),
-    clientDisconnectedAt: releasedAt === 0 ? undefined : dayTime(engine, releasedAt),
+    openedAt: wallTime(engine, set.openedAt),
+    clientConnectedAt: wallTime(engine, set.acquiredAt),
+    clientDisconnectedAt: releasedAt === 0 ? undefined : wallTime(engine, releasedAt),
     clientIdleSeconds,
     secondsToDisconnect: limit > 0 ? Math.max(0, limit - clientIdleSeconds) : undefined,
     majorVersion: identity.major,
@@ -155,7 +156,7 @@ function poolOf(
     useCount: set.useCount,
     connected: holder !== undefined,
     applicationName: holder?.request?.applicationName ?? "",
-    clientHeardAt: dayTime(engine, client?.lastHeardAt ?? holder?.startedAt ?? 0),
+    clientActivityAt: wallTime(engine, client?.lastReceivedAt ?? holder?.startedAt ?? 0),
     tls: holder?.conn.tls?.version ?? "",
     loadBalanceNode: client?.session.router.loadBalanceNode,
     clientHost: hostOf(holder?.conn.peer),
@@ -164,7 +165,7 @@ function poolOf(
     get backends() {
       return set.backends.map((backend) =>
         backend?.closed === false
-          ? { pid: backend.processId, statement: client?.notes.lastOn(backend.node) ?? "" }
+          ? { pid: backend.processId, statement: client?.recorder.lastOn(backend.node) ?? "" }
           : undefined,
       );
     },
@@ -172,10 +173,10 @@ function poolOf(
 }
 
 /** Converts engine time to wall-clock time. 0 means never. */
-const dayTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
+const wallTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
 
-const idleSecondsOf = ({ clock }: Engine, { lastHeardAt }: Client): number =>
-  Math.floor((clock() - lastHeardAt) / 1000);
+const idleSecondsOf = ({ clock }: Engine, { lastReceivedAt }: Client): number =>
+  Math.floor((clock() - lastReceivedAt) / 1000);
 
 const hostOf = (peer: PeerAddress | undefined): string =>
   peer?.kind === "tcp" ? peer.host : peer === undefined ? "" : "[local]";
@@ -186,13 +187,13 @@ const portOf = (peer: PeerAddress | undefined): string =>
 function processOf(engine: Engine, slot: Slot): ProcessView {
   const holder = engine.clients.holderOf(slot);
   const pools: (PoolView | undefined)[] = [];
-  for (let id = 0; id < engine.pool.placesPerSlot; id++) {
+  for (let id = 0; id < engine.pool.setsPerSlot; id++) {
     const set = engine.pool.at(slot.index, id);
     pools.push(set && poolOf(engine, set, holder?.set === set ? holder : undefined));
   }
   return {
     pid: slot.pid,
-    startedAt: dayTime(engine, slot.startedAt),
+    startedAt: wallTime(engine, slot.startedAt),
     clientCount: slot.clientCount,
     status: holder?.activity ?? "Wait for connection",
     secondsToRestart: holder === undefined ? secondsToRestart(engine, slot) : undefined,
@@ -201,7 +202,7 @@ function processOf(engine: Engine, slot: Slot): ProcessView {
 }
 
 /** Expensive fields are lazy, since only a few hundred of 10,000 clients may be shown. */
-function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): SharingClientView {
+function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): PooledClientView {
   const { request, source, conn } = client;
   const isBusy = client.session.busy;
   return {
@@ -211,7 +212,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     applicationName: request.applicationName,
     host: hostOf(conn.peer),
     port: portOf(conn.peer),
-    connectedAt: dayTime(engine, client.startedAt),
+    connectedAt: wallTime(engine, client.startedAt),
     mode: leases.mode,
     status: isBusy && leases.isWaiting ? "Wait for server connection" : client.activity,
     idleSeconds: isBusy ? 0 : idleSecondsOf(engine, client),
@@ -224,15 +225,15 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
         pid: leases.serverOf(node)?.backend.processId ?? 0,
       }));
     },
-    heardAt: dayTime(engine, client.lastHeardAt),
+    lastActivityAt: wallTime(engine, client.lastReceivedAt),
     tls: conn.tls?.version ?? "",
     get statements() {
       return engine.state.nodes.flatMap(({ id: node }) => {
-        const text = client.notes.lastOn(node);
+        const text = client.recorder.lastOn(node);
         return text === undefined ? [] : [{ node, text }];
       });
     },
-    bond: leases.bond,
+    pinReason: leases.pinReason,
   };
 }
 

@@ -14,7 +14,7 @@ export class ClientGrowth {
     this.#collect = collect;
   }
 
-  grown(count: number): void {
+  onClientAdded(count: number): void {
     if (count < this.#limit) return;
     this.#limit = count + STEP;
     this.#collect();

@@ -12,39 +12,39 @@ export type IdleClient = {
   readonly config: Limits;
   readonly session: { readonly busy: boolean };
   /** Milliseconds, as `now`. */
-  readonly lastHeardAt: number;
+  readonly lastReceivedAt: number;
   /** When it last had a pending response. */
   readonly busySeenAt: number;
   /** Whether it has messages blocked by PAUSE. */
-  readonly isHeld: boolean;
+  readonly isPaused: boolean;
   /** Set in transaction pooling. */
-  readonly leases: { readonly bond: string | undefined } | undefined;
+  readonly leases: { readonly pinReason: string | undefined } | undefined;
 };
 
 /**
  * Returns an error if the client must be terminated. `isQuiescing` is true during online recovery.
  */
-export function idleTooLong(
-  { config, session, lastHeardAt, busySeenAt, isHeld, leases }: IdleClient,
+export function idleTimeoutError(
+  { config, session, lastReceivedAt, busySeenAt, isPaused, leases }: IdleClient,
   now: number,
-  mustAllLeave: boolean,
+  isQuiescing: boolean,
 ): ClientIdle | undefined {
-  const idleMs = session.busy ? 0 : now - Math.max(lastHeardAt, busySeenAt);
+  const idleMs = session.busy ? 0 : now - Math.max(lastReceivedAt, busySeenAt);
   const {
     client_idle_limit: limit,
     client_idle_limit_in_recovery: inRecovery,
-    kept_connection_timeout: kept,
+    kept_connection_timeout: pinnedTimeout,
   } = config;
-  if (mustAllLeave) {
+  if (isQuiescing) {
     if (inRecovery < 0) return new ClientIdle("connection terminated due to online recovery");
     if (exceeds(idleMs, inRecovery))
       return overLimit(`client_idle_limit_in_recovery:${inRecovery}`);
   }
-  if (isHeld) return undefined;
+  if (isPaused) return undefined;
   if (exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
-  if (leases?.bond === undefined || !exceeds(idleMs, kept)) return undefined;
+  if (leases?.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
   return new ClientIdle("terminating connection that kept a shared server connection", {
-    detail: `It was idle for kept_connection_timeout (${kept} s), and keeps the connection for this: ${leases.bond}.`,
+    detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s), and keeps the connection for this: ${leases.pinReason}.`,
   });
 }
 

@@ -8,15 +8,15 @@ import type { AdminView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
-import type { LoginWorld } from "../auth/startup.ts";
-import type { BackendWorld } from "../backend/backend.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { LoginDeps } from "../auth/startup.ts";
+import type { BackendDeps } from "../backend/backend.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
 import type { Gate } from "../pool/gate.ts";
 import type { AcceptedSocket, Conn, RawSockets } from "../transport/conn.ts";
 import { adminView } from "./admin.ts";
-import { actOnDatabase } from "./database_actions.ts";
+import { executeDatabaseAction } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
 
 /** A client comes as a socket where the transport has `RawSockets`, since a worker may have to serve it. */
@@ -36,12 +36,12 @@ export interface ClientService {
   readonly busyCount: number;
   /** Whether new clients have to wait. */
   readonly isShut: boolean;
-  readonly gate: Pick<Gate, "isShut" | "isPaused" | "named" | "pausedByName">;
+  readonly gate: Pick<Gate, "isAnyPaused" | "isPaused" | "named" | "pausedByName">;
   /** Undefined while memory_cache_enabled is off. */
   readonly queryCache: Pick<QueryCache, "clear"> | undefined;
 
   publish(state: ClusterState): void;
-  reconfigure(config: Config, login: LoginWorld, backendWorld: BackendWorld): void;
+  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void;
   /** No new transaction begins on these nodes until `release`. */
   drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained>;
   /** New clients wait until `release`. */
@@ -56,7 +56,7 @@ export interface ClientService {
   /** Another process ran DDL in a database (undefined: all). */
   redefinedElsewhere(database: string | undefined): void;
   /** Invalidates pooled connections after a statement in another process. */
-  adjustKept(facts: KeptConnectionFacts): void;
+  adjustKept(analysis: PoolEffects): void;
 
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
@@ -89,23 +89,23 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
     return engine.busyCount;
   },
   get isShut() {
-    return engine.slots.isShut;
+    return engine.slots.isBlocked;
   },
   gate: engine.gate,
   get queryCache() {
     return engine.queryCache;
   },
   publish: (state) => engine.publish(state),
-  reconfigure: (config, login, world) => engine.reconfigure(config, login, world),
+  reconfigure: (config, login, deps) => engine.reconfigure(config, login, deps),
   drain: (nodes, timeoutMs) => engine.draining.drain(nodes, timeoutMs),
   quiesce: (timeoutMs, signal) => engine.draining.quiesce(timeoutMs, signal),
   startCold: () => engine.startCold(),
-  doubtWrites: () => engine.changes?.doubtWrites() ?? (() => {}),
+  doubtWrites: () => engine.changes?.beginExternalWrites() ?? (() => {}),
   redefinedElsewhere: (database) => engine.redefinedElsewhere(database),
-  adjustKept: (facts) => engine.adjustKept(facts),
+  adjustKept: (analysis) => engine.adjustKept(analysis),
   refresh: async () => {},
   view: () => adminView(engine),
-  act: (action, database, signal) => actOnDatabase(engine, action, database, signal),
+  act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   killClient: async (pid) => engine.clients.kill(pid),
   turnAway: () => engine.clients.turnAway(),
   terminateAll: () => engine.terminateAll(),

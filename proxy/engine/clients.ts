@@ -6,14 +6,14 @@ import { type PgpoolError, ShuttingDown, TooManyClients } from "../../core/base/
 import { isLive } from "../../core/base/state.ts";
 import { Client } from "../frontend/client.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
-import { areHeldForGood, type Slot, type SlotRecord } from "../pool/slots.ts";
+import { areHeldIndefinitely, type Slot, type SlotRecord } from "../pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";
-import { idleTooLong } from "./client_limits.ts";
+import { idleTimeoutError } from "./client_limits.ts";
 
 /** Applies when no slot is likely to be released. Below the 10 s after which drivers time out. */
-const VAIN_WAIT_MS = 7000;
+const SLOT_WAIT_TIMEOUT_MS = 7000;
 
 type Members<T> = Iterable<T> & { readonly size: number };
 
@@ -31,15 +31,15 @@ export class Clients {
   #onEmpty: (() => void) | undefined;
 
   /** Net max_client_conn slots borrowed from other engines. */
-  #sharedPlacesTaken: number;
+  #borrowedSharedSlots: number;
   /** Logins waiting for a slot from another engine. */
-  readonly #placeless = new Set<ClientLogin>();
+  readonly #awaitingSlot = new Set<ClientLogin>();
   /** The in-flight request to other engines. */
-  #slotFound: Promise<boolean> | undefined;
+  #slotRequest: Promise<boolean> | undefined;
 
   constructor(engine: LoginEngine, sharedPlaces: number) {
     this.#engine = engine;
-    this.#sharedPlacesTaken = sharedPlaces;
+    this.#borrowedSharedSlots = sharedPlaces;
   }
 
   get inSession(): Members<Client> {
@@ -56,7 +56,7 @@ export class Clients {
   }
 
   /** Free slots excluding reserved_connections; negative if oversubscribed. */
-  get unreservedPlaces(): number {
+  get unreservedSlots(): number {
     const { slots, limits, loginDelays } = this.#engine;
     const count = this.count - this.#sharingCount - loginDelays.waitingCount;
     return slots.all.length - limits.reserved_connections - count;
@@ -95,89 +95,89 @@ export class Clients {
   // ---------------------------------------------------------------- connect and disconnect
 
   /** During shutdown, sessions are rejected, but cancel requests and the console still work. */
-  accept(conn: Conn, isLate: boolean): void {
-    const login = new ClientLogin(this.#engine, conn, isLate);
+  accept(conn: Conn, isDuringShutdown: boolean): void {
+    const login = new ClientLogin(this.#engine, conn, isDuringShutdown);
     this.#logins.add(login);
-    this.#growth.grown(this.count);
+    this.#growth.onClientAdded(this.count);
     login.begin();
   }
 
   nextNumber(): number {
-    this.#seen++;
-    return this.#engine.pid + this.#seen;
+    this.#acceptedCount++;
+    return this.#engine.pid + this.#acceptedCount;
   }
-  #seen = 0;
+  #acceptedCount = 0;
 
   /**
    * Borrows one slot at a time, and only while none is free here. Borrowing too many would make
    * another engine reject clients.
    */
-  async findPlace(login: ClientLogin): Promise<boolean> {
-    const placeless = this.#placeless.add(login);
+  async findSlot(login: ClientLogin): Promise<boolean> {
+    const awaitingSlot = this.#awaitingSlot.add(login);
     try {
       // The result of an earlier request may be stale for this client.
-      let questionsLeft = this.#slotFound === undefined ? 1 : 2;
-      while (placeless.has(login) && this.unreservedPlaces + placeless.size <= 0) {
-        if (questionsLeft === 0) return false;
-        this.#slotFound ??= this.#engine.others?.findSlot().finally(() => {
-          this.#slotFound = undefined;
+      let attemptsLeft = this.#slotRequest === undefined ? 1 : 2;
+      while (awaitingSlot.has(login) && this.unreservedSlots + awaitingSlot.size <= 0) {
+        if (attemptsLeft === 0) return false;
+        this.#slotRequest ??= this.#engine.others?.findSlot().finally(() => {
+          this.#slotRequest = undefined;
         });
-        questionsLeft = (await this.#slotFound) ? 1 : questionsLeft - 1;
+        attemptsLeft = (await this.#slotRequest) ? 1 : attemptsLeft - 1;
       }
       return true;
     } finally {
-      placeless.delete(login);
+      awaitingSlot.delete(login);
     }
   }
 
   async findSharedPlace(): Promise<void> {
     const { others, config } = this.#engine;
-    if (await others?.findSharedPlace()) this.#sharedPlacesTaken++;
-    else if (!this.hasSharedPlace) throw tooManyShared(config.max_client_conn);
+    if (await others?.findSharedPlace()) this.#borrowedSharedSlots++;
+    else if (!this.hasSharedSlot) throw tooManyShared(config.max_client_conn);
   }
 
-  get hasSharedPlace(): boolean {
-    return this.#sharingCount < this.#engine.limits.max_client_conn + this.#sharedPlacesTaken;
+  get hasSharedSlot(): boolean {
+    return this.#sharingCount < this.#engine.limits.max_client_conn + this.#borrowedSharedSlots;
   }
 
-  takeSharedPlace(login: ClientLogin): void {
+  acquireSharedSlot(login: ClientLogin): void {
     const { slots } = this.#engine;
     login.sharesConnections = true;
     this.#sharingCount++;
-    slots.forget(login);
-    login.source.pid = slots.newNumber();
+    slots.unreserve(login);
+    login.source.pid = slots.newVirtualPid();
   }
 
   /** Donates one max_client_conn slot to another engine. False if all are in use. */
   giveSharedPlace(): boolean {
-    if (!this.hasSharedPlace) return false;
-    this.#sharedPlacesTaken--;
+    if (!this.hasSharedSlot) return false;
+    this.#borrowedSharedSlots--;
     return true;
   }
 
-  slotTaken(slot: Slot, login: ClientLogin): void {
+  onSlotAcquired(slot: Slot, login: ClientLogin): void {
     this.#holders[slot.index] = login;
   }
 
   /** Replaces a completed login with its session. */
-  letIn(login: ClientLogin, client: Client): void {
+  admit(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
   }
 
-  gone(client: ClientLogin | Client): void {
+  remove(client: ClientLogin | Client): void {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
-    if (!(client instanceof Client)) this.#placeless.delete(client);
+    if (!(client instanceof Client)) this.#awaitingSlot.delete(client);
     if (client.sharesConnections) this.#sharingCount--;
     const { slots, others, clock } = this.#engine;
     const { slot } = client;
-    if (slot === undefined) slots.forget(client);
+    if (slot === undefined) slots.unreserve(client);
     else {
       this.#holders[slot.index] = undefined;
       slots.release(slot, clock());
-      this.#renewWorn(slot);
+      this.#recycleIfExhausted(slot);
     }
     if (this.#onEmpty !== undefined && this.#isEmpty) this.#onEmpty();
     others?.loadChanged();
@@ -186,7 +186,8 @@ export class Clients {
   /** Ignores console users and clients that connected during shutdown. */
   get #isEmpty(): boolean {
     if (this.#inSession.size > 0) return false;
-    for (const { isLate, isOperator } of this.#logins) if (!isLate && !isOperator) return false;
+    for (const { isDuringShutdown, isOperator } of this.#logins)
+      if (!isDuringShutdown && !isOperator) return false;
     return true;
   }
 
@@ -205,49 +206,49 @@ export class Clients {
   giveSlots(count: number): readonly SlotRecord[] {
     const { slots, config } = this.#engine;
     const isReserving = config.reserved_connections > 0;
-    const most = isReserving ? Math.max(0, Math.min(count, this.unreservedPlaces)) : count;
-    const given = slots.give(most);
-    for (const slot of given) this.#leave(slot);
+    const most = isReserving ? Math.max(0, Math.min(count, this.unreservedSlots)) : count;
+    const given = slots.donate(most);
+    for (const slot of given) this.#vacateSlot(slot);
     return given;
   }
 
-  #leave({ index }: SlotRecord): void {
+  #vacateSlot({ index }: SlotRecord): void {
     const { pool, slots } = this.#engine;
     for (const set of pool.vacate(index, slots.all)) set.close();
   }
 
   /** Donates one slot after the current waiters are served. */
   async giveSlotInTurn(): Promise<SlotRecord> {
-    const given = await this.#engine.slots.giveInTurn();
-    this.#leave(given);
+    const given = await this.#engine.slots.donateWhenFree();
+    this.#vacateSlot(given);
     return given;
   }
 
   /** For child_max_connections: closes the connections of a slot that has served this many clients. */
-  #renewWorn(slot: Slot): void {
+  #recycleIfExhausted(slot: Slot): void {
     const { config, log } = this.#engine;
     const max = config.child_max_connections;
     if (max === 0 || slot.clientCount < max || this.holderOf(slot) !== undefined) return;
     const child = { processName: "CHILD", applicationName: "child", pid: slot.pid };
     log.as(child).write("LOG", `child exiting, ${max} connections reached`);
-    this.#renew(slot);
+    this.#recycle(slot);
   }
 
   /** For child_life_time. */
-  #renewIdle(seconds: number): void {
+  #recycleIdle(seconds: number): void {
     const before = this.#engine.coarseNow - seconds * 1000;
     for (const slot of this.#engine.slots.all) {
       const isIdle = this.holderOf(slot) === undefined;
-      if (isIdle && slot.lastUsedAt > 0 && slot.lastUsedAt < before) this.#renew(slot);
+      if (isIdle && slot.lastUsedAt > 0 && slot.lastUsedAt < before) this.#recycle(slot);
     }
   }
 
-  #renew(slot: Slot): void {
-    this.#emptyPlaces(slot.index);
-    this.#engine.slots.renew(slot, this.#engine.clock());
+  #recycle(slot: Slot): void {
+    this.#closeIdleSets(slot.index);
+    this.#engine.slots.recycle(slot, this.#engine.clock());
   }
 
-  #emptyPlaces(slot: number): void {
+  #closeIdleSets(slot: number): void {
     const { pool } = this.#engine;
     for (const set of pool.removeIdle((each) => pool.slotOf(each) === slot)) set.close();
   }
@@ -255,7 +256,7 @@ export class Clients {
   // ---------------------------------------------------------------- timeouts and termination
 
   /** Called once a second. `isQuiescing` is true during online recovery. */
-  tick(mustAllLeave: boolean): void {
+  tick(isQuiescing: boolean): void {
     const { config, slots, state, coarseNow: now } = this.#engine;
     this.#growth.tick(this.count);
     if (config.authentication_timeout > 0) {
@@ -266,28 +267,28 @@ export class Clients {
     }
     const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
     this.each((client) => {
-      const error = idleTooLong(client, now, mustAllLeave);
+      const error = idleTimeoutError(client, now, isQuiescing);
       if (error !== undefined) client.terminate(error);
-      if (client.isHeld && client.slot !== undefined) this.#pausedAt = now;
+      if (client.isPaused && client.slot !== undefined) this.#pausedAt = now;
       client.tick(live);
     });
-    if (slots.waitingCount > 0 && !slots.isShut) void this.#endVainWaits();
-    if (config.child_life_time > 0) this.#renewIdle(config.child_life_time);
+    if (slots.waitingCount > 0 && !slots.isBlocked) void this.#rejectStarvedWaiters();
+    if (config.child_life_time > 0) this.#recycleIdle(config.child_life_time);
   }
 
   /**
    * Rejects waiters when no slot will be released, as with an application pool larger than
    * num_init_children. They keep waiting while slots turn over or a running statement may free one.
    */
-  async #endVainWaits(): Promise<void> {
+  async #rejectStarvedWaiters(): Promise<void> {
     const { slots, others, config, coarseNow } = this.#engine;
-    const before = coarseNow - VAIN_WAIT_MS;
+    const before = coarseNow - SLOT_WAIT_TIMEOUT_MS;
     if (!this.areSlotsHeldForGood() || slots.waitingSince >= before) return;
     if ((await others?.areSlotsHeldForGood()) === false) return;
     // Other logins are waiting for a drain or RESUME.
     const waiters = slots.waitersBefore(before);
     for (const login of this.#logins) {
-      if (waiters.has(login)) login.terminate(noPlace(config.num_init_children));
+      if (waiters.has(login)) login.terminate(noFreeSlot(config.num_init_children));
     }
   }
 
@@ -301,8 +302,8 @@ export class Clients {
       const holder = this.holderOf(slot);
       return holder instanceof Client ? holder : undefined;
     });
-    const before = coarseNow - VAIN_WAIT_MS;
-    return this.#pausedAt < before && areHeldForGood(holders, before);
+    const before = coarseNow - SLOT_WAIT_TIMEOUT_MS;
+    return this.#pausedAt < before && areHeldIndefinitely(holders, before);
   }
 
   /** Terminates the client with this pid in SHOW pool_processes. False if not found. */
@@ -311,37 +312,37 @@ export class Clients {
       ({ slot, sharesConnections, source }) =>
         (slot !== undefined || sharesConnections) && source.pid === pid,
     );
-    client?.terminate(byAdministrator());
+    client?.terminate(adminShutdown());
     return client !== undefined;
   }
 
   /** Rejects clients that are waiting for a slot. */
   turnAway(): void {
     for (const login of this.#logins) {
-      if (login.slot === undefined) login.terminate(byAdministrator());
+      if (login.slot === undefined) login.terminate(adminShutdown());
     }
   }
 
   terminateAll(): void {
-    for (const login of this.#logins) login.terminate(byAdministrator());
-    this.each((client) => client.terminate(byAdministrator()));
-    const giveUpLogins = () => {
-      for (const login of [...this.#logins]) this.gone(login);
+    for (const login of this.#logins) login.terminate(adminShutdown());
+    this.each((client) => client.terminate(adminShutdown()));
+    const abandonLogins = () => {
+      for (const login of [...this.#logins]) this.remove(login);
     };
-    setTimeout(giveUpLogins, LOGINS_END_MS).unref();
+    setTimeout(abandonLogins, LOGIN_SHUTDOWN_TIMEOUT_MS).unref();
   }
 }
 
 /** Bounds the wait for logins at shutdown, since LDAP, PAM and DNS calls cannot be interrupted. */
-const LOGINS_END_MS = 1000;
+const LOGIN_SHUTDOWN_TIMEOUT_MS = 1000;
 
 /** For clients terminated by a shutdown or an operator. */
-export const byAdministrator = (): PgpoolError =>
+export const adminShutdown = (): PgpoolError =>
   new ShuttingDown("terminating connection due to administrator command");
 
-const noPlace = (places: number) =>
+const noFreeSlot = (slotCount: number) =>
   new TooManyClients("sorry, too many clients already", {
-    detail: `All ${places} places for clients are held by connections that stay open.`,
+    detail: `All ${slotCount} places for clients are held by connections that stay open.`,
     hint: "Make the client's connection pool smaller, let idle connections end, or raise num_init_children.",
   });
 

@@ -4,10 +4,10 @@ import { ConsoleError, type DatabaseAction } from "../../core/admin/console_comm
 import type { Client } from "../frontend/client.ts";
 import { isUnfinished } from "../frontend/held_messages.ts";
 import type { Gate } from "../pool/gate.ts";
-import { byAdministrator } from "./clients.ts";
+import { adminShutdown } from "./clients.ts";
 import type { Engine } from "./engine.ts";
 
-const LOOK_AGAIN_MS = 25;
+const POLL_INTERVAL_MS = 25;
 
 /** An operator may stop the server as soon as PAUSE reports success. */
 export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | undefined): void {
@@ -15,7 +15,7 @@ export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | u
 }
 
 /** Resolves on completion. If `signal` aborts a PAUSE, the caller must undo it. */
-export async function actOnDatabase(
+export async function executeDatabaseAction(
   engine: Engine,
   action: DatabaseAction,
   database: string | undefined,
@@ -27,18 +27,19 @@ export async function actOnDatabase(
     [...engine.clients.inSession].filter(
       ({ request }) => database === undefined || request.database === database,
     );
-  const until = async (isSo: () => boolean) => {
-    while (!isSo()) {
+  const waitUntil = async (condition: () => boolean) => {
+    while (!condition()) {
       signal.throwIfAborted();
-      await new Promise((resolve) => setTimeout(resolve, LOOK_AGAIN_MS));
+      await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
     }
   };
   switch (action) {
     case "pause": {
       if (!gate.pause(database)) throw new ConsoleError("already suspended/paused");
       const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
-      await until(() => {
-        for (const { session, held } of clients()) session.run(() => held?.goOn(true));
+      await waitUntil(() => {
+        for (const { session, pausedMessages } of clients())
+          session.run(() => pausedMessages?.resume(true));
         return !gate.isPaused(database) || !clients().some(isRunning);
       });
       requirePaused(gate, database);
@@ -46,7 +47,7 @@ export async function actOnDatabase(
     }
     case "withdraw_pause":
       gate.withdrawPause();
-      return engine.clients.each((client) => client.held?.goOn());
+      return engine.clients.each((client) => client.pausedMessages?.resume());
     case "resume":
       if (engine.resume(database)) return;
       throw new ConsoleError(
@@ -61,13 +62,13 @@ export async function actOnDatabase(
     case "kill":
       gate.pause(name);
       for (const client of clients()) {
-        client.session.run(() => client.terminate(byAdministrator()));
+        client.session.run(() => client.terminate(adminShutdown()));
       }
       return engine.closeIdle(name);
     case "reconnect":
-      return engine.vacate(database);
+      return engine.expireConnections(database);
     case "wait_close":
-      return await until(
+      return await waitUntil(
         () =>
           !engine.sharedPools.hasOutdated(database) && !clients().some(({ set }) => set.isOutdated),
       );

@@ -7,17 +7,17 @@
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, type NodeId, replicates } from "../../core/base/state.ts";
 import {
-  commitDeadlocksOf,
   confirmedBy,
   type Deadlock,
-  deadlocksOf,
   describeWait,
+  findCommitDeadlocks,
+  findDeadlocks,
   type WaitingSession,
 } from "../../core/routing/deadlocks.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { LockViews, type NodeAccess } from "../backend/lock_views.ts";
 import type { Client } from "../frontend/client.ts";
-import { furtherLogin } from "../pool/open_node.ts";
+import { additionalLogin } from "../pool/open_node.ts";
 import type { NodeWait, TurnPhase } from "../session/replication/node_wait.ts";
 import { asError } from "../transport/delivery.ts";
 
@@ -27,7 +27,7 @@ const WAITED_TICKS = 2;
  * Backoff after a search finds nothing. Any slow statement can trigger a search, and each one opens
  * connections.
  */
-const PAUSE_TICKS = 5;
+const BACKOFF_TICKS = 5;
 
 interface SearchingEngine extends NodeAccess {
   readonly state: ClusterState;
@@ -46,7 +46,7 @@ interface WaitingClient extends WaitingSession {
 export class DeadlockSearch {
   readonly #engine: SearchingEngine;
   /** The ticks until the next search may begin; infinite during a search. */
-  #pause = 0;
+  #backoff = 0;
   #failures = 0;
 
   constructor(engine: SearchingEngine) {
@@ -55,11 +55,11 @@ export class DeadlockSearch {
 
   /** Called once a second, after the sessions' ticks. */
   tick(): void {
-    if (!replicates(this.#engine.state) || --this.#pause > 0) return;
+    if (!replicates(this.#engine.state) || --this.#backoff > 0) return;
     const waiting = this.#waitingClients();
     const isAwaited = this.#engine.snapshots.isAwaited;
     const inTurn = waiting.filter(({ wait }) => isAwaited && wait.turn.phase !== undefined);
-    if (inTurn.length > 0 || mayBeDeadlocked(waiting)) void this.#endWaits(waiting, inTurn);
+    if (inTurn.length > 0 || mayBeDeadlocked(waiting)) void this.#resolveDeadlocks(waiting, inTurn);
   }
 
   /** The latest comes first, since it has probably closed the cycle. */
@@ -74,22 +74,22 @@ export class DeadlockSearch {
     return waiting.sort((a, b) => a.ticks - b.ticks);
   }
 
-  async #endWaits(
+  async #resolveDeadlocks(
     waiting: readonly WaitingClient[],
     inTurn: readonly WaitingClient[],
   ): Promise<void> {
-    this.#pause = Number.POSITIVE_INFINITY;
+    this.#backoff = Number.POSITIVE_INFINITY;
     const users = inTurn.length > 0 ? inTurn : waiting;
     // Rotate users after a failure, since one may have reached its connection limit.
     const { client } = users[this.#failures % users.length] as WaitingClient;
-    const views = new LockViews(this.#engine, furtherLogin(client));
+    const views = new LockViews(this.#engine, additionalLogin(client));
     let hasEnded = false;
     try {
       hasEnded = await endDeferredTurns(views, inTurn.filter(isIn("takes_snapshot")));
       for (const deadlock of await this.#searchCommits(views, waiting))
-        hasEnded = cancelVictim(deadlock, BEHIND_COMMIT) || hasEnded;
+        hasEnded = cancelVictim(deadlock, BLOCKED_BY_COMMIT) || hasEnded;
       for (const deadlock of mayBeDeadlocked(waiting) ? await search(views, waiting) : [])
-        hasEnded = cancelVictim(deadlock, AMONG_NODES) || hasEnded;
+        hasEnded = cancelVictim(deadlock, CROSS_NODE) || hasEnded;
     } catch (error) {
       this.#failures++;
       const detail = asError(error).message;
@@ -97,7 +97,7 @@ export class DeadlockSearch {
         detail,
       });
     } finally {
-      this.#pause = hasEnded ? 0 : PAUSE_TICKS;
+      this.#backoff = hasEnded ? 0 : BACKOFF_TICKS;
       views.close();
     }
   }
@@ -118,7 +118,7 @@ export class DeadlockSearch {
       .map((client) => ({ pids: pidsOf(client), cancellable: [] }));
     if (withoutSnapshot.length === 0) return [];
     const sessions = { committing, withoutSnapshot, others: waiting };
-    const found = commitDeadlocksOf(await views.waitsOn(nodes), sessions);
+    const found = findCommitDeadlocks(await views.waitsOn(nodes), sessions);
     return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
   }
 }
@@ -152,7 +152,7 @@ async function endDeferredTurns(
       // A session that received a response meanwhile may be in its next transaction.
       if (wait.ticks < ticks || wait.turn.phase !== "takes_snapshot") continue;
       if (!deferred.some((pid) => pid === pids[node])) continue;
-      client.session.run(() => wait.turn.leave());
+      client.session.run(() => wait.turn.release());
       hasEnded = true;
     }
   }
@@ -169,18 +169,18 @@ async function search(
   const onOthers = await views.waitsOn(nodes.slice(1));
   if (onOthers.length === 0) return [];
   const waits = [...onOthers, ...(await views.waitsOn(nodes.slice(0, 1)))];
-  let found = deadlocksOf(waits, waiting);
+  let found = findDeadlocks(waits, waiting);
   if (found.length === 0) {
     // Also log deadlocks in which nothing may be cancelled.
-    const anybody = waiting.map((each) => ({ ...each, cancellable: nodes }));
-    found = deadlocksOf(waits, anybody);
+    const allCancellable = waiting.map((each) => ({ ...each, cancellable: nodes }));
+    found = findDeadlocks(waits, allCancellable);
   }
   // The nodes were sampled at different times. Waits that persist must have overlapped.
   return found.length === 0 ? [] : confirmedBy(await views.waitsOn(nodes), found);
 }
 
-const AMONG_NODES = "The deadlock spans several nodes";
-const BEHIND_COMMIT = "The last process may take its snapshot only after this commit";
+const CROSS_NODE = "The deadlock spans several nodes";
+const BLOCKED_BY_COMMIT = "The last process may take its snapshot only after this commit";
 
 /** Returns false if the statement has progressed or must not be cancelled. */
 function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>, cause: string): boolean {

@@ -6,47 +6,47 @@
 
 import { setImmediate } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
-import type { AdminAnswer } from "../../core/admin/answer.ts";
+import type { AdminResponse } from "../../core/admin/answer.ts";
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { deposedNodes } from "../../core/cluster/succession.ts";
+import { stalePrimaries } from "../../core/cluster/succession.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { type Limits, limitsOf, type Part } from "../../core/config/workers.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
-import type { LoginWorld } from "../auth/startup.ts";
-import type { Backend, BackendAddress, BackendWorld } from "../backend/backend.ts";
+import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { LoginDeps } from "../auth/startup.ts";
+import type { Backend, BackendAddress, BackendDeps } from "../backend/backend.ts";
 import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
 import { Draining } from "../backend/draining.ts";
 import { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
-import { ServerQuestions } from "../backend/server_questions.ts";
-import type { Versioned } from "../cache/cached_database.ts";
+import { ServerProbes } from "../backend/server_questions.ts";
+import type { VersionedDependency } from "../cache/cached_database.ts";
 import { QueryCache } from "../cache/query_cache.ts";
 import { RecentWrites } from "../cache/recent_writes.ts";
 import { RelationCache } from "../cache/relcache.ts";
 import type { SharedResults } from "../cache/shared_results.ts";
 import type { Client } from "../frontend/client.ts";
 import type { LoginEngine } from "../frontend/client_login.ts";
-import type { ConsoleAnswer } from "../frontend/console.ts";
+import type { ConsoleHandler } from "../frontend/console.ts";
 import { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { Gate } from "../pool/gate.ts";
-import { KeptAccess } from "../pool/kept_access.ts";
+import { AccessValidator } from "../pool/kept_access.ts";
 import { type BackendSet, isComplete, Pool } from "../pool/pool.ts";
 import { type SlotRecord, Slots } from "../pool/slots.ts";
 import { SlowStandbys } from "../pool/slow_standbys.ts";
 import { needsRebalancing } from "../routing/balance.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";
-import { CommonRequests } from "../session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../session/forwarding/fast_path/known_requests.ts";
 import { SnapshotGate } from "../session/handler/snapshots.ts";
-import { FirstRoutes } from "../session/routing/remembered_routes.ts";
+import { SharedRouteCaches } from "../session/routing/remembered_routes.ts";
 import { Counters } from "../stats/counters.ts";
 import { Meters } from "../stats/meter.ts";
 import { SharedPools } from "../transaction_pool/shared_pools.ts";
@@ -58,16 +58,16 @@ import { CompiledCode } from "./compiled_code.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
 
 /** Handles SHOW pool_* and PGPOOL commands. */
-export type AnswerAdmin = (client: Client, facts: StatementFacts) => AdminAnswer;
+export type AdminHandler = (client: Client, analysis: StatementAnalysis) => AdminResponse;
 
 export type EngineOptions = {
   readonly config: Config;
   readonly state: ClusterState;
   readonly parser: StatementParser;
-  readonly login: LoginWorld;
-  readonly backendWorld: BackendWorld;
+  readonly login: LoginDeps;
+  readonly backendDeps: BackendDeps;
   readonly control: EngineControl;
-  readonly answer: AnswerAdmin;
+  readonly answer: AdminHandler;
   readonly log: Log;
   /** See `engineClock`. */
   readonly clock: Clock;
@@ -77,18 +77,18 @@ export type EngineOptions = {
   readonly steadyClock: Clock;
   readonly random: Random;
   readonly pid: number;
-  readonly console?: ConsoleAnswer;
+  readonly console?: ConsoleHandler;
   /** Forwards a cancel request to another process. Resolves to whether the key was found. */
   readonly cancelElsewhere?: (key: CancelKey) => Promise<boolean>;
   /** Whether another process of this pgpool may still serve clients. */
   readonly hasClientsElsewhere?: () => boolean;
   /** A client ran DDL in a database (undefined: all). */
-  readonly onRedefined?: (database: string | undefined) => void;
+  readonly onDdl?: (database: string | undefined) => void;
   /** A statement invalidates pooled connections in other processes. */
-  readonly onKeptConcerned?: (facts: KeptConnectionFacts) => void;
+  readonly onPoolEffects?: (analysis: PoolEffects) => void;
   /** Set when there are several engines. */
   readonly among?: {
-    readonly part: Part;
+    readonly part: WorkerShare;
     readonly others: OtherEngines;
     /** The initial slots, which may later move to other engines. */
     readonly slots: readonly SlotRecord[];
@@ -98,7 +98,7 @@ export type EngineOptions = {
   /** Returns the statement for the log, without passwords. */
   readonly redact: (sql: string) => string;
   /** Query cache storage shared between pgpools. Defaults to local storage. */
-  readonly sharedResults?: (onChanged: (dependency: Versioned) => void) => SharedResults;
+  readonly sharedResults?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
 };
 
 const tickMs = 1000;
@@ -112,16 +112,16 @@ export class Engine implements LoginEngine {
   config: Config;
   /** This engine's share of the limits. */
   limits: Limits;
-  readonly #part: Part | undefined;
+  readonly #part: WorkerShare | undefined;
   readonly others: OtherEngines | undefined;
   rules: RoutingRules;
-  login: LoginWorld;
-  backendWorld: BackendWorld;
+  login: LoginDeps;
+  backendDeps: BackendDeps;
   readonly parser: StatementParser;
   readonly relcache: RelationCache;
   /** Undefined unless enable_shared_relcache is on. */
-  readonly firstRoutes: FirstRoutes | undefined;
-  readonly commonRequests = new CommonRequests();
+  readonly sharedRoutes: SharedRouteCaches | undefined;
+  readonly commonRequests = new SharedFastPathCache();
   readonly writes: RecentWrites;
   readonly readConsistency: Config["read_consistency"];
   /** Records changes and reads for the query cache and read_consistency; undefined without both. */
@@ -133,7 +133,7 @@ export class Engine implements LoginEngine {
   /** How far `timeOfDay` is ahead of `clock`. It is rounded to seconds, so that SHOW prints the same times again. */
   clockStepMs = 0;
   readonly steadyClock: Clock;
-  readonly keptAccess: KeptAccess;
+  readonly accessValidator: AccessValidator;
   readonly loginDelays = new LoginDelays(this);
   readonly random: Random;
   readonly pid: number;
@@ -147,24 +147,24 @@ export class Engine implements LoginEngine {
   readonly clients: Clients;
   readonly draining: Draining;
   /** Undefined if there is no console. */
-  readonly console: ConsoleAnswer | undefined;
+  readonly console: ConsoleHandler | undefined;
   readonly snapshots = new SnapshotGate();
   readonly replicaChunks = { value: 0 };
   readonly endpoints: Endpoints = new Endpoints(this);
-  readonly servers = new ServerQuestions(this);
+  readonly servers = new ServerProbes(this);
   readonly loggedQueryFailures = new Set<string>();
   readonly slowStandbys = new SlowStandbys(
     // Detached nodes are probed by the control plane.
-    async (node) => !isLiveIn(this.#state, node) || (await this.servers.takesConnections(node)),
-    (node, isDoubtful) => this.#noteDoubt(node, isDoubtful),
+    async (node) => !isLiveIn(this.#state, node) || (await this.servers.acceptsConnections(node)),
+    (node, isSlow) => this.#logSlowStandby(node, isSlow),
   );
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   coarseNow: number;
-  readonly answer: AnswerAdmin;
+  readonly answer: AdminHandler;
   /** Returns the statement for the log, without passwords. */
-  readonly shown: (sql: string) => string;
+  readonly redact: (sql: string) => string;
   readonly #cancelElsewhere: EngineOptions["cancelElsewhere"];
-  readonly #onKeptConcerned: EngineOptions["onKeptConcerned"];
+  readonly #onPoolEffects: EngineOptions["onPoolEffects"];
   readonly #hasClientsElsewhere: () => boolean;
   readonly cancelKeys = new CancelKeys<Cancellable>(randomBytes);
   #state: ClusterState;
@@ -182,19 +182,19 @@ export class Engine implements LoginEngine {
     this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
     this.rules = routingRules(config);
     this.login = options.login;
-    this.backendWorld = options.backendWorld;
+    this.backendDeps = options.backendDeps;
     this.parser = options.parser;
     this.relcache = new RelationCache({
       sizeMax: config.relcache_size,
       expireMs: config.relcache_expire * 1000,
       shared: config.enable_shared_relcache,
       clock,
-      onRedefined: (database) => {
-        this.#doubtHiddenCode(database);
-        options.onRedefined?.(database);
+      onDdl: (database) => {
+        this.#invalidateImplicitCode(database);
+        options.onDdl?.(database);
       },
     });
-    this.firstRoutes = config.enable_shared_relcache ? new FirstRoutes() : undefined;
+    this.sharedRoutes = config.enable_shared_relcache ? new SharedRouteCaches() : undefined;
     this.writes = new RecentWrites({
       clock,
       sizeMax: config.track_table_mutation_table_size,
@@ -214,22 +214,22 @@ export class Engine implements LoginEngine {
     this.clock = clock;
     this.timeOfDay = options.timeOfDay ?? clock;
     this.steadyClock = options.steadyClock;
-    this.keptAccess = new KeptAccess(options.steadyClock);
+    this.accessValidator = new AccessValidator(options.steadyClock);
     this.meters = new Meters(options.steadyClock);
     this.random = options.random;
     this.pid = options.pid;
     this.answer = options.answer;
     this.console = options.console;
-    this.shown = options.redact;
+    this.redact = options.redact;
     this.#cancelElsewhere = options.cancelElsewhere;
-    this.#onKeptConcerned = options.onKeptConcerned;
+    this.#onPoolEffects = options.onPoolEffects;
     this.#hasClientsElsewhere = options.hasClientsElsewhere ?? (() => false);
     this.#state = options.state;
     this.draining = new Draining(this, options.state);
     this.startedAt = clock();
     this.coarseNow = this.startedAt;
     const count = config.num_init_children;
-    this.pool = new Pool({ slotCount: count, placesPerSlot: config.max_pool });
+    this.pool = new Pool({ slotCount: count, setsPerSlot: config.max_pool });
     this.slots = new Slots({
       count,
       firstPid: options.pid + 1,
@@ -245,7 +245,7 @@ export class Engine implements LoginEngine {
     return this.#state;
   }
 
-  get othersPromote(): boolean {
+  get hasExternalFailover(): boolean {
     return isFailoverExternal(this.config);
   }
 
@@ -256,7 +256,7 @@ export class Engine implements LoginEngine {
   /** Called on becoming leader: recent writes through other pgpools are unknown. */
   startCold(): void {
     this.writes.startCold();
-    this.changes?.othersWrote();
+    this.changes?.onExternalWrites();
     const { track_table_mutation_cold_start_duration: duration } = this.config;
     if (!this.rules.tracksWrites || duration === 0) return;
     this.log.write("LOG", `track_table_mutation: global cold start for ${duration} ms`);
@@ -279,17 +279,18 @@ export class Engine implements LoginEngine {
   // ---------------------------------------------------------------- backends
 
   /** Whether a client may use these connections now. */
-  isUsable({ backends, openedAs, isRetired }: BackendSet): boolean {
+  isUsable({ backends, loginInfo, isRetired }: BackendSet): boolean {
     if (isRetired) return false;
     // Only that server is checked before reuse, so another server's parameters may be stale.
-    if (openedAs !== undefined && openedAs.node !== primaryOrMain(this.#state)) return false;
-    return isComplete(backends, this.#state, (node) => this.slowStandbys.isDoubtful(node));
+    if (loginInfo !== undefined && loginInfo.node !== primaryOrMain(this.#state)) return false;
+    return isComplete(backends, this.#state, (node) => this.slowStandbys.isSlow(node));
   }
 
-  keep(set: BackendSet): void {
+  release(set: BackendSet): void {
     const now = this.clock();
-    const isLong = now - set.takenAt >= LONG_SESSION_MS;
-    const isOutdated = set.isOutdated || isLong || set.openedAs === undefined || set.hasOtherUser;
+    const isLong = now - set.acquiredAt >= LONG_SESSION_MS;
+    const isOutdated =
+      set.isOutdated || isLong || set.loginInfo === undefined || set.hasUserChanged;
     if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
       this.discard(set);
       return;
@@ -298,7 +299,7 @@ export class Engine implements LoginEngine {
       this.discard(set);
       this.control.lost(node, "shutdown", "an idle connection was closed by the server");
     };
-    for (const backend of set.backends) backend?.watch(lost);
+    for (const backend of set.backends) backend?.watchIdle(lost);
   }
 
   serverReplaced(node: NodeId): void {
@@ -314,7 +315,7 @@ export class Engine implements LoginEngine {
       // The new server may lack the last commits, or have other OIDs.
       this.changes?.clear("failover");
       this.redefinedElsewhere(undefined);
-      this.sharedPools.forgetGreetings();
+      this.sharedPools.clearLoginCache();
     }
     this.closeRetired();
   }
@@ -329,55 +330,55 @@ export class Engine implements LoginEngine {
    * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
    * ROLE.
    */
-  keptConcerned(facts: KeptConnectionFacts): void {
-    this.#onKeptConcerned?.(facts);
-    this.adjustKept(facts);
+  broadcastInvalidation(analysis: PoolEffects): void {
+    this.#onPoolEffects?.(analysis);
+    this.adjustKept(analysis);
   }
 
   /** Applies such an invalidation locally. It may come from another engine. */
-  adjustKept({ vacates, altersRoles }: KeptConnectionFacts): void {
-    for (const database of vacates) this.vacate(database);
+  adjustKept({ vacates, altersRoles }: PoolEffects): void {
+    for (const database of vacates) this.expireConnections(database);
     if (!altersRoles) return;
-    this.keptAccess.doubt();
-    this.sharedPools.mustProve();
-    this.login.serverPasswords?.forget();
+    this.accessValidator.invalidate();
+    this.sharedPools.invalidateAccess();
+    this.login.serverPasswords?.invalidate();
   }
 
   /** Another engine ran DDL in a database (undefined: all). */
   redefinedElsewhere(database: string | undefined): void {
     this.relcache.invalidate(database);
-    this.#doubtHiddenCode(database);
+    this.#invalidateImplicitCode(database);
   }
 
   /** A trigger that one user creates also runs for the others. */
-  #doubtHiddenCode(database: string | undefined): void {
+  #invalidateImplicitCode(database: string | undefined): void {
     for (const { pools } of this.sharedPools.all()) {
-      if (database === undefined || pools.database === database) pools.hiddenCode.doubt();
+      if (database === undefined || pools.database === database) pools.implicitCode.invalidate();
     }
   }
 
   /** Closes idle connections to a database (undefined: all) now, and active ones on release. */
-  vacate(database: string | undefined): void {
+  expireConnections(database: string | undefined): void {
     this.closeIdle(database);
     for (const { set } of this.clients.loggingIn)
-      if (set && isOf(set, database)) set.isOutdated = true;
+      if (set && isForDatabase(set, database)) set.isOutdated = true;
     for (const { set, leases } of this.clients.inSession) {
-      if (leases === undefined && isOf(set, database)) set.isOutdated = true;
+      if (leases === undefined && isForDatabase(set, database)) set.isOutdated = true;
     }
   }
 
   closeIdle(database: string | undefined): void {
-    this.sharedPools.renew(database);
+    this.sharedPools.recycle(database);
     this.#closeSets(database);
   }
 
   #closeSets(database: string | undefined): void {
-    for (const set of this.pool.removeIdle((each) => isOf(each, database))) set.close();
+    for (const set of this.pool.removeIdle((each) => isForDatabase(each, database))) set.close();
   }
 
   resume(database: string | undefined): boolean {
     const isResumed = this.gate.resume(database);
-    this.clients.each((client) => client.held?.goOn());
+    this.clients.each((client) => client.pausedMessages?.resume());
     return isResumed;
   }
 
@@ -393,8 +394,8 @@ export class Engine implements LoginEngine {
   nodeOfPid(pid: number): NodeId | undefined {
     const preferred = primaryOrMain(this.#state);
     let found: NodeId | undefined;
-    for (const { node, pid: known } of this.serverProcesses()) {
-      if (known !== pid) continue;
+    for (const { node, pid: processId } of this.serverProcesses()) {
+      if (processId !== pid) continue;
       if (node === preferred) return preferred;
       found ??= node;
     }
@@ -431,27 +432,27 @@ export class Engine implements LoginEngine {
 
   // ---------------------------------------------------------------- cluster changes
 
-  publish(told: ClusterState): void {
+  publish(published: ClusterState): void {
     const before = this.#state;
-    const toldBefore = this.draining.told;
-    const state = this.draining.seen(told);
+    const publishedBefore = this.draining.published;
+    const state = this.draining.viewOf(published);
     this.#state = state;
-    this.writes.noteDelay(longestDelayMs(state));
+    this.writes.recordDelay(longestDelayMs(state));
     // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
-    const hasMoved = movesWrites(before, state) || movesWrites(toldBefore, told);
+    const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);
     // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
     const isPromoted = state.primary !== undefined && state.primary !== before.primary;
     // At startup nothing has been read, so results in memcached stay valid.
     const hasRead = (this.changes?.selects ?? 0) > 0;
     if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
-    const deposed = deposedNodes(toldBefore, told, this.config.backends);
-    const gone = [...drained, ...goneNodes(toldBefore, told), ...deposed];
+    const deposed = stalePrimaries(publishedBefore, published, this.config.backends);
+    const gone = [...drained, ...goneNodes(publishedBefore, published), ...deposed];
     const unusable = this.pool.removeIdle((set) => !this.isUsable(set));
     for (const set of unusable) set.close();
     this.sharedPools.publish(state);
-    if (before.primary !== state.primary) this.sharedPools.forgetGreetings();
-    for (const { id } of gone) this.slowStandbys.trust(id);
+    if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
+    for (const { id } of gone) this.slowStandbys.clear(id);
     const joined = replicates(state)
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
       : [];
@@ -459,7 +460,7 @@ export class Engine implements LoginEngine {
     if (needsRebalancing(before, state))
       this.clients.each(({ leases }) => leases?.rebalance("cluster"));
     this.endpoints.clusterChanged(before);
-    for (const tell of this.#stateWaiters) tell();
+    for (const wake of this.#stateWaiters) wake();
   }
   readonly #stateWaiters = new Set<() => void>();
 
@@ -475,16 +476,16 @@ export class Engine implements LoginEngine {
 
   // ---------------------------------------------------------------- slow standbys
 
-  #noteDoubt(node: NodeId, isDoubtful: boolean): void {
+  #logSlowStandby(node: NodeId, isSlow: boolean): void {
     if (!isLiveIn(this.#state, node)) return;
     const { hostname, port } = this.addressOf(node);
-    const text = isDoubtful
+    const text = isSlow
       ? `DB node ${node} (${hostname}:${port}) keeps log-ins waiting: they go on without it until it answers`
       : `DB node ${node} (${hostname}:${port}) is used by log-ins again`;
-    this.log.write(isDoubtful ? "WARNING" : "LOG", text);
+    this.log.write(isSlow ? "WARNING" : "LOG", text);
   }
 
-  reconfigure(config: Config, login: LoginWorld, backendWorld: BackendWorld): void {
+  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
     const previous = this.config;
     this.config = config;
     this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
@@ -492,10 +493,10 @@ export class Engine implements LoginEngine {
     this.writes.configure(config);
     this.changes?.configure({ ...config, read_consistency: this.readConsistency });
     this.login = login;
-    const isTlsChanged = !isDeepStrictEqual(this.backendWorld.tls, backendWorld.tls);
-    this.backendWorld = backendWorld;
+    const isTlsChanged = !isDeepStrictEqual(this.backendDeps.tls, backendDeps.tls);
+    this.backendDeps = backendDeps;
     // Pooled connections may not satisfy the new TLS settings.
-    if (isTlsChanged && config.backend_sslmode !== "") this.vacate(undefined);
+    if (isTlsChanged && config.backend_sslmode !== "") this.expireConnections(undefined);
     this.clients.each((client) => client.reconfigured(previous));
   }
 
@@ -508,7 +509,7 @@ export class Engine implements LoginEngine {
     this.others?.tick();
     this.snapshots.tick();
     this.sharedPools.tick();
-    this.clients.tick(this.draining.mustAllLeave);
+    this.clients.tick(this.draining.isQuiescing);
     this.#deadlocks.tick();
     this.endpoints.tick();
     this.#ageIdleSets();
@@ -550,7 +551,7 @@ export class Engine implements LoginEngine {
 
   /** Undefined while memory_cache_enabled is off. */
   get queryCache(): QueryCache | undefined {
-    return this.changes?.keepsResults ? this.changes : undefined;
+    return this.changes?.cachesResults ? this.changes : undefined;
   }
 
   terminateClientsOf(pools: UserPools, error: PgpoolError): void {
@@ -585,5 +586,5 @@ const goneNodes = (before: ClusterState, after: ClusterState) =>
 const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
   primaryOrMain(before) !== primaryOrMain(after);
 
-const isOf = ({ identity }: BackendSet, database: string | undefined): boolean =>
+const isForDatabase = ({ identity }: BackendSet, database: string | undefined): boolean =>
   database === undefined || identity.database === database;

@@ -3,14 +3,14 @@
  * releases the server connections.
  */
 
-import type { AdminAnswer } from "../../core/admin/answer.ts";
+import type { AdminResponse } from "../../core/admin/answer.ts";
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { rebase } from "../../core/config/session.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import { toErrorResponse } from "../../core/wire/backend.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { asPromoted, type Backend, changedParameters } from "../backend/backend.ts";
@@ -19,16 +19,16 @@ import {
   type CancelKeys,
   type Cancellable,
   cancelOn,
-  leftRunning,
+  orphanedStatements,
 } from "../backend/cancel_keys.ts";
 import { isDraining } from "../backend/draining.ts";
-import { greetingOf } from "../backend/greeting.ts";
+import { encodeLoginResponse } from "../backend/greeting.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
 import { BackendSet } from "../pool/pool.ts";
-import { SessionReset, usedIn } from "../pool/reset.ts";
-import type { Holder, Slot, SlotActivity } from "../pool/slots.ts";
+import { backendsToReset, SessionReset } from "../pool/reset.ts";
+import type { Slot, SlotActivity, SlotHolder } from "../pool/slots.ts";
 import { routingRules } from "../routing/rules.ts";
-import { UNEXAMINED } from "../session/forwarding/failover/node_changes.ts";
+import { UNINSPECTED } from "../session/forwarding/failover/node_changes.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
@@ -41,22 +41,22 @@ import {
 } from "../transaction_pool/client_leases.ts";
 import { isDenied } from "../transaction_pool/login_refused.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
-import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
-import { type ClientSource, logDisconnection, logError, logMistake } from "./client_log.ts";
+import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
+import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
-import { HeldMessages } from "./held_messages.ts";
-import { NotedStatements } from "./noted_statements.ts";
+import { PausedMessages } from "./held_messages.ts";
+import { StatementRecorder } from "./noted_statements.ts";
 import { Reconnection } from "./reconnection.ts";
 import { ServerHandler } from "./server_handler.ts";
-import { type NoticedClient, SessionLog } from "./session_log.ts";
-import { attachedMeanwhile, newSession, type SessionOwner } from "./session_start.ts";
+import { type NoticeRecipient, SessionLog } from "./session_log.ts";
+import { newSession, nodeAttachedError, type SessionOwner } from "./session_start.ts";
 
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly clients: { gone(client: Client): void };
+  readonly clients: { remove(client: Client): void };
   /** Handles SHOW pool_* and PGPOOL commands. */
-  answer(client: Client, facts: StatementFacts): AdminAnswer;
+  answer(client: Client, analysis: StatementAnalysis): AdminResponse;
 }
 
 /** The result of a successful login. */
@@ -75,7 +75,7 @@ export type Admission = {
  * Implements all callback interfaces directly: separate closures would take a quarter of an idle
  * client's memory.
  */
-export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandler, Holder {
+export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHandler, SlotHolder {
   readonly #engine: ClientServices;
   readonly conn: Conn;
   readonly source: ClientSource;
@@ -88,10 +88,10 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Undefined in session pooling. */
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
-  readonly notes: NotedStatements;
+  readonly recorder: StatementRecorder;
   /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
-  lastHeardAt: number;
-  #heardBeforeTick = 0;
+  lastReceivedAt: number;
+  #receivedAtLastTick = 0;
   /** The last tick with a pending response. */
   busySeenAt = 0;
   /** The last time when the client was seen idle while others waited for a slot. */
@@ -99,9 +99,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
   /** The configuration with PGPOOL SET overrides. */
-  #own: Config | undefined;
+  #sessionConfig: Config | undefined;
   #cancelKey: CancelKey | undefined;
-  held: HeldMessages | undefined;
+  pausedMessages: PausedMessages | undefined;
   /** Created when a server is lost. */
   #reconnection: Reconnection | undefined;
   #done = false;
@@ -117,8 +117,8 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     this.startedAt = admission.startedAt;
     this.request = request;
     this.slot = admission.slot;
-    this.lastHeardAt = engine.coarseNow;
-    this.notes = new NotedStatements(this, engine);
+    this.lastReceivedAt = engine.coarseNow;
+    this.recorder = new StatementRecorder(this, engine);
     this.log = new SessionLog(admission.log, this);
     if (access instanceof BackendSet) this.set = access;
     else {
@@ -133,50 +133,51 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   begin(channel: Channel | undefined): void {
     const { conn, set, session } = this;
     const main = set.backends[session.primaryLink.id];
-    this.session.observer = this.notes.observer;
+    this.session.observer = this.recorder.observer;
     for (const backend of set.backends) if (backend !== undefined) this.#attach(backend);
     // The primary may have been lost meanwhile. Then the client has received an error.
     if (this.#done || main === undefined) return;
     const { processId, secretKey } = main;
     // In transaction pooling the server process varies, so the client gets a virtual pid.
-    const ownId = this.leases === undefined ? processId : this.source.pid;
-    this.#cancelKey = this.#engine.cancelKeys.issue({ processId: ownId, secretKey }, this);
+    const clientPid = this.leases === undefined ? processId : this.source.pid;
+    this.#cancelKey = this.#engine.cancelKeys.issue({ processId: clientPid, secretKey }, this);
     const rest = channel?.takeRest() ?? [];
     conn.handler = this;
     conn.resume();
-    conn.send(greetingOf(main, this.#cancelKey));
+    conn.send(encodeLoginResponse(main, this.#cancelKey));
     for (const chunk of rest) this.onData(chunk);
   }
 
   // ---------------------------------------------------------------- configuration
 
   get config(): Config {
-    return this.#own ?? this.#engine.config;
+    return this.#sessionConfig ?? this.#engine.config;
   }
 
   /** Applies PGPOOL SET and RESET. */
   configure(config: Config): void {
-    this.#own = config === this.#engine.config ? undefined : config;
-    this.source.ownLogSettings = this.#own;
-    this.session.router.useRules(this.#own && routingRules(this.#own));
-    this.session.observer = this.notes.observer;
+    this.#sessionConfig = config === this.#engine.config ? undefined : config;
+    this.source.sessionLogSettings = this.#sessionConfig;
+    this.session.router.useRules(this.#sessionConfig && routingRules(this.#sessionConfig));
+    this.session.observer = this.recorder.observer;
   }
 
   /** Applies a reload, preserving PGPOOL SET overrides. */
   reconfigured(base: Config): void {
-    if (this.#own !== undefined) this.configure(rebase(this.#own, base, this.#engine.config));
-    else this.session.observer = this.notes.observer;
+    if (this.#sessionConfig !== undefined)
+      this.configure(rebase(this.#sessionConfig, base, this.#engine.config));
+    else this.session.observer = this.recorder.observer;
   }
 
   // ---------------------------------------------------------------- status for SHOW
 
   get slotTakenAt(): number {
-    return this.set.takenAt;
+    return this.set.acquiredAt;
   }
 
   get activity(): SlotActivity {
     if (this.session.busy) return "Execute command";
-    if (this.isHeld) return "Wait for server connection";
+    if (this.isPaused) return "Wait for server connection";
     return this.session.inTransaction ? "Idle in transaction" : "Idle";
   }
 
@@ -188,9 +189,9 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   onData(chunk: Uint8Array): void {
     const engine = this.#engine;
-    this.lastHeardAt = engine.coarseNow;
+    this.lastReceivedAt = engine.coarseNow;
     try {
-      if (engine.gate.isShut && this.#hold(chunk)) return;
+      if (engine.gate.isAnyPaused && this.#bufferIfPaused(chunk)) return;
       this.meter.fromClient(chunk);
     } catch (error) {
       this.session.fail(error);
@@ -202,25 +203,25 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /** A disconnecting client's queued statement must not run or delay other waiters. */
-  onLeaving(): void {
-    if (this.isHeld || this.leases?.isWaiting)
-      this.session.end({ kind: "broken", why: "the client left while it waited" });
+  onHangup(): void {
+    if (this.isPaused || this.leases?.isWaiting)
+      this.session.end({ kind: "broken", reason: "the client left while it waited" });
   }
 
   onClose(error: Error | undefined): void {
-    logMistake(this.log, error);
-    this.session.end({ kind: "broken", why: "the client closed the connection" });
+    logInternalError(this.log, error);
+    this.session.end({ kind: "broken", reason: "the client closed the connection" });
   }
 
   /** Returns whether the chunk was consumed. */
-  #hold(chunk: Uint8Array): boolean {
-    this.held ??= new HeldMessages(this, this.#engine.gate, this.#engine.clock);
-    return this.held.takes(chunk);
+  #bufferIfPaused(chunk: Uint8Array): boolean {
+    this.pausedMessages ??= new PausedMessages(this, this.#engine.gate, this.#engine.clock);
+    return this.pausedMessages.tryBuffer(chunk);
   }
 
   /** Whether messages are blocked by PAUSE. */
-  get isHeld(): boolean {
-    return this.held?.isEmpty === false;
+  get isPaused(): boolean {
+    return this.pausedMessages?.isEmpty === false;
   }
 
   // ---------------------------------------------------------------- session tasks
@@ -228,13 +229,13 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Called once a second. */
   tick(live: readonly NodeId[]): void {
     const { session } = this;
-    if (session.busy || this.isHeld) this.busySeenAt = this.#engine.coarseNow;
+    if (session.busy || this.isPaused) this.busySeenAt = this.#engine.coarseNow;
     session.tick();
-    session.adjustIdleTimers(this.lastHeardAt !== this.#heardBeforeTick);
-    this.#heardBeforeTick = this.lastHeardAt;
+    session.adjustIdleTimers(this.lastReceivedAt !== this.#receivedAtLastTick);
+    this.#receivedAtLastTick = this.lastReceivedAt;
     const isLongIdle =
-      this.#engine.coarseNow - this.lastHeardAt >= REQUESTS_KEPT_MS && !session.busy;
-    if (isLongIdle) session.requests.forgetRequests?.();
+      this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
+    if (isLongIdle) session.requests.clearRequestCache?.();
     this.leases?.tick(live);
     this.#reset?.tick(this.#engine.coarseNow);
   }
@@ -264,7 +265,7 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   serverClosed(link: NodeLink, error: Error | undefined): void {
-    logMistake(this.log, error);
+    logInternalError(this.log, error);
     const message = error?.message ?? lostByEof;
     // Read this first: a lost link no longer has its shutdown error.
     const sign = link.fatal ? "shutdown" : error === undefined ? "eof" : "error";
@@ -276,13 +277,14 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const text = `DB node id: ${link.id} is not used by this session any more`;
     this.log.write("LOG", text, { detail: why });
     const isDrained = this.#engine.state.nodes[link.id]?.isDraining === true;
-    if (why === UNEXAMINED && this.#reconnect().keep(link)) return;
-    if (!isDrained || !this.#reconnect().spare(link)) this.set.backends[link.id]?.close();
+    if (why === UNINSPECTED && this.#reconnect().retainNextPrimary(link)) return;
+    if (!isDrained || !this.#reconnect().retainOldPrimary(link))
+      this.set.backends[link.id]?.close();
   }
 
   parameterStatus(link: NodeLink, frame: Uint8Array): void {
-    if (link === this.session.primaryLink) this.source.noteParameter(frame);
-    this.set.backends[link.id]?.rememberParameter(frame);
+    if (link === this.session.primaryLink) this.source.onParameterStatus(frame);
+    this.set.backends[link.id]?.recordParameter(frame);
   }
 
   primaryMoved({ id: from }: NodeLink, { id: to }: NodeLink): void {
@@ -291,27 +293,27 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     const reported = backends[to]?.parameters;
     const now = reported && to === this.#engine.state.primary ? asPromoted(reported) : reported;
     for (const frame of changedParameters(backends[from]?.parameters, now))
-      this.session.aside(frame);
+      this.session.sendAsync(frame);
   }
 
-  async disagreed(links: readonly NodeLink[], why: string): Promise<boolean> {
+  async onMismatch(links: readonly NodeLink[], why: string): Promise<boolean> {
     const ids = links.map(({ id }) => id);
     return (await this.#engine.control.disagreed(ids, why)).kind === "done";
   }
 
   /**
-   * `gone`: detached nodes or a deposed primary. `joined`: newly attached nodes in native
+   * `remove`: detached nodes or a deposed primary. `joined`: newly attached nodes in native
    * replication. A session without a connection to those must terminate, since its writes would
    * miss them.
    */
-  clusterChanged(gone: readonly BackendNode[], joined: readonly BackendNode[]): void {
+  clusterChanged(remove: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
     if (this.#done) return;
     if (joined.some(({ id }) => session.links[id] === undefined)) {
-      this.terminate(attachedMeanwhile());
+      this.terminate(nodeAttachedError());
       return;
     }
-    for (const node of gone) {
+    for (const node of remove) {
       const link = session.links[node.id];
       if (link === undefined) continue;
       if (node.isRetired) session.retire(link, node.isDraining);
@@ -343,12 +345,12 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     return link.lost || this.session.links[node] !== link;
   }
 
-  saidGoodbye(link: NodeLink): void {
-    this.session.follow(this.#reconnect().judge(link));
+  checkShutdown(link: NodeLink): void {
+    this.session.guardAsync(this.#reconnect().checkServerAlive(link));
   }
 
   primaryNeeded(): void {
-    this.session.follow(this.#reconnect().findPrimary());
+    this.session.guardAsync(this.#reconnect().findPrimary());
     const { leases } = this;
     // The drain may be waiting for a connection that this client holds from now on.
     if (leases !== undefined && this.awaitsDrain)
@@ -385,12 +387,12 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
 
   // ---------------------------------------------------------------- statements
 
-  answer(_sql: string, facts: StatementFacts): AdminAnswer {
-    return this.#engine.answer(this, facts);
+  executeCommand(_sql: string, analysis: StatementAnalysis): AdminResponse {
+    return this.#engine.answer(this, analysis);
   }
 
   notice(notice: Uint8Array): void {
-    this.activeSession?.aside(notice);
+    this.activeSession?.sendAsync(notice);
   }
 
   /** Logs an error that the client's own command has caused. */
@@ -407,28 +409,28 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {
     const { session, set } = this;
-    const error = this.#errorOfWait();
+    const error = this.#waitCancelError();
     if (error !== undefined && session.cancelWaiting(error)) {
       if (session.ended) return;
-      if (!session.busy) this.#reconnection?.giveUp();
-      if (session.stream.waitingType === undefined) this.leases?.giveUp();
+      if (!session.busy) this.#reconnection?.cancel();
+      if (session.stream.waitingType === undefined) this.leases?.cancelWait();
       return;
     }
     const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);
-    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendWorld, log)));
-    session.run(() => session.requests.noteCancel?.(busy.length > 0 ? sending : undefined));
+    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendDeps, log)));
+    session.run(() => session.requests.onCancel?.(busy.length > 0 ? sending : undefined));
     await sending;
   }
 
   /** The error for cancelling a statement that is not yet sent; undefined if none is waiting. */
-  #errorOfWait(): PgpoolError | undefined {
+  #waitCancelError(): PgpoolError | undefined {
     const { leases, session } = this;
     if (leases?.isWaiting) return cancelledInQueue;
     if (this.#reconnection?.isSearching) return cancelledWithoutPrimary;
-    if (leases?.hasOwnWork !== true) return undefined;
+    if (leases?.hasInternalWork !== true) return undefined;
     // The wait is short, and failing a BEGIN may terminate the session.
     const begin = session.run(() => session.stream.waitingBegin);
-    return begin === "followed" || this.isHeld ? undefined : cancelledBehindOwn;
+    return begin === "followed" || this.isPaused ? undefined : cancelledDuringInternalQuery;
   }
 
   /** Terminates the session for a shutdown, idle timeout or admin command. */
@@ -436,15 +438,15 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
     if (this.#done) return;
     this.#reconnection?.end(error);
     this.logError(error);
-    this.session.end({ kind: "broken", why: error.message }, toErrorResponse(error, severity));
+    this.session.end({ kind: "broken", reason: error.message }, toErrorResponse(error, severity));
   }
 
   ended(end: SessionEnd): void {
     if (this.#done) return;
     this.#done = true;
     try {
-      this.#sayGoodbye(end);
-      if (end.kind === "terminate" && this.#clean()) return;
+      this.#closeFrontend(end);
+      if (end.kind === "terminate" && this.#resetConnections()) return;
     } catch (error) {
       this.session.fail(error);
     }
@@ -452,14 +454,14 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /** Closes everything except the server connections. */
-  #sayGoodbye(end: SessionEnd): void {
+  #closeFrontend(end: SessionEnd): void {
     const { conn, request, startedAt } = this;
     const { config, clock } = this.#engine;
     this.#reconnection?.end(new ChannelClosed("the session is over"));
-    conn.handler = deaf;
+    conn.handler = noopHandler;
     conn.end(end.kind === "terminate");
     if (this.#cancelKey !== undefined) this.#revoke(this.#cancelKey, end);
-    this.notes.end();
+    this.recorder.end();
     if (config.log_disconnections)
       logDisconnection(this.log, request, conn.peer, clock() - startedAt);
   }
@@ -467,32 +469,33 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   /** A driver that times out may disconnect before its cancel request arrives. */
   #revoke(key: CancelKey, end: SessionEnd): void {
     const { leases, session, set } = this;
-    const { cancelKeys, backendWorld } = this.#engine;
+    const { cancelKeys, backendDeps } = this.#engine;
     const running = (end.kind === "terminate" ? [] : session.links).flatMap((link) => {
       if (link?.isCancellable !== true) return [];
-      return (leases === undefined ? set.backends[link.id] : leases.backendAtWork(link.id)) ?? [];
+      return (leases === undefined ? set.backends[link.id] : leases.activeBackend(link.id)) ?? [];
     });
     if (running.length === 0) cancelKeys.revoke(key);
-    else cancelKeys.revokeLater(key, leftRunning(running, backendWorld));
+    else cancelKeys.revokeLater(key, orphanedStatements(running, backendDeps));
   }
 
   /** Resets the connections that the session used. Returns false if they cannot be reused. */
-  #clean(): boolean {
+  #resetConnections(): boolean {
     const { set, config, log } = this;
     const { links } = this.session;
-    const used = usedIn(set, links);
+    const used = backendsToReset(set, links);
     if (used === undefined) return false;
     const isOpen = (link: NodeLink | undefined) => link !== undefined && link.status !== IDLE;
     const queriesFor = (node: NodeId) => resetQueriesOf(this.#engine.config, isOpen(links[node]));
     if (config.log_statement) {
-      const { texts } = resetQueriesOf(this.#engine.config, links.some(isOpen));
-      for (const sql of texts) log.write("LOG", `statement: ${sql}`);
+      const { statements } = resetQueriesOf(this.#engine.config, links.some(isOpen));
+      for (const sql of statements) log.write("LOG", `statement: ${sql}`);
     }
-    for (const { node } of used) this.notes.reset(node, queriesFor(node).texts);
+    for (const { node } of used) this.recorder.reset(node, queriesFor(node).statements);
     this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
       this.session.run(() => {
         // An in-flight cancel request could hit the next client's statement.
-        if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled)) this.#passOn();
+        if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled))
+          this.#returnToPool();
         else this.#release(false);
       }),
     );
@@ -500,26 +503,29 @@ export class Client implements SessionOwner, LeaseHost, NoticedClient, ConnHandl
   }
 
   /** Refreshes the role check first if needed, so the next login does not wait for it. */
-  #passOn(): void {
-    const { keptAccess } = this.#engine;
-    if (!keptAccess.needsRenewal(this.set)) this.#release(true);
-    else this.session.follow(keptAccess.ask(this.set).then((isSame) => this.#release(isSame)));
+  #returnToPool(): void {
+    const { accessValidator } = this.#engine;
+    if (!accessValidator.needsRefresh(this.set)) this.#release(true);
+    else
+      this.session.guardAsync(
+        accessValidator.check(this.set).then((isSame) => this.#release(isSame)),
+      );
   }
 
   /** Releases the client's connections and slot. */
   #release(isClean: boolean): void {
     try {
       this.session.run(() => this.leases?.end());
-      if (isClean) this.#engine.keep(this.set);
+      if (isClean) this.#engine.release(this.set);
       else this.#engine.discard(this.set);
     } finally {
-      this.#engine.clients.gone(this);
+      this.#engine.clients.remove(this);
     }
   }
 }
 
 /** How long an idle client's requests stay cached. */
-const REQUESTS_KEPT_MS = 5000;
+const REQUEST_CACHE_TTL_MS = 5000;
 const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
-const cancelledBehindOwn = new CanceledWhileWaiting("a query of pgpool");
+const cancelledDuringInternalQuery = new CanceledWhileWaiting("a query of pgpool");
 const lostByEof = "EOF encountered with backend";

@@ -15,7 +15,7 @@ export class ClientSource implements LogSource, LogOwner {
   pid: number;
   user: string | undefined;
   database: string | undefined;
-  ownLogSettings: LogSettings | undefined;
+  sessionLogSettings: LogSettings | undefined;
   readonly #startedAt: number;
   readonly #number: number;
 
@@ -30,13 +30,13 @@ export class ClientSource implements LogSource, LogOwner {
   }
 
   /** Tracks application_name as reported by the primary. */
-  noteParameter(frame: Uint8Array): void {
+  onParameterStatus(frame: Uint8Array): void {
     const [name, value] = decodeText(frame.subarray(5)).split("\0");
     if (name === "application_name") this.applicationName = value || NO_NAME;
   }
 }
 
-type Named = { readonly user: string; readonly database: string };
+type ClientIdentity = { readonly user: string; readonly database: string };
 
 const hostOf = (peer: PeerAddress): string =>
   peer.kind === "unix" ? "host=[local]" : `host=${peer.host} port=${peer.port}`;
@@ -50,7 +50,12 @@ export const logConnection = (log: Log, peer: PeerAddress): void =>
   log.write("LOG", "new connection received", { detail: `connecting ${hostOf(peer)}` });
 
 /** For log_disconnections. */
-export function logDisconnection(log: Log, client: Named, peer: PeerAddress, ms: number): void {
+export function logDisconnection(
+  log: Log,
+  client: ClientIdentity,
+  peer: PeerAddress,
+  ms: number,
+): void {
   const pad = (value: number, width: number) => String(Math.floor(value)).padStart(width, "0");
   const time = `${Math.floor(ms / 3_600_000)}:${pad((ms / 60_000) % 60, 2)}:${pad((ms / 1000) % 60, 2)}.${pad(ms % 1000, 3)}`;
   const who = `user=${client.user} database=${client.database} ${hostOf(peer)}`;
@@ -58,7 +63,7 @@ export function logDisconnection(log: Log, client: Named, peer: PeerAddress, ms:
 }
 
 /** Identifies a rejected client for log readers and filters, regardless of log_line_prefix. */
-export function fromWhom(peer: PeerAddress, client: Named | undefined): string {
+export function clientSuffix(peer: PeerAddress, client: ClientIdentity | undefined): string {
   const who = client && `, user "${client.user}", database "${client.database}"`;
   return ` from ${nameOf(peer)}${who ?? ""}`;
 }
@@ -75,7 +80,7 @@ export function logError(log: Log, error: unknown, from = ""): void {
 }
 
 /** Logs the error if a bug in pgpool closed the connection. */
-export function logMistake(log: Log, error: Error | undefined): void {
-  const ours = [TypeError, RangeError, ReferenceError, SyntaxError];
-  if (ours.some((kind) => error instanceof kind)) logError(log, error);
+export function logInternalError(log: Log, error: Error | undefined): void {
+  const internalErrors = [TypeError, RangeError, ReferenceError, SyntaxError];
+  if (internalErrors.some((kind) => error instanceof kind)) logError(log, error);
 }

@@ -6,15 +6,15 @@ import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
 import { NotAccepting, TooManyClients } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { mainNode, primaryOrMain } from "../../core/base/state.ts";
-import { sharesConnections } from "../../core/config/pool_modes.ts";
+import { usesTransactionPooling } from "../../core/config/pool_modes.ts";
 import { poolModeOf } from "../../core/config/schema.ts";
 import { loginBodySizeMax } from "../../core/wire/frame.ts";
 import {
+  type Authenticator,
+  cachedRequest,
+  encryptionRefused,
   firstRequest,
   isSslRequest,
-  knownRequest,
-  type LogIn,
-  refusal,
   type StartupRequest,
 } from "../auth/startup.ts";
 import { checkIdle } from "../backend/idle_check.ts";
@@ -27,34 +27,34 @@ import { sharedStartup } from "../transaction_pool/startup_settings.ts";
 import type { UserPools } from "../transaction_pool/user_pools.ts";
 import { Channel, ChannelClosed } from "../transport/channel.ts";
 import type { Conn, ConnHandler, PeerAddress } from "../transport/conn.ts";
-import { leaveDescriptor } from "../util/own_lack.ts";
+import { requireFreeDescriptor } from "../util/own_lack.ts";
 import { Client, type ClientServices } from "./client.ts";
-import { ClientSource, fromWhom, logConnection } from "./client_log.ts";
+import { ClientSource, clientSuffix, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
-import { sendAway, sqlstateOf } from "./login_refusal.ts";
-import { type Ready, readyFor, sharedAccessFor } from "./prompt_login.ts";
-import { beginLogIn, openSet } from "./server_logins.ts";
+import { rejectClient, sqlstateOf } from "./login_refusal.ts";
+import { type FastLogin, sharedAccessFor, tryFastLogin } from "./prompt_login.ts";
+import { beginLogin, openSet } from "./server_logins.ts";
 import { allNodesDown } from "./session_start.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
   /** Free slots excluding reserved_connections; negative if oversubscribed. */
-  readonly unreservedPlaces: number;
+  readonly unreservedSlots: number;
   /** Borrows a slot from another engine. False if none has one. */
-  findPlace(login: ClientLogin): Promise<boolean>;
+  findSlot(login: ClientLogin): Promise<boolean>;
   /** A number that is different for each client, for the session id of the log (`%c`). */
   nextNumber(): number;
   /** Borrows a max_client_conn slot from another engine. Rejects if none has one. */
   findSharedPlace(): Promise<void>;
-  readonly hasSharedPlace: boolean;
-  takeSharedPlace(login: ClientLogin): void;
-  slotTaken(slot: Slot, login: ClientLogin): void;
+  readonly hasSharedSlot: boolean;
+  acquireSharedSlot(login: ClientLogin): void;
+  onSlotAcquired(slot: Slot, login: ClientLogin): void;
   /** Replaces a completed login with its session. */
-  letIn(login: ClientLogin, client: Client): void;
+  admit(login: ClientLogin, client: Client): void;
   /** Called after the client's connection has closed. */
-  gone(client: ClientLogin | Client): void;
+  remove(client: ClientLogin | Client): void;
 }
 
 export interface LoginEngine extends LoginServices, ClientServices {
@@ -62,7 +62,7 @@ export interface LoginEngine extends LoginServices, ClientServices {
 }
 
 /** Poll interval while new clients are blocked. */
-const SHUT_LOOK_MS = 250;
+const BLOCKED_POLL_MS = 250;
 
 export class ClientLogin implements ConnHandler {
   readonly #engine: LoginEngine;
@@ -72,7 +72,7 @@ export class ClientLogin implements ConnHandler {
   readonly startedAt: number;
   /** Login start time, adjusted to exclude time spent queueing. */
   since: number;
-  readonly isLate: boolean;
+  readonly isDuringShutdown: boolean;
   /** Console users need no server and do not delay shutdown. */
   isOperator = false;
   /** For SHOW pool_processes. */
@@ -96,14 +96,14 @@ export class ClientLogin implements ConnHandler {
   /** Set in transaction pooling. */
   #sharedPools: UserPools | undefined;
 
-  constructor(engine: LoginEngine, conn: Conn, isLate: boolean) {
+  constructor(engine: LoginEngine, conn: Conn, isDuringShutdown: boolean) {
     this.#engine = engine;
     this.conn = conn;
-    this.isLate = isLate;
+    this.isDuringShutdown = isDuringShutdown;
     this.startedAt = engine.clock();
     this.since = this.startedAt;
     this.source = new ClientSource(
-      engine.slots.expect(this),
+      engine.slots.reserve(this),
       this.startedAt,
       engine.clients.nextNumber(),
     );
@@ -126,7 +126,7 @@ export class ClientLogin implements ConnHandler {
   begin(): void {
     const { config, others } = this.#engine;
     this.conn.handler = this;
-    if (!sharesConnections(config) && this.#isFull) {
+    if (!usesTransactionPooling(config) && this.#isFull) {
       if (others === undefined) {
         this.#refuse(onlyReservedLeft());
         return;
@@ -145,60 +145,61 @@ export class ClientLogin implements ConnHandler {
     const engine = this.#engine;
     if (engine.login.tls === undefined && !this.#wasRefusedTls && isSslRequest(packet)) {
       this.#wasRefusedTls = true;
-      this.conn.send(refusal);
+      this.conn.send(encryptionRefused);
       return;
     }
     try {
-      const known = this.isLate ? undefined : knownRequest(packet);
-      if (known === undefined || !this.#enterKnown(known)) this.#converse().onData(packet);
+      const cached = this.isDuringShutdown ? undefined : cachedRequest(packet);
+      if (cached === undefined || !this.#tryFastLogin(cached))
+        this.#startHandshake().onData(packet);
     } catch (error) {
       this.#refuse(error);
     }
   }
 
   /** Returns false if the general path is needed. */
-  #enterKnown(request: StartupRequest): boolean {
-    const ready = readyFor(this, request, this.#engine);
-    if (ready === undefined) return this.#shareAtOnce(request);
+  #tryFastLogin(request: StartupRequest): boolean {
+    const ready = tryFastLogin(this, request, this.#engine);
+    if (ready === undefined) return this.#tryFastSharedLogin(request);
     this.#identify(request);
-    this.#take(ready);
-    if (ready.isCurrent) this.#letIn(request, ready.set);
-    else this.#converse(ready);
+    this.#assign(ready);
+    if (ready.isCurrent) this.#admit(request, ready.set);
+    else this.#startHandshake(ready);
     return true;
   }
 
-  #shareAtOnce(request: StartupRequest): boolean {
+  #tryFastSharedLogin(request: StartupRequest): boolean {
     const { clients } = this.#engine;
     const access = sharedAccessFor(this.conn, request, this.#engine);
-    if (access === undefined || !clients.hasSharedPlace) return false;
+    if (access === undefined || !clients.hasSharedSlot) return false;
     this.#identify(request);
-    clients.takeSharedPlace(this);
+    clients.acquireSharedSlot(this);
     access.pools.clientCount++;
     this.#sharedPools = access.pools;
-    this.#letIn(request, access);
+    this.#admit(request, access);
     return true;
   }
 
   onDrain(): void {}
 
   onClose(error: Error | undefined): void {
-    this.#converse().onClose(error);
+    this.#startHandshake().onClose(error);
   }
 
   /** Starts a login that needs round trips to the client or a server. */
-  #converse(ready?: Ready): Channel {
+  #startHandshake(ready?: FastLogin): Channel {
     const channel = new Channel(this.conn, { bodySizeMax: loginBodySizeMax });
     channel.onClosed = () => this.#abort.abort(new ChannelClosed("the client is gone"));
     this.#channel = channel;
-    void this.#logInBy(channel, ready);
+    void this.#runLogin(channel, ready);
     return channel;
   }
 
   /** Never rejects. An exception fails only this client. */
-  async #logInBy(channel: Channel, ready: Ready | undefined): Promise<void> {
+  async #runLogin(channel: Channel, ready: FastLogin | undefined): Promise<void> {
     try {
-      if (ready !== undefined) await this.#check(channel, ready);
-      else if (!(await this.#logIn(channel))) {
+      if (ready !== undefined) await this.#validateAndAdmit(channel, ready);
+      else if (!(await this.#login(channel))) {
         this.conn.end();
         this.#release();
       }
@@ -210,7 +211,7 @@ export class ClientLogin implements ConnHandler {
   // ---------------------------------------------------------------- general path
 
   /** Returns false when there is no session to serve: for a cancel request or an unknown protocol. */
-  async #logIn(channel: Channel): Promise<boolean> {
+  async #login(channel: Channel): Promise<boolean> {
     const engine = this.#engine;
     const first = await firstRequest(channel, engine.login.tls, this.#wasRefusedTls);
     if (first.kind === "cancel") {
@@ -224,33 +225,33 @@ export class ClientLogin implements ConnHandler {
     const { request } = first;
     this.#identify(request);
     // An operator may have to resume the clients for whom the shutdown waits.
-    if (this.isLate && !isForConsole(request, engine))
+    if (this.isDuringShutdown && !isForConsole(request, engine))
       throw new NotAccepting("the database system is shutting down");
     // Without TLS, `onData` has already tried this.
-    const ready = this.conn.tls && readyFor(this, request, engine);
+    const ready = this.conn.tls && tryFastLogin(this, request, engine);
     if (ready !== undefined) {
-      this.#take(ready);
-      await this.#check(channel, ready);
+      this.#assign(ready);
+      await this.#validateAndAdmit(channel, ready);
       return true;
     }
     if (isForConsole(request, engine)) {
-      await this.#awaitTurn(request);
+      await this.#awaitLoginDelay(request);
       this.isOperator = true;
-      const letIn = () => this.#endAttempt(undefined);
+      const admit = () => this.#endAttempt(undefined);
       const { signal } = this.#abort;
-      await serveConsole(channel, request, engine, { letIn, signal, pid: this.source.pid });
+      await serveConsole(channel, request, engine, { admit, signal, pid: this.source.pid });
       return false;
     }
-    await this.#passGate(request);
+    await this.#awaitResume(request);
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
-    await this.#awaitTurn(request);
+    await this.#awaitLoginDelay(request);
     const mode = request.replication ? "session" : poolModeOf(engine.config, request);
     if (mode !== "session") {
-      this.#letIn(request, await this.#share(channel, request, mode));
+      this.#admit(request, await this.#loginShared(channel, request, mode));
       return true;
     }
-    if (sharesConnections(engine.config) && this.#isFull) await this.#findSlot();
+    if (usesTransactionPooling(engine.config) && this.#isFull) await this.#findSlot();
     const slot = await this.#awaitSlot();
     await this.#connect(channel, request, slot);
     return true;
@@ -266,99 +267,115 @@ export class ClientLogin implements ConnHandler {
   /** Authenticates the client and acquires its server connections. */
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
     const engine = this.#engine;
-    const { set, former } = await this.#atServers(channel, request, async (logIn) => {
-      const former = engine.state.primary;
-      this.set = await this.#checkOut(logIn, request, slot);
-      return { set: this.set, former };
-    });
+    const { set, former } = await this.#authenticateAndRun(
+      channel,
+      request,
+      async (authenticator) => {
+        const former = engine.state.primary;
+        this.set = await this.#acquireSet(authenticator, request, slot);
+        return { set: this.set, former };
+      },
+    );
     const { primary } = engine.state;
-    if (primary !== undefined && primary !== former) set.backends[primary]?.notePromoted();
-    this.#letIn(request, set);
+    if (primary !== undefined && primary !== former) set.backends[primary]?.onPromoted();
+    this.#admit(request, set);
   }
 
   /** Checks with the server that the pooled connections are still valid for this user. */
-  async #check(channel: Channel, { request, slot, set }: Ready): Promise<void> {
+  async #validateAndAdmit(channel: Channel, { request, slot, set }: FastLogin): Promise<void> {
     const engine = this.#engine;
-    const isCurrent = await engine.keptAccess.isCurrent(set);
+    const isCurrent = await engine.accessValidator.isCurrent(set);
     this.#abort.signal.throwIfAborted();
     if (isCurrent && engine.isUsable(set)) {
-      this.#letIn(request, set);
+      this.#admit(request, set);
       return;
     }
     engine.discard(set);
     this.set = undefined;
-    await this.#awaitTurn(request);
+    await this.#awaitLoginDelay(request);
     await this.#connect(channel, request, slot);
   }
 
   /** Login for transaction pooling, which holds a connection only during transactions. */
-  async #share(channel: Channel, request: StartupRequest, mode: SharedMode): Promise<SharedAccess> {
+  async #loginShared(
+    channel: Channel,
+    request: StartupRequest,
+    mode: SharedMode,
+  ): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
     const { slots, clients } = engine;
     const untilOpen = async () => {
-      while (slots.isShut) {
-        await engine.stateChanged(SHUT_LOOK_MS);
+      while (slots.isBlocked) {
+        await engine.stateChanged(BLOCKED_POLL_MS);
         signal.throwIfAborted();
       }
     };
     // A drain may start during any wait. After a reload the engine may be several slots short.
-    while (slots.isShut || !clients.hasSharedPlace) {
-      await (slots.isShut ? this.#wait(untilOpen) : clients.findSharedPlace());
+    while (slots.isBlocked || !clients.hasSharedSlot) {
+      await (slots.isBlocked ? this.#wait(untilOpen) : clients.findSharedPlace());
       signal.throwIfAborted();
     }
-    clients.takeSharedPlace(this);
-    return await this.#atServers(channel, request, async (logIn) => {
+    clients.acquireSharedSlot(this);
+    return await this.#authenticateAndRun(channel, request, async (authenticator) => {
       const node = primaryOrMain(engine.state);
       if (node === undefined) throw allNodesDown();
       const startup = sharedStartup(request);
       const pools = engine.sharedPools.of(startup, request);
       pools.clientCount++;
       this.#sharedPools = pools;
-      return { mode, pools, login: await pools.enter(logIn, startup.settings, node, signal) };
+      return {
+        mode,
+        pools,
+        login: await pools.admit(authenticator, startup.settings, node, signal),
+      };
     });
   }
 
   /**
-   * Authenticates by pool_hba.conf, then runs `enter`. A PAUSE for a server restart may start
+   * Authenticates by pool_hba.conf, then runs `admit`. A PAUSE for a server restart may start
    * during any wait.
    */
-  async #atServers<T>(
+  async #authenticateAndRun<T>(
     channel: Channel,
     request: StartupRequest,
-    enter: (logIn: LogIn) => Promise<T>,
+    enter: (authenticator: Authenticator) => Promise<T>,
   ): Promise<T> {
     const engine = this.#engine;
-    await this.#passGate(request);
-    const logIn = await beginLogIn(engine, channel, request);
+    await this.#awaitResume(request);
+    const authenticator = await beginLogin(engine, channel, request);
     const mayWaitAgain = await this.#awaitPrimary();
     while (engine.gate.isPaused(request.database)) {
-      await this.#passGate(request);
+      await this.#awaitResume(request);
       await this.#awaitPrimary();
     }
-    const result = await enter(logIn);
+    const result = await enter(authenticator);
     // A failover or a drain may have begun meanwhile.
     if (mayWaitAgain) await this.#awaitPrimary();
     return result;
   }
 
-  async #checkOut(logIn: LogIn, request: StartupRequest, slot: Slot): Promise<BackendSet> {
+  async #acquireSet(
+    authenticator: Authenticator,
+    request: StartupRequest,
+    slot: Slot,
+  ): Promise<BackendSet> {
     const engine = this.#engine;
-    const { pool, keptAccess } = engine;
+    const { pool, accessValidator } = engine;
     while (!request.replication) {
-      const set = pool.take(request.key, slot.index, engine.clock());
+      const set = pool.acquire(request.key, slot.index, engine.clock());
       if (set === undefined) break;
       this.set = set;
       const isAlive = !set.needsCheck || (await this.#checkIdle(set));
-      if (isAlive && engine.isUsable(set) && (await keptAccess.isCurrent(set))) {
-        await this.#reuse(logIn, set);
+      if (isAlive && engine.isUsable(set) && (await accessValidator.isCurrent(set))) {
+        await this.#reuse(authenticator, set);
         return set;
       }
       engine.discard(set);
       this.set = undefined;
     }
-    pool.makeRoom(slot.index)?.close();
-    const set = await openSet(logIn, request, engine, this.#log, this.#abort.signal);
+    pool.evictIfFull(slot.index)?.close();
+    const set = await openSet(authenticator, request, engine, this.#log, this.#abort.signal);
     pool.add(set, slot.index);
     return set;
   }
@@ -376,18 +393,18 @@ export class ClientLogin implements ConnHandler {
   }
 
   /** If authentication fails, the connections return to the pool. */
-  async #reuse(logIn: LogIn, set: BackendSet): Promise<void> {
+  async #reuse(authenticator: Authenticator, set: BackendSet): Promise<void> {
     try {
-      await logIn.reuse(set);
+      await authenticator.reuse(set);
     } catch (error) {
       this.set = undefined;
-      this.#engine.keep(set);
+      this.#engine.release(set);
       throw error;
     }
   }
 
   /** Hands the connections and any pipelined data to the session. */
-  #letIn(request: StartupRequest, access: BackendSet | SharedAccess): void {
+  #admit(request: StartupRequest, access: BackendSet | SharedAccess): void {
     const engine = this.#engine;
     const { conn, source, startedAt, slot } = this;
     this.#aborting?.signal.throwIfAborted();
@@ -396,7 +413,7 @@ export class ClientLogin implements ConnHandler {
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
     if (this.#channel !== undefined) this.#channel.onClosed = undefined;
-    engine.clients.letIn(this, client);
+    engine.clients.admit(this, client);
     client.session.run(() => client.begin(this.#channel));
   }
 
@@ -405,15 +422,15 @@ export class ClientLogin implements ConnHandler {
   /** Whether only reserved_connections are left. */
   get #isFull(): boolean {
     const { config, clients } = this.#engine;
-    return config.reserved_connections > 0 && clients.unreservedPlaces < 0;
+    return config.reserved_connections > 0 && clients.unreservedSlots < 0;
   }
 
   async #findSlot(): Promise<void> {
-    if (!(await this.#engine.clients.findPlace(this))) throw onlyReservedLeft();
+    if (!(await this.#engine.clients.findSlot(this))) throw onlyReservedLeft();
   }
 
   /** Waits after failed logins of this user from the same address. */
-  async #awaitTurn({ user }: StartupRequest): Promise<void> {
+  async #awaitLoginDelay({ user }: StartupRequest): Promise<void> {
     const origin = originOf(user, this.peer);
     this.#attempt = await this.#engine.loginDelays.begin(origin, this.#abort.signal);
   }
@@ -423,17 +440,18 @@ export class ClientLogin implements ConnHandler {
     const attempt = this.#attempt;
     this.#attempt = undefined;
     if (attempt === undefined) return;
-    const hasAnswered = this.#channel?.hasAnswered === true;
-    this.#engine.loginDelays.end(attempt, { hasAnswered, sqlstate }, this.#log);
+    const hasAnswered = this.#channel?.hasResponded === true;
+    this.#engine.loginDelays.end(attempt, { hasResponded: hasAnswered, sqlstate }, this.#log);
   }
 
   /** Waits while the database is paused. Rejects if it is disabled. */
-  async #passGate({ database }: StartupRequest): Promise<void> {
+  async #awaitResume({ database }: StartupRequest): Promise<void> {
     const { gate } = this.#engine;
     if (gate.isDisabled(database)) {
       throw new NotAccepting(`database does not allow connections: ${database}`);
     }
-    if (gate.isPaused(database)) await this.#wait(() => gate.passage(database, this.#abort.signal));
+    if (gate.isPaused(database))
+      await this.#wait(() => gate.untilResumed(database, this.#abort.signal));
   }
 
   #awaitPrimary(): Promise<boolean> {
@@ -442,35 +460,35 @@ export class ClientLogin implements ConnHandler {
 
   async #awaitSlot(): Promise<Slot> {
     const { slots } = this.#engine;
-    if (slots.freeCount === 0) leaveDescriptor();
-    const askedAt = this.#engine.clock();
-    const slot = await this.#wait(() => slots.acquire(this.#abort.signal, this, askedAt));
-    this.#takeSlot(slot, this.#engine.clock() - askedAt);
+    if (slots.freeCount === 0) requireFreeDescriptor();
+    const waitStart = this.#engine.clock();
+    const slot = await this.#wait(() => slots.acquire(this.#abort.signal, this, waitStart));
+    this.#assignSlot(slot, this.#engine.clock() - waitStart);
     return slot;
   }
 
   /** Waiting does not count toward authentication_timeout. */
-  async #wait<T>(forIt: () => Promise<T> | T): Promise<T> {
+  async #wait<T>(operation: () => Promise<T> | T): Promise<T> {
     const { clock } = this.#engine;
-    const askedAt = clock();
-    this.slotAwaitedSince = askedAt;
-    const result = await forIt();
+    const waitStart = clock();
+    this.slotAwaitedSince = waitStart;
+    const result = await operation();
     this.slotAwaitedSince = Number.POSITIVE_INFINITY;
-    this.since += clock() - askedAt;
+    this.since += clock() - waitStart;
     return result;
   }
 
-  #take({ slot, set }: Ready): void {
-    this.#takeSlot(slot, 0);
+  #assign({ slot, set }: FastLogin): void {
+    this.#assignSlot(slot, 0);
     this.set = set;
   }
 
-  #takeSlot(slot: Slot, waitedMs: number): void {
+  #assignSlot(slot: Slot, waitedMs: number): void {
     this.slot = slot;
     this.source.pid = slot.pid;
     this.#waitedMs = Math.max(0, waitedMs);
     this.#engine.meters.waits.add(this.#waitedMs / 1000);
-    this.#engine.clients.slotTaken(slot, this);
+    this.#engine.clients.onSlotAcquired(slot, this);
   }
 
   // ---------------------------------------------------------------- rejection
@@ -483,16 +501,16 @@ export class ClientLogin implements ConnHandler {
   /** Handles authentication_timeout. Like Pgpool-II, closes without a message. */
   timedOut(): void {
     this.since = Number.POSITIVE_INFINITY; // fire only once: a server or external service may still be pending
-    this.#log.write("LOG", `authentication timeout${fromWhom(this.peer, this.request)}`);
+    this.#log.write("LOG", `authentication timeout${clientSuffix(this.peer, this.request)}`);
     this.terminate(new ChannelClosed("authentication timeout"));
     this.conn.destroy();
   }
 
   /** Aborts all waits and reports `reason` to the client. */
   terminate(reason: Error): void {
-    const channel = this.#channel ?? this.#converse();
+    const channel = this.#channel ?? this.#startHandshake();
     this.#abort.abort(reason);
-    channel.giveUp(reason);
+    channel.abort(reason);
   }
 
   #refuse(thrown: unknown): void {
@@ -501,7 +519,7 @@ export class ClientLogin implements ConnHandler {
       // For an aborted wait, report the abort reason.
       const { aborted, reason } = this.#abort.signal;
       const error: unknown = aborted && !(thrown instanceof ChannelClosed) ? reason : thrown;
-      sendAway(this.#engine, this, error, this.#log);
+      rejectClient(this.#engine, this, error, this.#log);
     } finally {
       this.#release();
     }
@@ -511,7 +529,7 @@ export class ClientLogin implements ConnHandler {
   #release(): void {
     if (this.set !== undefined) this.#engine.discard(this.set);
     if (this.#sharedPools !== undefined) this.#sharedPools.clientCount--;
-    this.#engine.clients.gone(this);
+    this.#engine.clients.remove(this);
   }
 }
 

@@ -14,7 +14,7 @@ import {
 } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { decodeText } from "../../core/wire/text.ts";
-import { LogIn, type LoginWorld, type StartupRequest } from "../auth/startup.ts";
+import { Authenticator, type LoginDeps, type StartupRequest } from "../auth/startup.ts";
 import type { CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Channel } from "../transport/channel.ts";
 
@@ -27,12 +27,12 @@ export type Operator = {
 };
 
 /** Returns a command's response without ReadyForQuery. Rejects with a PgpoolError. */
-export type ConsoleAnswer = (text: string, operator: Operator) => Promise<Uint8Array>;
+export type ConsoleHandler = (text: string, operator: Operator) => Promise<Uint8Array>;
 
-type ConsoleWorld = {
+type ConsoleDeps = {
   readonly config: Config;
-  readonly login: LoginWorld;
-  readonly console: ConsoleAnswer | undefined;
+  readonly login: LoginDeps;
+  readonly console: ConsoleHandler | undefined;
 };
 
 const names: readonly string[] = ["pgbouncer", "pgpool"];
@@ -41,7 +41,7 @@ const names: readonly string[] = ["pgbouncer", "pgpool"];
  * Whether the client asks for the console and is one of its users. For all other users the name is
  * an ordinary database.
  */
-export function isForConsole(request: StartupRequest, { config, console }: ConsoleWorld): boolean {
+export function isForConsole(request: StartupRequest, { config, console }: ConsoleDeps): boolean {
   if (console === undefined || !names.includes(request.database)) return false;
   // A `replication` rule in pool_hba.conf must not grant access to the console.
   if (request.physicalReplication) return false;
@@ -61,7 +61,7 @@ const parameters = {
 } as const;
 
 /** No server has this database, so auth_query runs in another one. */
-function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
+function loginDepsOf({ login }: ConsoleDeps): LoginDeps {
   const { serverPasswords } = login;
   if (serverPasswords === undefined) return login;
   const elsewhere = ({ user }: { readonly user: string }) => ({ user, database: "postgres" });
@@ -70,8 +70,8 @@ function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
     serverPasswords: {
       find: (client) => serverPasswords.find(elsewhere(client)),
       rolesOf: (client) => serverPasswords.rolesOf(elsewhere(client)),
-      checkOf: (client, secret) => serverPasswords.checkOf(elsewhere(client), secret),
-      forget: (user) => serverPasswords.forget(user),
+      validatorFor: (client, secret) => serverPasswords.validatorFor(elsewhere(client), secret),
+      invalidate: (user) => serverPasswords.invalidate(user),
     },
   };
 }
@@ -83,26 +83,26 @@ function loginWorldOf({ login }: ConsoleWorld): LoginWorld {
 export async function serveConsole(
   channel: Channel,
   request: StartupRequest,
-  world: ConsoleWorld & { readonly cancelKeys: CancelKeys<Cancellable> },
+  deps: ConsoleDeps & { readonly cancelKeys: CancelKeys<Cancellable> },
   {
-    letIn,
+    admit,
     signal,
     pid,
-  }: { readonly letIn: () => void; readonly signal: AbortSignal; readonly pid: number },
+  }: { readonly admit: () => void; readonly signal: AbortSignal; readonly pid: number },
 ): Promise<void> {
-  const logIn = await LogIn.begin(loginWorldOf(world), channel, request);
-  await logIn.proveAlone();
-  letIn();
+  const authenticator = await Authenticator.begin(loginDepsOf(deps), channel, request);
+  await authenticator.authenticateLocally();
+  admit();
   const { conn } = channel;
   const commands = commandsOf(channel, signal);
   const statuses = Object.entries(parameters).map(([name, value]) =>
     encodeBackend({ kind: "ParameterStatus", name, value }),
   );
   const { user } = request;
-  const looksOnly = !world.config.admin_users.includes(user);
+  const looksOnly = !deps.config.admin_users.includes(user);
   let command: AbortController | undefined;
   signal.addEventListener("abort", () => command?.abort(signal.reason));
-  const key = world.cancelKeys.issue(
+  const key = deps.cancelKeys.issue(
     { processId: pid, secretKey: new Uint8Array(SECRET_SIZE) },
     { cancel: async () => command?.abort(new CanceledWhileWaiting("clients")) },
   );
@@ -116,25 +116,25 @@ export async function serveConsole(
         const text = decodeText(body.subarray(0, -1));
         command = new AbortController();
         if (signal.aborted) command.abort(signal.reason);
-        const answer = await answerTo(text, { user, looksOnly, signal: command.signal }, world);
-        await commands.send(Buffer.concat([answer, ready()]));
+        const response = await execute(text, { user, looksOnly, signal: command.signal }, deps);
+        await commands.send(Buffer.concat([response, ready()]));
       } else if (type === FRONTEND.Sync) {
-        await commands.send(Buffer.concat([toErrorResponse(onlySimple()), ready()]));
+        await commands.send(Buffer.concat([toErrorResponse(simpleQueryOnly()), ready()]));
       }
     }
   } finally {
-    world.cancelKeys.revoke(key);
+    deps.cancelKeys.revoke(key);
   }
 }
 /** The length of a cancel key that all versions of the protocol allow. */
 const SECRET_SIZE = 4;
 
 /** A channel for commands after login, with a size limit. */
-function commandsOf(logIn: Channel, signal: AbortSignal): Channel {
-  const rest = logIn.takeRest();
-  const commands = new Channel(logIn.conn, { bodySizeMax: () => COMMAND_SIZE_MAX });
-  commands.onClosed = logIn.onClosed;
-  signal.addEventListener("abort", () => commands.giveUp(signal.reason as Error));
+function commandsOf(authenticator: Channel, signal: AbortSignal): Channel {
+  const rest = authenticator.takeRest();
+  const commands = new Channel(authenticator.conn, { bodySizeMax: () => COMMAND_SIZE_MAX });
+  commands.onClosed = authenticator.onClosed;
+  signal.addEventListener("abort", () => commands.abort(signal.reason as Error));
   for (const chunk of rest) commands.onData(chunk);
   return commands;
 }
@@ -142,10 +142,10 @@ const COMMAND_SIZE_MAX = 10_000;
 
 const ready = () => readyForQuery("I");
 
-async function answerTo(
+async function execute(
   text: string,
   operator: Operator,
-  { console }: ConsoleWorld,
+  { console }: ConsoleDeps,
 ): Promise<Uint8Array> {
   try {
     return (await console?.(text, operator)) ?? new Uint8Array();
@@ -157,7 +157,7 @@ async function answerTo(
   }
 }
 
-const onlySimple = () =>
+const simpleQueryOnly = () =>
   new PgpoolError("the console takes simple queries only", {
     hint: "Switch off prepared statements in the driver.",
   });

@@ -2,10 +2,10 @@
 
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
-import type { LoginWorld } from "../auth/startup.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { LoginDeps } from "../auth/startup.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
-import type { ServerQuestions } from "../backend/server_questions.ts";
+import type { ServerProbes } from "../backend/server_questions.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
 import type { BackendSet, Pool } from "../pool/pool.ts";
 import type { Slots } from "../pool/slots.ts";
@@ -17,13 +17,13 @@ import type { Counters } from "../stats/counters.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { SharedPools } from "../transaction_pool/shared_pools.ts";
 import type { PoolingEngine } from "../transaction_pool/user_pools.ts";
-import type { ConsoleAnswer } from "./console.ts";
+import type { ConsoleHandler } from "./console.ts";
 import type { LoginDelays } from "./login_delays.ts";
 import type { OtherEngines } from "./other_engines.ts";
 
 export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly log: Log;
-  readonly login: LoginWorld;
+  readonly login: LoginDeps;
   /**
    * Records which tables are written and read, for the query cache and for read_consistency;
    * undefined without both.
@@ -38,23 +38,23 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly replicaChunks: ChunkCount;
   readonly counters: Counters;
   readonly meters: Meters;
-  readonly servers: ServerQuestions;
+  readonly servers: ServerProbes;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;
 
   /** Removes passwords for logging. */
-  shown(sql: string): string;
+  redact(sql: string): string;
   /** Whether a client may be given these connections now. */
   isUsable(set: BackendSet): boolean;
   /** Returns the connections to the pool. */
-  keep(set: BackendSet): void;
+  release(set: BackendSet): void;
   /** Closes these connections. */
   discard(set: BackendSet): void;
   /**
    * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
    * ROLE.
    */
-  keptConcerned(facts: KeptConnectionFacts): void;
+  broadcastInvalidation(analysis: PoolEffects): void;
   /** Resolves on the next cluster change or after `timeoutMs`. */
   stateChanged(timeoutMs: number): Promise<void>;
 }
@@ -65,7 +65,7 @@ export interface LoginServices extends EngineServices {
   readonly sharedPools: SharedPools;
   readonly loginDelays: LoginDelays;
   /** Undefined if there is no console. */
-  readonly console: ConsoleAnswer | undefined;
+  readonly console: ConsoleHandler | undefined;
   /** Undefined where one engine serves all clients. */
   readonly others: OtherEngines | undefined;
   /** Forwards a cancel request to the nodes that are running this client's statement. */

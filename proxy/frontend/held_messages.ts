@@ -7,8 +7,8 @@ import type { Session } from "../session/session.ts";
 import type { Conn } from "../transport/conn.ts";
 
 /** Keep reading up to these limits, to detect a disconnect. */
-const HELD_BYTES_MAX = 16 * 1024;
-const HELD_CHUNKS_MAX = 16;
+const BUFFERED_BYTES_MAX = 16 * 1024;
+const BUFFERED_CHUNKS_MAX = 16;
 const TERMINATE_SIZE = 5;
 
 interface PausedClient {
@@ -20,7 +20,7 @@ interface PausedClient {
   readonly meter: { fromClient(chunk: Uint8Array): void };
 }
 
-export class HeldMessages {
+export class PausedMessages {
   /** Arrival time of the first buffered message. */
   since = 0;
   readonly #client: PausedClient;
@@ -39,8 +39,8 @@ export class HeldMessages {
   }
 
   /** Returns false if the caller must forward the chunk. */
-  takes(chunk: Uint8Array): boolean {
-    if (this.isEmpty && this.#mayGoOn) return false;
+  tryBuffer(chunk: Uint8Array): boolean {
+    if (this.isEmpty && this.#mayResume) return false;
     const { conn, session, meter } = this.#client;
     if (this.isEmpty) this.since = this.#clock();
     this.#chunks.push(new Uint8Array(chunk));
@@ -50,12 +50,12 @@ export class HeldMessages {
       // A running request may start a transaction whose COMMIT is buffered.
       for (const each of session.busy ? chunks : [bytes.subarray(-TERMINATE_SIZE)])
         meter.fromClient(each);
-    } else if (bytes.length >= HELD_BYTES_MAX || this.#chunks.length >= HELD_CHUNKS_MAX)
+    } else if (bytes.length >= BUFFERED_BYTES_MAX || this.#chunks.length >= BUFFERED_CHUNKS_MAX)
       conn.pause();
     return true;
   }
 
-  get #mayGoOn(): boolean {
+  get #mayResume(): boolean {
     const { session, request, leases } = this.#client;
     if (request.replication || !this.#gate.isPaused(request.database)) return true;
     return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
@@ -66,13 +66,13 @@ export class HeldMessages {
    * PAUSE `isWaiting`, a Parse-only segment may finish too, since its locks may block other
    * clients.
    */
-  goOn(isWaiting = false): void {
+  resume(isWaiting = false): void {
     const { conn, session, meter } = this.#client;
     if (this.isEmpty || session.ended) return;
-    if (!this.#mayGoOn && !(isWaiting && session.requests.segment?.isOpen)) return;
+    if (!this.#mayResume && !(isWaiting && session.requests.segment?.isOpen)) return;
     conn.resume();
     for (const [index, chunk] of this.#chunks.splice(0).entries())
-      if (index === 0 || !this.takes(chunk)) meter.fromClient(chunk);
+      if (index === 0 || !this.tryBuffer(chunk)) meter.fromClient(chunk);
   }
 }
 
@@ -88,7 +88,7 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
 export function isUnfinished(session: Session): boolean {
   const { expects, segment } = session.requests;
   if (session.inTransaction) return true;
-  if (expects !== "nothing" && session.router.transaction.own !== "none") return true;
+  if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
   if (expects === "data" || session.stream.isMidMessage) return true;
   // asyncpg sends no Sync after Parse when it only prepares a statement.
   return segment?.isOpen === true && (segment.hasExecuted || session.busy);

@@ -17,7 +17,7 @@ import type { Config } from "../../core/config/schema.ts";
 import type { PeerAddress } from "../transport/conn.ts";
 import type { OtherEngines } from "./other_engines.ts";
 
-type LoginDelaysWorld = {
+type LoginDelaysDeps = {
   readonly config: Pick<Config, "login_delay_after" | "login_delay_max">;
   /** Monotonic. */
   readonly steadyClock: Clock;
@@ -27,7 +27,7 @@ type LoginDelaysWorld = {
 
 type LoginOutcome = {
   /** Whether the client responded to the authentication request. */
-  readonly hasAnswered: boolean;
+  readonly hasResponded: boolean;
   /** Undefined on success. */
   readonly sqlstate: string | undefined;
 };
@@ -41,7 +41,7 @@ export const originOf = (user: string, peer: PeerAddress): LoginOrigin => ({
 const REFUSED = "28";
 
 export class LoginDelays {
-  readonly #world: LoginDelaysWorld;
+  readonly #deps: LoginDelaysDeps;
   readonly #failed = new FailedLogins();
   /** The functions that wake the waiting clients, by user and address. */
   readonly #waiting = new Map<LoginFailures, Set<() => void>>();
@@ -49,29 +49,29 @@ export class LoginDelays {
   /** Total delayed logins since startup. */
   delayedCount = 0;
 
-  constructor(world: LoginDelaysWorld) {
-    this.#world = world;
+  constructor(deps: LoginDelaysDeps) {
+    this.#deps = deps;
   }
 
   /** If false, a trust login may skip `begin` and `end`. */
-  delays(origin: LoginOrigin): boolean {
-    return this.#failed.delays(origin, this.#world.steadyClock(), this.#limits);
+  isDelayed(origin: LoginOrigin): boolean {
+    return this.#failed.isDelayed(origin, this.#deps.steadyClock(), this.#limits);
   }
 
   get #limits(): LoginDelayLimits {
-    const { login_delay_after: after, login_delay_max: maxMs } = this.#world.config;
+    const { login_delay_after: after, login_delay_max: maxMs } = this.#deps.config;
     return { after, maxMs };
   }
 
   /** Resolves when the client may log in. Rejects with the signal's reason. */
   async begin(origin: LoginOrigin, signal: AbortSignal): Promise<LoginAttempt> {
     for (;;) {
-      const attempt = this.#failed.begin(origin, this.#world.steadyClock(), this.#limits);
-      const { failures, waitMs, isOneTooMany } = attempt;
+      const attempt = this.#failed.begin(origin, this.#deps.steadyClock(), this.#limits);
+      const { failures, waitMs, isOverLimit } = attempt;
       if (failures === undefined || waitMs === 0) return attempt;
       const end = await this.#wait(failures, waitMs, signal);
-      if (end === "let in" || (end === "over" && !isOneTooMany)) return attempt;
-      this.#failed.leave(attempt);
+      if (end === "let in" || (end === "over" && !isOverLimit)) return attempt;
+      this.#failed.abandon(attempt);
       signal.throwIfAborted();
     }
   }
@@ -84,40 +84,40 @@ export class LoginDelays {
     const others = this.#waiting.get(failures) ?? new Set();
     this.#waiting.set(failures, others);
     const { promise, resolve } = Promise.withResolvers<"over" | "let in" | "aborted">();
-    const goOn = () => resolve("let in");
-    const giveUp = () => resolve("aborted");
+    const resume = () => resolve("let in");
+    const abort = () => resolve("aborted");
     const timer = setTimeout(() => resolve("over"), clampDelay(waitMs));
-    signal.addEventListener("abort", giveUp);
-    if (signal.aborted) giveUp();
-    others.add(goOn);
+    signal.addEventListener("abort", abort);
+    if (signal.aborted) abort();
+    others.add(resume);
     this.waitingCount++;
     this.delayedCount++;
     const end = await promise;
     clearTimeout(timer);
-    signal.removeEventListener("abort", giveUp);
+    signal.removeEventListener("abort", abort);
     this.waitingCount--;
-    others.delete(goOn);
+    others.delete(resume);
     if (others.size === 0) this.#waiting.delete(failures);
     return end;
   }
 
   /** Must be called once for each `begin`. */
-  end(attempt: LoginAttempt, { hasAnswered, sqlstate }: LoginOutcome, log: Log): void {
+  end(attempt: LoginAttempt, { hasResponded, sqlstate }: LoginOutcome, log: Log): void {
     // No password was tried: psql disconnects to prompt for one.
-    if (!hasAnswered) this.#failed.leave(attempt);
+    if (!hasResponded) this.#failed.abandon(attempt);
     else if (sqlstate === undefined) this.#succeed(attempt, log);
     else if (sqlstate.startsWith(REFUSED)) this.#fail(attempt, log);
-    else this.#failed.leave(attempt);
+    else this.#failed.abandon(attempt);
   }
 
   #fail(attempt: LoginAttempt, log: Log): void {
     const limits = this.#limits;
     if (limits.maxMs === 0) {
-      this.#failed.leave(attempt);
+      this.#failed.abandon(attempt);
       return;
     }
-    const { user, address, count } = this.#failed.fail(attempt, this.#world.steadyClock());
-    this.#world.others?.loginEnded(attempt.origin, false);
+    const { user, address, count } = this.#failed.fail(attempt, this.#deps.steadyClock());
+    this.#deps.others?.loginEnded(attempt.origin, false);
     if (count !== limits.after) return;
     log.write("WARNING", `log-ins of user "${user}" from ${address} are delayed from now on`, {
       detail: `${count} have failed in a row.`,
@@ -125,30 +125,30 @@ export class LoginDelays {
   }
 
   /** Records a login result from another engine. */
-  note(origin: LoginOrigin, isRight: boolean): void {
-    const now = this.#world.steadyClock();
+  recordRemoteResult(origin: LoginOrigin, succeeded: boolean): void {
+    const now = this.#deps.steadyClock();
     const attempt = this.#failed.begin(origin, now, this.#limits);
-    if (isRight) this.#letIn(attempt);
+    if (succeeded) this.#admit(attempt);
     else this.#failed.fail(attempt, now);
   }
 
-  #letIn(attempt: LoginAttempt): LoginFailures | undefined {
-    const failures = this.#failed.succeed(attempt, this.#world.steadyClock());
-    for (const goOn of (failures && this.#waiting.get(failures)) ?? []) goOn();
+  #admit(attempt: LoginAttempt): LoginFailures | undefined {
+    const failures = this.#failed.succeed(attempt, this.#deps.steadyClock());
+    for (const resume of (failures && this.#waiting.get(failures)) ?? []) resume();
     return failures;
   }
 
   #succeed(attempt: LoginAttempt, log: Log): void {
-    const failures = this.#letIn(attempt);
+    const failures = this.#admit(attempt);
     if (failures === undefined) return;
-    this.#world.others?.loginEnded(attempt.origin, true);
+    this.#deps.others?.loginEnded(attempt.origin, true);
     const { user, address, count } = failures;
     if (loginDelayMs(count, this.#limits) === 0) return;
     log.write("LOG", `user "${user}" from ${address} has logged in after ${count} failures`);
   }
 
   view(): LoginDelaysView {
-    const now = this.#world.steadyClock();
+    const now = this.#deps.steadyClock();
     const limits = this.#limits;
     const origins = this.#failed.all.flatMap((failures) => {
       const { user, address, count, lastAt } = failures;

@@ -7,21 +7,21 @@ import { ForeignPacket } from "../../core/wire/frame.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { internalError } from "../session/handler/guarded.ts";
 import { ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
-import { type Conn, deaf } from "../transport/conn.ts";
-import { fromWhom, logError } from "./client_log.ts";
+import { type Conn, noopHandler } from "../transport/conn.ts";
+import { clientSuffix, logError } from "./client_log.ts";
 import type { LoginServices } from "./engine_services.ts";
 
 /** `request` is undefined before the startup packet. */
 type RefusedClient = { readonly conn: Conn; readonly request: StartupRequest | undefined };
 
 /** Sends the error unless the client has disconnected or uses another protocol. */
-export function sendAway(
+export function rejectClient(
   engine: LoginServices,
   { conn, request }: RefusedClient,
   error: unknown,
   log: Log,
 ): void {
-  const from = fromWhom(conn.peer, request);
+  const from = clientSuffix(conn.peer, request);
   if (error instanceof ChannelClosed) {
     if (error instanceof HandshakeFailed) {
       log.write("LOG", `could not accept SSL connection${from}`, { detail: error.message });
@@ -30,14 +30,14 @@ export function sendAway(
     return;
   }
   logError(log, error, from);
-  engine.login.serverPasswords?.forget(request?.user);
+  engine.login.serverPasswords?.invalidate(request?.user);
   engine.counters.refused(sqlstateOf(error));
-  conn.handler = deaf;
-  if (!(error instanceof ForeignPacket)) conn.send(answerTo(error));
+  conn.handler = noopHandler;
+  if (!(error instanceof ForeignPacket)) conn.send(errorResponseFor(error));
   conn.end();
 }
 
-function answerTo(error: unknown): Uint8Array {
+function errorResponseFor(error: unknown): Uint8Array {
   if (error instanceof BackendRefused) return asFatal(error.response);
   return error instanceof PgpoolError ? toErrorResponse(error) : internalError;
 }

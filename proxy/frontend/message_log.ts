@@ -21,7 +21,7 @@ type MessageLogOptions = {
   readonly config: () => Config;
   readonly pidOf: (node: NodeId) => number;
   /** Removes passwords for logging. */
-  readonly shown: (text: string) => string;
+  readonly redact: (text: string) => string;
 };
 
 /** Whether the session needs a `MessageLog`. */
@@ -45,8 +45,8 @@ export class MessageLog implements Observer {
       this.#copyData++;
       return;
     }
-    this.#tellCopyData();
-    this.#tell(clientMessageLine(bytes, at, end, this.#options.shown));
+    this.#logCopyData();
+    this.#write(clientMessageLine(bytes, at, end, this.#options.redact));
   }
 
   fromNode(node: NodeId, type: number): void {
@@ -62,24 +62,24 @@ export class MessageLog implements Observer {
   }
 
   toNode(node: NodeId, statement: string): void {
-    const { log, config, pidOf, shown } = this.#options;
+    const { log, config, pidOf, redact } = this.#options;
     if (config().log_per_node_statement)
-      log.write("LOG", nodeLine(node, pidOf(node), shown(statement)));
+      log.write("LOG", nodeLine(node, pidOf(node), redact(statement)));
   }
 
   /** Logs the remaining counts at the end of the session. */
   end(): void {
-    this.#tellCopyData();
-    for (const line of this.#backend.rest()) this.#options.log.write("LOG", line);
+    this.#logCopyData();
+    for (const line of this.#backend.flush()) this.#options.log.write("LOG", line);
   }
 
-  #tellCopyData(): void {
+  #logCopyData(): void {
     if (this.#copyData === 0) return;
-    this.#tell(copyDataLine(this.#copyData));
+    this.#write(copyDataLine(this.#copyData));
     this.#copyData = 0;
   }
 
-  #tell(line: MessageLine | undefined): void {
+  #write(line: MessageLine | undefined): void {
     if (line === undefined) return;
     this.#options.log.write("LOG", line.message, { detail: line.detail });
   }

@@ -5,7 +5,7 @@ import type { NodeId } from "../../core/base/state.ts";
 export interface OtherEngines {
   /** The node on which this pid serves one of their connections. */
   nodeOfPid(pid: number): NodeId | undefined;
-  loginEnded(origin: LoginOrigin, isRight: boolean): void;
+  loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   /** Gets a free slot from one of them. False when none has one to spare. */
   findSlot(): Promise<boolean>;
   /** Borrows a max_client_conn slot. False if all are in use. */

@@ -5,8 +5,8 @@
  */
 import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
 import { poolModeOf } from "../../core/config/schema.ts";
-import { hbaClientOf, settledRule } from "../auth/settled_rule.ts";
-import type { LoginWorld, StartupRequest } from "../auth/startup.ts";
+import { cachedRule, hbaClientOf } from "../auth/settled_rule.ts";
+import type { LoginDeps, StartupRequest } from "../auth/startup.ts";
 import type { BackendSet } from "../pool/pool.ts";
 import type { Slot } from "../pool/slots.ts";
 import type { SharedAccess } from "../transaction_pool/client_leases.ts";
@@ -17,7 +17,7 @@ import type { LoginServices } from "./engine_services.ts";
 import { originOf } from "./login_delays.ts";
 
 /** The resources acquired for the session. */
-export type Ready = {
+export type FastLogin = {
   readonly request: StartupRequest;
   readonly slot: Slot;
   readonly set: BackendSet;
@@ -26,22 +26,22 @@ export type Ready = {
 };
 
 /** Acquires a slot and connections, or returns undefined without side effects. */
-export function readyFor(
+export function tryFastLogin(
   client: { readonly conn: Conn },
   request: StartupRequest,
   engine: LoginServices,
-): Ready | undefined {
-  const { config, pool, slots, keptAccess } = engine;
+): FastLogin | undefined {
+  const { config, pool, slots, accessValidator } = engine;
   if (config.reserved_connections > 0 || poolModeOf(config, request) !== "session")
     return undefined;
-  if (!mayComeIn(request, client.conn, engine)) return undefined;
-  const next = pool.next(request.key);
-  if (next === undefined || next.demand !== "trust") return undefined;
+  if (!mayAdmit(request, client.conn, engine)) return undefined;
+  const next = pool.peek(request.key);
+  if (next === undefined || next.authMethod !== "trust") return undefined;
   if (next.needsCheck || !engine.isUsable(next)) return undefined;
-  const slot = slots.takeFree(client);
-  const set = slot && pool.take(request.key, slot.index, engine.clock());
+  const slot = slots.tryAcquire(client);
+  const set = slot && pool.acquire(request.key, slot.index, engine.clock());
   if (slot === undefined || set === undefined) return undefined;
-  return { request, slot, set, isCurrent: keptAccess.isKnownToBeCurrent(set) };
+  return { request, slot, set, isCurrent: accessValidator.isCachedAsCurrent(set) };
 }
 
 /**
@@ -54,28 +54,28 @@ export function sharedAccessFor(
   engine: LoginServices,
 ): SharedAccess | undefined {
   const mode = poolModeOf(engine.config, request);
-  if (mode === "session" || request.replication || engine.slots.isShut) return undefined;
+  if (mode === "session" || request.replication || engine.slots.isBlocked) return undefined;
   const node = settledPrimaryOrMain(engine.state);
-  if (node === undefined || !mayComeIn(request, conn, engine)) return undefined;
+  if (node === undefined || !mayAdmit(request, conn, engine)) return undefined;
   const startup = sharedStartup(request);
   const pools = engine.sharedPools.find(startup);
-  const login = pools?.enterAtOnce(startup.settings, node);
+  const login = pools?.tryFastLogin(startup.settings, node);
   return pools && login && { mode, pools, login };
 }
 
 /** Whether the client can be admitted without waiting or authentication. */
-function mayComeIn(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
+function mayAdmit(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
   const { gate, login, loginDelays, state } = engine;
   if (!isTrusted(request, conn, login)) return false;
-  if (loginDelays.delays(originOf(request.user, conn.peer))) return false;
-  if (gate.isShut || gate.isDisabled(request.database) || isForConsole(request, engine))
+  if (loginDelays.isDelayed(originOf(request.user, conn.peer))) return false;
+  if (gate.isAnyPaused || gate.isDisabled(request.database) || isForConsole(request, engine))
     return false;
   return settledPrimaryOrMain(state) !== undefined && mainNode(state) !== undefined;
 }
 
 /** Whether pool_hba.conf resolves to trust without a lookup. */
-function isTrusted(request: StartupRequest, conn: Conn, login: LoginWorld): boolean {
+function isTrusted(request: StartupRequest, conn: Conn, login: LoginDeps): boolean {
   if (login.hba === undefined) return true;
-  const rule = settledRule(login, hbaClientOf(login, request, conn));
+  const rule = cachedRule(login, hbaClientOf(login, request, conn));
   return rule?.method === "trust" && rule.options.size === 0; // an option may demand a certificate
 }

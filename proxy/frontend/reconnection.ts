@@ -11,11 +11,11 @@ import { type Backend, changedParameters } from "../backend/backend.ts";
 import { openBackend } from "../backend/backend_login.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { isDraining } from "../backend/draining.ts";
-import { takesWrites, within } from "../backend/server_questions.ts";
-import { furtherLogin, openNode } from "../pool/open_node.ts";
+import { acceptsWrites, withTimeout } from "../backend/server_questions.ts";
+import { additionalLogin, openNode } from "../pool/open_node.ts";
 import type { BackendSet } from "../pool/pool.ts";
 import { findPrimary } from "../pool/primary_search.ts";
-import { repeatSettings } from "../pool/repeated_settings.ts";
+import { replaySettings } from "../pool/repeated_settings.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import type { Session } from "../session/session.ts";
 import type { ClientLeases } from "../transaction_pool/client_leases.ts";
@@ -34,21 +34,21 @@ interface ConnectedClient {
   terminate(error: PgpoolError): void;
 }
 
-const DEALLOCATE_WITHIN_MS = 5000;
+const DEALLOCATE_TIMEOUT_MS = 5000;
 
 export class Reconnection {
   readonly #client: ConnectedClient;
   readonly #engine: EngineServices;
   /** Set while a statement waits for a primary. */
   #search: AbortController | undefined;
-  #isGivenUp = false;
+  #isCancelled = false;
   /** The idle connection to a primary that is being drained. It has the session's settings, in case the drain is refused. */
-  #spared: Backend | undefined;
+  #oldPrimary: Backend | undefined;
   /**
    * The idle connection to the next primary, retained until the session's functions are inspected
    * there. A new login might fail.
    */
-  #kept: Backend | undefined;
+  #nextPrimary: Backend | undefined;
 
   constructor(client: ConnectedClient, engine: EngineServices) {
     this.#client = client;
@@ -56,43 +56,43 @@ export class Reconnection {
   }
 
   /** Reports to the session whether the server that closed its connection is still running. */
-  async judge(link: NodeLink): Promise<void> {
+  async checkServerAlive(link: NodeLink): Promise<void> {
     const { request, set, session } = this.#client;
     const { servers } = this.#engine;
     const { openedAt = Number.POSITIVE_INFINITY } = set.backends[link.id] ?? {};
     const isAlive =
-      (await servers.takesConnections(link.id, request.packet)) &&
-      !(await servers.isStartedSince(openedAt, link.id, (signal, question) =>
-        this.#ask(link.id, signal, question),
+      (await servers.acceptsConnections(link.id, request.packet)) &&
+      !(await servers.isStartedSince(openedAt, link.id, (signal, query) =>
+        this.#query(link.id, signal, query),
       ));
-    session.verdict(link, isAlive);
+    session.onShutdownChecked(link, isAlive);
   }
 
   /** Runs a query on a temporary connection. */
-  async #ask<T>(
+  async #query<T>(
     node: NodeId,
     signal: AbortSignal,
-    question: (backend: Backend) => Promise<T>,
+    query: (backend: Backend) => Promise<T>,
   ): Promise<T> {
     const { leases } = this.#client;
-    if (leases !== undefined) return await leases.pools.ask(node, signal, question);
+    if (leases !== undefined) return await leases.pools.runQuery(node, signal, query);
     const address = this.#engine.addressOf(node);
-    const login = furtherLogin(this.#client);
-    const backend = await openBackend(this.#engine.backendWorld, address, login, signal);
-    return await question(backend).finally(() => backend.close());
+    const login = additionalLogin(this.#client);
+    const backend = await openBackend(this.#engine.backendDeps, address, login, signal);
+    return await query(backend).finally(() => backend.close());
   }
 
   /** Called when the session drops the link. Returns whether the connection must stay open. */
-  spare(link: NodeLink): boolean {
+  retainOldPrimary(link: NodeLink): boolean {
     const { session, leases, set } = this.#client;
     const backend = set.backends[link.id];
     if (leases !== undefined || replicates(this.#engine.state) || backend?.closed !== false)
       return false;
-    const isIdle = link.isAtRest && !link.fatal;
-    const holdsNothing = session.leftNothing && session.router.session.ran.size === 0;
-    if (!isIdle || link !== session.primaryLink || holdsNothing) return false;
-    this.#spared = backend;
-    backend.watch(() => this.#close(backend));
+    const isIdle = link.isQuiescent && !link.fatal;
+    const isStateless = session.hasNoState && session.router.session.executedFunctions.size === 0;
+    if (!isIdle || link !== session.primaryLink || isStateless) return false;
+    this.#oldPrimary = backend;
+    backend.watchIdle(() => this.#close(backend));
     return true;
   }
 
@@ -100,41 +100,43 @@ export class Reconnection {
    * The session may reuse the connection once its functions are inspected. Returns whether it must
    * stay open.
    */
-  keep(link: NodeLink): boolean {
+  retainNextPrimary(link: NodeLink): boolean {
     const backend = this.#client.set.backends[link.id];
-    if (backend?.closed !== false || !link.isAtRest || link.fatal) return false;
-    this.#close(this.#kept);
-    this.#kept = backend;
-    backend.watch(() => this.#close(backend));
+    if (backend?.closed !== false || !link.isQuiescent || link.fatal) return false;
+    this.#close(this.#nextPrimary);
+    this.#nextPrimary = backend;
+    backend.watchIdle(() => this.#close(backend));
     return true;
   }
 
   /** Closes the unused connections to servers that were detached. */
   clusterChanged(): void {
-    for (const backend of [this.#spared, this.#kept])
+    for (const backend of [this.#oldPrimary, this.#nextPrimary])
       if (backend && !this.#engine.draining.isStillLive(backend.node)) this.#close(backend);
   }
 
   closeUnused(): void {
-    this.#close(this.#spared);
-    this.#close(this.#kept);
+    this.#close(this.#oldPrimary);
+    this.#close(this.#nextPrimary);
   }
 
   #close(backend: Backend | undefined): void {
     backend?.close();
-    this.#forget(backend);
+    this.#untrack(backend);
   }
 
-  #forget(backend: Backend | undefined): void {
-    if (this.#spared === backend) this.#spared = undefined;
-    if (this.#kept === backend) this.#kept = undefined;
+  #untrack(backend: Backend | undefined): void {
+    if (this.#oldPrimary === backend) this.#oldPrimary = undefined;
+    if (this.#nextPrimary === backend) this.#nextPrimary = undefined;
   }
 
   /** The retained connection to this node, if it has all the session's settings. */
   #unused(node: NodeId): Backend | undefined {
-    if (this.#spared?.node === node) return this.#spared;
+    if (this.#oldPrimary?.node === node) return this.#oldPrimary;
     const { settings } = this.#client.session.requests;
-    return this.#kept?.node === node && settings?.areOn(node) !== false ? this.#kept : undefined;
+    return this.#nextPrimary?.node === node && settings?.areOn(node) !== false
+      ? this.#nextPrimary
+      : undefined;
   }
 
   get isSearching(): boolean {
@@ -143,7 +145,7 @@ export class Reconnection {
 
   /** Connects the session to the next primary, or terminates it on timeout. */
   async findPrimary(): Promise<void> {
-    this.#isGivenUp = false;
+    this.#isCancelled = false;
     if (this.#search !== undefined) return;
     const search = new AbortController();
     this.#search = search;
@@ -151,23 +153,25 @@ export class Reconnection {
     const failure = await findPrimary(
       {
         isOver: () =>
-          this.#client.activeSession === undefined || this.#isGivenUp || !session.primaryLink.lost,
+          this.#client.activeSession === undefined ||
+          this.#isCancelled ||
+          !session.primaryLink.lost,
         mayAdopt: (node) =>
-          session.leftNothing ||
+          session.hasNoState ||
           this.#unused(node) !== undefined ||
           session.settingStatements !== undefined,
         mayFollowLater: (node) => !session.lacks(node) || isDraining(this.#engine.state),
-        hasReturned: async (node, limitMs) => {
-          const ask = (signal: AbortSignal) =>
-            this.#ask(node, signal, (backend) => takesWrites(backend, limitMs));
+        hasReturned: async (node, timeoutMs) => {
+          const probe = (signal: AbortSignal) =>
+            this.#query(node, signal, (backend) => acceptsWrites(backend, timeoutMs));
           if (node !== session.primaryLink.id) return false;
-          return await within(limitMs, ask, search.signal).catch(() => false);
+          return await withTimeout(timeoutMs, probe, search.signal).catch(() => false);
         },
         follow: () => session.nodesChanged(),
-        acceptAnyNode: (limitMs) =>
-          within(limitMs, (signal) => this.#acceptAnyNode(signal), search.signal),
-        open: (node, limitMs) =>
-          within(limitMs, (signal) => this.#open(node, signal), search.signal),
+        acceptAnyNode: (timeoutMs) =>
+          withTimeout(timeoutMs, (signal) => this.#acceptAnyNode(signal), search.signal),
+        open: (node, timeoutMs) =>
+          withTimeout(timeoutMs, (signal) => this.#open(node, signal), search.signal),
         adopt: (backend) => this.#adopt(backend),
       },
       this.#engine,
@@ -191,24 +195,25 @@ export class Reconnection {
 
   async #open(node: NodeId, signal: AbortSignal): Promise<Backend> {
     const { leases, log, session } = this.#client;
-    if (leases !== undefined) return await leases.reach(node, signal);
+    if (leases !== undefined) return await leases.openVerified(node, signal);
     const unused = this.#unused(node);
     if (unused !== undefined) return await this.#reuse(unused, signal);
     const { settingStatements = [], router } = session;
-    const backend = await openNode(this.#engine, log, node, furtherLogin(this.#client), signal);
-    await repeatSettings(backend, settingStatements, router.session, signal);
+    const backend = await openNode(this.#engine, log, node, additionalLogin(this.#client), signal);
+    await replaySettings(backend, settingStatements, router.session, signal);
     return backend;
   }
 
   /** The session prepares its statements again, as on a new connection. */
   async #reuse(backend: Backend, signal: AbortSignal): Promise<Backend> {
-    const isKept = backend === this.#kept;
-    await queryRows(backend, "DEALLOCATE ALL", DEALLOCATE_WITHIN_MS).catch((error: unknown) => {
+    const isNextPrimary = backend === this.#nextPrimary;
+    await queryRows(backend, "DEALLOCATE ALL", DEALLOCATE_TIMEOUT_MS).catch((error: unknown) => {
       this.#close(backend);
       throw error;
     });
-    this.#forget(backend);
-    if (isKept) await repeatSettings(backend, [], this.#client.session.router.session, signal);
+    this.#untrack(backend);
+    if (isNextPrimary)
+      await replaySettings(backend, [], this.#client.session.router.session, signal);
     return backend;
   }
 
@@ -216,12 +221,12 @@ export class Reconnection {
     const { set, session } = this.#client;
     const before = set.backends[backend.node]?.parameters;
     this.#client.joined(backend);
-    for (const frame of changedParameters(before, backend.parameters)) session.aside(frame);
+    for (const frame of changedParameters(before, backend.parameters)) session.sendAsync(frame);
   }
 
   /** The client cancelled the waiting statement. */
-  giveUp(): void {
-    this.#isGivenUp = true;
+  cancel(): void {
+    this.#isCancelled = true;
   }
 
   /** Aborts pending connection attempts. */

@@ -3,15 +3,15 @@
 import { NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain, replicates } from "../../core/base/state.ts";
-import { PasswordUnchecked } from "../auth/auth_query.ts";
-import { LogIn, type StartupRequest } from "../auth/startup.ts";
+import { AuthQueryUnavailable } from "../auth/auth_query.ts";
+import { Authenticator, type StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";
-import { rowOf } from "../pool/kept_access.ts";
+import { queryRow } from "../pool/kept_access.ts";
 import { openNode } from "../pool/open_node.ts";
-import { Opening, openEverywhere } from "../pool/opening.ts";
+import { connectAllNodes, ParallelConnect } from "../pool/opening.ts";
 import { BackendSet } from "../pool/pool.ts";
 import type { Channel } from "../transport/channel.ts";
-import { leaveDescriptor } from "../util/own_lack.ts";
+import { requireFreeDescriptor } from "../util/own_lack.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";
 import { allNodesDown } from "./session_start.ts";
 
@@ -21,82 +21,88 @@ const neverPooled = new Set(["template0", "template1", "postgres", "regression"]
  * Authenticates by pool_hba.conf. Reports a server that auth_user cannot reach to the control
  * plane, because the login fails before `openNode` could.
  */
-export async function beginLogIn(
+export async function beginLogin(
   { login, control }: LoginServices,
   channel: Channel,
   request: StartupRequest,
-): Promise<LogIn> {
+): Promise<Authenticator> {
   try {
-    return await LogIn.begin(login, channel, request);
+    return await Authenticator.begin(login, channel, request);
   } catch (error) {
-    if (error instanceof PasswordUnchecked && error.unreachable !== undefined)
+    if (error instanceof AuthQueryUnavailable && error.unreachable !== undefined)
       control.lost(error.unreachable, "error", "auth_user could not connect");
     throw error;
   }
 }
 
 export async function openSet(
-  logIn: LogIn,
+  authenticator: Authenticator,
   request: StartupRequest,
   engine: EngineServices,
   log: Log,
   signal: AbortSignal,
 ): Promise<BackendSet> {
-  const { state, config, clock, slowStandbys, steadyClock, keptAccess } = engine;
+  const { state, config, clock, slowStandbys, steadyClock, accessValidator } = engine;
   const since = steadyClock();
   const needed = primaryOrMain(state);
   if (needed === undefined) throw allNodesDown();
-  const alone = request.replication || state.mode === "raw";
-  if (alone || state.nodes.length === 1) logIn.letServerAsk();
+  const isSingleNode = request.replication || state.mode === "raw";
+  if (isSingleNode || state.nodes.length === 1) authenticator.enablePassThrough();
   const login = {
     startup: request.packet,
     user: request.user,
     isReplication: request.replication,
-    secretFor: logIn.secretFor.bind(logIn),
+    secretFor: authenticator.secretFor.bind(authenticator),
   };
-  const opening = new Opening(signal, (node, given) => openNode(engine, log, node, login, given));
+  const opening = new ParallelConnect(signal, (node, given) =>
+    openNode(engine, log, node, login, given),
+  );
   try {
     const first = opening.begin(needed);
-    for (const { id } of alone ? [] : state.nodes.filter(isLive)) {
-      if (id !== needed && !slowStandbys.isDoubtful(id)) void opening.begin(id);
+    for (const { id } of isSingleNode ? [] : state.nodes.filter(isLive)) {
+      if (id !== needed && !slowStandbys.isSlow(id)) void opening.begin(id);
     }
     const { demand } = await first;
-    if (replicates(state)) await openEverywhere(opening, engine, signal);
-    else if (opening.pending.size > 0) await slowStandbys.for(opening, () => !logIn.isAsking);
+    if (replicates(state)) await connectAllNodes(opening, engine, signal);
+    else if (opening.pending.size > 0)
+      await slowStandbys.awaitConnections(opening, () => !authenticator.isPrompting);
     // A reader endpoint without servers stays attached, and a set can be pooled only if it may lack that node.
     if (config.backends[needed]?.flag.alwaysPrimary) {
       for (const [node, failure] of opening.failures)
-        if (failure instanceof NotAccepting) slowStandbys.doubt(node);
+        if (failure instanceof NotAccepting) slowStandbys.markSlow(node);
     }
     const backends = opening.opened;
-    logIn.conclude(backends.flatMap((each) => each?.demand ?? []));
-    const secret = await logIn.secretGiven(demand);
-    leaveDescriptor();
-    const mayKeep =
+    authenticator.finish(backends.flatMap((each) => each?.demand ?? []));
+    const secret = await authenticator.usedSecret(demand);
+    requireFreeDescriptor();
+    const mayPool =
       config.connection_cache &&
       !request.replication &&
       !neverPooled.has(request.database) &&
       // Otherwise only the server could check the next client's password.
       (demand === "trust" || secret !== undefined);
-    const hasSamePassword = engine.login.serverPasswords?.checkOf(request, secret);
-    const inTime = <T>(answers: Promise<T>) =>
-      replicates(state) ? answers : slowStandbys.forAnswers(answers, backends, needed);
-    const openedAs = mayKeep
-      ? await inTime(keptAccess.note(backends, { node: needed, since, demand, hasSamePassword }))
+    const hasSamePassword = engine.login.serverPasswords?.validatorFor(request, secret);
+    const withStandbyTimeout = <T>(responses: Promise<T>) =>
+      replicates(state) ? responses : slowStandbys.awaitResponses(responses, backends, needed);
+    const loginInfo = mayPool
+      ? await withStandbyTimeout(
+          accessValidator.capture(backends, { node: needed, since, demand, hasSamePassword }),
+        )
       : undefined;
     const hasReaders = state.mode === "streaming_replication" && config.load_balance_mode;
-    if (!mayKeep && hasReaders) await inTime(findRefusals(backends, needed));
+    if (!mayPool && hasReaders)
+      await withStandbyTimeout(detectSerializableStandbys(backends, needed));
     return new BackendSet({
       identity: request,
       backends,
       demand,
       secret,
-      openedAs: openedAs?.hasLoginTrigger === true ? undefined : openedAs,
+      loginInfo: loginInfo?.hasLoginTrigger === true ? undefined : loginInfo,
       now: clock(),
     });
   } catch (error) {
-    opening.abandon();
-    throw logIn.toldOf(error);
+    opening.abort();
+    throw authenticator.clientErrorFor(error);
   }
 }
 
@@ -104,13 +110,14 @@ export async function openSet(
  * Sets `Backend.refusesReads`, as `AccessValidator` does for poolable connections. Queries the
  * primary first, so unaffected logins never wait for a hung standby.
  */
-async function findRefusals(
+async function detectSerializableStandbys(
   backends: readonly (Backend | undefined)[],
   primary: NodeId,
 ): Promise<void> {
   const main = backends[primary];
   const standbys = backends.filter((each): each is Backend => each !== undefined && each !== main);
   if (main === undefined || standbys.length === 0) return;
-  const [level] = (await rowOf(main, "SHOW default_transaction_isolation")) ?? [];
-  if (level === "serializable") await Promise.all(standbys.map((each) => rowOf(each, "SELECT 1")));
+  const [level] = (await queryRow(main, "SHOW default_transaction_isolation")) ?? [];
+  if (level === "serializable")
+    await Promise.all(standbys.map((each) => queryRow(each, "SELECT 1")));
 }

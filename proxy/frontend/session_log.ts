@@ -11,10 +11,10 @@ import type {
   LogSource,
   MessageLevel,
 } from "../../core/base/ports.ts";
-import { isToldToClient } from "../../core/log/log.ts";
+import { isSentToClient } from "../../core/log/log.ts";
 import { noticeResponse } from "../../core/wire/backend.ts";
 
-export interface NoticedClient {
+export interface NoticeRecipient {
   /** Read for each message. */
   readonly config: { readonly client_min_messages: MessageLevel };
   /** Ignored if there is no active session. */
@@ -23,31 +23,31 @@ export interface NoticedClient {
 
 export class SessionLog implements Log {
   readonly #log: Log;
-  readonly #client: NoticedClient;
+  readonly #client: NoticeRecipient;
 
-  constructor(log: Log, client: NoticedClient) {
+  constructor(log: Log, client: NoticeRecipient) {
     this.#log = log;
     this.#client = client;
   }
 
   enabled(severity: LogSeverity): boolean {
-    return this.#log.enabled(severity) || this.#isTold(severity);
+    return this.#log.enabled(severity) || this.#isSentToClient(severity);
   }
 
   write(severity: LogSeverity, message: string, fields: LogFields = {}): void {
     this.#log.write(severity, message, fields);
-    if (!this.#isTold(severity)) return;
+    if (!this.#isSentToClient(severity)) return;
     const { detail, hint } = fields;
-    const word = severity === "LOG" ? "LOG" : "DEBUG";
-    this.#client.notice(noticeResponse({ severity: word, code: "00000", message, detail, hint }));
+    const level = severity === "LOG" ? "LOG" : "DEBUG";
+    this.#client.notice(noticeResponse({ severity: level, code: "00000", message, detail, hint }));
   }
 
   as(source: LogSource, owner?: LogOwner): Log {
     return this.#log.as(source, owner);
   }
 
-  #isTold(severity: LogSeverity): boolean {
+  #isSentToClient(severity: LogSeverity): boolean {
     const isOrdinary = severity === "LOG" || severity.startsWith("DEBUG");
-    return isOrdinary && isToldToClient(severity, this.#client.config.client_min_messages);
+    return isOrdinary && isSentToClient(severity, this.#client.config.client_min_messages);
   }
 }

@@ -10,10 +10,10 @@ import { openBackend } from "../backend/backend_login.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
-import { within } from "../backend/server_questions.ts";
-import { furtherLogin } from "../pool/open_node.ts";
+import { withTimeout } from "../backend/server_questions.ts";
+import { additionalLogin } from "../pool/open_node.ts";
 import type { BackendSet } from "../pool/pool.ts";
-import type { CacheWorld } from "../session/cache/session_cache.ts";
+import type { CacheDeps } from "../session/cache/session_cache.ts";
 import type { ReplicationPorts, SessionPorts } from "../session/handler/ports.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import { encodingIn } from "../session/routing/client_texts.ts";
@@ -40,17 +40,17 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   if (main === undefined) throw allNodesDown();
   const isReplicated = replicates(state);
   if (isReplicated && backends.length < state.nodes.filter(isLive).length)
-    throw attachedMeanwhile();
+    throw nodeAttachedError();
   const router = new SessionRouter({
     engine,
     user: request.user,
     database: request.database,
     applicationName: request.applicationName,
     nodes: backends.map(({ node }) => node),
-    reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTemporaries,
+    reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTempTables,
     startsSerializable:
       owner.leases?.startsSerializable ?? backends.some(({ refusesReads }) => refusesReads),
-    lot: owner.leases && engine.random(),
+    balanceSeed: owner.leases && engine.random(),
     log: owner.log,
   });
   router.standardStrings = main.standardStrings;
@@ -62,7 +62,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
     primary: main.node,
     transparent,
-    cache: transparent || isReplicated ? undefined : cacheWorldOf(owner, engine),
+    cache: transparent || isReplicated ? undefined : cacheDepsOf(owner, engine),
     replication:
       isReplicated && !transparent ? replicationPorts(owner, engine, () => session) : undefined,
     parameters: main.parameters,
@@ -82,7 +82,7 @@ function inUse({ backends }: BackendSet, { nodes }: ClusterState): readonly Back
   return used;
 }
 
-function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld | undefined {
+function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | undefined {
   const { changes: cache, readConsistency } = engine;
   if (cache === undefined) return undefined;
   const { backends } = owner.set;
@@ -90,13 +90,13 @@ function cacheWorldOf(owner: SessionOwner, engine: EngineServices): CacheWorld |
     cache,
     database: owner.request.database,
     readConsistency,
-    connectionOf: (link) => backends[link.id]?.youngest ?? link,
+    connectionOf: (link) => backends[link.id]?.newest ?? link,
     serverIdOf: ({ id }) => backends[id]?.serverId,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
     majorOf: ({ id }) => backends[id]?.major ?? 0,
-    noteHit: (sql) => {
+    recordHit: (sql) => {
       if (!owner.config.log_per_node_statement) return;
-      const detail = `query result fetched from cache. statement: ${engine.shown(sql)}`;
+      const detail = `query result fetched from cache. statement: ${engine.redact(sql)}`;
       owner.log.write("LOG", "fetch from memory cache", { detail });
     },
   };
@@ -112,9 +112,10 @@ function replicationPorts(
     settings: () => owner.config,
     majorOf: ({ id }) => set.backends[id]?.major ?? 0,
     warn: (message, detail) => log.write("WARNING", message, { detail }),
-    cancel: ({ id }) => cancelOn(set.backends[id], engine.backendWorld, engine.log),
-    lost: (link) => session().follow(judge(link, owner.request, session(), engine)),
-    askApart: (link, setUp, query) => askApart(link, owner, engine, setUp, query).catch(asError),
+    cancel: ({ id }) => cancelOn(set.backends[id], engine.backendDeps, engine.log),
+    lost: (link) => session().guardAsync(handleLostNode(link, owner.request, session(), engine)),
+    queryOnNewConnection: (link, setUp, query) =>
+      askApart(link, owner, engine, setUp, query).catch(asError),
     enter: (use) => engine.snapshots.enter(use),
     leave: (turn) => engine.snapshots.leave(turn),
     chunks: engine.replicaChunks,
@@ -122,7 +123,7 @@ function replicationPorts(
 }
 
 /** Timeout for each step on a session's additional connection. */
-const APART_WITHIN_MS = 5000;
+const SIDE_QUERY_TIMEOUT_MS = 5000;
 
 async function askApart(
   { id }: NodeLink,
@@ -131,13 +132,17 @@ async function askApart(
   setUp: string,
   query: string,
 ): Promise<string> {
-  const backend = await within(APART_WITHIN_MS, (signal) =>
-    openBackend(engine.backendWorld, engine.addressOf(id), furtherLogin(owner), signal),
+  const backend = await withTimeout(SIDE_QUERY_TIMEOUT_MS, (signal) =>
+    openBackend(engine.backendDeps, engine.addressOf(id), additionalLogin(owner), signal),
   );
   try {
     // A server does not notice a closed connection while it waits for a lock.
-    await queryRows(backend, `SET lock_timeout = ${APART_WITHIN_MS}; ${setUp}`, APART_WITHIN_MS);
-    const [row] = await queryRows(backend, query, APART_WITHIN_MS);
+    await queryRows(
+      backend,
+      `SET lock_timeout = ${SIDE_QUERY_TIMEOUT_MS}; ${setUp}`,
+      SIDE_QUERY_TIMEOUT_MS,
+    );
+    const [row] = await queryRows(backend, query, SIDE_QUERY_TIMEOUT_MS);
     return row?.[0] ?? "";
   } finally {
     backend.close();
@@ -145,24 +150,24 @@ async function askApart(
 }
 
 /** How long a session waits for an unresponsive node to be detached. */
-const LEAVES_WITHIN_MS = 30_000;
+const DETACH_TIMEOUT_MS = 30_000;
 
 /**
  * Handles a lost connection in native replication. When the node is detached, the session continues
  * without it. Otherwise the session ends.
  */
-async function judge(
+async function handleLostNode(
   link: NodeLink,
   { packet }: StartupRequest,
   session: Session,
   engine: EngineServices,
 ): Promise<void> {
-  const until = engine.steadyClock() + LEAVES_WITHIN_MS;
+  const deadline = engine.steadyClock() + DETACH_TIMEOUT_MS;
   const isMember = () => engine.state.nodes.some((node) => node.id === link.id && isLive(node));
-  const isUndecided = () => isMember() && !session.ended && engine.steadyClock() < until;
-  while (isUndecided() && !(await engine.servers.takesConnections(link.id, packet)))
+  const isUndecided = () => isMember() && !session.ended && engine.steadyClock() < deadline;
+  while (isUndecided() && !(await engine.servers.acceptsConnections(link.id, packet)))
     await engine.stateChanged(1000);
-  if (isMember()) session.verdict(link, true);
+  if (isMember()) session.onShutdownChecked(link, true);
 }
 
 export const allNodesDown = () =>
@@ -171,7 +176,7 @@ export const allNodesDown = () =>
     hint: "repair the backend nodes and restart pgpool",
   });
 
-export const attachedMeanwhile = () =>
+export const nodeAttachedError = () =>
   new BackendUnavailable("terminating connection because a DB node was attached", {
     sqlstate: "57P01",
     detail: "this session began without it, and its writes would not reach it",

@@ -5,19 +5,27 @@
  * since clients could craft hash collisions.
  */
 
-import { factsOf, type ParseOutcome, type StatementFacts } from "../../core/sql/analysis/facts.ts";
+import {
+  analyzeSql,
+  type ParseOutcome,
+  type StatementAnalysis,
+} from "../../core/sql/analysis/facts.ts";
 import type { RewriteContext, Rewriting } from "../../core/sql/rewrite/rewrite.ts";
-import { editsAlike, RewritingPattern } from "../../core/sql/rewrite/rewrite_pattern.ts";
+import { RewritingPattern, translateEdits } from "../../core/sql/rewrite/rewrite_pattern.ts";
 import { planRewriting } from "../../core/sql/rewrite/rewrite_plan.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { bytePatternOf, matchesBytes } from "../../core/sql/syntax/byte_pattern.ts";
 import { statementsOf } from "../../core/sql/syntax/parse_tree.ts";
-import { condensedShapeOf, type Shape, shapeOf } from "../../core/sql/syntax/shape.ts";
+import {
+  type NormalizedQuery,
+  normalizeLongQuery,
+  normalizeQuery,
+} from "../../core/sql/syntax/shape.ts";
 import { lexesSlowly } from "../../core/sql/syntax/slow_lexing.ts";
-import { PatternMemory } from "../../core/sql/syntax/text_pattern.ts";
-import { TokenText, tokensOf } from "../../core/sql/syntax/tokens.ts";
+import { PatternCache } from "../../core/sql/syntax/text_pattern.ts";
+import { TokenizedSql, tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { isLongerThan } from "../../core/wire/encodings.ts";
-import { TwoGenerations } from "../util/two_generations.ts";
+import { GenerationalCache } from "../util/two_generations.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
 /** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */
@@ -25,13 +33,13 @@ export const TEXT_LENGTH_MAX = 1024 * 1024;
 /** Longest normalized query to parse, in characters: about 10 ms of CPU. */
 const PARSE_LENGTH_MAX = 64 * 1024;
 /** Longer queries are cached only in normalized form. */
-const TEXT_REMEMBERED_MAX = 4096;
+const CACHED_LENGTH_MAX = 4096;
 
 const CACHED_TEXTS_MAX = 8192;
-const CACHED_SHAPES_MAX = 4096;
+const CACHED_NORMALIZED_MAX = 4096;
 /** Per cache, counting two bytes per character and a fixed size per analysis. */
 const CACHE_BYTES_MAX = 8 * 1024 * 1024;
-const FACTS_BYTES = 500;
+const ANALYSIS_BYTES = 500;
 
 /**
  * Parse trees are short-lived, but the runtime lets hundreds of megabytes accumulate. Forced GC
@@ -48,13 +56,13 @@ type ParserOptions = {
 };
 
 /** The rewriting of a normalized query, with the table columns that it depends on. */
-type KnownRewriting = {
+type CachedRewriting = {
   readonly fills: readonly (TableColumns | undefined)[];
   readonly pattern: RewritingPattern;
 };
 /** The same for texts that differ from this one only in integers. */
 type RewrittenText = {
-  readonly fills: KnownRewriting["fills"];
+  readonly fills: CachedRewriting["fills"];
   readonly text: string;
   readonly rewriting: Rewriting | undefined;
 };
@@ -67,21 +75,21 @@ export class StatementParser {
   readonly #compiled: WebAssembly.Module;
   #grammar: Grammar | undefined;
   #reloading: Promise<void> | undefined;
-  readonly #byPattern = new PatternMemory<StatementFacts>();
-  readonly #bytePatterns = new WeakMap<StatementFacts, Uint8Array>();
-  readonly #byText = newMemory(CACHED_TEXTS_MAX);
-  readonly #byShape = newMemory(CACHED_SHAPES_MAX);
-  readonly #rewritings = new TwoGenerations<readonly KnownRewriting[]>({
-    countMax: CACHED_SHAPES_MAX,
+  readonly #byPattern = new PatternCache<StatementAnalysis>();
+  readonly #bytePatterns = new WeakMap<StatementAnalysis, Uint8Array>();
+  readonly #byText = newCache(CACHED_TEXTS_MAX);
+  readonly #byNormalized = newCache(CACHED_NORMALIZED_MAX);
+  readonly #rewritings = new GenerationalCache<readonly CachedRewriting[]>({
+    countMax: CACHED_NORMALIZED_MAX,
     weightMax: CACHE_BYTES_MAX,
-    weigh: (shape, variants) =>
+    weigh: (normalized, variants) =>
       variants.reduce(
-        (sum, { pattern }) => sum + FACTS_BYTES + EDIT_BYTES * pattern.editCount,
-        2 * shape.length,
+        (sum, { pattern }) => sum + ANALYSIS_BYTES + EDIT_BYTES * pattern.editCount,
+        2 * normalized.length,
       ),
   });
-  readonly #rewritten = new PatternMemory<RewrittenText>();
-  readonly #seenOnce = new SeenOnce();
+  readonly #rewritten = new PatternCache<RewrittenText>();
+  readonly #admission = new AdmissionFilter();
   #parses = 0;
 
   private constructor(compiled: WebAssembly.Module, grammar: Grammar) {
@@ -99,98 +107,98 @@ export class StatementParser {
    * Never throws: a syntax error yields "unparsable", which routes to the primary.
    * `standardStrings` is the session's standard_conforming_strings.
    */
-  facts(sql: string, standardStrings = true): StatementFacts {
+  analysis(sql: string, standardStrings = true): StatementAnalysis {
     if (standardStrings) {
-      const known = this.#byPattern.get(sql) ?? this.#byText.get(sql);
-      if (known !== undefined) return known;
+      const cached = this.#byPattern.get(sql) ?? this.#byText.get(sql);
+      if (cached !== undefined) return cached;
     }
-    return this.#factsBehindText(sql, standardStrings);
+    return this.#analyzeUncached(sql, standardStrings);
   }
 
   /**
    * For native replication, where an unanalyzed write would make nodes diverge. Parses even if the
    * normalized query is too long, at one or two seconds per megabyte.
    */
-  wholeFacts(sql: string, standardStrings: boolean): StatementFacts {
+  fullAnalysis(sql: string, standardStrings: boolean): StatementAnalysis {
     if (sql.length <= PARSE_LENGTH_MAX || isLongerThan(sql, TEXT_LENGTH_MAX))
-      return this.facts(sql, standardStrings);
-    if (!standardStrings && sql.includes("\\")) return factsOf(sql, notAnalysed);
-    if (sql === this.#lastWhole?.sql) return this.#lastWhole.facts;
-    const known = this.facts(sql);
-    const outcome = known.isAnalysed ? undefined : this.#parse(sql, true, TEXT_LENGTH_MAX);
-    if (outcome === undefined) return known;
-    this.#lastWhole = { sql, facts: factsOf(sql, outcome) };
-    return this.#lastWhole.facts;
+      return this.analysis(sql, standardStrings);
+    if (!standardStrings && sql.includes("\\")) return analyzeSql(sql, notAnalysed);
+    if (sql === this.#lastFull?.sql) return this.#lastFull.analysis;
+    const cached = this.analysis(sql);
+    const outcome = cached.isAnalysed ? undefined : this.#parse(sql, true, TEXT_LENGTH_MAX);
+    if (outcome === undefined) return cached;
+    this.#lastFull = { sql, analysis: analyzeSql(sql, outcome) };
+    return this.#lastFull.analysis;
   }
   /** A session analyzes a query several times before sending it. */
-  #lastWhole: { readonly sql: string; readonly facts: StatementFacts } | undefined;
+  #lastFull: { readonly sql: string; readonly analysis: StatementAnalysis } | undefined;
 
   /** Texts that match this pattern are routed like this one. Clients that send such texts share it. */
   patternOf(sql: string): Uint8Array | undefined {
-    const facts = this.facts(sql);
-    const known = this.#bytePatterns.get(facts);
+    const analysis = this.analysis(sql);
+    const cached = this.#bytePatterns.get(analysis);
     const bytes = Buffer.from(sql);
-    if (known !== undefined && matchesBytes(known, bytes, 0, bytes.length)) return known;
-    const { text, shareable } = shapeOf(sql);
-    const made = bytePatternOf(sql, shareable ? hasShape(text) : () => false);
-    if (made !== undefined) this.#bytePatterns.set(facts, made);
-    return made;
+    if (cached !== undefined && matchesBytes(cached, bytes, 0, bytes.length)) return cached;
+    const { text, shareable } = normalizeQuery(sql);
+    const created = bytePatternOf(sql, shareable ? normalizesTo(text) : () => false);
+    if (created !== undefined) this.#bytePatterns.set(analysis, created);
+    return created;
   }
 
   /**
    * Analyzes the prefix of a query too long to buffer. Its kind is unknown, and more statements may
    * follow.
    */
-  factsOfBeginning(beginning: string): StatementFacts {
-    return factsOf(beginning, notAnalysed);
+  analyzePrefix(prefix: string): StatementAnalysis {
+    return analyzeSql(prefix, notAnalysed);
   }
 
-  #factsBehindText(sql: string, standardStrings: boolean): StatementFacts {
+  #analyzeUncached(sql: string, standardStrings: boolean): StatementAnalysis {
     // The lexer does not handle backslash escapes in ordinary strings.
     if (!standardStrings && sql.includes("\\")) {
-      return factsOf(sql, notAnalysed);
+      return analyzeSql(sql, notAnalysed);
     }
     // The parser reads a C string, which ends here.
     if (sql.includes("\0")) return unreadable;
-    if (isLongerThan(sql, TEXT_LENGTH_MAX)) return this.#factsOfLong(sql);
-    const shape = shapeOf(sql);
-    if (isLongerThan(shape.text, PARSE_LENGTH_MAX)) return this.#factsOfLong(sql);
-    if (!shape.shareable) return this.#remember(sql, this.#factsOf(sql, shape));
-    const known = this.#byShape.get(shape.text);
-    if (known === undefined) {
-      const facts = this.#factsOf(shape.text, shape);
-      if (facts !== undefined) this.#byShape.set(shape.text, facts);
-      return facts ?? unreadable;
+    if (isLongerThan(sql, TEXT_LENGTH_MAX)) return this.#analyzeLong(sql);
+    const normalized = normalizeQuery(sql);
+    if (isLongerThan(normalized.text, PARSE_LENGTH_MAX)) return this.#analyzeLong(sql);
+    if (!normalized.shareable) return this.#cache(sql, this.#analyze(sql, normalized));
+    const cached = this.#byNormalized.get(normalized.text);
+    if (cached === undefined) {
+      const analysis = this.#analyze(normalized.text, normalized);
+      if (analysis !== undefined) this.#byNormalized.set(normalized.text, analysis);
+      return analysis ?? unreadable;
     }
-    if (sql.length <= TEXT_REMEMBERED_MAX) {
-      this.#byPattern.learn(sql, known, hasShape(shape.text));
+    if (sql.length <= CACHED_LENGTH_MAX) {
+      this.#byPattern.add(sql, cached, normalizesTo(normalized.text));
     }
-    return this.#seenOnce.isBack(sql) ? this.#remember(sql, known) : known;
+    return this.#admission.admit(sql) ? this.#cache(sql, cached) : cached;
   }
 
   /** Without its literals and lists of parameters the text may be short. */
-  #factsOfLong(sql: string): StatementFacts {
-    const shape = condensedShapeOf(sql);
-    if (shape === undefined) return factsOf(sql, notAnalysed);
-    const { text, multiStatement } = shape;
-    if (!shape.shareable || isLongerThan(text, PARSE_LENGTH_MAX)) {
-      return factsOf(sql, { kind: "not_analysed", multiStatement });
+  #analyzeLong(sql: string): StatementAnalysis {
+    const normalized = normalizeLongQuery(sql);
+    if (normalized === undefined) return analyzeSql(sql, notAnalysed);
+    const { text, multiStatement } = normalized;
+    if (!normalized.shareable || isLongerThan(text, PARSE_LENGTH_MAX)) {
+      return analyzeSql(sql, { kind: "not_analysed", multiStatement });
     }
-    const facts = this.#byShape.get(text) ?? this.#factsOf(text, shape);
-    if (facts === undefined) return unreadable;
-    this.#byShape.set(text, facts);
-    return { ...facts, lastParameter: undefined };
+    const analysis = this.#byNormalized.get(text) ?? this.#analyze(text, normalized);
+    if (analysis === undefined) return unreadable;
+    this.#byNormalized.set(text, analysis);
+    return { ...analysis, lastParameter: undefined };
   }
 
-  #remember(sql: string, facts: StatementFacts | undefined): StatementFacts {
-    if (facts !== undefined && sql.length <= TEXT_REMEMBERED_MAX) this.#byText.set(sql, facts);
-    return facts ?? unreadable;
+  #cache(sql: string, analysis: StatementAnalysis | undefined): StatementAnalysis {
+    if (analysis !== undefined && sql.length <= CACHED_LENGTH_MAX) this.#byText.set(sql, analysis);
+    return analysis ?? unreadable;
   }
 
   /** Undefined while the parser reloads; nothing may be cached then. */
-  #factsOf(text: string, shape: Shape): StatementFacts | undefined {
-    const outcome = this.#parse(text, shape.multiStatement);
-    return outcome === undefined ? undefined : factsOf(text, outcome);
+  #analyze(text: string, normalized: NormalizedQuery): StatementAnalysis | undefined {
+    const outcome = this.#parse(text, normalized.multiStatement);
+    return outcome === undefined ? undefined : analyzeSql(text, outcome);
   }
 
   /**
@@ -198,39 +206,44 @@ export class StatementParser {
    * offsets, so the query is parsed unless its normalized form is cached. `context` must return the
    * same object for an unchanged table.
    */
-  rewriting(sql: string, facts: StatementFacts, context: RewriteContext): Rewriting | undefined {
-    const fills = facts.fills.map((table) => context.columnsOf(table));
-    const isCurrent = (known: Pick<KnownRewriting, "fills">) =>
-      known.fills.every((table, i) => table === fills[i]);
-    const alike = this.#rewritten.get(sql);
-    if (alike !== undefined && isCurrent(alike)) {
-      return alike.rewriting && editsAlike(alike.rewriting, alike.text, sql);
+  rewriting(
+    sql: string,
+    analysis: StatementAnalysis,
+    context: RewriteContext,
+  ): Rewriting | undefined {
+    const fills = analysis.fills.map((table) => context.columnsOf(table));
+    const isCurrent = (cached: Pick<CachedRewriting, "fills">) =>
+      cached.fills.every((table, i) => table === fills[i]);
+    const similar = this.#rewritten.get(sql);
+    if (similar !== undefined && isCurrent(similar)) {
+      return similar.rewriting && translateEdits(similar.rewriting, similar.text, sql);
     }
-    const text = new TokenText(sql);
-    const shape = shapeOf(sql);
-    const variants = (shape.shareable ? this.#rewritings.get(shape.text) : undefined) ?? [];
-    const known = variants.find(isCurrent);
-    if (known?.pattern.tokenCount === text.tokens.length) {
-      const rewriting = known.pattern.appliedTo(text);
-      if (sql.length <= TEXT_REMEMBERED_MAX) {
-        this.#rewritten.learn(sql, { fills, text: sql, rewriting }, hasShape(shape.text));
+    const text = new TokenizedSql(sql);
+    const normalized = normalizeQuery(sql);
+    const variants =
+      (normalized.shareable ? this.#rewritings.get(normalized.text) : undefined) ?? [];
+    const cached = variants.find(isCurrent);
+    if (cached?.pattern.tokenCount === text.tokens.length) {
+      const rewriting = cached.pattern.appliedTo(text);
+      if (sql.length <= CACHED_LENGTH_MAX) {
+        this.#rewritten.add(sql, { fills, text: sql, rewriting }, normalizesTo(normalized.text));
       }
       return rewriting;
     }
     const rewriting = this.#rewritingOf(text, context);
     if (rewriting === "unread") return undefined;
     // EXECUTE edits depend on names, and normalization drops repeated list items.
-    const isGeneral =
-      shape.shareable && facts.executed.length === 0 && rewriting?.general !== false;
-    if (isGeneral && tokensOf(shape.text).length === text.tokens.length) {
+    const isReusable =
+      normalized.shareable && analysis.executed.length === 0 && rewriting?.reusable !== false;
+    if (isReusable && tokensOf(normalized.text).length === text.tokens.length) {
       const pattern = new RewritingPattern(text, rewriting);
-      const others = variants.filter((each) => each !== known).slice(0, VARIANTS_MAX - 1);
-      this.#rewritings.set(shape.text, [{ fills, pattern }, ...others]);
+      const others = variants.filter((each) => each !== cached).slice(0, VARIANTS_MAX - 1);
+      this.#rewritings.set(normalized.text, [{ fills, pattern }, ...others]);
     }
     return rewriting;
   }
 
-  #rewritingOf(text: TokenText, context: RewriteContext): Rewriting | "unread" | undefined {
+  #rewritingOf(text: TokenizedSql, context: RewriteContext): Rewriting | "unread" | undefined {
     const outcome = this.#parse(text.sql, false, TEXT_LENGTH_MAX);
     if (outcome?.kind !== "tree") return "unread";
     return planRewriting(text, statementsOf(outcome.tree), context);
@@ -276,10 +289,14 @@ export class StatementParser {
   }
 
   /** The number of cached entries, and an estimate of the size of all caches. */
-  get remembered(): { readonly texts: number; readonly shapes: number; readonly bytes: number } {
-    const facts = this.#byText.weight + this.#byShape.weight + this.#seenOnce.bytes;
-    const bytes = facts + this.#rewritings.weight;
-    return { texts: this.#byText.size, shapes: this.#byShape.size, bytes };
+  get cacheStats(): {
+    readonly texts: number;
+    readonly normalizedQueries: number;
+    readonly bytes: number;
+  } {
+    const analysis = this.#byText.weight + this.#byNormalized.weight + this.#admission.bytes;
+    const bytes = analysis + this.#rewritings.weight;
+    return { texts: this.#byText.size, normalizedQueries: this.#byNormalized.size, bytes };
   }
 
   /** How many statements were parsed. */
@@ -297,7 +314,7 @@ export class StatementParser {
  * Admits a query to the exact-string cache only when seen twice, so that one-off constants do not
  * evict useful entries.
  */
-class SeenOnce {
+class AdmissionFilter {
   readonly #slots: (string | undefined)[] = new Array(1024).fill(undefined);
 
   /** The size of these texts. */
@@ -305,9 +322,9 @@ class SeenOnce {
     return this.#slots.reduce((sum, text) => sum + 2 * (text?.length ?? 0), 0);
   }
 
-  isBack(text: string): boolean {
+  admit(text: string): boolean {
     const { length } = text;
-    if (length > TEXT_REMEMBERED_MAX) return false;
+    if (length > CACHED_LENGTH_MAX) return false;
     // A simple hash is sufficient: two texts in one slot only delay each other.
     let slot = length;
     for (let at = length - 1; at >= 0 && at >= length - 12; at--) {
@@ -319,18 +336,18 @@ class SeenOnce {
   }
 }
 
-const hasShape = (shape: string) => (other: string) => {
-  const { text, shareable } = shapeOf(other);
-  return shareable && text === shape;
+const normalizesTo = (normalized: string) => (other: string) => {
+  const { text, shareable } = normalizeQuery(other);
+  return shareable && text === normalized;
 };
 
 const notAnalysed: ParseOutcome = { kind: "not_analysed", multiStatement: true };
-const unreadable = factsOf("?", { kind: "error", message: "unreadable" });
+const unreadable = analyzeSql("?", { kind: "error", message: "unreadable" });
 
-function newMemory(countMax: number): TwoGenerations<StatementFacts> {
-  return new TwoGenerations({
+function newCache(countMax: number): GenerationalCache<StatementAnalysis> {
+  return new GenerationalCache({
     countMax,
     weightMax: CACHE_BYTES_MAX,
-    weigh: (text) => 2 * text.length + FACTS_BYTES,
+    weigh: (text) => 2 * text.length + ANALYSIS_BYTES,
   });
 }

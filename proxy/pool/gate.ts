@@ -12,7 +12,7 @@ export class Gate implements GateView {
   #waiting: (() => void)[] = [];
 
   /** Cheap enough to read per chunk. */
-  get isShut(): boolean {
+  get isAnyPaused(): boolean {
     return this.#isAllPaused || this.#paused.size > 0;
   }
 
@@ -42,22 +42,22 @@ export class Gate implements GateView {
 
   /** Undefined resumes all databases. False if none was paused. */
   resume(database: string | undefined): boolean {
-    const wasShut = database === undefined ? this.isShut : this.#paused.has(database);
-    if (!wasShut) return false;
+    const wasPaused = database === undefined ? this.isAnyPaused : this.#paused.has(database);
+    if (!wasPaused) return false;
     if (database === undefined) {
       this.#isAllPaused = false;
       this.#paused.clear();
     } else {
       this.#paused.delete(database);
     }
-    for (const tell of this.#waiting.splice(0)) tell();
+    for (const wake of this.#waiting.splice(0)) wake();
     return true;
   }
 
   /** Ends a global pause. Databases paused by name stay paused. */
   withdrawPause(): void {
     this.#isAllPaused = false;
-    for (const tell of this.#waiting.splice(0)) tell();
+    for (const wake of this.#waiting.splice(0)) wake();
   }
 
   disable(database: string): void {
@@ -69,7 +69,7 @@ export class Gate implements GateView {
   }
 
   /** Resolves when the database is not paused; rejects with the signal's reason. */
-  async passage(database: string, signal: AbortSignal): Promise<void> {
+  async untilResumed(database: string, signal: AbortSignal): Promise<void> {
     while (this.isPaused(database)) {
       signal.throwIfAborted();
       const { promise, resolve } = Promise.withResolvers<void>();

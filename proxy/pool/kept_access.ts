@@ -10,28 +10,28 @@
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { Backend, SetDemand } from "../backend/backend.ts";
+import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { EQUALS } from "../cache/catalog_names.ts";
 
 /** The result of the last checks for a user and a database. */
-type Unchanged = {
+type CheckResult = {
   /** The interval verified as unchanged. */
   readonly from: number;
   readonly to: number;
-  cameAt: number;
+  lastLoginAt: number;
   /** Start of the last check, which may still be pending. */
-  askedAt: number;
+  checkedAt: number;
 };
 
 /** Role metadata captured when the connection was opened. */
-export type OpenedAs = {
+export type LoginInfo = {
   /** Login start time (monotonic). */
   readonly since: number;
   readonly node: NodeId;
   /** Queries the current fingerprint; undefined if the server does not support it. */
-  readonly question: string | undefined;
-  readonly answer: string;
+  readonly query: string | undefined;
+  readonly fingerprint: string;
   /** The settings of ALTER ROLE and ALTER DATABASE. */
   readonly settings?: string | undefined;
   /** Whether they make SERIALIZABLE the default, and so on the standbys too. */
@@ -50,39 +50,39 @@ export type OpenedAs = {
   readonly hasSamePassword?: (() => Promise<boolean>) | undefined;
 };
 
-type Kept = {
+type PooledSet = {
   readonly identity: { readonly user: string; readonly database: string };
   readonly backends: readonly (Backend | undefined)[];
-  readonly openedAs: OpenedAs | undefined;
+  readonly loginInfo: LoginInfo | undefined;
 };
 
 /**
  * Logins less than `BURST_GAP_MS` apart share one check for up to `CHECK_TTL_MS`. A check costs
  * about three short statements.
  */
-const CLOSE_MS = 5;
-const FRESH_MS = 100;
+const BURST_GAP_MS = 5;
+const CHECK_TTL_MS = 100;
 /** After this time a disconnecting client refreshes the check, so no login waits for it. */
-const RENEW_MS = 90;
+const REFRESH_MS = 90;
 /**
  * Reuse limit when changes cannot be detected. A server that requests a cleartext password may
  * verify it externally (LDAP, PAM, RADIUS).
  */
-const UNTOLD_MS = 10_000;
+const UNVERIFIABLE_TTL_MS = 10_000;
 /**
  * After a statement alters roles, every login is checked for this long, by when it has usually
  * committed.
  */
-const DOUBTED_MS = 1000;
-const ANSWER_WITHIN_MS = 10_000;
+const CACHE_BYPASS_MS = 1000;
+const QUERY_TIMEOUT_MS = 10_000;
 const FEATURE_NOT_SUPPORTED = "0A000";
-const REMEMBERED_MAX = 10_000;
+const CACHE_SIZE_MAX = 10_000;
 
-export class KeptAccess {
+export class AccessValidator {
   readonly #clock: Clock;
   /** By user and database. */
-  readonly #unchanged = new Map<string, Unchanged>();
-  #doubtedUntil = Number.NEGATIVE_INFINITY;
+  readonly #checks = new Map<string, CheckResult>();
+  #bypassUntil = Number.NEGATIVE_INFINITY;
 
   /** `clock` must be monotonic. */
   constructor(clock: Clock) {
@@ -90,103 +90,108 @@ export class KeptAccess {
   }
 
   /** Queries the role metadata of new connections. */
-  async note(
+  async capture(
     backends: readonly (Backend | undefined)[],
-    opened: Pick<OpenedAs, "node" | "since" | "hasSamePassword"> & { readonly demand: SetDemand },
-  ): Promise<OpenedAs | undefined> {
-    const told = await Promise.all(backends.map((each) => each && askFirst(each)));
+    opened: Pick<LoginInfo, "node" | "since" | "hasSamePassword"> & {
+      readonly demand: BackendAuthMethod;
+    },
+  ): Promise<LoginInfo | undefined> {
+    const infos = await Promise.all(backends.map((each) => each && queryRoleInfo(each)));
     const { node, since, demand, hasSamePassword } = opened;
-    const main = told[node];
+    const main = infos[node];
     // A lagging standby may still have old settings.
-    const agree = told.every((each) => each === undefined || each.settings === main?.settings);
+    const agree = infos.every((each) => each === undefined || each.settings === main?.settings);
     if (main === undefined || !agree) return undefined;
-    const isUntold = main.question === undefined || demand === "password";
+    const isUnverifiable = main.query === undefined || demand === "password";
     const expiresAt = Math.min(
-      isUntold ? since + UNTOLD_MS : Infinity,
+      isUnverifiable ? since + UNVERIFIABLE_TTL_MS : Infinity,
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
-    const { validMs: _, ...facts } = main;
-    return { ...facts, since, node, expiresAt, hasSamePassword };
+    const { validMs: _, ...info } = main;
+    return { ...info, since, node, expiresAt, hasSamePassword };
   }
 
   /** Whether a cached check allows reuse. If false, call `isCurrent`. */
-  isKnownToBeCurrent({ openedAs, identity }: Omit<Kept, "backends">): boolean {
+  isCachedAsCurrent({ loginInfo, identity }: Omit<PooledSet, "backends">): boolean {
     const now = this.#clock();
-    if (openedAs === undefined || now >= openedAs.expiresAt) return false;
-    if (openedAs.question === undefined) return true;
-    const known = this.#unchanged.get(nameOf(identity));
-    if (known === undefined || now < this.#doubtedUntil || !isFresh(known, openedAs, now))
+    if (loginInfo === undefined || now >= loginInfo.expiresAt) return false;
+    if (loginInfo.query === undefined) return true;
+    const cached = this.#checks.get(keyOf(identity));
+    if (cached === undefined || now < this.#bypassUntil || !isFresh(cached, loginInfo, now))
       return false;
-    known.cameAt = now;
+    cached.lastLoginAt = now;
     return true;
   }
 
   /** A client has sent a statement that alters roles. */
-  doubt(): void {
-    this.#doubtedUntil = this.#clock() + DOUBTED_MS;
+  invalidate(): void {
+    this.#bypassUntil = this.#clock() + CACHE_BYPASS_MS;
   }
 
   /** Whether the connections may be reused. Queries the server if necessary. */
-  async isCurrent(set: Kept): Promise<boolean> {
-    if (this.isKnownToBeCurrent(set)) return true;
-    const known = this.#unchanged.get(nameOf(set.identity));
-    if (known !== undefined) known.cameAt = this.#clock();
-    return await this.ask(set);
+  async isCurrent(set: PooledSet): Promise<boolean> {
+    if (this.isCachedAsCurrent(set)) return true;
+    const cached = this.#checks.get(keyOf(set.identity));
+    if (cached !== undefined) cached.lastLoginAt = this.#clock();
+    return await this.check(set);
   }
 
   /** Whether logins are frequent and their cached check is about to expire. */
-  needsRenewal({ openedAs, identity }: Kept): boolean {
-    const known = openedAs?.question && this.#unchanged.get(nameOf(identity));
-    if (!known) return false;
+  needsRefresh({ loginInfo, identity }: PooledSet): boolean {
+    const cached = loginInfo?.query && this.#checks.get(keyOf(identity));
+    if (!cached) return false;
     const now = this.#clock();
-    return now - known.cameAt < CLOSE_MS && now - known.askedAt >= RENEW_MS;
+    return now - cached.lastLoginAt < BURST_GAP_MS && now - cached.checkedAt >= REFRESH_MS;
   }
 
   /** Queries the server, bypassing the cache. */
-  async ask({ openedAs, identity, backends }: Kept): Promise<boolean> {
+  async check({ loginInfo, identity, backends }: PooledSet): Promise<boolean> {
     const now = this.#clock();
-    if (openedAs?.question === undefined || now >= openedAs.expiresAt) return false;
-    const { question, since, hasSamePassword } = openedAs;
-    const name = nameOf(identity);
-    const known = this.#unchanged.get(name);
-    if (known !== undefined) known.askedAt = now;
-    const backend = backends[openedAs.node];
+    if (loginInfo?.query === undefined || now >= loginInfo.expiresAt) return false;
+    const { query, since, hasSamePassword } = loginInfo;
+    const name = keyOf(identity);
+    const cached = this.#checks.get(name);
+    if (cached !== undefined) cached.checkedAt = now;
+    const backend = backends[loginInfo.node];
     const isSame =
       backend !== undefined &&
       (hasSamePassword === undefined || (await hasSamePassword())) &&
-      (await answerOf(backend, question)) === openedAs.answer;
-    if (this.#unchanged.size >= REMEMBERED_MAX) this.#unchanged.clear();
-    if (isSame) this.#unchanged.set(name, joined(this.#unchanged.get(name), since, now));
-    else this.#unchanged.delete(name);
+      (await queryFingerprint(backend, query)) === loginInfo.fingerprint;
+    if (this.#checks.size >= CACHE_SIZE_MAX) this.#checks.clear();
+    if (isSame) this.#checks.set(name, mergeIntervals(this.#checks.get(name), since, now));
+    else this.#checks.delete(name);
     return isSame;
   }
 }
 
 /** One-entry cache: clients with the same startup packet share an identity object. */
-let last: { readonly identity: Kept["identity"]; readonly name: string } | undefined;
+let last: { readonly identity: PooledSet["identity"]; readonly name: string } | undefined;
 
-function nameOf(identity: Kept["identity"]): string {
+function keyOf(identity: PooledSet["identity"]): string {
   if (last?.identity !== identity)
     last = { identity, name: `${identity.user}\0${identity.database}` };
   return last.name;
 }
 
 /** Whether the cached check covers a login at `now`. */
-const isFresh = ({ from, to, cameAt }: Unchanged, { since }: OpenedAs, now: number): boolean =>
-  now - cameAt < CLOSE_MS && from <= since && now - to < FRESH_MS;
+const isFresh = (
+  { from, to, lastLoginAt }: CheckResult,
+  { since }: LoginInfo,
+  now: number,
+): boolean => now - lastLoginAt < BURST_GAP_MS && from <= since && now - to < CHECK_TTL_MS;
 
 /** If the intervals are disjoint, the later one wins. */
-function joined(known: Unchanged | undefined, from: number, to: number): Unchanged {
-  if (known === undefined) return { from, to, cameAt: to, askedAt: to };
-  if (known.to < from) return { ...known, from, to };
-  if (to < known.from) return known;
-  return { ...known, from: Math.min(known.from, from), to: Math.max(known.to, to) };
+function mergeIntervals(cached: CheckResult | undefined, from: number, to: number): CheckResult {
+  if (cached === undefined) return { from, to, lastLoginAt: to, checkedAt: to };
+  if (cached.to < from) return { ...cached, from, to };
+  if (to < cached.from) return cached;
+  return { ...cached, from: Math.min(cached.from, from), to: Math.max(cached.to, to) };
 }
 
 // ---------------------------------------------------------------- queries
 
 /** This backend's scan count of pg_authid_rolname_index, whose OID is fixed. */
-const searches = "pg_catalog.pg_stat_get_xact_numscans(2676)";
+const indexScans = "pg_catalog.pg_stat_get_xact_numscans(2676)";
 
 /** The rows of the settings for a role in a database. Both are OIDs, or columns with them. */
 const settingsOf = (role: string, database: string): string =>
@@ -197,9 +202,9 @@ const settingsOf = (role: string, database: string): string =>
  * Avoids aggregates and sorts, which are slow to plan. Before PostgreSQL 14, catalog rows cannot be
  * array elements.
  */
-const changeable = (role: string, database: string, major: number): string =>
-  `${searches}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
-     AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database}), ${searches},
+const fingerprintColumns = (role: string, database: string, major: number): string =>
+  `${indexScans}, pg_catalog.has_database_privilege(session_user, ${database}, 'CONNECT')
+     AND (SELECT datallowconn FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database}), ${indexScans},
    extract(epoch FROM pg_catalog.pg_conf_load_time()), ARRAY(SELECT s::pg_catalog.text FROM ${settingsOf(role, database)}),
    ${major < 17 ? "false" : `(SELECT dathasloginevt FROM pg_catalog.pg_database a WHERE a.oid ${EQUALS} ${database})`}`;
 
@@ -207,12 +212,12 @@ const changeable = (role: string, database: string, major: number): string =>
  * The first query on a connection. Looks up a nonexistent role to test that index scans are
  * counted.
  */
-const firstQuestion = (
+const roleInfoSql = (
   major: number,
 ): string => `SELECT r.oid, d.oid, extract(epoch FROM r.rolvaliduntil),
    extract(epoch FROM pg_catalog.clock_timestamp()),
-   ${searches}, pg_catalog.to_regrole('"pgpool: no such role"'), ${searches},
-   ${changeable("r.oid", "d.oid", major)},
+   ${indexScans}, pg_catalog.to_regrole('"pgpool: no such role"'), ${indexScans},
+   ${fingerprintColumns("r.oid", "d.oid", major)},
    (SELECT pg_catalog.string_agg(setconfig::pg_catalog.text, ' ' ORDER BY setdatabase ${EQUALS} '0', setrole ${EQUALS} '0')
       FROM ${settingsOf("r.oid", "d.oid")}),
    pg_catalog.current_setting('default_transaction_isolation')
@@ -221,9 +226,9 @@ const firstQuestion = (
 
 type Row = readonly (string | undefined)[];
 
-type Told = {
-  readonly question: string | undefined;
-  readonly answer: string;
+type RoleInfo = {
+  readonly query: string | undefined;
+  readonly fingerprint: string;
   /** The settings in their order and without OIDs, which differ between servers that pgpool replicates. */
   readonly settings: string | undefined;
   readonly isSerializable?: boolean;
@@ -234,40 +239,42 @@ type Told = {
   readonly validMs: number;
 };
 
-async function askFirst(backend: Backend): Promise<Told> {
+async function queryRoleInfo(backend: Backend): Promise<RoleInfo> {
   const { major } = backend;
-  const row = await rowOf(backend, firstQuestion(major));
+  const row = await queryRow(backend, roleInfoSql(major));
   if (row === undefined) {
-    return { question: undefined, answer: "", settings: undefined, validMs: Infinity };
+    return { query: undefined, fingerprint: "", settings: undefined, validMs: Infinity };
   }
   const [role, database, until, now, before, , after, ...rest] = row;
   const validMs = until === undefined ? Infinity : (Number(until) - Number(now)) * 1000;
   const counts = Number(after) - Number(before) === 1;
-  const question = counts ? `SELECT ${changeable(oid(role), oid(database), major)}` : undefined;
+  const query = counts
+    ? `SELECT ${fingerprintColumns(oid(role), oid(database), major)}`
+    : undefined;
   const [settings, level] = rest.splice(-2);
   const isSerializable =
     level === "serializable" && settings?.includes("default_transaction_isolation=") === true;
-  const facts = { settings, isSerializable, hasLoginTrigger: rest.at(-1) === "t", role, database };
-  return { question, answer: answerIn(rest), ...facts, validMs };
+  const info = { settings, isSerializable, hasLoginTrigger: rest.at(-1) === "t", role, database };
+  return { query, fingerprint: fingerprintOf(rest), ...info, validMs };
 }
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;
 
-async function answerOf(backend: Backend, question: string): Promise<string | undefined> {
-  const row = await rowOf(backend, question);
-  return row && answerIn(row);
+async function queryFingerprint(backend: Backend, query: string): Promise<string | undefined> {
+  const row = await queryRow(backend, query);
+  return row && fingerprintOf(row);
 }
 
-const answerIn = ([before, mayConnect, after, ...rest]: Row): string =>
+const fingerprintOf = ([before, mayConnect, after, ...rest]: Row): string =>
   JSON.stringify([Number(after) - Number(before), mayConnect, ...rest]);
 
 /**
  * Undefined on failure. Unless the server returned an error, closes the connection, since a
  * response may still arrive.
  */
-export async function rowOf(backend: Backend, question: string): Promise<Row | undefined> {
+export async function queryRow(backend: Backend, query: string): Promise<Row | undefined> {
   try {
-    return (await queryRows(backend, question, ANSWER_WITHIN_MS))[0];
+    return (await queryRows(backend, query, QUERY_TIMEOUT_MS))[0];
   } catch (error) {
     if (!(error instanceof BackendRefused)) backend.close();
     else if (error.code === FEATURE_NOT_SUPPORTED) backend.refusesReads = true;

@@ -4,14 +4,14 @@ import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
-import type { Backend, BackendAddress, BackendLogin, BackendWorld } from "../backend/backend.ts";
+import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
 import type { Draining } from "../backend/draining.ts";
 import type { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
-import { ownLack } from "../util/own_lack.ts";
+import { resourceExhausted } from "../util/own_lack.ts";
 import type { BackendSet } from "./pool.ts";
 
 /** Reuses the secret of the existing connections. */
@@ -27,7 +27,7 @@ async function secretOf({
 }
 
 /** Credentials for another connection as the client's user. */
-export const furtherLogin = ({
+export const additionalLogin = ({
   request,
   set,
 }: {
@@ -43,7 +43,7 @@ export const furtherLogin = ({
 export interface NodeOpener {
   readonly config: Config;
   readonly draining: Pick<Draining, "isStillLive">;
-  readonly backendWorld: BackendWorld;
+  readonly backendDeps: BackendDeps;
   readonly endpoints: Pick<Endpoints, "open">;
   readonly control: EngineControl;
   addressOf(node: NodeId): BackendAddress;
@@ -105,8 +105,8 @@ function unreachable(
   error: BackendUnavailable,
 ): BackendUnavailable {
   log.write("LOG", error.message, { detail: error.detail });
-  const lack = lackOf(error);
-  if (lack !== undefined) return ownLack(lack);
+  const exhaustion = resourceErrorOf(error);
+  if (exhaustion !== undefined) return resourceExhausted(exhaustion);
   const allowed = config.backends[node]?.flag.allowToFailover ?? true;
   if (config.failover_on_backend_error && allowed) {
     control.suspect(node, error.detail ?? error.message);

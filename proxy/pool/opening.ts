@@ -5,7 +5,7 @@ import { isLive, type NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
 import type { ClusterWatch } from "./primary_search.ts";
 
-export class Opening {
+export class ParallelConnect {
   /** By node id. Undefined for attempts cancelled by `abortPending`. */
   readonly opened: (Backend | undefined)[] = [];
   /** Nodes without a result yet. */
@@ -13,12 +13,12 @@ export class Opening {
   /** The errors of nodes that have failed. */
   readonly failures = new Map<NodeId, unknown>();
   readonly #attempts: Promise<unknown>[] = [];
-  readonly #giveUp = new AbortController();
+  readonly #abort = new AbortController();
   readonly #open: (node: NodeId, signal: AbortSignal) => Promise<Backend>;
   readonly #signal: AbortSignal;
 
   constructor(signal: AbortSignal, open: (node: NodeId, signal: AbortSignal) => Promise<Backend>) {
-    this.#signal = AbortSignal.any([signal, this.#giveUp.signal]);
+    this.#signal = AbortSignal.any([signal, this.#abort.signal]);
     this.#open = open;
   }
 
@@ -35,7 +35,7 @@ export class Opening {
   async #attempt(node: NodeId): Promise<Backend> {
     try {
       const backend = await this.#open(node, this.#signal);
-      if (this.#giveUp.signal.aborted) backend.close();
+      if (this.#abort.signal.aborted) backend.close();
       else this.opened[node] = backend;
       return backend;
     } catch (error) {
@@ -52,30 +52,30 @@ export class Opening {
   }
 
   /** Established connections stay open. */
-  abandonRest(): void {
-    this.#giveUp.abort(new Error("given up"));
+  abortPending(): void {
+    this.#abort.abort(new Error("given up"));
   }
 
-  abandon(): void {
-    this.abandonRest();
+  abort(): void {
+    this.abortPending();
     for (const backend of this.opened) backend?.close();
   }
 }
 
 /** How long to wait for an unreachable node to be detached. */
-const DETACHED_WITHIN_MS = 5000;
-const LOOK_AGAIN_MS = 250;
+const DETACH_TIMEOUT_MS = 5000;
+const POLL_INTERVAL_MS = 250;
 
 /**
  * Native replication must write to all live nodes. Resolves when each is connected or detached,
  * including nodes attached meanwhile. Rejects if a node refuses the login.
  */
-export async function openEverywhere(
-  opening: Opening,
+export async function connectAllNodes(
+  opening: ParallelConnect,
   cluster: ClusterWatch,
   signal: AbortSignal,
 ): Promise<void> {
-  let until: number | undefined;
+  let deadline: number | undefined;
   for (;;) {
     signal.throwIfAborted();
     const missing = cluster.state.nodes.filter(
@@ -83,21 +83,22 @@ export async function openEverywhere(
     );
     if (missing.length === 0) break;
     // Back off if a server closes each connection immediately.
-    const isAgain = missing.some(({ id }) => opening.opened[id] !== undefined);
+    const isRetry = missing.some(({ id }) => opening.opened[id] !== undefined);
     for (const { id } of missing) {
       const isNew = !opening.pending.has(id) && !opening.failures.has(id);
       if (isNew) void opening.begin(id).catch(() => undefined);
     }
     const failed = missing.find(({ id }) => opening.failures.has(id));
     if (failed === undefined) {
-      const paused = cluster.stateChanged(LOOK_AGAIN_MS);
-      await (isAgain ? paused : Promise.race([opening.settled(), paused]));
+      const paused = cluster.stateChanged(POLL_INTERVAL_MS);
+      await (isRetry ? paused : Promise.race([opening.settled(), paused]));
       continue;
     }
     const failure = opening.failures.get(failed.id);
-    until ??= cluster.steadyClock() + DETACHED_WITHIN_MS;
-    if (!(failure instanceof BackendUnavailable) || cluster.steadyClock() >= until) throw failure;
-    await cluster.stateChanged(LOOK_AGAIN_MS);
+    deadline ??= cluster.steadyClock() + DETACH_TIMEOUT_MS;
+    if (!(failure instanceof BackendUnavailable) || cluster.steadyClock() >= deadline)
+      throw failure;
+    await cluster.stateChanged(POLL_INTERVAL_MS);
   }
-  opening.abandonRest();
+  opening.abortPending();
 }

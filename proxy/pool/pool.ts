@@ -8,8 +8,8 @@
  */
 import type { BackendSecret } from "../../core/auth/dialogue.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
-import type { Backend, SetDemand } from "../backend/backend.ts";
-import type { OpenedAs } from "./kept_access.ts";
+import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
+import type { LoginInfo } from "./kept_access.ts";
 
 type SetIdentity = {
   /** The startup packet as text, with parameters sorted by name. */
@@ -23,11 +23,11 @@ type SetIdentity = {
 export class BackendSet {
   readonly identity: SetIdentity;
   readonly #backends: (Backend | undefined)[];
-  readonly demand: SetDemand;
+  readonly authMethod: BackendAuthMethod;
   /** The password or key that opened the connections. The next client is checked against it. */
   readonly secret: BackendSecret | undefined;
   /** Undefined if the set is not reusable. */
-  readonly openedAs: OpenedAs | undefined;
+  readonly loginInfo: LoginInfo | undefined;
   /** Prevents reuse when a new connection would differ, as after ALTER ROLE. */
   isOutdated = false;
   /** Milliseconds since the epoch. */
@@ -38,25 +38,25 @@ export class BackendSet {
   releasedAt = 0;
   /** It has been idle for server_check_delay. */
   needsCheck = false;
-  takenAt: number;
+  acquiredAt: number;
   /** slot × max_pool + pool id. */
-  place = -1;
+  position = -1;
 
   constructor(options: {
     readonly identity: SetIdentity;
     readonly backends: readonly (Backend | undefined)[];
-    readonly demand: SetDemand;
+    readonly demand: BackendAuthMethod;
     readonly secret: BackendSecret | undefined;
-    readonly openedAs: OpenedAs | undefined;
+    readonly loginInfo: LoginInfo | undefined;
     readonly now: number;
   }) {
     this.identity = options.identity;
     this.#backends = [...options.backends];
-    this.demand = options.demand;
+    this.authMethod = options.demand;
     this.secret = options.secret;
-    this.openedAs = options.openedAs;
+    this.loginInfo = options.loginInfo;
     this.openedAt = options.now;
-    this.takenAt = options.now;
+    this.acquiredAt = options.now;
   }
 
   /** By node id; undefined where the node was down when the set was opened. */
@@ -68,8 +68,8 @@ export class BackendSet {
     return this.#backends.some((backend) => backend?.isRetired);
   }
 
-  get hasOtherUser(): boolean {
-    return this.#backends.some((backend) => backend?.hasOtherUser);
+  get hasUserChanged(): boolean {
+    return this.#backends.some((backend) => backend?.hasUserChanged);
   }
 
   /** Replaces a connection that was lost. */
@@ -92,7 +92,7 @@ export class BackendSet {
 export function isComplete(
   backends: readonly (Pick<Backend, "closed"> | undefined)[],
   state: ClusterState,
-  isDoubtful: (node: NodeId) => boolean,
+  isSlow: (node: NodeId) => boolean,
 ): boolean {
   const isRaw = state.mode === "raw";
   const primary = primaryOrMain(state);
@@ -102,36 +102,36 @@ export function isComplete(
     const isOpen = backend !== undefined && !backend.closed;
     if (isOpen === isLive(node)) continue;
     if (isOpen) return false;
-    const mayLack = isRaw ? id !== primary : backend === undefined && isDoubtful(id);
-    if (!mayLack) return false;
+    const mayBeMissing = isRaw ? id !== primary : backend === undefined && isSlow(id);
+    if (!mayBeMissing) return false;
   }
   return true;
 }
 
 export class Pool {
   readonly #slotCount: number;
-  readonly #placesPerSlot: number;
-  readonly #places: (BackendSet | undefined)[];
+  readonly #setsPerSlot: number;
+  readonly #positions: (BackendSet | undefined)[];
   readonly #idle = new Map<string, BackendSet[]>();
   #size = 0;
 
-  constructor(options: { readonly slotCount: number; readonly placesPerSlot: number }) {
+  constructor(options: { readonly slotCount: number; readonly setsPerSlot: number }) {
     this.#slotCount = options.slotCount;
-    this.#placesPerSlot = Math.max(1, options.placesPerSlot);
-    this.#places = new Array(this.#slotCount * this.#placesPerSlot).fill(undefined);
+    this.#setsPerSlot = Math.max(1, options.setsPerSlot);
+    this.#positions = new Array(this.#slotCount * this.#setsPerSlot).fill(undefined);
   }
 
   /** For SHOW pool_pools. */
   at(slot: number, poolId: number): BackendSet | undefined {
-    return this.#places[slot * this.#placesPerSlot + poolId];
+    return this.#positions[slot * this.#setsPerSlot + poolId];
   }
 
-  get placesPerSlot(): number {
-    return this.#placesPerSlot;
+  get setsPerSlot(): number {
+    return this.#setsPerSlot;
   }
 
   *idle(): Generator<BackendSet> {
-    for (const set of this.#places) if (set !== undefined && !set.inUse) yield set;
+    for (const set of this.#positions) if (set !== undefined && !set.inUse) yield set;
   }
 
   /** Counts idle and active sets. */
@@ -140,19 +140,19 @@ export class Pool {
   }
 
   /** The set that `acquire` would return. */
-  next(key: string): BackendSet | undefined {
+  peek(key: string): BackendSet | undefined {
     return this.#idle.get(key)?.at(-1);
   }
 
   /** Acquires the most recently used idle set for `key` and moves it to `slot`. */
-  take(key: string, slot: number, now: number): BackendSet | undefined {
+  acquire(key: string, slot: number, now: number): BackendSet | undefined {
     const sets = this.#idle.get(key);
     const set = sets?.pop();
     if (set === undefined) return undefined;
     if (sets?.length === 0) this.#idle.delete(key);
     set.inUse = true;
     set.useCount++;
-    set.takenAt = now;
+    set.acquiredAt = now;
     this.#move(set, slot);
     return set;
   }
@@ -161,18 +161,18 @@ export class Pool {
    * If `slot` is full, removes and returns its least recently used set, as Pgpool-II does. One is
    * always idle, since a slot serves one client at a time.
    */
-  makeRoom(slot: number): BackendSet | undefined {
-    if (this.#freePlace(slot) >= 0) return undefined;
+  evictIfFull(slot: number): BackendSet | undefined {
+    if (this.#freePosition(slot) >= 0) return undefined;
     const victim = this.#oldestIdle(slot);
     if (victim !== undefined) this.remove(victim);
     return victim;
   }
 
   add(set: BackendSet, slot: number): void {
-    const place = this.#freePlace(slot);
-    if (place < 0) return; // no free position, so the set is not pooled
-    set.place = place;
-    this.#places[place] = set;
+    const position = this.#freePosition(slot);
+    if (position < 0) return; // no free position, so the set is not pooled
+    set.position = position;
+    this.#positions[position] = set;
     this.#size++;
   }
 
@@ -180,7 +180,7 @@ export class Pool {
   release(set: BackendSet, now: number): boolean {
     set.inUse = false;
     set.releasedAt = now;
-    if (set.place < 0) return false;
+    if (set.position < 0) return false;
     const sets = this.#idle.get(set.identity.key);
     if (sets === undefined) this.#idle.set(set.identity.key, [set]);
     else sets.push(set);
@@ -189,11 +189,11 @@ export class Pool {
 
   /** Removes a set, idle or in use. The caller closes it. */
   remove(set: BackendSet): void {
-    if (set.place >= 0 && this.#places[set.place] === set) {
-      this.#places[set.place] = undefined;
+    if (set.position >= 0 && this.#positions[set.position] === set) {
+      this.#positions[set.position] = undefined;
       this.#size--;
     }
-    set.place = -1;
+    set.position = -1;
     const sets = this.#idle.get(set.identity.key);
     const index = sets?.indexOf(set) ?? -1;
     if (sets === undefined || index < 0) return;
@@ -203,7 +203,7 @@ export class Pool {
 
   /** Removes and returns the idle sets for which `test` holds. */
   removeIdle(test: (set: BackendSet) => boolean): BackendSet[] {
-    const removed = this.#places.filter(
+    const removed = this.#positions.filter(
       (set): set is BackendSet => set !== undefined && !set.inUse && test(set),
     );
     for (const set of removed) this.remove(set);
@@ -212,7 +212,7 @@ export class Pool {
 
   /** Moves a slot's idle sets to `others`. Removes and returns those that do not fit. */
   vacate(slot: number, others: readonly { readonly index: number }[]): BackendSet[] {
-    const hasFree = ({ index }: { readonly index: number }) => this.#freePlace(index) >= 0;
+    const hasFree = ({ index }: { readonly index: number }) => this.#freePosition(index) >= 0;
     return this.removeIdle((set) => {
       if (this.slotOf(set) !== slot) return false;
       const other = others.find(hasFree);
@@ -222,22 +222,22 @@ export class Pool {
   }
 
   slotOf(set: BackendSet): number {
-    return set.place < 0 ? -1 : Math.floor(set.place / this.#placesPerSlot);
+    return set.position < 0 ? -1 : Math.floor(set.position / this.#setsPerSlot);
   }
 
-  #freePlace(slot: number): number {
-    const first = slot * this.#placesPerSlot;
-    for (let place = first; place < first + this.#placesPerSlot; place++) {
-      if (this.#places[place] === undefined) return place;
+  #freePosition(slot: number): number {
+    const first = slot * this.#setsPerSlot;
+    for (let position = first; position < first + this.#setsPerSlot; position++) {
+      if (this.#positions[position] === undefined) return position;
     }
     return -1;
   }
 
   #oldestIdle(slot: number): BackendSet | undefined {
     let oldest: BackendSet | undefined;
-    const first = slot * this.#placesPerSlot;
-    for (let place = first; place < first + this.#placesPerSlot; place++) {
-      const set = this.#places[place];
+    const first = slot * this.#setsPerSlot;
+    for (let position = first; position < first + this.#setsPerSlot; position++) {
+      const set = this.#positions[position];
       if (set === undefined || set.inUse) continue;
       if (oldest === undefined || set.releasedAt < oldest.releasedAt) oldest = set;
     }
@@ -246,21 +246,21 @@ export class Pool {
 
   /** Uses a free position, or swaps with the slot's least recently used set. */
   #move(set: BackendSet, slot: number): void {
-    const from = set.place;
-    if (Math.floor(from / this.#placesPerSlot) === slot) return;
-    const free = this.#freePlace(slot);
+    const from = set.position;
+    if (Math.floor(from / this.#setsPerSlot) === slot) return;
+    const free = this.#freePosition(slot);
     if (free >= 0) {
-      this.#places[from] = undefined;
-      this.#places[free] = set;
-      set.place = free;
+      this.#positions[from] = undefined;
+      this.#positions[free] = set;
+      set.position = free;
       return;
     }
     const other = this.#oldestIdle(slot);
     if (other === undefined) return;
-    const to = other.place;
-    this.#places[from] = other;
-    other.place = from;
-    this.#places[to] = set;
-    set.place = to;
+    const to = other.position;
+    this.#positions[from] = other;
+    other.position = from;
+    this.#positions[to] = set;
+    set.position = to;
   }
 }

@@ -16,20 +16,20 @@ import { SettingsLost } from "./repeated_settings.ts";
 export const PRIMARY_WAIT_MS = 30_000;
 const RETRY_MS = 250;
 /** Per connection attempt. The next one may target another node, if the primary has changed. */
-const ATTEMPT_MS = 5000;
+const ATTEMPT_TIMEOUT_MS = 5000;
 /** Timeout for probing whether the lost primary is back. */
-const RETURN_MS = 1000;
+const RETURN_TIMEOUT_MS = 1000;
 /**
  * After the primary is quarantined, the other pgpools usually agree on a failover within this time.
  */
-const VOTES_MS = 5000;
+const CONSENSUS_WAIT_MS = 5000;
 
 export interface ClusterWatch {
   readonly state: ClusterState;
   readonly timeOfDay: Clock;
   readonly steadyClock: Clock;
   /** An external tool promotes a standby, after its own failure detection delay. */
-  readonly othersPromote?: boolean;
+  readonly hasExternalFailover?: boolean;
   /** Resolves on the next cluster change or after `timeoutMs`. */
   stateChanged(timeoutMs: number): Promise<void>;
 }
@@ -40,15 +40,15 @@ interface WaitingClient {
   /** Switches to the primary if already connected to it. */
   follow(): void;
   /** Switches to any live node, even a read-only one. Rejects like `open`. */
-  acceptAnyNode(limitMs: number): Promise<void>;
+  acceptAnyNode(timeoutMs: number): Promise<void>;
   /** Whether the session can continue on the connection that `open` would give, without losing anything. */
   mayAdopt(node: NodeId): boolean;
   /** Whether this node is the lost one, which may get a successor, or the session has a connection to it. */
   mayFollowLater(node: NodeId): boolean;
   /** Whether the lost node accepts writes again, so no failover will follow. False on timeout. */
-  hasReturned(node: NodeId, limitMs: number): Promise<boolean>;
+  hasReturned(node: NodeId, timeoutMs: number): Promise<boolean>;
   /** Rejects on timeout. */
-  open(node: NodeId, limitMs: number): Promise<Backend>;
+  open(node: NodeId, timeoutMs: number): Promise<Backend>;
   adopt(backend: Backend): void;
 }
 
@@ -57,30 +57,30 @@ export async function findPrimary(
   client: WaitingClient,
   cluster: ClusterWatch,
 ): Promise<PgpoolError | undefined> {
-  let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
+  let deadline = cluster.steadyClock() + PRIMARY_WAIT_MS;
   let failure: PgpoolError | undefined;
   for (;;) {
-    if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
+    if (isDraining(cluster.state)) deadline = cluster.steadyClock() + PRIMARY_WAIT_MS;
     client.follow();
     if (client.isOver()) return undefined;
-    const leftMs = until - cluster.steadyClock();
+    const remainingMs = deadline - cluster.steadyClock();
     const node = settledPrimaryOrMain(cluster.state);
     if (node !== undefined && !client.mayAdopt(node)) {
-      if (leftMs <= 0 || !client.mayFollowLater(node)) return settingsLost(node);
+      if (remainingMs <= 0 || !client.mayFollowLater(node)) return settingsLost(node);
       const { state } = cluster;
-      const hasReturned = !isDraining(state) && (await client.hasReturned(node, RETURN_MS));
+      const hasReturned = !isDraining(state) && (await client.hasReturned(node, RETURN_TIMEOUT_MS));
       if (hasReturned && cluster.state === state && !client.isOver()) return settingsLost(node);
-    } else if (leftMs <= 0) {
+    } else if (remainingMs <= 0) {
       try {
-        await client.acceptAnyNode(ATTEMPT_MS);
+        await client.acceptAnyNode(ATTEMPT_TIMEOUT_MS);
       } catch (error) {
         if (error instanceof SettingsLost) failure = error;
       }
-      return client.isOver() ? undefined : (failure ?? nobodyTakesWrites());
+      return client.isOver() ? undefined : (failure ?? noWritableNode());
     } else if (node !== undefined) {
       try {
         const { primary } = cluster.state;
-        const backend = await client.open(node, Math.min(leftMs, ATTEMPT_MS));
+        const backend = await client.open(node, Math.min(remainingMs, ATTEMPT_TIMEOUT_MS));
         // Meanwhile the client may have left, or the node may be detached or promoted.
         const { state } = cluster;
         const isOutdated = settledPrimaryOrMain(state) !== node || state.primary !== primary;
@@ -100,10 +100,10 @@ export async function findPrimary(
 
 /** Delays a login until a failover ends. False on timeout or abort. */
 export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): Promise<boolean> {
-  let until = cluster.steadyClock() + PRIMARY_WAIT_MS;
+  let deadline = cluster.steadyClock() + PRIMARY_WAIT_MS;
   while (settledPrimaryOrMain(cluster.state) === undefined && isPrimaryExpected(cluster)) {
-    if (isDraining(cluster.state)) until = cluster.steadyClock() + PRIMARY_WAIT_MS;
-    if (cluster.steadyClock() >= until || signal.aborted) return false;
+    if (isDraining(cluster.state)) deadline = cluster.steadyClock() + PRIMARY_WAIT_MS;
+    if (cluster.steadyClock() >= deadline || signal.aborted) return false;
     await cluster.stateChanged(RETRY_MS);
   }
   return true;
@@ -112,17 +112,17 @@ export async function awaitPrimary(cluster: ClusterWatch, signal: AbortSignal): 
 function isPrimaryExpected(cluster: ClusterWatch): boolean {
   const { ongoing, lostPrimary, quarantinedPrimary, nodes } = cluster.state;
   if (ongoing !== undefined) return true;
-  if (cluster.othersPromote === true && lostPrimary !== undefined) return true;
+  if (cluster.hasExternalFailover === true && lostPrimary !== undefined) return true;
   const quarantined = nodes.find(({ id }) => id === quarantinedPrimary);
   if (quarantined === undefined) return false;
   // The system clock may have been set back.
-  return Math.abs(cluster.timeOfDay() - quarantined.lastStatusChange) < VOTES_MS;
+  return Math.abs(cluster.timeOfDay() - quarantined.lastStatusChange) < CONSENSUS_WAIT_MS;
 }
 
 const settingsLost = (node: NodeId) =>
   new SettingsLost(`A new connection to DB node ${node} would not have them.`);
 
-const nobodyTakesWrites = () =>
+const noWritableNode = () =>
   new BackendUnavailable("there is no DB node that takes writes", {
     sqlstate: "57P01",
     detail: `none was found within ${PRIMARY_WAIT_MS / 1000} seconds after the last one was lost`,

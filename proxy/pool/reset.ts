@@ -5,7 +5,7 @@ import { backendBodySizeMax, type Frame, FrameDecoder } from "../../core/wire/fr
 import type { Backend } from "../backend/backend.ts";
 import type { ResetQueries } from "../backend/reset_queries.ts";
 import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
-import { isUsualAnswer } from "../session/protocol/usual_answer.ts";
+import { isSuccessResponse } from "../session/protocol/usual_answer.ts";
 import type { ConnHandler } from "../transport/conn.ts";
 import type { BackendSet } from "./pool.ts";
 
@@ -18,7 +18,7 @@ export class Reset implements ConnHandler {
   readonly #queries: ResetQueries;
   readonly #onDone: (isClean: boolean) => void;
   /** Pending responses; 0 when finished. */
-  #left: number;
+  #pending: number;
   /** Created only for an unexpected or fragmented response. */
   #decoder: FrameDecoder | undefined;
 
@@ -26,12 +26,12 @@ export class Reset implements ConnHandler {
     this.#backend = backend;
     this.#queries = queries;
     this.#onDone = onDone;
-    this.#left = queries.texts.length;
+    this.#pending = queries.statements.length;
   }
 
   begin(): void {
     const { conn, closed } = this.#backend;
-    if (this.#left === 0) {
+    if (this.#pending === 0) {
       this.#onDone(true);
       return;
     }
@@ -45,12 +45,12 @@ export class Reset implements ConnHandler {
   }
 
   /** Called on timeout. */
-  giveUp(): void {
+  abort(): void {
     this.#end(false);
   }
 
   onData(chunk: Uint8Array): void {
-    if (this.#left === 1 && this.#decoder === undefined && isUsualAnswer(chunk)) {
+    if (this.#pending === 1 && this.#decoder === undefined && isSuccessResponse(chunk)) {
       this.#end(true);
       return;
     }
@@ -58,7 +58,7 @@ export class Reset implements ConnHandler {
     try {
       for (const frame of this.#decoder.push(chunk)) {
         this.#read(frame);
-        if (this.#left === 0) return;
+        if (this.#pending === 0) return;
       }
     } catch {
       this.#end(false); // protocol violation
@@ -67,10 +67,10 @@ export class Reset implements ConnHandler {
 
   #read(frame: Frame): void {
     if (frame.type === BACKEND.ErrorResponse) this.#end(false);
-    else if (frame.type === BACKEND.ParameterStatus) this.#backend.rememberParameter(frame.raw);
+    else if (frame.type === BACKEND.ParameterStatus) this.#backend.recordParameter(frame.raw);
     else if (frame.type === BACKEND.ReadyForQuery) {
-      if (this.#left === 1) this.#end(frame.body[0] === IDLE);
-      else this.#left--;
+      if (this.#pending === 1) this.#end(frame.body[0] === IDLE);
+      else this.#pending--;
     }
   }
 
@@ -82,8 +82,8 @@ export class Reset implements ConnHandler {
   }
 
   #end(isClean: boolean): void {
-    if (this.#left === 0) return;
-    this.#left = 0;
+    if (this.#pending === 0) return;
+    this.#pending = 0;
     this.#backend.conn.handler = this.#backend;
     this.#onDone(isClean);
   }
@@ -92,24 +92,24 @@ export class Reset implements ConnHandler {
 const RESET_TIMEOUT_MS = 10_000;
 
 /** The connections that the session used. Undefined if the set is not reusable. */
-export function usedIn(
-  { openedAs, backends }: BackendSet,
+export function backendsToReset(
+  { loginInfo, backends }: BackendSet,
   links: readonly (NodeLink | undefined)[],
 ): readonly Backend[] | undefined {
-  if (openedAs === undefined) return undefined;
+  if (loginInfo === undefined) return undefined;
   const used: Backend[] = [];
   for (const backend of backends) {
     if (backend === undefined) continue;
     const link = links[backend.node];
     if (link === undefined || backend.closed) return undefined;
-    if (link.touched) used.push(backend);
+    if (link.dirty) used.push(backend);
   }
   return used;
 }
 
 export class SessionReset {
   readonly #resets: readonly Reset[];
-  readonly #until: number;
+  readonly #deadline: number;
 
   /** Calls `onDone` once, possibly synchronously; with false if any reset failed. */
   constructor(
@@ -118,14 +118,14 @@ export class SessionReset {
     now: number,
     onDone: (isClean: boolean) => void,
   ) {
-    this.#until = now + RESET_TIMEOUT_MS;
-    let left = used.length;
+    this.#deadline = now + RESET_TIMEOUT_MS;
+    let pending = used.length;
     let isClean = true;
     this.#resets = used.map(
       (backend) =>
         new Reset(backend, queriesFor(backend.node), (wasReset) => {
           isClean &&= wasReset;
-          if (--left === 0) onDone(isClean);
+          if (--pending === 0) onDone(isClean);
         }),
     );
     for (const reset of this.#resets) reset.begin();
@@ -134,6 +134,6 @@ export class SessionReset {
 
   /** Called once a second. */
   tick(now: number): void {
-    if (now >= this.#until) for (const reset of this.#resets) reset.giveUp();
+    if (now >= this.#deadline) for (const reset of this.#resets) reset.abort();
   }
 }

@@ -39,7 +39,7 @@ export type SlotRecord = {
   readonly lastUsedAt?: number;
 };
 
-export type Holder = {
+export type SlotHolder = {
   readonly slotTakenAt: number;
   /** When it was last seen idle. */
   readonly idleSeenAt: number;
@@ -49,7 +49,10 @@ export type Holder = {
  * Whether long-lived idle clients, such as an application's pool, hold all slots. A client running
  * one long statement does not count, since it may disconnect afterwards.
  */
-export const areHeldForGood = (holders: readonly (Holder | undefined)[], before: number): boolean =>
+export const areHeldIndefinitely = (
+  holders: readonly (SlotHolder | undefined)[],
+  before: number,
+): boolean =>
   holders.every(
     (holder) => holder !== undefined && holder.slotTakenAt < before && holder.idleSeenAt > before,
   );
@@ -61,26 +64,26 @@ type Waiter = {
   readonly admit: (slot: Slot) => void;
 };
 
-type Expected = { readonly client: object; readonly slot: Slot };
+type Reservation = { readonly client: object; readonly slot: Slot };
 
 /**
  * In transaction pooling a client may pass its virtual pid to pg_terminate_backend(), so these are
  * above real pids and within 31 bits.
  */
-const FIRST_NUMBER = 1_000_000_000;
+const FIRST_VIRTUAL_PID = 1_000_000_000;
 
 export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
   readonly #onWait: (() => void) | undefined;
   /** Free slots whose pid is already logged for newly connected clients. */
-  readonly #expected: Expected[] = [];
+  readonly #reserved: Reservation[] = [];
   readonly #waiting = new Set<Waiter>();
   /** How many of these are other engines. */
   #requests = 0;
   #nextPid: number;
   /** Nesting depth of `block`. */
-  #shut = 0;
+  #blockCount = 0;
 
   constructor(options: {
     readonly count: number;
@@ -108,14 +111,14 @@ export class Slots {
   }
 
   /** Gives at most `count` free slots to another engine. */
-  give(count: number): readonly SlotRecord[] {
-    const lacking = Math.max(0, count - this.#free.length);
-    for (const { slot } of this.#expected.splice(0, lacking)) this.#free.push(slot);
+  donate(count: number): readonly SlotRecord[] {
+    const missing = Math.max(0, count - this.#free.length);
+    for (const { slot } of this.#reserved.splice(0, missing)) this.#free.push(slot);
     return this.#free.splice(0, count).map((slot) => this.#remove(slot));
   }
 
   /** Gives a slot to another engine after the current waiters are served. */
-  giveInTurn(): Promise<SlotRecord> {
+  donateWhenFree(): Promise<SlotRecord> {
     return new Promise((resolve) => {
       this.#requests++;
       const admit = (slot: Slot) => {
@@ -133,7 +136,7 @@ export class Slots {
   }
 
   /** Adds slots of another engine. */
-  take(records: readonly SlotRecord[]): void {
+  adopt(records: readonly SlotRecord[]): void {
     const taken = records.map((record) => new Slot(record));
     this.#all.push(...taken);
     this.#free.push(...taken);
@@ -141,7 +144,7 @@ export class Slots {
   }
 
   get freeCount(): number {
-    return this.#free.length + this.#expected.length;
+    return this.#free.length + this.#reserved.length;
   }
 
   get busyCount(): number {
@@ -149,8 +152,8 @@ export class Slots {
   }
 
   /** Whether clients wait although slots may be free. */
-  get isShut(): boolean {
-    return this.#shut > 0;
+  get isBlocked(): boolean {
+    return this.#blockCount > 0;
   }
 
   get waitingCount(): number {
@@ -171,35 +174,35 @@ export class Slots {
   }
 
   /** Tentatively reserves a slot, and returns its pid for the new client's log lines. */
-  expect(client: object): number {
+  reserve(client: object): number {
     const slot = this.#free.pop();
     if (slot === undefined) return this.#nextPid++;
-    this.#expected.push({ client, slot });
+    this.#reserved.push({ client, slot });
     return slot.pid;
   }
 
   /** For clients that never need a slot. */
-  newNumber(): number {
-    return FIRST_NUMBER + (this.#nextPid++ % FIRST_NUMBER);
+  newVirtualPid(): number {
+    return FIRST_VIRTUAL_PID + (this.#nextPid++ % FIRST_VIRTUAL_PID);
   }
 
   /** The client disconnected before acquiring a slot, or needs none. */
-  forget(client: object): void {
-    const slot = this.#takeExpected(client);
+  unreserve(client: object): void {
+    const slot = this.#takeReserved(client);
     if (slot !== undefined) this.#free.push(slot);
   }
 
-  #takeExpected(client: object | undefined): Slot | undefined {
-    const expected = this.#expected;
-    const at = expected.findIndex((each) => each.client === client);
+  #takeReserved(client: object | undefined): Slot | undefined {
+    const reserved = this.#reserved;
+    const at = reserved.findIndex((each) => each.client === client);
     if (at < 0) return undefined;
-    return (at === 0 ? expected.shift() : expected.splice(at, 1)[0])?.slot;
+    return (at === 0 ? reserved.shift() : reserved.splice(at, 1)[0])?.slot;
   }
 
   /** Waits in FIFO order if no slot is free. Rejects with the signal's reason. */
   acquire(signal: AbortSignal, client?: object, now = 0): Promise<Slot> | Slot {
     if (signal.aborted) return Promise.reject(signal.reason as Error);
-    const slot = this.takeFree(client);
+    const slot = this.tryAcquire(client);
     if (slot !== undefined) return slot;
     return new Promise((resolve, reject) => {
       const onAbort = () => {
@@ -229,11 +232,11 @@ export class Slots {
 
   /** Makes all new clients wait until the matching `unblock`. */
   shut(): void {
-    this.#shut++;
+    this.#blockCount++;
   }
 
   open(): void {
-    this.#shut--;
+    this.#blockCount--;
     this.#admit();
     if (this.waitingCount > 0) this.#onWait?.();
   }
@@ -241,7 +244,7 @@ export class Slots {
   #admit(): void {
     if (this.#waiting.size === 0) return;
     for (const waiter of this.#waiting) {
-      const slot = this.takeFree(waiter.client);
+      const slot = this.tryAcquire(waiter.client);
       if (slot === undefined) return;
       this.#waiting.delete(waiter);
       waiter.admit(slot);
@@ -252,13 +255,13 @@ export class Slots {
    * Prefers the client's reservation, then a free slot, then another client's reservation.
    * Undefined if it must wait.
    */
-  takeFree(client: object | undefined): Slot | undefined {
-    if (this.#shut > 0) return undefined;
-    return this.#takeExpected(client) ?? this.#free.pop() ?? this.#expected.shift()?.slot;
+  tryAcquire(client: object | undefined): Slot | undefined {
+    if (this.#blockCount > 0) return undefined;
+    return this.#takeReserved(client) ?? this.#free.pop() ?? this.#reserved.shift()?.slot;
   }
 
   /** Emulates a child process restart. */
-  renew(slot: Slot, now: number): void {
+  recycle(slot: Slot, now: number): void {
     slot.pid = this.#nextPid++;
     slot.startedAt = now;
     slot.clientCount = 0;
@@ -266,6 +269,6 @@ export class Slots {
   }
 
   isFree(slot: Slot): boolean {
-    return this.#free.includes(slot) || this.#expected.some((each) => each.slot === slot);
+    return this.#free.includes(slot) || this.#reserved.some((each) => each.slot === slot);
   }
 }

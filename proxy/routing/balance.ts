@@ -60,14 +60,14 @@ export function chooseLoadBalanceNode(
     excluded = primary;
   } else if (redirect !== undefined) {
     const node = redirect.node === "primary" ? primary : redirect.node;
-    if (node !== primary && isTooLate(cluster, rules, node)) {
+    if (node !== primary && isLagging(cluster, rules, node)) {
       if (rules.preferLowerDelay) return leastDelayed(reader, cluster, rules);
     }
     if (isChosen) return node;
     excluded = node;
   }
-  const winner = drawByWeight(reader, cluster, excluded, random());
-  if (rules.preferLowerDelay && isTooLate(cluster, rules, winner)) {
+  const winner = pickByWeight(reader, cluster, excluded, random());
+  if (rules.preferLowerDelay && isLagging(cluster, rules, winner)) {
     return leastDelayed(reader, cluster, rules);
   }
   return winner;
@@ -85,21 +85,21 @@ export function needsRebalancing(before: ClusterState, after: ClusterState): boo
 }
 
 /** The node that this seed selects, ignoring lag; undefined while that node is lagging. */
-export function nodeOfLot(
+export function nodeForSeed(
   reader: Reader,
   cluster: ClusterState,
   rules: RoutingRules,
-  lot: number,
+  balanceSeed: number,
 ): NodeId | undefined {
-  const plainRules = rules.preferLowerDelay ? { ...rules, preferLowerDelay: false } : rules;
-  const node = chooseLoadBalanceNode(reader, cluster, plainRules, drawsOf(lot));
-  return isTooLate(cluster, rules, node) ? undefined : node;
+  const baseRules = rules.preferLowerDelay ? { ...rules, preferLowerDelay: false } : rules;
+  const node = chooseLoadBalanceNode(reader, cluster, baseRules, seededRandom(balanceSeed));
+  return isLagging(cluster, rules, node) ? undefined : node;
 }
 
 /** A repeatable sequence for one selection: the low bits of the seed, then the seed itself. */
-export function drawsOf(lot: number): Random {
+export function seededRandom(balanceSeed: number): Random {
   let count = 0;
-  return () => (count++ === 0 ? (lot * 2 ** 20) % 1 : lot);
+  return () => (count++ === 0 ? (balanceSeed * 2 ** 20) % 1 : balanceSeed);
 }
 
 /** The redirect list that applies: application_name comes before database, database before user. */
@@ -130,7 +130,7 @@ function firstUsable(reader: Reader, cluster: ClusterState): NodeId {
 }
 
 /** Chooses a node by weight: each node has its part of [0, 1), in the order of ids. */
-function drawByWeight(
+function pickByWeight(
   reader: Reader,
   cluster: ClusterState,
   excluded: NodeId | undefined,
@@ -156,7 +156,7 @@ function drawByWeight(
  * Whether the node exceeds the lag threshold or will never catch up (streaming replication only).
  * Lag is compared only with the threshold of the same unit; Pgpool-II compares it with both.
  */
-export function isTooLate(cluster: ClusterState, rules: RoutingRules, id: NodeId): boolean {
+export function isLagging(cluster: ClusterState, rules: RoutingRules, id: NodeId): boolean {
   const node = cluster.nodes[id];
   if (node === undefined || cluster.mode !== "streaming_replication") return false;
   if (id === cluster.primary) return false;
@@ -171,7 +171,7 @@ function leastDelayed(reader: Reader, cluster: ClusterState, rules: RoutingRules
   let best: BackendNode | undefined;
   for (const node of cluster.nodes) {
     if (node.id === primary || node.weight <= 0 || !mayRead(reader, node)) continue;
-    if (isTooLate(cluster, rules, node.id)) continue;
+    if (isLagging(cluster, rules, node.id)) continue;
     const isBetter =
       best === undefined ||
       node.delay < best.delay ||

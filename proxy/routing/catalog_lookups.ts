@@ -7,7 +7,7 @@ import type { FunctionName, RelationName } from "../../core/sql/analysis/facts.t
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { WrittenTable } from "../../core/sql/rewrite/written_table.ts";
 
-export type RelationAnswer = {
+export type RelationInfo = {
   /** Whether a relation of that name exists in pg_catalog, whatever schema the statement names, or a view of that name reads a system view. */
   readonly systemCatalog: boolean;
   /**
@@ -27,12 +27,12 @@ export type RelationAnswer = {
  * The effect of a function on the server's session: none; locks, cursors and the like; settings until the
  * end of the transaction, or of the session.
  */
-export type FunctionLeaves = "nothing" | "objects" | "transaction_settings" | "settings";
+export type FunctionSessionEffect = "nothing" | "objects" | "transaction_settings" | "settings";
 
-export type FunctionAnswer = {
+export type FunctionInfo = {
   /** Whether it may write, itself or through other functions. */
   readonly volatile: boolean;
-  readonly leaves: FunctionLeaves;
+  readonly sessionEffect: FunctionSessionEffect;
   /**
    * Its source contains EXECUTE or RESET, so it may change more settings than `sessionEffect`
    * indicates.
@@ -50,7 +50,7 @@ export type FunctionAnswer = {
 
 /** Every method returns undefined on a cache miss; the caller must then query the catalogs. */
 export interface CatalogLookups {
-  relation(name: RelationName): RelationAnswer | undefined;
+  relation(name: RelationName): RelationInfo | undefined;
   /** Whether a temporary relation has this name. This is different for each session. */
   temporary(name: string): boolean | undefined;
   /** Whether the session has any temporary objects. */
@@ -58,10 +58,10 @@ export interface CatalogLookups {
   /** The columns of a table, for native replication; `noTable` when it does not exist. */
   columns(name: RelationName): TableColumns | undefined;
   /** Combined info for all functions of this name, in the given schema or in any. */
-  function(name: FunctionName): FunctionAnswer | undefined;
+  function(name: FunctionName): FunctionInfo | undefined;
 }
 
-export type CatalogQuestion =
+export type CatalogLookup =
   | { readonly kind: "relation"; readonly relation: RelationName }
   | { readonly kind: "temporary"; readonly name: string }
   | { readonly kind: "any_temporary" }

@@ -5,18 +5,18 @@
  * last when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
  */
 import type { NodeId } from "../../core/base/state.ts";
-import type { StatementFacts, TransactionControl } from "../../core/sql/analysis/facts.ts";
-import { endOf, isBegin, isChained } from "../../core/sql/analysis/transaction_end.ts";
+import type { StatementAnalysis, TransactionControl } from "../../core/sql/analysis/facts.ts";
+import { isBegin, isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { Serializable } from "./serializable.ts";
 
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
-export type FailurePlace = "primary" | "elsewhere";
+export type FailureOrigin = "primary" | "elsewhere";
 
 /** The state last reported by the session's servers. */
 interface Servers {
   /** The primary or main node; undefined when it cannot have a transaction of the client. */
-  readonly primaryLink: { readonly statusLetter: TransactionStatus } | undefined;
+  readonly primaryLink: { readonly statusCode: TransactionStatus } | undefined;
   readonly links: readonly ({ readonly hasFailed: boolean } | undefined)[];
 }
 
@@ -32,9 +32,9 @@ export class ClientTransaction {
    * status reflects it. `doomed`: it must be rolled back. `adopted`: a running client BEGIN is
    * turning it into the client's block.
    */
-  own: "none" | "open" | "doomed" | "adopted" = "none";
+  internalState: "none" | "open" | "doomed" | "adopted" = "none";
   /** Where the first error occurred. */
-  failure: "none" | FailurePlace = "none";
+  failure: "none" | FailureOrigin = "none";
   /**
    * Where a transaction was open after the last statement. `primary`: it began in a multi-statement
    * query, so no other node has it. Even with `all` a node may lack it; see its link's status.
@@ -61,9 +61,9 @@ export class ClientTransaction {
   /** The node that ran the first snapshot-taking statement. */
   snapshotNode: NodeId | undefined;
   /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
-  areReadsShown = false;
+  areReadsPropagated = false;
   /** Native replication: whether a read has run on only one node. */
-  hasReadAlone = false;
+  hasSingleNodeRead = false;
   /** Native replication: whether every node that needs this transaction's snapshot has taken it. */
   isSnapshotShared = false;
   /**
@@ -73,19 +73,19 @@ export class ClientTransaction {
   mayLackBegin = false;
 
   /** The status of the primary, or failed when the transaction has failed on any node. */
-  get told(): TransactionStatus {
-    const status = this.servers?.primaryLink?.statusLetter ?? "I";
+  get reportedStatus(): TransactionStatus {
+    const status = this.servers?.primaryLink?.statusCode ?? "I";
     return status === "T" && this.servers?.links.some((link) => link?.hasFailed) ? "E" : status;
   }
 
   /** Whether `reportedStatus` indicates a transaction block, failed or not. */
   get isOpen(): boolean {
-    return (this.servers?.primaryLink?.statusLetter ?? "I") !== "I";
+    return (this.servers?.primaryLink?.statusCode ?? "I") !== "I";
   }
 
   /** Whether the next statement runs in an open block, either the client's or an internal one. */
   get hasBegun(): boolean {
-    return this.status !== "I" || this.own !== "none";
+    return this.status !== "I" || this.internalState !== "none";
   }
 
   get failed(): boolean {
@@ -96,8 +96,8 @@ export class ClientTransaction {
    * Whether PostgreSQL would reject the next statement. An in-flight message may still end the
    * transaction.
    */
-  get refusesStatements(): boolean {
-    return this.failed && this.told === "E";
+  get rejectsStatements(): boolean {
+    return this.failed && this.reportedStatus === "E";
   }
 
   get wroteData(): boolean {
@@ -107,31 +107,31 @@ export class ClientTransaction {
   // ---------------------------------------------------------------- transitions
 
   /** Call at each ReadyForQuery from the primary, before `recordSuccess`. */
-  noteReady(status: TransactionStatus): void {
+  onReady(status: TransactionStatus): void {
     this.status = status;
   }
 
   /** In a pipeline the next statement is routed before the ReadyForQuery with the status. */
-  noteBoundary(statement: StatementFacts["statement"]): void {
-    const end = endOf(statement);
+  onBoundary(statement: StatementAnalysis["statement"]): void {
+    const end = transactionEndOf(statement);
     if (end === "commit" || end === "rollback") this.status = isChained(statement) ? "T" : "I";
     else if (end === "none" && this.status === "I" && isBegin(statement)) this.status = "T";
   }
 
   /** Called after each statement, whether it succeeded or failed. */
-  noteStatement(inTransaction: boolean): void {
+  onStatement(inTransaction: boolean): void {
     if (!inTransaction) this.begunOn = "none";
     else if (this.begunOn === "none") this.begunOn = "all";
   }
 
   /** `inTransaction`: whether the primary or the node with the error is in a transaction block. */
-  noteError(where: FailurePlace, inTransaction: boolean): void {
-    if (this.begunOn !== "primary") this.noteStatement(inTransaction);
+  onError(where: FailureOrigin, inTransaction: boolean): void {
+    if (this.begunOn !== "primary") this.onStatement(inTransaction);
     if (inTransaction && this.failure === "none") this.failure = where;
   }
 
   /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
-  noteOver(): void {
+  onTransactionOver(): void {
     this.failure = "none";
     this.begunOn = "none";
   }
@@ -140,57 +140,57 @@ export class ClientTransaction {
    * Marks a transaction that a multi-statement query may have begun on the primary only. `false`
    * clears the mark.
    */
-  noteBegunInText(hasBegun: boolean): void {
+  onMultiStatementBegin(hasBegun: boolean): void {
     if (hasBegun) this.begunOn = "primary";
     else if (this.begunOn === "primary") this.begunOn = "all";
   }
 
-  noteBegin(modes: Extract<TransactionControl, { kind: "begin" }>, byDefault: Isolation): void {
-    if (this.own === "adopted") this.own = "none";
-    else this.#forgetWork();
+  onBegin(modes: Extract<TransactionControl, { kind: "begin" }>, defaultLevel: Isolation): void {
+    if (this.internalState === "adopted") this.internalState = "none";
+    else this.#resetState();
     this.isolationByDefault = modes.isolation === undefined;
-    this.isolation = modes.isolation === undefined ? byDefault : levelOf(modes.isolation);
+    this.isolation = modes.isolation === undefined ? defaultLevel : levelOf(modes.isolation);
     this.readOnlyTransaction = modes.readOnly;
     this.mayLackBegin = false;
   }
 
   /** Called when the internal block begins or ends. */
-  noteOwn(own: "open" | "none", byDefault: Isolation): void {
-    this.own = own;
-    this.noteEnd(false, byDefault);
+  setInternalState(internalState: "open" | "none", defaultLevel: Isolation): void {
+    this.internalState = internalState;
+    this.onEnd(false, defaultLevel);
   }
 
   /** A chained transaction keeps the characteristics and the nodes of its predecessor. */
-  noteEnd(chain: boolean, byDefault: Isolation): void {
-    this.#forgetWork();
+  onEnd(chain: boolean, defaultLevel: Isolation): void {
+    this.#resetState();
     if (chain) return;
-    this.noteBegunInText(false);
+    this.onMultiStatementBegin(false);
     this.isolationByDefault = true;
     this.isLevelSet = false;
-    this.isolation = byDefault;
+    this.isolation = defaultLevel;
     this.readOnlyTransaction = false;
     this.mayLackBegin = false;
   }
 
-  #forgetWork(): void {
+  #resetState(): void {
     this.failure = "none";
     this.written = "nothing";
     this.hasLocked = this.#hasSavepoint = false;
     this.snapshotNode = undefined;
-    this.areReadsShown = this.hasReadAlone = this.isSnapshotShared = false;
+    this.areReadsPropagated = this.hasSingleNodeRead = this.isSnapshotShared = false;
   }
 
-  noteWritten(what: "data" | "savepoint" | "release"): void {
+  recordWrite(what: "data" | "savepoint" | "release"): void {
     this.#hasSavepoint ||= what !== "data";
     if (what === "savepoint" && this.wroteData) this.written = "saved";
     else if (!this.wroteData) this.written = what === "data" ? "data" : "savepoint";
   }
 
-  noteLock(): void {
+  recordLock(): void {
     if (this.status !== "I") this.hasLocked = true;
   }
 
-  noteRollbackTo(): void {
+  onRollbackTo(): void {
     this.#hasSavepoint = true;
     this.failure = "none";
     if (this.written === "saved") return;
@@ -199,25 +199,25 @@ export class ClientTransaction {
   }
 
   /** Records characteristics from SET or from a server. Undefined means unchanged. */
-  noteModes(level: string | undefined, readOnly: boolean | undefined): void {
+  setModes(level: string | undefined, readOnly: boolean | undefined): void {
     if (level !== undefined) this.isolation = levelOf(level);
-    if (readOnly !== undefined) this.noteReadOnly(readOnly && this.written === "nothing");
+    if (readOnly !== undefined) this.setReadOnly(readOnly && this.written === "nothing");
   }
 
-  noteReadOnly(isReadOnly: boolean): void {
+  setReadOnly(isReadOnly: boolean): void {
     this.readOnlyTransaction = isReadOnly && (this.readOnlyTransaction || !this.#hasSavepoint);
   }
 
   /** Records the node that takes the snapshot, unless one already has. */
-  noteSnapshot(node: NodeId): void {
+  recordSnapshot(node: NodeId): void {
     if (this.status !== "I") this.snapshotNode ??= node;
   }
 
   /** Returns the node whose read was not propagated to the others. `ends`: it never needs to be. */
-  takeUnshownRead(ends: boolean): NodeId | undefined {
-    const node = this.areReadsShown ? undefined : this.snapshotNode;
+  takeUnpropagatedRead(ends: boolean): NodeId | undefined {
+    const node = this.areReadsPropagated ? undefined : this.snapshotNode;
     // Reads pipelined after the end belong to the next transaction.
-    this.areReadsShown = ends || node !== undefined;
+    this.areReadsPropagated = ends || node !== undefined;
     return node;
   }
 }

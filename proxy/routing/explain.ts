@@ -5,18 +5,22 @@
 
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
 import { anchoredPattern } from "../../core/base/posix_regex.ts";
-import { rowOf } from "../../core/config/parameters/params.ts";
+import { findParam } from "../../core/config/parameters/params.ts";
 import { formatValue } from "../../core/config/value.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type {
+  FunctionName,
+  RelationName,
+  StatementAnalysis,
+} from "../../core/sql/analysis/facts.ts";
 import { READ_TRIMMED } from "../../core/sql/analysis/read_bits.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { redirectOf } from "./balance.ts";
 import type {
   CatalogLookups,
-  FunctionAnswer,
-  FunctionLeaves,
-  RelationAnswer,
+  FunctionInfo,
+  FunctionSessionEffect,
+  RelationInfo,
 } from "./catalog_lookups.ts";
 import { isWriter } from "./functions.ts";
 import type { NodesRoute, Route } from "./routes.ts";
@@ -38,12 +42,12 @@ export class RecordedLookups implements CatalogLookups {
     return [...this.#found].map(([thing, what]) => `${thing}: ${what}`).sort();
   }
 
-  relation(name: RelationName): RelationAnswer | undefined {
-    const answer = this.#catalog.relation(name);
-    if (answer !== undefined) {
-      this.#found.set(`table ${nameOf(name)}`, saidOf(answer));
+  relation(name: RelationName): RelationInfo | undefined {
+    const info = this.#catalog.relation(name);
+    if (info !== undefined) {
+      this.#found.set(`table ${nameOf(name)}`, describeRelation(info));
     }
-    return answer;
+    return info;
   }
 
   columns(name: RelationName): TableColumns | undefined {
@@ -51,41 +55,44 @@ export class RecordedLookups implements CatalogLookups {
   }
 
   temporary(name: string): boolean | undefined {
-    const answer = this.#catalog.temporary(name);
-    if (answer !== undefined) {
-      this.#found.set(`temporary table ${name}`, answer ? "exists" : "none in this session");
+    const info = this.#catalog.temporary(name);
+    if (info !== undefined) {
+      this.#found.set(`temporary table ${name}`, info ? "exists" : "none in this session");
     }
-    return answer;
+    return info;
   }
 
   anyTemporary(): boolean | undefined {
-    const answer = this.#catalog.anyTemporary();
-    if (answer !== undefined) {
-      this.#found.set("temporary objects", answer ? "exist" : "none in this session");
+    const info = this.#catalog.anyTemporary();
+    if (info !== undefined) {
+      this.#found.set("temporary objects", info ? "exist" : "none in this session");
     }
-    return answer;
+    return info;
   }
 
-  function(name: FunctionName): FunctionAnswer | undefined {
-    const answer = this.#catalog.function(name);
-    if (answer !== undefined) {
-      const volatile = answer.volatile ? "volatile" : "not volatile";
+  function(name: FunctionName): FunctionInfo | undefined {
+    const info = this.#catalog.function(name);
+    if (info !== undefined) {
+      const volatile = info.volatile ? "volatile" : "not volatile";
       // A volatile function stays on the primary in any case, so its locks do not matter.
-      const left = answer.volatile && answer.leaves === "objects" ? "" : leftBy[answer.leaves];
-      this.#found.set(`function ${nameOf(name)}`, `${volatile}${left && `, leaves ${left}`}`);
+      const effect =
+        info.volatile && info.sessionEffect === "objects"
+          ? ""
+          : effectDescriptions[info.sessionEffect];
+      this.#found.set(`function ${nameOf(name)}`, `${volatile}${effect && `, leaves ${effect}`}`);
     }
-    return answer;
+    return info;
   }
 }
 
-const leftBy: { readonly [L in FunctionLeaves]: string } = {
+const effectDescriptions: { readonly [L in FunctionSessionEffect]: string } = {
   nothing: "",
   objects: "locks, cursors or the like in the session",
   transaction_settings: "settings in the transaction",
   settings: "settings in the session",
 };
 
-function saidOf(relation: RelationAnswer): string {
+function describeRelation(relation: RelationInfo): string {
   const { systemCatalog, sequence, unlogged, callsVolatile, isUnreadable } = relation;
   if (isUnreadable) return "unknown";
   if (systemCatalog) return "system catalog";
@@ -102,7 +109,7 @@ const nameOf = ({ schema, name }: RelationName): string =>
 
 /** `session` is in the state after the decision, and has the node that was chosen. */
 export function explainRoute(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   route: Exclude<Route, { kind: "ask" }>,
   session: RoutingSession,
@@ -110,18 +117,19 @@ export function explainRoute(
   lookups: RecordedLookups,
 ): RouteExplanation {
   const { why } = route;
-  const scene = { facts, sql, session, view };
+  const context = { analysis, sql, session, view };
   return {
-    class: classOf(facts),
-    mayGo: route.kind === "proxy" && why !== "failed_transaction" ? "pgpool" : facts.destination,
+    class: classOf(analysis),
+    allowedTarget:
+      route.kind === "proxy" && why !== "failed_transaction" ? "pgpool" : analysis.destination,
     why,
-    rule: route.kind === "nodes" ? ruleOf(route, scene) : proxyRule(route.why),
-    lookedUp: [...lookups.found, ...listed(why, scene)],
+    rule: route.kind === "nodes" ? ruleOf(route, context) : proxyRule(route.why),
+    lookedUp: [...lookups.found, ...listMatches(why, context)],
   };
 }
 
-type Scene = {
-  readonly facts: StatementFacts;
+type ExplainContext = {
+  readonly analysis: StatementAnalysis;
   readonly sql: string;
   readonly session: RoutingSession;
   readonly view: RoutingView;
@@ -130,8 +138,8 @@ type Scene = {
 const proxyRule = (why: ProxyReason): string =>
   why === "failed_transaction" ? "transaction status = failed" : "";
 
-function ruleOf(route: NodesRoute, scene: Scene): string {
-  const { facts, sql, session, view } = scene;
+function ruleOf(route: NodesRoute, context: ExplainContext): string {
+  const { analysis, sql, session, view } = context;
   const { rules, cluster } = view;
   const { params } = rules;
   switch (route.why) {
@@ -140,16 +148,16 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "replicated":
       return `backend_clustering_mode = ${cluster.mode}, ${setting(params, "replicate_select")}`;
     case "load_balanced":
-      return balancedBy(scene);
+      return loadBalanceRule(context);
     case "load_balance_off":
       return setting(params, "load_balance_mode");
     case "not_a_read":
-      return notReadBy(facts, params);
+      return notReadRule(analysis, params);
     case "wrote_earlier":
     case "wrote_in_transaction":
       return setting(params, "disable_load_balance_on_write");
     case "written_lately":
-      return latelyWritten(scene);
+      return recentWriteRule(context);
     case "not_replayed":
       return setting(params, "read_consistency");
     case "other_standby":
@@ -157,7 +165,7 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "cold_start":
       return "track_table_mutation_cold_start_duration";
     case "dml_adaptive":
-      return writtenBy(facts, session, params);
+      return dmlAdaptiveRule(analysis, session, params);
     case "failed_transaction":
       return "transaction status = failed";
     case "serializable":
@@ -169,15 +177,15 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
     case "unlogged_table":
       return setting(params, "check_unlogged_table");
     case "query_pattern":
-      return patternOf(sql, params);
+      return queryPatternRule(sql, params);
     case "writing_function":
-      return writerOf(facts, view);
+      return writeFunctionRule(analysis, view);
     case "delayed":
-      return delayOf(session, view);
+      return delayRule(session, view);
     case "prepared_statement":
     case "prepared_again":
     case "unknown_statement":
-      return preparedBy(facts, session);
+      return preparedRule(analysis, session);
     case "system_catalog":
     case "unreadable_catalogs":
     case "sequence":
@@ -218,15 +226,15 @@ function ruleOf(route: NodesRoute, scene: Scene): string {
 }
 
 function setting(params: RoutingParams, name: keyof RoutingParams & string): string {
-  const row = rowOf(name);
+  const row = findParam(name);
   const value = params[name];
-  const plain = typeof value === "object" && !Array.isArray(value) ? undefined : value;
-  return row === undefined || plain === undefined
+  const scalar = typeof value === "object" && !Array.isArray(value) ? undefined : value;
+  return row === undefined || scalar === undefined
     ? name
-    : `${name} = ${formatValue(row, plain as Parameters<typeof formatValue>[1])}`;
+    : `${name} = ${formatValue(row, scalar as Parameters<typeof formatValue>[1])}`;
 }
 
-function balancedBy({ session, view }: Scene): string {
+function loadBalanceRule({ session, view }: ExplainContext): string {
   const { cluster, rules } = view;
   const drawn = rules.statementLevel ? "drawn for each statement" : "drawn for the session";
   const redirect = redirectOf(session, cluster, rules);
@@ -238,21 +246,25 @@ function balancedBy({ session, view }: Scene): string {
   return `${name}_redirect_preference_list: ${redirect.node}(${redirect.ratio}), ${drawn}`;
 }
 
-function notReadBy(facts: StatementFacts, params: RoutingParams): string {
-  if (facts.readBits === 0) return "kind of statement";
+function notReadRule(analysis: StatementAnalysis, params: RoutingParams): string {
+  if (analysis.readBits === 0) return "kind of statement";
   const comments = setting(params, "allow_sql_comments");
-  const trimmed = (facts.readBits & READ_TRIMMED) !== 0;
+  const trimmed = (analysis.readBits & READ_TRIMMED) !== 0;
   return trimmed ? `${comments}, ${setting(params, "ignore_leading_white_space")}` : comments;
 }
 
-function writtenBy(facts: StatementFacts, session: RoutingSession, params: RoutingParams): string {
+function dmlAdaptiveRule(
+  analysis: StatementAnalysis,
+  session: RoutingSession,
+  params: RoutingParams,
+): string {
   const rule = setting(params, "disable_load_balance_on_write");
-  const written = facts.readTables.find(({ name }) => session.dmlTables.has(name.toLowerCase()));
+  const written = analysis.readTables.find(({ name }) => session.dmlTables.has(name.toLowerCase()));
   if (written !== undefined) return `${rule}; written: ${nameOf(written)}`;
   return `${rule}, ${setting(params, "dml_adaptive_object_relationship_list")}`;
 }
 
-function patternOf(sql: string, params: RoutingParams): string {
+function queryPatternRule(sql: string, params: RoutingParams): string {
   const text = sql.replaceAll('"', "");
   const item = firstMatching(params.primary_routing_query_pattern_list, text);
   return `primary_routing_query_pattern_list: ${item ?? ""}`;
@@ -261,7 +273,10 @@ function patternOf(sql: string, params: RoutingParams): string {
 const firstMatching = (items: readonly string[], text: string): string | undefined =>
   items.find((item) => anchoredPattern(item)?.test(text) === true);
 
-function writerOf({ calledFunctions, readTables }: StatementFacts, view: RoutingView): string {
+function writeFunctionRule(
+  { calledFunctions, readTables }: StatementAnalysis,
+  view: RoutingView,
+): string {
   const { rules, catalog } = view;
   const writer = calledFunctions.find((called) => isWriter(called, rules, catalog) !== false);
   if (writer === undefined) {
@@ -270,9 +285,9 @@ function writerOf({ calledFunctions, readTables }: StatementFacts, view: Routing
   }
   const name = nameOf(writer);
   const { params } = rules;
-  const known = catalog.function(writer);
-  if (byList(rules) && known !== undefined && known.leaves !== "nothing") {
-    return `${name} leaves ${leftBy[known.leaves]}`;
+  const info = catalog.function(writer);
+  if (usesFunctionLists(rules) && info !== undefined && info.sessionEffect !== "nothing") {
+    return `${name} leaves ${effectDescriptions[info.sessionEffect]}`;
   }
   if (rules.readOnlyFunctions !== undefined) return `read_only_function_list does not name ${name}`;
   if (rules.writeFunctions === undefined)
@@ -280,13 +295,13 @@ function writerOf({ calledFunctions, readTables }: StatementFacts, view: Routing
   return `write_function_list: ${firstMatching(params.write_function_list, name) ?? ""}`;
 }
 
-function latelyWritten({ facts, view }: Scene): string {
-  const table = facts.readTables.find(({ name }) => view.writes.isStale(name));
+function recentWriteRule({ analysis, view }: ExplainContext): string {
+  const table = analysis.readTables.find(({ name }) => view.writes.isStale(name));
   const what = setting(view.rules.params, "disable_load_balance_on_write");
   return table === undefined ? what : `${what}; written: ${table.name}`;
 }
 
-function delayOf(session: RoutingSession, { cluster, rules }: RoutingView): string {
+function delayRule(session: RoutingSession, { cluster, rules }: RoutingView): string {
   const id = session.loadBalanceNode;
   const node = id === undefined ? undefined : cluster.nodes[id];
   if (node === undefined) return "";
@@ -297,40 +312,40 @@ function delayOf(session: RoutingSession, { cluster, rules }: RoutingView): stri
     : `${setting(params, "delay_threshold")}; node ${id}: ${node.delay} bytes`;
 }
 
-function preparedBy({ statement }: StatementFacts, session: RoutingSession): string {
+function preparedRule({ statement }: StatementAnalysis, session: RoutingSession): string {
   const names =
     statement.kind === "execute" || statement.kind === "deallocate" || statement.kind === "prepare";
   if (!names || statement.name === undefined) return "";
   const { name } = statement;
-  const nodes = session.statements.known(name)?.nodes;
+  const nodes = session.statements.infoOf(name)?.nodes;
   return `statement "${name}": ${nodes === undefined ? "unknown" : `prepared on node ${nodes.join(", ")}`}`;
 }
 
 /** Results from the configured function lists, which replace catalog lookups. */
-function listed(
+function listMatches(
   why: RouteReason | ProxyReason,
-  { facts, session, view }: Scene,
+  { analysis, session, view }: ExplainContext,
 ): readonly string[] {
-  if (!readsOn.has(why)) return [];
+  if (!listReasons.has(why)) return [];
   const { rules } = view;
-  const functions = byList(rules)
-    ? facts.calledFunctions.map((called) => {
+  const functions = usesFunctionLists(rules)
+    ? analysis.calledFunctions.map((called) => {
         const writes = isWriter(called, rules, view.catalog) !== false;
         return `function ${nameOf(called)}: ${writes ? "may write" : "only reads"}, by its list`;
       })
     : [];
   if (rules.checkTemporary !== "trace") return functions;
-  const traced = facts.maybeTemporary.map(({ name }) => {
+  const traced = analysis.maybeTemporary.map(({ name }) => {
     return `temporary table ${name}: ${isTraced(session, name) ? "created by this session" : "none seen"}`;
   });
   return [...traced, ...functions];
 }
 
-const byList = (rules: RoutingRules): boolean =>
+const usesFunctionLists = (rules: RoutingRules): boolean =>
   rules.readOnlyFunctions !== undefined || rules.writeFunctions !== undefined;
 
 /** Reasons for which these lists are used. */
-const readsOn: ReadonlySet<RouteReason | ProxyReason> = new Set([
+const listReasons: ReadonlySet<RouteReason | ProxyReason> = new Set([
   "load_balanced",
   "not_replayed",
   "other_standby",
@@ -341,12 +356,12 @@ const readsOn: ReadonlySet<RouteReason | ProxyReason> = new Set([
 ] as const);
 
 /** The name of the statement in SQL, and whether other statements follow. */
-function classOf(facts: StatementFacts): string {
-  const first = verbOf(facts.statement);
-  return facts.multiStatement ? `${first}, and more` : first;
+function classOf(analysis: StatementAnalysis): string {
+  const first = verbOf(analysis.statement);
+  return analysis.multiStatement ? `${first}, and more` : first;
 }
 
-function verbOf(statement: StatementFacts["statement"]): string {
+function verbOf(statement: StatementAnalysis["statement"]): string {
   switch (statement.kind) {
     case "select":
     case "show":
@@ -363,7 +378,7 @@ function verbOf(statement: StatementFacts["statement"]): string {
     case "copy":
       return statement.fromClient ? "COPY FROM" : "COPY TO";
     case "transaction":
-      return words(
+      return toKeywords(
         statement.control.kind === "two_phase" ? statement.control.step : statement.control.kind,
       );
     case "set":
@@ -379,8 +394,8 @@ function verbOf(statement: StatementFacts["statement"]): string {
     case "listen":
       return statement.listens ? "LISTEN" : "UNLISTEN";
     case "other":
-      return words(statement.tag.replace(/Stmt$/, "").replace(/(?<=[a-z])(?=[A-Z])/g, "_"));
+      return toKeywords(statement.tag.replace(/Stmt$/, "").replace(/(?<=[a-z])(?=[A-Z])/g, "_"));
   }
 }
 
-const words = (name: string): string => name.replaceAll("_", " ").toUpperCase();
+const toKeywords = (name: string): string => name.replaceAll("_", " ").toUpperCase();

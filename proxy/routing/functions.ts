@@ -2,9 +2,9 @@
  * Decides which functions may write, or must run on the primary because they change session state.
  */
 import type { FunctionName } from "../../core/sql/analysis/facts.ts";
-import { isReadable } from "../../core/sql/syntax/parse_tree.ts";
+import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
-import { onlyLooks } from "./looking_functions.ts";
+import { isReadOnlyBuiltIn } from "./looking_functions.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /**
@@ -34,13 +34,13 @@ export function isWriter(
   const { readOnlyFunctions, writeFunctions } = rules;
   if (readOnlyFunctions !== undefined && !matchesName(readOnlyFunctions, called)) return true;
   if (writeFunctions !== undefined && matchesName(writeFunctions, called)) return true;
-  if (rules.replicates && onlyLooks(called)) return false;
+  if (rules.replicates && isReadOnlyBuiltIn(called)) return false;
   const known = catalog.function(called);
   if (known === undefined) return undefined;
   // The function lists cover writes only, not session state.
-  if (known.leaves !== "nothing") return true;
+  if (known.sessionEffect !== "nothing") return true;
   // A name in another encoding may be in the list of writers although it does not match.
-  const listDecides = writeFunctions !== undefined && isReadable(called.key);
+  const listDecides = writeFunctions !== undefined && isComparableName(called.key);
   return readOnlyFunctions === undefined && !listDecides && known.volatile;
 }
 

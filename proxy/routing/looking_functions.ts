@@ -18,12 +18,11 @@ const objectFunctions: ReadonlySet<string> = new Set([
   ...["pg_tablespace_size", "pg_total_relation_size", "pg_stat_have_stats"],
 ]);
 
-const isOfPostgres = ({ schema }: FunctionName): boolean =>
+const isBuiltIn = ({ schema }: FunctionName): boolean =>
   schema === undefined || schema === "pg_catalog";
 
-export const tellsTransaction = (called: FunctionName): boolean =>
-  transactionFunctions.has(called.name) && isOfPostgres(called);
+export const isXidFunction = (called: FunctionName): boolean =>
+  transactionFunctions.has(called.name) && isBuiltIn(called);
 
-export const onlyLooks = (called: FunctionName): boolean =>
-  (transactionFunctions.has(called.name) || objectFunctions.has(called.name)) &&
-  isOfPostgres(called);
+export const isReadOnlyBuiltIn = (called: FunctionName): boolean =>
+  (transactionFunctions.has(called.name) || objectFunctions.has(called.name)) && isBuiltIn(called);

@@ -4,27 +4,27 @@
  */
 
 import type { BackendNode, ClusterState, NodeId } from "../../core/base/state.ts";
-import { isTooLate, isUsable, primaryOf, redirectOf } from "./balance.ts";
+import { isLagging, isUsable, primaryOf, redirectOf } from "./balance.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** Call this when `Freshness.of` has returned "missing" for the node `first`. */
-export function otherStandby(
+export function fallbackStandby(
   first: NodeId,
   session: RoutingSession,
   { cluster, rules, freshness }: RoutingView,
 ): NodeId | undefined {
   // The transaction has begun only on the primary and the load-balance node.
-  const isElsewhere = session.status !== "I" && !rules.statementLevel;
-  if (freshness === undefined || isElsewhere) return undefined;
+  const isPinned = session.status !== "I" && !rules.statementLevel;
+  if (freshness === undefined || isPinned) return undefined;
   const preferred = redirectOf(session, cluster, rules)?.node;
   if (preferred === first) return undefined;
   const { nodes } = cluster;
   for (let step = 1; step < nodes.length; step++) {
     const node = nodes[(first + step) % nodes.length];
     if (node === undefined || node.id === preferred || !isReader(node, session, cluster)) continue;
-    if (session.nodesWithoutSettings.has(node.id) || isTooLate(cluster, rules, node.id)) continue;
-    if (freshness.showsInstead(node.id)) return node.id;
+    if (session.nodesWithoutSettings.has(node.id) || isLagging(cluster, rules, node.id)) continue;
+    if (freshness.isFreshFallback(node.id)) return node.id;
   }
   return undefined;
 }

@@ -4,19 +4,19 @@ import type {
   Changes,
   FunctionName,
   RelationName,
-  StatementFacts,
+  StatementAnalysis,
 } from "../../core/sql/analysis/facts.ts";
-import type { SnapshotPlace } from "../../core/sql/analysis/snapshot_place.ts";
+import type { SnapshotTarget } from "../../core/sql/analysis/snapshot_place.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
-export type KnownStatement = {
+export type PreparedInfo = {
   /** The nodes that have it, ascending. */
   readonly nodes: readonly NodeId[];
   /** The SQL PREPARE command. Absent for protocol-level statements. */
   readonly sql?: string;
   readonly reads: boolean;
   /** Set only for reads. */
-  readonly readFacts?: StatementFacts | undefined;
+  readonly readAnalysis?: StatementAnalysis | undefined;
   /** The tables that each execution reads, if it only reads. */
   readonly readTables: readonly RelationName[];
   /** The functions that the read calls, which may still write. */
@@ -34,16 +34,16 @@ export type KnownStatement = {
   /** What each execution invalidates in the query cache. */
   readonly changes: Changes;
   /** Where each execution runs while a standby has the transaction's snapshot. */
-  readonly snapshotPlace: SnapshotPlace;
+  readonly snapshotPlace: SnapshotTarget;
   /** What each execution may set on its node. */
-  readonly setting: Pick<StatementFacts, "runs" | "setsHere">;
+  readonly setting: Pick<StatementAnalysis, "userFunctions" | "nodeSettingScope">;
   /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */
   readonly usesNames?: boolean;
 };
 
 export interface PreparedStatements {
   /** The statement that SQL-level EXECUTE and DEALLOCATE resolve this name to. */
-  known(name: string): KnownStatement | undefined;
+  infoOf(name: string): PreparedInfo | undefined;
   /**
    * The nodes that have the latest SQL-level prepared statement, or else the latest named
    * protocol-level one.
@@ -57,15 +57,15 @@ export interface PreparedStatements {
  */
 export function withExecuted(
   tables: "fills" | "inserts",
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   statements: PreparedStatements,
 ): readonly RelationName[] {
-  const { [tables]: own, executed } = facts;
-  if (executed.length === 0) return own;
-  return [...own, ...executed.flatMap((name) => statements.known(name)?.[tables] ?? [])];
+  const { [tables]: direct, executed } = analysis;
+  if (executed.length === 0) return direct;
+  return [...direct, ...executed.flatMap((name) => statements.infoOf(name)?.[tables] ?? [])];
 }
 
 export const noStatements: PreparedStatements = {
-  known: () => undefined,
+  infoOf: () => undefined,
   lastPreparedOn: () => [],
 };

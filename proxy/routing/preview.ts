@@ -1,36 +1,36 @@
 /** Routes a statement for PGPOOL EXPLAIN ROUTE without changing the session. */
 import type { RouteExplanation } from "../../core/admin/show_route.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import { explainRoute, RecordedLookups } from "./explain.ts";
 import { decideRoute, type Protocol } from "./route.ts";
-import type { AskRoute, Route } from "./routes.ts";
+import type { LookupRoute, Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** The route with its explanation, or the lookups needed first. */
 export type RoutePreview =
-  | AskRoute
+  | LookupRoute
   | {
       readonly kind: "preview";
-      readonly route: Exclude<Route, AskRoute>;
+      readonly route: Exclude<Route, LookupRoute>;
       readonly why: RouteExplanation;
     };
 
 /** `routeOverride`: a route that bypasses the normal rules. */
 export function previewRoute(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   protocol: Protocol,
   session: RoutingSession,
   view: RoutingView,
-  ahead: Route | undefined,
+  routeOverride: Route | undefined,
 ): RoutePreview {
   const lookups = new RecordedLookups(view.catalog);
   const recording = { ...view, catalog: lookups };
   // Copy-on-write, so that routing does not modify the session.
   const after: RoutingSession = Object.create(session);
-  const route = ahead ?? decideRoute(facts, sql, protocol, after, recording);
+  const route = routeOverride ?? decideRoute(analysis, sql, protocol, after, recording);
   if (route.kind === "ask") return route;
-  const why = explainRoute(facts, sql, route, after, recording, lookups);
+  const why = explainRoute(analysis, sql, route, after, recording, lookups);
   return { kind: "preview", route, why };
 }

@@ -4,87 +4,91 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { FunctionName, RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type {
+  FunctionName,
+  RelationName,
+  StatementAnalysis,
+} from "../../core/sql/analysis/facts.ts";
 import { showsPrepared, showsTransaction } from "../../core/sql/analysis/session_objects.ts";
-import { isTooLate, primaryOf } from "./balance.ts";
-import type { CatalogLookups, CatalogQuestion } from "./catalog_lookups.ts";
+import { isLagging, primaryOf } from "./balance.ts";
+import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";
-import { questionsOfSnapshot, readsOnPrimary } from "./one_snapshot.ts";
-import { otherStandby } from "./other_standby.ts";
-import { leftByFunctions, questionsOfRan } from "./ran_functions.ts";
+import { readsOnPrimary, snapshotLookups } from "./one_snapshot.ts";
+import { fallbackStandby } from "./other_standby.ts";
+import { executedFunctionLookups, functionEffects } from "./ran_functions.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
-import { chooseAnew, readingNode } from "./session_nodes.ts";
+import { readingNode, reselectReadNode } from "./session_nodes.ts";
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 export function decideRead(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   session: RoutingSession,
   view: RoutingView,
 ): Route {
   const { cluster, rules } = view;
   const primary = primaryOf(cluster);
-  const early = beforeCatalog(facts, session, view);
-  if (early === undefined && showsPrepared(facts.readTables)) {
+  const early = primaryReasonFromSession(analysis, session, view);
+  if (early === undefined && showsPrepared(analysis.readTables)) {
     const node = readingNode(session, view);
-    if (knowsPrepared(session, node)) return rules.routes.one(node, "prepared_statement");
+    if (hasPreparedStatements(session, node)) return rules.routes.one(node, "prepared_statement");
   }
   if (early !== undefined) return rules.routes.one(primary, early);
-  const bound = routeByCatalog(facts, sql, session, view);
-  if (bound !== undefined) return bound;
+  const forcedRoute = routeByCatalog(analysis, sql, session, view);
+  if (forcedRoute !== undefined) return forcedRoute;
   // Select the node only after all lookups, so that retries do not skew the distribution.
-  let node = rules.statementLevel ? chooseAnew(session, view) : readingNode(session, view);
-  if (isTooLate(cluster, rules, node)) {
+  let node = rules.statementLevel ? reselectReadNode(session, view) : readingNode(session, view);
+  if (isLagging(cluster, rules, node)) {
     if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
-    node = chooseAnew(session, view);
+    node = reselectReadNode(session, view);
   }
-  const shown = node === primary ? "shown" : (view.freshness?.of(facts, node) ?? "shown");
-  if (shown === "shown") return rules.routes.one(node, "load_balanced");
-  if (shown === "missing") {
-    const other = otherStandby(node, session, view);
+  const visibility = node === primary ? "shown" : (view.freshness?.of(analysis, node) ?? "shown");
+  if (visibility === "shown") return rules.routes.one(node, "load_balanced");
+  if (visibility === "missing") {
+    const other = fallbackStandby(node, session, view);
     if (other !== undefined) return rules.routes.one(other, "other_standby");
     return rules.routes.one(primary, "not_replayed");
   }
-  return { kind: "ask", questions: [], freshness: shown };
+  return { kind: "ask", lookups: [], freshness: visibility };
 }
 
 /**
  * Returns the missing lookups or a route to the primary; undefined if a standby can run the read.
  */
 export function routeByCatalog(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   session: RoutingSession,
   view: RoutingView,
 ): Route | undefined {
-  const questions = questionsOf(facts, session, view);
-  if (questions !== undefined) return { kind: "ask", questions };
-  const reason = afterCatalog(facts, sql, session, view);
+  const lookups = missingLookups(analysis, session, view);
+  if (lookups !== undefined) return { kind: "ask", lookups };
+  const reason = primaryReasonFromCatalog(analysis, sql, session, view);
   return reason && view.rules.routes.one(primaryOf(view.cluster), reason);
 }
 
 /** Reasons to read on the primary that need no catalogs. */
-function beforeCatalog(
-  facts: StatementFacts,
+function primaryReasonFromSession(
+  analysis: StatementAnalysis,
   session: RoutingSession,
   view: RoutingView,
 ): RouteReason | undefined {
   const { rules } = view;
   if (session.writing && rules.onWrite === "always") return "wrote_earlier";
   if (!rules.loadBalance) return "load_balance_off";
-  if (!isRead(facts, rules)) return "not_a_read";
+  if (!isRead(analysis, rules)) return "not_a_read";
   if (session.protocolMajor < 3) return "old_protocol";
-  if (facts.asksSession) return "asks_session";
-  if (facts.needsPrimary) return "primary_only";
+  if (analysis.readsSessionState) return "asks_session";
+  if (analysis.needsPrimary) return "primary_only";
   if (session.setOnPrimary !== "nothing") return "set_on_primary";
-  if (leftByFunctions(session, view.catalog) === "settings") return "set_on_primary";
+  if (functionEffects(session, view.catalog) === "settings") return "set_on_primary";
   // A pooled standby connection does not get a SERIALIZABLE default from the startup packet.
   const hasCharacteristics =
-    session.status !== "I" || session.mayHaveDefaults || session.sharesConnections;
-  if (hasCharacteristics && showsTransaction(facts.statement)) return "asks_session";
+    session.status !== "I" || session.mayHaveDefaults || session.usesTransactionPooling;
+  if (hasCharacteristics && showsTransaction(analysis.statement)) return "asks_session";
   if (session.status === "I") return session.startsSerializable ? "serializable" : undefined;
   if (session.writing) return "wrote_in_transaction";
   if (session.failed) return "failed_transaction";
@@ -93,24 +97,24 @@ function beforeCatalog(
 }
 
 /** Checked in Pgpool-II's order. All lookups must be complete. */
-function afterCatalog(
-  facts: StatementFacts,
+function primaryReasonFromCatalog(
+  analysis: StatementAnalysis,
   sql: string,
   session: RoutingSession,
   view: RoutingView,
 ): RouteReason | undefined {
   const { rules, catalog } = view;
-  for (const table of facts.readTables) {
+  for (const table of analysis.readTables) {
     if (isInformationSchema(table)) return "system_catalog";
     const relation = catalog.relation(table);
     if (relation?.systemCatalog === true) return "system_catalog";
     if (relation?.isUnreadable === true) return "unreadable_catalogs";
   }
-  for (const table of facts.readTables) {
+  for (const table of analysis.readTables) {
     if (catalog.relation(table)?.sequence === true) return "sequence";
   }
   if (rules.checkTemporary !== "none") {
-    for (const table of facts.maybeTemporary) {
+    for (const table of analysis.maybeTemporary) {
       if (table.schema === "pg_temp") return "temporary_table";
       const temporary =
         rules.checkTemporary === "trace"
@@ -120,22 +124,22 @@ function afterCatalog(
     }
   }
   if (rules.checkUnlogged) {
-    for (const table of facts.readTables) {
+    for (const table of analysis.readTables) {
       if (catalog.relation(table)?.unlogged === true) return "unlogged_table";
     }
   }
   if (rules.primaryPatterns.length > 0 && matchesPattern(sql, rules)) return "query_pattern";
-  if (callsWriter(facts.calledFunctions, rules, catalog) !== false) return "writing_function";
-  if (viewCallsWriter(facts, rules, catalog)) return "writing_function";
-  if (reachesTemporaries(facts, session, view)) return "temporary_table";
-  if (session.status !== "I" && readsWritten(facts, session, rules)) return "dml_adaptive";
+  if (callsWriter(analysis.calledFunctions, rules, catalog) !== false) return "writing_function";
+  if (viewCallsWriter(analysis, rules, catalog)) return "writing_function";
+  if (mayUseTempObjects(analysis, session, view)) return "temporary_table";
+  if (session.status !== "I" && readsWritten(analysis, session, rules)) return "dml_adaptive";
   if (mayHoldLock(session, catalog)) return "exclusive_lock";
-  return rules.tracksWrites ? writtenLately(facts.readTables, view.writes) : undefined;
+  return rules.tracksWrites ? recentWriteReason(analysis.readTables, view.writes) : undefined;
 }
 
 /** The lock counts for all reads, as a view, a partition or a function may reach its table under another name. */
 export const mayHoldLock = (session: RoutingSession, catalog: CatalogLookups): boolean =>
-  session.status !== "I" && (session.hasLocked || leftByFunctions(session, catalog) === "lock");
+  session.status !== "I" && (session.hasLocked || functionEffects(session, catalog) === "lock");
 
 /** Requires a qualified name, since user tables may have names such as "columns". */
 const isInformationSchema = ({ schema }: RelationName): boolean => schema === "information_schema";
@@ -144,19 +148,22 @@ const isInformationSchema = ({ schema }: RelationName): boolean => schema === "i
  * Whether the statement may use the session's temporary objects through a type, a function or an OID.
  * (Pgpool-II does not check this, and such a read fails on the standby.)
  */
-function reachesTemporaries(
-  facts: StatementFacts,
+function mayUseTempObjects(
+  analysis: StatementAnalysis,
   session: RoutingSession,
   { rules, catalog }: RoutingView,
 ): boolean {
-  if (rules.checkTemporary === "none" || !mayReach(facts, rules)) return false;
+  if (rules.checkTemporary === "none" || !mayReferenceIndirectly(analysis, rules)) return false;
   if (rules.checkTemporary === "trace") return session.tracedTables.size > 0;
   return catalog.anyTemporary() === true;
 }
 
 /** Functions that the lists allow on standbys are trusted here. */
-function mayReach({ reachesUnnamed }: StatementFacts, rules: RoutingRules): boolean {
-  if (reachesUnnamed !== "functions") return reachesUnnamed === "types";
+function mayReferenceIndirectly(
+  { indirectTempAccess }: StatementAnalysis,
+  rules: RoutingRules,
+): boolean {
+  if (indirectTempAccess !== "functions") return indirectTempAccess === "types";
   return rules.readOnlyFunctions === undefined && rules.writeFunctions === undefined;
 }
 
@@ -164,7 +171,7 @@ function mayReach({ reachesUnnamed }: StatementFacts, rules: RoutingRules): bool
  * Whether the node has the session's latest prepared statement, preferring SQL-level ones. Others
  * may be elsewhere.
  */
-function knowsPrepared(session: RoutingSession, node: NodeId): boolean {
+function hasPreparedStatements(session: RoutingSession, node: NodeId): boolean {
   return session.statements.lastPreparedOn().includes(node);
 }
 
@@ -172,7 +179,7 @@ function knowsPrepared(session: RoutingSession, node: NodeId): boolean {
  * dml_adaptive_global: checks whether any session recently wrote one of the tables. A statement
  * without tables cannot be stale.
  */
-export function writtenLately(
+export function recentWriteReason(
   tables: readonly RelationName[],
   writes: RecentlyWritten,
 ): RouteReason | undefined {
@@ -185,12 +192,12 @@ export function writtenLately(
  * Only the catalogs show which functions a view calls, so the function lists do not apply to views.
  */
 function viewCallsWriter(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   rules: RoutingRules,
   catalog: CatalogLookups,
 ): boolean {
   if (rules.readOnlyFunctions !== undefined || rules.writeFunctions !== undefined) return false;
-  for (const table of facts.readTables) {
+  for (const table of analysis.readTables) {
     if (catalog.relation(table)?.callsVolatile === true) return true;
   }
   return false;
@@ -210,15 +217,15 @@ export const wroteTable = (session: RoutingSession, { name }: RelationName): boo
  * in the statement (dml_adaptive_object_relationship_list).
  */
 function readsWritten(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   session: RoutingSession,
   rules: RoutingRules,
 ): boolean {
   if (!rules.dmlAdaptive && session.dmlTables.size === 0) return false;
-  for (const table of facts.readTables) {
+  for (const table of analysis.readTables) {
     if (wroteTable(session, table)) return true;
     const name = table.name.toLowerCase();
-    for (const called of facts.calledFunctions) {
+    for (const called of analysis.calledFunctions) {
       if (rules.dependentsOfFunction.get(called.name.toLowerCase()) === name) return true;
     }
   }
@@ -228,69 +235,76 @@ function readsWritten(
 /**
  * Lookups per query. Each is a column, and PostgreSQL allows 1664. The rest go in another query.
  */
-const QUESTIONS_MAX = 500;
+const LOOKUPS_MAX = 500;
 
 /** Collects all missing lookups so that one query can run them; undefined if there are none. */
-function questionsOf(
-  facts: StatementFacts,
+function missingLookups(
+  analysis: StatementAnalysis,
   session: RoutingSession,
   view: RoutingView,
-): readonly CatalogQuestion[] | undefined {
+): readonly CatalogLookup[] | undefined {
   const { rules, catalog } = view;
-  let questions: CatalogQuestion[] | undefined;
-  const ask = (question: CatalogQuestion): void => {
-    questions ??= [];
-    if (questions.length < QUESTIONS_MAX) questions.push(question);
+  let lookups: CatalogLookup[] | undefined;
+  const addLookup = (lookup: CatalogLookup): void => {
+    lookups ??= [];
+    if (lookups.length < LOOKUPS_MAX) lookups.push(lookup);
   };
-  const ofSnapshot = questionsOfSnapshot(session, catalog);
-  for (const question of ofSnapshot) ask(question);
+  const forSnapshot = snapshotLookups(session, catalog);
+  for (const lookup of forSnapshot) addLookup(lookup);
   // Session-specific lookups cannot be shared, and with one node they cannot change the route.
   const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;
   let isUnreadable = false;
-  for (const relation of facts.readTables) {
-    const answer = catalog.relation(relation);
-    if (answer === undefined) ask({ kind: "relation", relation });
-    isUnreadable ||= answer?.isUnreadable === true;
+  for (const relation of analysis.readTables) {
+    const info = catalog.relation(relation);
+    if (info === undefined) addLookup({ kind: "relation", relation });
+    isUnreadable ||= info?.isUnreadable === true;
   }
   if (rules.checkTemporary === "catalog" && hasChoice && !isUnreadable) {
-    if (mayReach(facts, rules) && catalog.anyTemporary() === undefined) {
-      ask({ kind: "any_temporary" });
+    if (mayReferenceIndirectly(analysis, rules) && catalog.anyTemporary() === undefined) {
+      addLookup({ kind: "any_temporary" });
     }
-    for (const { name } of facts.maybeTemporary) {
-      if (catalog.temporary(name) === undefined) ask({ kind: "temporary", name });
+    for (const { name } of analysis.maybeTemporary) {
+      if (catalog.temporary(name) === undefined) addLookup({ kind: "temporary", name });
     }
   }
-  askFunctions(facts.calledFunctions, rules, catalog, ask);
-  for (const question of questionsOfRan(session, catalog)) ask(question);
+  addFunctionLookups(analysis.calledFunctions, rules, catalog, addLookup);
+  for (const lookup of executedFunctionLookups(session, catalog)) addLookup(lookup);
   // The isolation level also determines how long the other results stay valid.
-  return hasChoice || questions?.length !== ofSnapshot.length ? questions : undefined;
+  return hasChoice || lookups?.length !== forSnapshot.length ? lookups : undefined;
 }
 
-function askFunctions(
+function addFunctionLookups(
   functions: readonly FunctionName[],
   rules: RoutingRules,
   catalog: CatalogLookups,
-  ask: (question: CatalogQuestion) => void,
+  addLookup: (lookup: CatalogLookup) => void,
 ): void {
   for (const called of functions) {
-    if (isWriter(called, rules, catalog) === undefined) ask({ kind: "function", function: called });
+    if (isWriter(called, rules, catalog) === undefined)
+      addLookup({ kind: "function", function: called });
   }
 }
 
 /** EXPLAIN ANALYZE stays on the primary; whether it counts as a write depends on its functions. */
-export function explainedWriter(
-  facts: StatementFacts,
+export function explainLookupRoute(
+  analysis: StatementAnalysis,
   session: RoutingSession,
   view: RoutingView,
 ): Route | undefined {
-  if (facts.statement.kind !== "explain" || facts.calledFunctions.length === 0) return undefined;
+  if (analysis.statement.kind !== "explain" || analysis.calledFunctions.length === 0)
+    return undefined;
   if (session.status === "I" && view.rules.onWrite !== "always") return undefined;
-  return askAboutCalls(facts, view);
+  return functionLookupRoute(analysis, view);
 }
 
 /** Undefined if no function lookup is needed. */
-export function askAboutCalls(facts: StatementFacts, view: RoutingView): Route | undefined {
-  const questions: CatalogQuestion[] = [];
-  askFunctions(facts.calledFunctions, view.rules, view.catalog, (each) => questions.push(each));
-  return questions.length > 0 ? { kind: "ask", questions } : undefined;
+export function functionLookupRoute(
+  analysis: StatementAnalysis,
+  view: RoutingView,
+): Route | undefined {
+  const lookups: CatalogLookup[] = [];
+  addFunctionLookups(analysis.calledFunctions, view.rules, view.catalog, (each) =>
+    lookups.push(each),
+  );
+  return lookups.length > 0 ? { kind: "ask", lookups } : undefined;
 }

@@ -4,67 +4,71 @@
  */
 
 import { isLive } from "../../core/base/state.ts";
-import type { RelationName, StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { keepingFunctions } from "../../core/sql/analysis/own_functions.ts";
-import { undoesPart } from "../../core/sql/analysis/transaction_end.ts";
+import type { RelationName, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { statefulFunctions } from "../../core/sql/analysis/own_functions.ts";
+import { isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
 import { chooseLoadBalanceNode, primaryOf } from "./balance.ts";
-import type { CatalogQuestion } from "./catalog_lookups.ts";
+import type { CatalogLookup } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";
-import { tellsTransaction } from "./looking_functions.ts";
+import { isXidFunction } from "./looking_functions.ts";
 import { type PreparedStatements, withExecuted } from "./prepared_statements.ts";
 import type { NodesRoute, Route, RouteReason } from "./routes.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 export function decideReplicated(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   session: RoutingSession,
   view: RoutingView,
 ): Route {
   const { cluster, rules } = view;
-  const { statement } = facts;
-  const filled = withExecuted("fills", facts, session.statements);
-  const columns = columnQuestions(filled, session, view);
-  if (columns.length > 0) return ask(columns, session);
-  const procedures = procedureLookups(facts, session, view);
-  if (procedures.length > 0) return ask(procedures, session);
-  if (!facts.multiStatement && (statement.kind === "execute" || statement.kind === "deallocate")) {
+  const { statement } = analysis;
+  const filled = withExecuted("fills", analysis, session.statements);
+  const columns = columnLookups(filled, session, view);
+  if (columns.length > 0) return lookupRoute(columns, session);
+  const procedures = procedureLookups(analysis, session, view);
+  if (procedures.length > 0) return lookupRoute(procedures, session);
+  if (
+    !analysis.multiStatement &&
+    (statement.kind === "execute" || statement.kind === "deallocate")
+  ) {
     const { name } = statement;
-    const prepared = name === undefined ? undefined : session.statements.known(name);
-    if (prepared === undefined) return onAll(view, "replicated");
+    const prepared = name === undefined ? undefined : session.statements.infoOf(name);
+    if (prepared === undefined) return routeToAll(view, "replicated");
     if (statement.kind === "execute") {
       // A statement that writes runs on all nodes, and is prepared first where it is missing.
-      if (!prepared.reads) return onAll(view, "replicated");
-      const calledFunctions = [...prepared.calledFunctions, ...facts.calledFunctions];
-      const questions = questionsOf({ calledFunctions }, session, view);
-      if (questions.length > 0) return ask(questions, session);
+      if (!prepared.reads) return routeToAll(view, "replicated");
+      const calledFunctions = [...prepared.calledFunctions, ...analysis.calledFunctions];
+      const lookups = missingLookups({ calledFunctions }, session, view);
+      if (lookups.length > 0) return lookupRoute(lookups, session);
       if (callsWriter(calledFunctions, rules, view.catalog) !== false)
-        return onAll(view, "replicated");
-      const held = heldByTransaction(session, view);
-      if (held !== undefined) return rules.routes.one(primaryOf(cluster), held);
+        return routeToAll(view, "replicated");
+      const pinReason = mainNodeReason(session, view);
+      if (pinReason !== undefined) return rules.routes.one(primaryOf(cluster), pinReason);
     }
     const [first] = prepared.nodes;
-    if (first === undefined) return onAll(view, "replicated");
+    if (first === undefined) return routeToAll(view, "replicated");
     return rules.routes.several(prepared.nodes, first, "prepared_statement");
   }
-  if (facts.multiStatement) return onAll(view, "multi_statement");
+  if (analysis.multiStatement) return routeToAll(view, "multi_statement");
   const main = primaryOf(cluster);
-  if (facts.reason === "snapshot_setting") {
+  if (analysis.reason === "snapshot_setting") {
     session.snapshotNode = main; // the other nodes have not exported this snapshot
     return rules.routes.one(main, "snapshot_setting");
   }
-  if (!isRead(facts, rules)) return onAll(view, "replicated");
-  if (rules.loadBalance && readsSnapshot(facts, session, view)) return balanced(session, view);
-  const questions = questionsOf(facts, session, view);
-  if (questions.length > 0) return ask(questions, session);
-  const writes = callsWriter(facts.calledFunctions, rules, view.catalog) !== false;
-  if (!writes && facts.calledFunctions.some(tellsTransaction)) {
+  if (!isRead(analysis, rules)) return routeToAll(view, "replicated");
+  if (rules.loadBalance && readsSnapshot(analysis, session, view))
+    return balancedRoute(session, view);
+  const lookups = missingLookups(analysis, session, view);
+  if (lookups.length > 0) return lookupRoute(lookups, session);
+  const writes = callsWriter(analysis.calledFunctions, rules, view.catalog) !== false;
+  if (!writes && analysis.calledFunctions.some(isXidFunction)) {
     return rules.routes.one(main, "transaction_id");
   }
-  if (rules.replicateSelect || writes) return onAll(view, "replicated");
+  if (rules.replicateSelect || writes) return routeToAll(view, "replicated");
   if (!rules.loadBalance) return rules.routes.one(main, "load_balance_off");
-  const held = heldByTransaction(session, view);
-  return held === undefined ? balanced(session, view) : rules.routes.one(main, held);
+  const pinReason = mainNodeReason(session, view);
+  return pinReason === undefined ? balancedRoute(session, view) : rules.routes.one(main, pinReason);
 }
 
 /**
@@ -72,14 +76,14 @@ export function decideReplicated(
  * server detects.
  */
 const hasWritten = (session: RoutingSession): boolean =>
-  session.own === "none" ? session.status !== "I" && session.writing : session.wroteData;
+  session.internalState === "none" ? session.status !== "I" && session.writing : session.wroteData;
 
 /**
  * Why the transaction must read on the main node; undefined when it need not. Above READ COMMITTED all
  * reads use one snapshot. In snapshot isolation all nodes have the same one, unless the client has imported
  * it.
  */
-function heldByTransaction(
+function mainNodeReason(
   session: RoutingSession,
   { cluster }: RoutingView,
 ): RouteReason | undefined {
@@ -95,46 +99,49 @@ function heldByTransaction(
 }
 
 /** Also queries the isolation level, which determines how long the results stay valid. */
-function ask(questions: readonly CatalogQuestion[], session: RoutingSession): Route {
-  const isAsked = questions.some(({ kind }) => kind === "isolation");
-  const isUnknown = session.hasBegun && session.isolation === "unknown" && !isAsked;
-  return { kind: "ask", questions: isUnknown ? [...questions, { kind: "isolation" }] : questions };
+function lookupRoute(lookups: readonly CatalogLookup[], session: RoutingSession): Route {
+  const isIncluded = lookups.some(({ kind }) => kind === "isolation");
+  const isUnknown = session.hasBegun && session.isolation === "unknown" && !isIncluded;
+  return { kind: "ask", lookups: isUnknown ? [...lookups, { kind: "isolation" }] : lookups };
 }
 
 /** Ignores functions in an INSERT; otherwise every row of a batch would need a lookup. */
-export function mayChangeSettings(facts: StatementFacts, statements: PreparedStatements): boolean {
-  if (facts.multiStatement || facts.setsHere !== "nothing") return true;
-  if (facts.statement.kind === "transaction") return undoesPart(facts.statement);
-  return !facts.isPlain && withExecuted("fills", facts, statements).length === 0;
+export function mayChangeSettings(
+  analysis: StatementAnalysis,
+  statements: PreparedStatements,
+): boolean {
+  if (analysis.multiStatement || analysis.nodeSettingScope !== "nothing") return true;
+  if (analysis.statement.kind === "transaction") return isRollbackTo(analysis.statement);
+  return !analysis.isStateless && withExecuted("fills", analysis, statements).length === 0;
 }
 
 /** A procedure may change a column default, so its source must be known before the next INSERT. */
 function procedureLookups(
-  { statement, runs }: StatementFacts,
+  { statement, userFunctions }: StatementAnalysis,
   session: RoutingSession,
   { catalog }: RoutingView,
-): readonly CatalogQuestion[] {
+): readonly CatalogLookup[] {
   if (statement.kind !== "other" || statement.tag !== "CallStmt" || session.failed) return [];
-  const unknown = runs.filter((called) => catalog.function(called) === undefined);
+  const unknown = userFunctions.filter((called) => catalog.function(called) === undefined);
   return unknown.map((called) => ({ kind: "function", function: called }));
 }
 
 /** The table lookups needed before an INSERT. */
-function columnQuestions(
+function columnLookups(
   tables: readonly RelationName[],
   session: RoutingSession,
   { catalog }: RoutingView,
-): readonly CatalogQuestion[] {
+): readonly CatalogLookup[] {
   // In a failed transaction nothing is inserted.
   if (tables.length === 0 || session.failed) return [];
-  const questions: CatalogQuestion[] = [];
+  const lookups: CatalogLookup[] = [];
   for (const relation of tables) {
     if (catalog.columns(relation) !== undefined) continue;
     const { name } = relation;
-    if (catalog.temporary(name) === undefined) questions.push({ kind: "temporary", name });
-    questions.push({ kind: "columns", relation });
+    if (catalog.temporary(name) === undefined) lookups.push({ kind: "temporary", name });
+    lookups.push({ kind: "columns", relation });
   }
-  return questions;
+  return lookups;
 }
 
 /**
@@ -142,7 +149,7 @@ function columnQuestions(
  * changes the session for later statements.
  */
 const readsSnapshot = (
-  { calledFunctions }: StatementFacts,
+  { calledFunctions }: StatementAnalysis,
   session: RoutingSession,
   { cluster }: RoutingView,
 ): boolean =>
@@ -150,36 +157,36 @@ const readsSnapshot = (
   session.status === "T" &&
   session.readOnlyTransaction &&
   session.snapshotNode === undefined &&
-  !calledFunctions.some(({ name }) => keepingFunctions.has(name));
+  !calledFunctions.some(({ name }) => statefulFunctions.has(name));
 
-function questionsOf(
-  facts: Pick<StatementFacts, "calledFunctions">,
+function missingLookups(
+  analysis: Pick<StatementAnalysis, "calledFunctions">,
   session: RoutingSession,
   { rules, catalog }: RoutingView,
-): readonly CatalogQuestion[] {
-  const questions: CatalogQuestion[] = [];
+): readonly CatalogLookup[] {
+  const lookups: CatalogLookup[] = [];
   const isOpen = session.status !== "I" && !session.writing && !session.failed;
   if (isOpen && rules.loadBalance && session.isolation === "unknown") {
-    questions.push({ kind: "isolation" }); // the result matters only in this case
+    lookups.push({ kind: "isolation" }); // the result matters only in this case
   }
-  for (const called of facts.calledFunctions) {
+  for (const called of analysis.calledFunctions) {
     if (isWriter(called, rules, catalog) === undefined) {
-      questions.push({ kind: "function", function: called });
+      lookups.push({ kind: "function", function: called });
     }
   }
-  return questions;
+  return lookups;
 }
 
-function balanced(session: RoutingSession, view: RoutingView): NodesRoute {
+function balancedRoute(session: RoutingSession, view: RoutingView): NodesRoute {
   const { cluster, rules, random } = view;
-  const noted = session.loadBalanceNode;
-  const node = noted === undefined ? undefined : cluster.nodes[noted];
+  const currentId = session.loadBalanceNode;
+  const node = currentId === undefined ? undefined : cluster.nodes[currentId];
   if (node === undefined || !isLive(node) || rules.statementLevel) {
     session.loadBalanceNode = chooseLoadBalanceNode(session, cluster, rules, random);
-    session.choices++;
+    session.selectionCount++;
   }
   return rules.routes.one(session.loadBalanceNode ?? primaryOf(cluster), "load_balanced");
 }
 
-const onAll = ({ cluster, rules }: RoutingView, why: RouteReason): NodesRoute =>
+const routeToAll = ({ cluster, rules }: RoutingView, why: RouteReason): NodesRoute =>
   rules.routes.all(cluster, why);

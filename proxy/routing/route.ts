@@ -4,16 +4,19 @@
  * uses one snapshot of the cluster.
  */
 
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { endOf, endsFailure } from "../../core/sql/analysis/transaction_end.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import {
+  runsInFailedTransaction,
+  transactionEndOf,
+} from "../../core/sql/analysis/transaction_end.ts";
 import { isPoolShow } from "../../core/sql/syntax/statement.ts";
 import { primaryOf } from "./balance.ts";
-import { mayHaveSnapshotElsewhere, mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
+import { mayHaveStandbySnapshot, mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
-import { decideRead, explainedWriter } from "./reads.ts";
+import { decideRead, explainLookupRoute } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
 import type { Route } from "./routes.ts";
-import { everywhere } from "./session_nodes.ts";
+import { routeToSessionNodes } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
@@ -24,14 +27,14 @@ export type Protocol = "simple" | "extended";
  * transaction's snapshot node.
  */
 export function decideRoute(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   protocol: Protocol,
   session: RoutingSession,
   view: RoutingView,
 ): Route {
   const { cluster, rules } = view;
-  const { statement } = facts;
+  const { statement } = analysis;
   // In both protocols. (In Pgpool-II only in the simple one.)
   if (statement.kind === "pgpool") return rules.routes.pgpoolCommand;
   if (isPoolShow(statement)) return rules.routes.showPool;
@@ -41,15 +44,15 @@ export function decideRoute(
     case "streaming_replication":
     case "logical_replication":
     case "slony":
-      return decideStreaming(facts, sql, protocol, session, view);
+      return decideStreaming(analysis, sql, protocol, session, view);
     case "native_replication":
     case "snapshot_isolation":
-      return decideReplicated(facts, session, view);
+      return decideReplicated(analysis, session, view);
   }
 }
 
 function decideStreaming(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   protocol: Protocol,
   session: RoutingSession,
@@ -57,76 +60,79 @@ function decideStreaming(
 ): Route {
   const { cluster, rules } = view;
   const primary = primaryOf(cluster);
-  if (session.failed && session.status !== "I" && !mayFollowFailure(facts)) {
-    if (protocol === "simple" && isRefusedHere(facts, session)) {
+  if (session.failed && session.status !== "I" && !mayFollowFailure(analysis)) {
+    if (protocol === "simple" && isRejectedByProxy(analysis, session)) {
       return rules.routes.failedTransaction;
     }
     return rules.routes.one(primary, "failed_transaction");
   }
-  if (session.status === "I") return decideByKind(facts, sql, session, view);
-  const bound = routeToSnapshot(facts, session, view);
-  if (bound !== undefined) return bound;
-  const route = decideByKind(facts, sql, session, view);
-  if (route.kind === "nodes" && mayTakeSnapshot(facts)) session.noteSnapshot(route.main);
+  if (session.status === "I") return decideByKind(analysis, sql, session, view);
+  const forcedRoute = routeToSnapshot(analysis, session, view);
+  if (forcedRoute !== undefined) return forcedRoute;
+  const route = decideByKind(analysis, sql, session, view);
+  if (route.kind === "nodes" && mayTakeSnapshot(analysis)) session.recordSnapshot(route.main);
   return route;
 }
 
 function decideByKind(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   session: RoutingSession,
   view: RoutingView,
 ): Route {
   const { cluster, rules } = view;
-  const { statement } = facts;
+  const { statement } = analysis;
   const primary = primaryOf(cluster);
   if (statement.kind === "execute" || statement.kind === "deallocate") {
-    return decidePrepared(facts, statement, session, view);
+    return decidePrepared(analysis, statement, session, view);
   }
   // Drivers send several SETs in one query string, which all nodes need. (Pgpool-II sends them to
   // the primary only.)
-  const everyNodes = facts.onlySettings && session.begunOn !== "primary";
-  if (everyNodes) return everywhere(session, view, "session_setting");
+  const isBroadcast = analysis.onlySettings && session.begunOn !== "primary";
+  if (isBroadcast) return routeToSessionNodes(session, view, "session_setting");
   // So does "ROLLBACK TO a; RELEASE a", by which drivers repair a transaction that has failed on all nodes.
-  if (facts.savepointsWithin === "all" && session.begunOn === "all")
-    return everywhere(session, view, facts.reason);
-  if (facts.multiStatement) return rules.routes.one(primary, "multi_statement");
-  if (facts.executes !== undefined) return decideExecuting(facts, facts.executes, session, view);
-  switch (facts.destination) {
+  if (analysis.savepointsWithin === "all" && session.begunOn === "all")
+    return routeToSessionNodes(session, view, analysis.reason);
+  if (analysis.multiStatement) return rules.routes.one(primary, "multi_statement");
+  if (analysis.executes !== undefined)
+    return decideExecuting(analysis, analysis.executes, session, view);
+  switch (analysis.destination) {
     case "primary":
-      return explainedWriter(facts, session, view) ?? rules.routes.one(primary, facts.reason);
+      return (
+        explainLookupRoute(analysis, session, view) ?? rules.routes.one(primary, analysis.reason)
+      );
     case "both":
       // A standby would grant a lock that blocks on the primary, and then stall replay of the
       // holder's commit.
-      if (facts.reason === "table_lock" && !mayHaveSnapshotElsewhere(session, cluster))
+      if (analysis.reason === "table_lock" && !mayHaveStandbySnapshot(session, cluster))
         return rules.routes.one(primary, "table_lock");
       return session.begunOn === "primary"
         ? rules.routes.one(primary, "multi_statement_transaction")
-        : everywhere(session, view, facts.reason, otherNodesSql(facts));
+        : routeToSessionNodes(session, view, analysis.reason, otherNodesSql(analysis));
     case "either":
-      return decideRead(facts, sql, session, view);
+      return decideRead(analysis, sql, session, view);
   }
 }
 
 /** What PostgreSQL accepts in a failed transaction, and the empty query, which does nothing. */
-const mayFollowFailure = ({ statement }: StatementFacts): boolean =>
-  endsFailure(statement) || statement.kind === "empty";
+const mayFollowFailure = ({ statement }: StatementAnalysis): boolean =>
+  runsInFailedTransaction(statement) || statement.kind === "empty";
 
 /**
  * Whether pgpool must reject the statement in a failed transaction. If the error was on the
  * primary, let the primary reject it, as PostgreSQL's message varies by statement.
  */
-function isRefusedHere({ statement }: StatementFacts, session: RoutingSession): boolean {
+function isRejectedByProxy({ statement }: StatementAnalysis, session: RoutingSession): boolean {
   if (session.failure !== "elsewhere" || statement.kind === "unparsable") return false;
   // In a failed transaction PREPARE TRANSACTION is a ROLLBACK.
-  return endOf(statement) !== "two_phase";
+  return transactionEndOf(statement) !== "two_phase";
 }
 
 /**
  * The BEGIN to send to standbys, which reject READ WRITE and SERIALIZABLE. Other isolation levels
  * are preserved.
  */
-export function otherNodesSql({ statement }: StatementFacts): string | undefined {
+export function otherNodesSql({ statement }: StatementAnalysis): string | undefined {
   if (statement.kind !== "transaction" || statement.control.kind !== "begin") return undefined;
   const { readWrite, isolation } = statement.control;
   if (isolation === "serializable") return "BEGIN";

@@ -5,8 +5,8 @@
 
 import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
-import type { CatalogQuestion } from "./catalog_lookups.ts";
-import type { FreshnessQuestions } from "./freshness.ts";
+import type { CatalogLookup } from "./catalog_lookups.ts";
+import type { FreshnessLookups } from "./freshness.ts";
 
 export type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
 
@@ -33,7 +33,7 @@ export type NodesRoute = {
   readonly notBalanced: string | undefined;
 };
 
-const refusals: { readonly [R in RouteReason]?: string } = {
+const notBalancedTexts: { readonly [R in RouteReason]?: string } = {
   system_catalog: "systems catalogs are used",
   unreadable_catalogs: "the user may not read the catalogs",
   temporary_table: "temporary tables are used",
@@ -45,15 +45,18 @@ const refusals: { readonly [R in RouteReason]?: string } = {
   not_replayed: "the standby has not replayed what it reads",
 };
 
-export type Route = NodesRoute | { readonly kind: "proxy"; readonly why: ProxyReason } | AskRoute;
+export type Route =
+  | NodesRoute
+  | { readonly kind: "proxy"; readonly why: ProxyReason }
+  | LookupRoute;
 
 /** Metadata is missing. The session must look it up, cache it and route again. */
-export type AskRoute = {
+export type LookupRoute = {
   readonly kind: "ask";
   /** No random number was used before these queries. */
-  readonly questions: readonly CatalogQuestion[];
+  readonly lookups: readonly CatalogLookup[];
   /** For `read_consistency`. "ahead": the session must wait for the primary (`Freshness.isAhead`). */
-  readonly freshness?: FreshnessQuestions | "ahead";
+  readonly freshness?: FreshnessLookups | "ahead";
 };
 
 /** Caches the routes for one configuration of one engine. */
@@ -72,11 +75,11 @@ export class RouteTable {
       routes = [];
       this.#singles.set(why, routes);
     }
-    const known = routes[node];
-    if (known !== undefined) return known;
-    const made = route([node], node, why, undefined);
-    routes[node] = made;
-    return made;
+    const cached = routes[node];
+    if (cached !== undefined) return cached;
+    const created = route([node], node, why, undefined);
+    routes[node] = created;
+    return created;
   }
 
   /** All live nodes. The client gets the main node's response. */
@@ -85,13 +88,13 @@ export class RouteTable {
       this.#cluster = cluster;
       this.#all.clear();
     }
-    const known = this.#all.get(why);
-    if (known !== undefined) return known;
+    const cached = this.#all.get(why);
+    if (cached !== undefined) return cached;
     const live = cluster.nodes.filter(isLive).map(({ id }) => id);
     const [main = nodeId(0)] = live;
-    const made = live.length === 0 ? this.one(main, why) : this.several(live, main, why);
-    this.#all.set(why, made);
-    return made;
+    const created = live.length === 0 ? this.one(main, why) : this.several(live, main, why);
+    this.#all.set(why, created);
+    return created;
   }
   /** Valid for the cluster state in `#cluster`. */
   readonly #all = new Map<RouteReason, NodesRoute>();
@@ -123,13 +126,13 @@ export class RouteTable {
   ): NodesRoute {
     if (nodes.length === 1) return this.one(main, why);
     const key = `${why} ${main} ${otherNodesSql ?? ""} ${nodes.join()}`;
-    let known = this.#sets.get(key);
-    if (known === undefined) {
-      known = route(nodes, main, why, otherNodesSql);
-      this.#sets.set(key, known);
+    let cached = this.#sets.get(key);
+    if (cached === undefined) {
+      cached = route(nodes, main, why, otherNodesSql);
+      this.#sets.set(key, cached);
     }
-    this.#last = known;
-    return known;
+    this.#last = cached;
+    return cached;
   }
 }
 
@@ -139,6 +142,6 @@ function route(
   why: RouteReason,
   otherNodesSql: string | undefined,
 ): NodesRoute {
-  const notBalanced = refusals[why];
+  const notBalanced = notBalancedTexts[why];
   return { kind: "nodes", nodes, main, why, otherNodesSql, reprepare: undefined, notBalanced };
 }

@@ -41,7 +41,7 @@ export type RoutingParams = Pick<
 export type RoutingRules = {
   readonly loadBalance: boolean;
   readonly statementLevel: boolean;
-  /** Which bit of `StatementFacts.readBits` says that a statement is a read. */
+  /** Which bit of `StatementAnalysis.readBits` says that a statement is a read. */
   readonly readBit: number;
   /** At most one of the two lists is set: read_only_function_list comes before write_function_list. */
   readonly readOnlyFunctions: readonly RegExp[] | undefined;
@@ -57,7 +57,7 @@ export type RoutingRules = {
   readonly checkTemporary: "catalog" | "trace" | "none";
   readonly checkUnlogged: boolean;
   /** Whether the catalogs are read on the load-balance node instead of the primary. */
-  readonly asksReadingNode: boolean;
+  readonly looksUpOnReadNode: boolean;
   /** 0 means no limit. */
   readonly delayMaxBytes: number;
   /** 0 means no limit. */
@@ -98,7 +98,7 @@ export function routingRules(params: RoutingParams): RoutingRules {
     dependentsOfFunction: dependents.functions,
     checkTemporary: params.check_temp_table,
     checkUnlogged: params.check_unlogged_table,
-    asksReadingNode: params.relcache_query_target === "load_balance_node",
+    looksUpOnReadNode: params.relcache_query_target === "load_balance_node",
     delayMaxBytes: params.delay_threshold,
     delayMaxMicroseconds: params.delay_threshold_by_time * 1000,
     preferLowerDelay: params.prefer_lower_delay_standby,

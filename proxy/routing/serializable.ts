@@ -2,41 +2,42 @@
  * Tracks whether the client's transaction may be SERIALIZABLE. In native replication this
  * determines which node commits first.
  */
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { defaultLevelSet } from "../../core/sql/syntax/statement.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { defaultIsolationChange } from "../../core/sql/syntax/statement.ts";
 
 export class Serializable {
   /** A statement set, or a server reported, SERIALIZABLE for the current transaction. */
-  #isNamed = false;
+  #isExplicit = false;
   /**
    * Why the session default may be SERIALIZABLE. `server`: reported by a server, with no SET to
    * explain it.
    */
-  #defaultBy: "nothing" | "set" | "server" = "nothing";
+  #defaultSource: "nothing" | "set" | "server" = "nothing";
 
   get isPossible(): boolean {
-    return this.#isNamed || this.#defaultBy !== "nothing";
+    return this.#isExplicit || this.#defaultSource !== "nothing";
   }
 
   /** `hasBegun`: a transaction was already open. */
-  noteSent({ serializes }: StatementFacts, hasBegun: boolean): void {
-    this.#isNamed = serializes === "transaction" || (hasBegun && this.#isNamed);
-    if (serializes === "default" && this.#defaultBy === "nothing") this.#defaultBy = "set";
+  onSent({ serializes }: StatementAnalysis, hasBegun: boolean): void {
+    this.#isExplicit = serializes === "transaction" || (hasBegun && this.#isExplicit);
+    if (serializes === "default" && this.#defaultSource === "nothing") this.#defaultSource = "set";
   }
 
   /** The statement has succeeded outside of a transaction, so no rollback can undo it. */
-  noteCommitted({ serializes, statement, multiStatement, resetsAll }: StatementFacts): void {
-    if (this.#defaultBy === "nothing" || serializes === "default") return;
-    const set = multiStatement ? undefined : defaultLevelSet(statement);
+  onCommitted({ serializes, statement, multiStatement, resetsAll }: StatementAnalysis): void {
+    if (this.#defaultSource === "nothing" || serializes === "default") return;
+    const set = multiStatement ? undefined : defaultIsolationChange(statement);
     const isReset = resetsAll || set === "reset";
-    if (set === "level" || (isReset && this.#defaultBy === "set")) this.#defaultBy = "nothing";
+    if (set === "level" || (isReset && this.#defaultSource === "set"))
+      this.#defaultSource = "nothing";
   }
 
   /**
    * A server reported SERIALIZABLE. `isAlwaysQueried`: the level is queried for every transaction.
    */
-  noteShown(isAlwaysAsked: boolean): void {
-    if (isAlwaysAsked) this.#isNamed = true;
-    else if (!this.isPossible) this.#defaultBy = "server";
+  onReported(isAlwaysQueried: boolean): void {
+    if (isAlwaysQueried) this.#isExplicit = true;
+    else if (!this.isPossible) this.#defaultSource = "server";
   }
 }

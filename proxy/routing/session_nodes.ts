@@ -11,7 +11,7 @@ import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** The nodes that get BEGIN, SET and the like: the primary and the session's load-balance node. */
-export function everywhere(
+export function routeToSessionNodes(
   session: RoutingSession,
   view: RoutingView,
   why: RouteReason,
@@ -40,23 +40,23 @@ export function everywhere(
  * connection gets them when acquired.
  */
 const readsMayMove = (session: RoutingSession, { freshness, rules }: RoutingView): boolean =>
-  freshness !== undefined || (rules.preferLowerDelay && !session.sharesConnections);
+  freshness !== undefined || (rules.preferLowerDelay && !session.usesTransactionPooling);
 
 /** The session's load-balance node. It is chosen now if there is none, or if it is down. */
 export function readingNode(session: RoutingSession, view: RoutingView): NodeId {
   const { cluster } = view;
-  const noted = session.loadBalanceNode;
-  const node = noted === undefined ? undefined : cluster.nodes[noted];
+  const currentId = session.loadBalanceNode;
+  const node = currentId === undefined ? undefined : cluster.nodes[currentId];
   if (node !== undefined && (isUsable(session, node) || node.id === primaryOf(cluster))) {
     return node.id;
   }
-  return chooseAnew(session, view);
+  return reselectReadNode(session, view);
 }
 
-export function chooseAnew(session: RoutingSession, view: RoutingView): NodeId {
+export function reselectReadNode(session: RoutingSession, view: RoutingView): NodeId {
   const chosen = chooseLoadBalanceNode(session, view.cluster, view.rules, view.random);
   session.loadBalanceNode = chosen;
-  session.choices++;
+  session.selectionCount++;
   session.mayLackBegin = session.status !== "I";
   return chosen;
 }

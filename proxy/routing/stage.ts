@@ -7,12 +7,12 @@ import type { RoutingSession } from "./session_routing.ts";
 
 export type Stage = number;
 
-export const OUTSIDE: Stage = 0;
+export const NO_TRANSACTION: Stage = 0;
 
 /**
  * Whether a node has begun the transaction. `unbegun`: BEGIN is deferred until its first statement.
  */
-export type Presence = "none" | "unbegun" | "begun";
+export type BeginState = "none" | "unbegun" | "begun";
 
 /** The primary, and the standby for the session's reads. */
 export type Role = "primary" | "reader";
@@ -20,8 +20,8 @@ export type Role = "primary" | "reader";
 const OPEN = 1;
 const HAS_WRITTEN = 2;
 const WITH_READER = 4;
-const PRIMARY_UNBEGUN = 8;
-const READER_UNBEGUN = 16;
+const PRIMARY_DEFERRED = 8;
+const READER_DEFERRED = 16;
 /** Only the primary has a setting of the transaction. */
 const HAS_SET = 32;
 const LEVEL_SHIFT = 6;
@@ -43,33 +43,33 @@ type Transaction = Pick<
 export function stageOf(
   session: Transaction,
   primary: NodeId,
-  onPrimary: Presence,
-  onReader: Presence,
+  onPrimary: BeginState,
+  onReader: BeginState,
 ): Stage {
-  if (session.status === "I") return OUTSIDE;
+  if (session.status === "I") return NO_TRANSACTION;
   let stage = OPEN | (levelOf(session, primary) << LEVEL_SHIFT);
   if (session.writing) stage |= HAS_WRITTEN;
   if (session.setOnPrimary === "transaction") stage |= HAS_SET;
-  if (onPrimary === "unbegun") stage |= PRIMARY_UNBEGUN;
+  if (onPrimary === "unbegun") stage |= PRIMARY_DEFERRED;
   if (onReader !== "none") stage |= WITH_READER;
-  return onReader === "unbegun" ? stage | READER_UNBEGUN : stage;
+  return onReader === "unbegun" ? stage | READER_DEFERRED : stage;
 }
 
 /**
  * The stage of the open transaction right after its BEGIN, which was routed to one or two nodes.
  */
-export function stageBehindBegin(
+export function stageAfterBegin(
   { status, isolation, readOnlyTransaction }: Transaction,
   primary: NodeId,
-  presence: Presence,
+  beginState: BeginState,
   nodeCount: number,
 ): Stage {
-  const nothing = { writing: false, setOnPrimary: "nothing", snapshotNode: undefined } as const;
+  const initial = { writing: false, setOnPrimary: "nothing", snapshotNode: undefined } as const;
   return stageOf(
-    { status, isolation, readOnlyTransaction, ...nothing },
+    { status, isolation, readOnlyTransaction, ...initial },
     primary,
-    presence,
-    nodeCount > 1 ? presence : "none",
+    beginState,
+    nodeCount > 1 ? beginState : "none",
   );
 }
 
@@ -83,15 +83,15 @@ function levelOf(session: Transaction, primary: NodeId): number {
 export const isolationIn = (stage: Stage): RoutingSession["isolation"] =>
   levels[stage >> LEVEL_SHIFT] ?? "unknown";
 
-export function presenceIn(stage: Stage, role: Role): Presence {
+export function beginStateIn(stage: Stage, role: Role): BeginState {
   if ((stage & (role === "primary" ? OPEN : WITH_READER)) === 0) return "none";
-  return stage & (role === "primary" ? PRIMARY_UNBEGUN : READER_UNBEGUN) ? "unbegun" : "begun";
+  return stage & (role === "primary" ? PRIMARY_DEFERRED : READER_DEFERRED) ? "unbegun" : "begun";
 }
 
 /** Whether two servers have the transaction. */
 export const isOnBoth = (stage: Stage): boolean =>
-  (stage & (WITH_READER | PRIMARY_UNBEGUN | READER_UNBEGUN)) === WITH_READER;
+  (stage & (WITH_READER | PRIMARY_DEFERRED | READER_DEFERRED)) === WITH_READER;
 
 /** Whether BEGIN is still deferred on both nodes. */
 export const isOnNeither = (stage: Stage): boolean =>
-  (stage & (PRIMARY_UNBEGUN | READER_UNBEGUN)) === (PRIMARY_UNBEGUN | READER_UNBEGUN);
+  (stage & (PRIMARY_DEFERRED | READER_DEFERRED)) === (PRIMARY_DEFERRED | READER_DEFERRED);

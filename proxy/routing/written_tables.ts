@@ -2,9 +2,9 @@
  * The tables that a session has written: those of its transaction for dml_adaptive, and those that are
  * committed for dml_adaptive_global.
  */
-import { emptySet, ownSet } from "../../core/base/shared_empty.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { endOf } from "../../core/sql/analysis/transaction_end.ts";
+import { emptySet, writableSet } from "../../core/base/shared_empty.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { RoutingRules } from "./rules.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 
@@ -12,30 +12,30 @@ import { isRead, type RoutingSession } from "./session_routing.ts";
  * Call when each statement is sent, as dml_adaptive also counts failed writes. A transaction that
  * follows COMMIT or ROLLBACK within a query string exists only on the primary.
  */
-export function noteSent(
+export function recordSent(
   session: RoutingSession,
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   rules: RoutingRules,
 ): void {
-  const mayGoOn = facts.endsWithin && !facts.onlySettings;
-  if (mayGoOn && session.status !== "I") session.noteBegunInText(true);
-  noteWrittenTables(session, facts, rules);
+  const mayContinue = analysis.containsTransactionEnd && !analysis.onlySettings;
+  if (mayContinue && session.status !== "I") session.onMultiStatementBegin(true);
+  recordWrittenTables(session, analysis, rules);
 }
 
 /**
  * Call again after the response, which may be the first sign that the statement ran in a
  * transaction.
  */
-export function noteWrittenTables(
+export function recordWrittenTables(
   session: RoutingSession,
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   rules: RoutingRules,
 ): void {
   if (!rules.dmlAdaptive || session.status === "I") return;
-  const named = isRead(facts, rules) ? [] : facts.writtenTables;
-  const tables = [...named.map(({ name }) => name), ...changedBy(session, facts)];
-  for (const name of withDependents(tables, facts, rules)) {
-    session.dmlTables = ownSet(session.dmlTables);
+  const named = isRead(analysis, rules) ? [] : analysis.writtenTables;
+  const tables = [...named.map(({ name }) => name), ...changedBy(session, analysis)];
+  for (const name of withDependents(tables, analysis, rules)) {
+    session.dmlTables = writableSet(session.dmlTables);
     session.dmlTables.add(name.toLowerCase());
   }
 }
@@ -46,17 +46,18 @@ export function noteWrittenTables(
  */
 export function takeCommitted(
   session: RoutingSession,
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   rules: RoutingRules,
   failed: boolean,
 ): readonly string[] {
-  for (const name of withDependents(changedBy(session, facts), facts, rules)) {
-    session.changedTables = ownSet(session.changedTables);
+  for (const name of withDependents(changedBy(session, analysis), analysis, rules)) {
+    session.changedTables = writableSet(session.changedTables);
     session.changedTables.add(name);
   }
   // Some of the changes may belong to the next transaction, so all count again at its end.
-  if (facts.multiStatement) return facts.endsWithin ? [...session.changedTables] : [];
-  const end = endOf(facts.statement);
+  if (analysis.multiStatement)
+    return analysis.containsTransactionEnd ? [...session.changedTables] : [];
+  const end = transactionEndOf(analysis.statement);
   if (end !== "commit" && end !== "rollback") return [];
   const changed = takeChanged(session);
   return end === "rollback" || failed ? [] : changed;
@@ -69,15 +70,17 @@ export function takeChanged(session: RoutingSession): readonly string[] {
   return changed;
 }
 
-function changedBy({ statements }: RoutingSession, facts: StatementFacts): readonly string[] {
-  const executed = facts.executed.flatMap((name) => statements.known(name)?.changedTables ?? []);
-  return [...facts.changedTables, ...executed];
+function changedBy({ statements }: RoutingSession, analysis: StatementAnalysis): readonly string[] {
+  const executed = analysis.executed.flatMap(
+    (name) => statements.infoOf(name)?.changedTables ?? [],
+  );
+  return [...analysis.changedTables, ...executed];
 }
 
 /** Adds what dml_adaptive_object_relationship_list ties to these tables, and to the functions of the statement. */
 function withDependents(
   tables: readonly string[],
-  { calledFunctions }: StatementFacts,
+  { calledFunctions }: StatementAnalysis,
   { dependentsOfTable, dependentsOfFunction }: RoutingRules,
 ): readonly string[] {
   return [

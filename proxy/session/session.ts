@@ -8,11 +8,11 @@
 
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { type Holdings, holding, onAllNodes } from "../../core/sql/analysis/holdings.ts";
-import { leavesOfHoldings } from "../../core/sql/analysis/left_in_session.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { onAllNodes, type SessionStateFlags, stateFlag } from "../../core/sql/analysis/holdings.ts";
+import { stateLevelOfFlags } from "../../core/sql/analysis/left_in_session.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
-import type { RequestRelay } from "./forwarding/fast_path/request_relay.ts";
+import type { FastPath } from "./forwarding/fast_path/request_relay.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
@@ -20,31 +20,31 @@ import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./handler/request_handler.ts";
 import type { ByteSink, NodeLink } from "./protocol/due_response.ts";
-import { holdingsAfter } from "./protocol/effects.ts";
+import { stateFlagsAfter } from "./protocol/effects.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a DB node that takes writes");
-const failedEnd: SessionEnd = { kind: "broken", why: "internal error" };
+const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
 
 /** CopyData, CopyDone, CopyFail, Flush, Sync, Terminate. */
 const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
 
 export class Session implements HandledSession {
-  relayed: RequestRelay | undefined;
+  fastPath: FastPath | undefined;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
   readonly #requests: RequestHandler;
-  #holdings: Holdings;
+  #stateFlags: SessionStateFlags;
   /** How the session will end when the nodes have finished what they are doing. */
-  #leaving: SessionEnd | undefined;
+  #pendingEnd: SessionEnd | undefined;
 
   constructor(options: SessionOptions) {
     this.ports = options.ports;
     this.router = options.router;
-    this.#holdings = options.transparent === true ? holding.other : holding.nothing;
-    this.stream = new ClientStream(this, options.wholeSizeMax);
+    this.#stateFlags = options.transparent === true ? stateFlag.other : stateFlag.nothing;
+    this.stream = new ClientStream(this, options.bufferedSizeMax);
     const { replication } = options;
     this.#requests =
       replication === undefined
@@ -54,7 +54,7 @@ export class Session implements HandledSession {
 
   /** Applies pending fast-path state, then returns the handler. */
   get requests(): RequestHandler {
-    this.relayed?.catchUp();
+    this.fastPath?.catchUp();
     return this.#requests;
   }
 
@@ -79,7 +79,7 @@ export class Session implements HandledSession {
   }
 
   get inTransaction(): boolean {
-    if (this.relayed?.bypassesSession === true) return this.relayed.inTransaction;
+    if (this.fastPath?.bypassesSession === true) return this.fastPath.inTransaction;
     return this.router.transaction.isOpen;
   }
 
@@ -88,7 +88,7 @@ export class Session implements HandledSession {
    * a message.
    */
   get busy(): boolean {
-    if (this.relayed?.bypassesSession === true) return !this.relayed.isIdle;
+    if (this.fastPath?.bypassesSession === true) return !this.fastPath.isIdle;
     return this.#requests.busy || this.stream.isBusy;
   }
 
@@ -97,21 +97,21 @@ export class Session implements HandledSession {
   }
 
   /** Whether the client sent Terminate while statements were still running. */
-  get hasSaidGoodbye(): boolean {
-    return this.#leaving?.kind === "terminate";
+  get hasSentTerminate(): boolean {
+    return this.#pendingEnd?.kind === "terminate";
   }
 
-  get left(): Leaves {
-    return this.ports.leases?.left ?? leavesOfHoldings(this.#holdings);
+  get stateLevel(): SessionStateLevel {
+    return this.ports.leases?.stateLevel ?? stateLevelOfFlags(this.#stateFlags);
   }
 
   /** Whether the session can continue on a new connection without losing anything. */
-  get leftNothing(): boolean {
-    return this.left === "nothing";
+  get hasNoState(): boolean {
+    return this.stateLevel === "nothing";
   }
 
-  get settingsHeld(): Holdings {
-    return this.#holdings & onAllNodes;
+  get activeSettings(): SessionStateFlags {
+    return this.#stateFlags & onAllNodes;
   }
 
   /**
@@ -119,12 +119,12 @@ export class Session implements HandledSession {
    * settings.
    */
   get settingStatements(): readonly string[] | undefined {
-    return this.left === "settings" ? this.requests.settings?.statements : undefined;
+    return this.stateLevel === "settings" ? this.requests.settings?.statements : undefined;
   }
 
   /** Reports each node's last statement to `ports.recorder` if it was only counted. */
-  noteLastStatements(): void {
-    this.requests.noteLastStatements?.();
+  recordLastStatements(): void {
+    this.requests.recordLastStatements?.();
   }
 
   /** Receives all messages while it is set. */
@@ -140,8 +140,8 @@ export class Session implements HandledSession {
 
   fromClient(chunk: Uint8Array): void {
     try {
-      if (this.relayed?.fromClient(chunk) === true) return;
-      this.relayed?.catchUp();
+      if (this.fastPath?.fromClient(chunk) === true) return;
+      this.fastPath?.catchUp();
       this.stream.receive(chunk);
     } catch (error) {
       this.fail(error);
@@ -154,15 +154,15 @@ export class Session implements HandledSession {
   }
 
   /** Sends an asynchronous message, such as a notice. */
-  aside(frame: Uint8Array): void {
-    this.run(() => this.requests.aside(frame));
+  sendAsync(frame: Uint8Array): void {
+    this.run(() => this.requests.sendAsync(frame));
   }
 
   /**
    * Handles one message. Returns false if it must wait. `isComplete` is false for the prefix of a
    * streamed message.
    */
-  message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
+  message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
     const { requests } = this;
     const { expects } = requests;
     if (expects !== "request") {
@@ -171,15 +171,16 @@ export class Session implements HandledSession {
         requests.skipped?.(bytes, at, end);
         return true;
       }
-      if (expects === "data" && !copyTypes.includes(type)) return requests.misplaced(type, at, end);
+      if (expects === "data" && !copyTypes.includes(type))
+        return requests.unexpectedInCopy(type, at, end);
     }
     switch (type) {
       case 0x51: // Query
-        return requests.query(bytes, at, end, isWhole);
+        return requests.query(bytes, at, end, isComplete);
       case 0x50: // Parse
-        return requests.parse(bytes, at, end, isWhole);
+        return requests.parse(bytes, at, end, isComplete);
       case 0x42: // Bind
-        return requests.bind(bytes, at, end, isWhole);
+        return requests.bind(bytes, at, end, isComplete);
       case 0x44: // Describe
         return requests.describe(bytes, at, end);
       case 0x45: // Execute
@@ -202,7 +203,7 @@ export class Session implements HandledSession {
       case 0x58: // Terminate
         return requests.terminate();
       default:
-        return this.violation(`invalid frontend message type ${type}`);
+        return this.protocolViolation(`invalid frontend message type ${type}`);
     }
   }
 
@@ -214,13 +215,13 @@ export class Session implements HandledSession {
     const type = this.run(() => this.stream.waitingType);
     if (type === undefined) return false;
     const begin = this.run(() => this.stream.waitingBegin);
-    if (begin === "followed" || (begin === "alone" && this.ports.isHeld === true)) {
-      this.end({ kind: "broken", why: error.message }, toErrorResponse(error, "FATAL"));
+    if (begin === "followed" || (begin === "alone" && this.ports.isPaused === true)) {
+      this.end({ kind: "broken", reason: error.message }, toErrorResponse(error, "FATAL"));
       return true;
     }
     const response = toErrorResponse(error);
-    const wasWaiting = this.run(() => this.requests.refuseWaiting?.(type, response)) === true;
-    if (wasWaiting) this.run(() => this.stream.goOn());
+    const wasWaiting = this.run(() => this.requests.rejectWaiting?.(type, response)) === true;
+    if (wasWaiting) this.run(() => this.stream.resume());
     return wasWaiting;
   }
 
@@ -228,7 +229,7 @@ export class Session implements HandledSession {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     try {
-      if (this.relayed?.fromNode(link, chunk) === true) return;
+      if (this.fastPath?.fromNode(link, chunk) === true) return;
       if (!this.ended) this.requests.fromNode(link, chunk);
     } catch (error) {
       this.fail(error);
@@ -249,16 +250,16 @@ export class Session implements HandledSession {
    * Stops using a detached node once its current work is done. `graceful`: also waits until the
    * transaction has ended and no session state depends on that server.
    */
-  retire(link: NodeLink, atLeisure = false): void {
-    if (this.#uses(link)) this.run(() => this.requests.retire(link, atLeisure));
+  retire(link: NodeLink, graceful = false): void {
+    if (this.#uses(link)) this.run(() => this.requests.retire(link, graceful));
   }
 
   /**
    * The result of `checkShutdown`. If the server is still running, only this backend was
    * terminated, so the session terminates too.
    */
-  verdict(link: NodeLink, isAlive: boolean): void {
-    if (this.#uses(link)) this.run(() => this.requests.verdict(link, isAlive));
+  onShutdownChecked(link: NodeLink, isAlive: boolean): void {
+    if (this.#uses(link)) this.run(() => this.requests.onShutdownChecked(link, isAlive));
   }
 
   #uses(link: NodeLink): boolean {
@@ -293,8 +294,8 @@ export class Session implements HandledSession {
   }
 
   /** An internal simple query destroyed the unnamed statement on this node. */
-  queried(link: NodeLink): void {
-    this.run(() => this.requests.queried?.(link));
+  onInternalQuery(link: NodeLink): void {
+    this.run(() => this.requests.onInternalQuery?.(link));
   }
 
   /** Called once a second. */
@@ -303,14 +304,14 @@ export class Session implements HandledSession {
   }
 
   /** Called once a second. `wasActive`: the client has sent data since the last call. */
-  adjustIdleTimers(isHeard: boolean): void {
-    const { relayed } = this;
+  adjustIdleTimers(wasActive: boolean): void {
+    const { fastPath } = this;
     // The timer of a server is right while no other one has the transaction.
-    if (this.ended || (relayed?.bypassesSession === true && !relayed.isOnBoth)) return;
+    if (this.ended || (fastPath?.bypassesSession === true && !fastPath.isOnBoth)) return;
     // A hung node may never respond to the internal Sync, which is not client activity.
-    if (this.#idleTimers === "restarted" && !isHeard) return;
+    if (this.#idleTimers === "restarted" && !wasActive) return;
     if (this.#idleTimers === "restarted") this.#idleTimers = "running";
-    if (this.busy || (isHeard && this.inTransaction)) {
+    if (this.busy || (wasActive && this.inTransaction)) {
       const stop = () => stopIdleTimers(this.#requests, this.stream.isMidMessage);
       if (this.run(stop) === true) this.#idleTimers = "stopped";
     } else if (this.#idleTimers === "stopped" && this.run(() => startIdleTimers(this.#requests)))
@@ -320,43 +321,43 @@ export class Session implements HandledSession {
 
   // ---------------------------------------------------------------- handler callbacks
 
-  noteLeft(facts: StatementFacts): void {
-    this.#holdings = holdingsAfter(this.#holdings, facts);
+  recordState(analysis: StatementAnalysis): void {
+    this.#stateFlags = stateFlagsAfter(this.#stateFlags, analysis);
   }
 
-  noteCommitted({ holdings }: StatementFacts): void {
-    this.#holdings &= ~holdings.releases;
+  onCommitted({ stateFlags }: StatementAnalysis): void {
+    this.#stateFlags &= ~stateFlags.releases;
   }
 
-  answered(): void {
-    const end = this.#leaving;
+  onIdle(): void {
+    const end = this.#pendingEnd;
     // A COPY still gets the data that the client sent before it left.
-    if (end === undefined || this.requests.expects === "data") this.stream.goOn();
+    if (end === undefined || this.requests.expects === "data") this.stream.resume();
     if (end !== undefined && this.requests.expects !== "nothing") this.finish(end);
   }
 
   // ---------------------------------------------------------------- termination
 
-  violation(message: string): true {
+  protocolViolation(message: string): true {
     const error = errorResponse({ severity: "FATAL", code: "08P01", message });
-    this.end({ kind: "broken", why: message }, error);
+    this.end({ kind: "broken", reason: message }, error);
     return true;
   }
 
   end(end: SessionEnd, error?: Uint8Array): void {
     if (this.ended) return;
     this.run(() => {
-      if (this.requests.leave(error)) this.finish(end);
+      if (this.requests.prepareToEnd(error)) this.finish(end);
       else this.endLater(end);
     });
   }
 
   endLater(end: SessionEnd): void {
-    this.#leaving ??= end;
+    this.#pendingEnd ??= end;
   }
 
-  leftInCopy(): true {
-    this.finish({ kind: "broken", why: "the client left in the middle of COPY" });
+  abortCopy(): true {
+    this.finish({ kind: "broken", reason: "the client left in the middle of COPY" });
     return true;
   }
 
@@ -372,7 +373,7 @@ export class Session implements HandledSession {
    * Runs a task so that an exception terminates only this session. Returns undefined if it throws.
    */
   run<T>(task: () => T): T | undefined {
-    this.guard(() => this.relayed?.catchUp());
+    this.guard(() => this.fastPath?.catchUp());
     return this.guard(task);
   }
 
@@ -387,7 +388,7 @@ export class Session implements HandledSession {
   }
 
   /** Like `run`, for asynchronous work, for which the client may wait. */
-  follow(work: Promise<void>): void {
+  guardAsync(work: Promise<void>): void {
     work.catch((error: unknown) => this.fail(error));
   }
 

@@ -3,7 +3,7 @@ import type { NodeCountersView } from "../../core/admin/view.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { REASON_INDEX, type RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementCounter } from "../../core/sql/analysis/facts.ts";
-import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
+import { add, namedCounters, newCounters, TRAFFIC } from "./sums.ts";
 
 /** The index of each kind of statement and of error in the array of a node. */
 const KIND_INDEX = {
@@ -18,46 +18,46 @@ const KIND_INDEX = {
   error: 8,
 } as const satisfies Record<keyof NodeCountersView, number>;
 
-type NodeSums = {
+type NodeCounters = {
   readonly kinds: Float64Array;
   readonly reasons: Float64Array;
   readonly waits: Float64Array;
 };
 
 export class Counters {
-  readonly #nodes: (NodeSums | undefined)[] = [];
+  readonly #nodes: (NodeCounters | undefined)[] = [];
   /** Failed logins by SQLSTATE. */
   readonly refusals = new Map<string, number>();
 
-  #sumsOf(node: NodeId): NodeSums {
+  #countersOf(node: NodeId): NodeCounters {
     this.#nodes[node] ??= {
-      kinds: newSums(KIND_INDEX),
-      reasons: newSums(REASON_INDEX),
-      waits: newSums(REASON_INDEX),
+      kinds: newCounters(KIND_INDEX),
+      reasons: newCounters(REASON_INDEX),
+      waits: newCounters(REASON_INDEX),
     };
     return this.#nodes[node];
   }
 
   of(node: NodeId): NodeCountersView {
-    return namedSums(this.#sumsOf(node).kinds, KIND_INDEX);
+    return namedCounters(this.#countersOf(node).kinds, KIND_INDEX);
   }
 
   /** How many statements went to this node, by the index of their reason in `routeReasons`. */
   reasonsOf(node: NodeId): Float64Array {
-    return this.#sumsOf(node).reasons;
+    return this.#countersOf(node).reasons;
   }
 
   /** Milliseconds spent waiting for internal queries, by the same index. */
   waitsOf(node: NodeId): Float64Array {
-    return this.#sumsOf(node).waits;
+    return this.#countersOf(node).waits;
   }
 
   statement(node: NodeId, kind: StatementCounter): void {
-    add(this.#sumsOf(node).kinds, KIND_INDEX[kind], 1);
+    add(this.#countersOf(node).kinds, KIND_INDEX[kind], 1);
   }
 
   failure(node: NodeId, severity: "panic" | "fatal" | "error"): void {
-    add(this.#sumsOf(node).kinds, KIND_INDEX[severity], 1);
+    add(this.#countersOf(node).kinds, KIND_INDEX[severity], 1);
   }
 
   routed(node: NodeId, why: RouteReason): void {
@@ -69,13 +69,13 @@ export class Counters {
   }
 
   /** A counter for this node, kind and reason that also updates the database's `traffic`. */
-  repetitionsOf(
+  boundCounterOf(
     node: NodeId,
     kind: StatementCounter,
     why: RouteReason,
     traffic: Float64Array | undefined,
-  ): Repetitions {
-    return new Repetitions(this.#sumsOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
+  ): BoundCounter {
+    return new BoundCounter(this.#countersOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
   }
 
   refused(sqlstate: string): void {
@@ -84,13 +84,13 @@ export class Counters {
 }
 
 /** Resolves its indexes once, so counting a statement takes three additions. */
-class Repetitions {
-  readonly #node: NodeSums;
+class BoundCounter {
+  readonly #node: NodeCounters;
   readonly #kind: number;
   readonly #reason: number;
   readonly #traffic: Float64Array | undefined;
 
-  constructor(node: NodeSums, kind: number, reason: number, traffic: Float64Array | undefined) {
+  constructor(node: NodeCounters, kind: number, reason: number, traffic: Float64Array | undefined) {
     this.#node = node;
     this.#kind = kind;
     this.#reason = reason;

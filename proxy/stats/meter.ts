@@ -6,7 +6,7 @@ import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/vie
 import { FRONTEND } from "../../core/wire/codes.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import { RequestSample } from "./request_sample.ts";
-import { add, namedSums, newSums, TRAFFIC } from "./sums.ts";
+import { add, namedCounters, newCounters, TRAFFIC } from "./sums.ts";
 
 /** Bucket upper bounds in seconds. */
 const BOUNDS: readonly number[] = [
@@ -32,7 +32,7 @@ class Distribution implements Histogram {
 export class Meters implements TimesView {
   readonly now: () => number;
   readonly requests = new Distribution();
-  readonly own = new Distribution();
+  readonly overhead = new Distribution();
   readonly waits = new Distribution();
   readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
@@ -45,13 +45,15 @@ export class Meters implements TimesView {
   }
 
   get databases(): ReadonlyMap<string, DatabaseTraffic> {
-    return new Map([...this.#databases].map(([name, sums]) => [name, namedSums(sums, TRAFFIC)]));
+    return new Map(
+      [...this.#databases].map(([name, counters]) => [name, namedCounters(counters, TRAFFIC)]),
+    );
   }
 
   /** A number that grows with each query and each byte. */
   get activity(): number {
     let total = 0;
-    for (const sums of this.#databases.values()) for (const sum of sums) total += sum;
+    for (const counters of this.#databases.values()) for (const sum of counters) total += sum;
     return total;
   }
 
@@ -59,15 +61,15 @@ export class Meters implements TimesView {
   of(database: string): Float64Array {
     let traffic = this.#databases.get(database);
     if (traffic === undefined) {
-      traffic = newSums(TRAFFIC);
+      traffic = newCounters(TRAFFIC);
       this.#databases.set(database, traffic);
     }
     return traffic;
   }
 
   /** The next request's sample weight; 0 if it is not sampled. */
-  weigh(): number {
-    return this.#sample.weigh();
+  nextWeight(): number {
+    return this.#sample.nextWeight();
   }
 
   /** Called once a second. */
@@ -88,29 +90,29 @@ export class Meters implements TimesView {
       [...this.#databases].map(([name, now]) => {
         const before = this.#before.get(name);
         const rates = now.map((sum, index) => (sum - (before?.[index] ?? 0)) / this.#seconds);
-        return [name, namedSums(rates, TRAFFIC)];
+        return [name, namedCounters(rates, TRAFFIC)];
       }),
     );
   }
 }
 
 /** The size of a message without a body. */
-const BARE_SIZE = 5;
+const HEADER_SIZE = 5;
 
 /** Terminate does not count as a request. */
 const isTerminate = (chunk: Uint8Array): boolean =>
-  chunk.length === BARE_SIZE && chunk[0] === FRONTEND.Terminate;
+  chunk.length === HEADER_SIZE && chunk[0] === FRONTEND.Terminate;
 
 const endsAt = (chunk: Uint8Array, end: number, type: number): boolean =>
-  end >= BARE_SIZE && chunk[end - 1] === 4 && chunk[end - BARE_SIZE] === type;
+  end >= HEADER_SIZE && chunk[end - 1] === 4 && chunk[end - HEADER_SIZE] === type;
 
 /** Whether the chunk ends with a Flush that follows neither a Sync nor a Query. */
 const lacksSync = (chunk: Uint8Array): boolean =>
   endsAt(chunk, chunk.length, FRONTEND.Flush) &&
-  !endsAt(chunk, chunk.length - BARE_SIZE, FRONTEND.Sync) &&
+  !endsAt(chunk, chunk.length - HEADER_SIZE, FRONTEND.Sync) &&
   chunk[0] !== FRONTEND.Query;
 
-type Measured = {
+type MeteredSession = {
   readonly busy: boolean;
   readonly inTransaction: boolean;
   readonly stream: { readonly hasPartialMessage: boolean };
@@ -120,13 +122,13 @@ type Measured = {
 
 /** Forwards messages to a session and measures their latency. */
 export class Meter {
-  readonly #session: Measured;
+  readonly #session: MeteredSession;
   readonly #all: Meters;
   readonly #traffic: Float64Array;
   /** The current request's sample weight; 0 if not sampled. */
   #weight = 0;
   #since = 0;
-  #ownMs = 0;
+  #overheadMs = 0;
   /** The current transaction's sample weight. */
   #transactionWeight = 0;
   #transactionSince = 0;
@@ -135,7 +137,7 @@ export class Meter {
   /** Whether the last message was a Flush. Its implicit transaction lasts until a Sync. */
   #awaitsSync = false;
 
-  constructor(session: Measured, all: Meters, database: string) {
+  constructor(session: MeteredSession, all: Meters, database: string) {
     this.#session = session;
     this.#all = all;
     this.#traffic = all.of(database);
@@ -146,7 +148,7 @@ export class Meter {
     return this.#traffic;
   }
 
-  noteQuery(): void {
+  recordQuery(): void {
     add(this.#traffic, TRAFFIC.queries, 1);
   }
 
@@ -160,11 +162,11 @@ export class Meter {
       this.#wasBusy = session.busy;
       return;
     }
-    const weight = this.#all.weigh();
+    const weight = this.#all.nextWeight();
     this.#weight = weight;
     if (weight > 0) this.#begin(weight, followsFlush);
     session.fromClient(chunk);
-    if (weight > 0) this.#ownMs = this.#all.now() - this.#since;
+    if (weight > 0) this.#overheadMs = this.#all.now() - this.#since;
     this.#wasBusy = session.busy;
     if (!this.#wasBusy && !session.stream.hasPartialMessage) this.#end();
   }
@@ -181,7 +183,7 @@ export class Meter {
     add(this.#traffic, TRAFFIC.sent, chunk.length);
     const startedAt = this.#weight > 0 ? this.#all.now() : 0;
     session.fromNode(link, chunk);
-    if (startedAt > 0) this.#ownMs += this.#all.now() - startedAt;
+    if (startedAt > 0) this.#overheadMs += this.#all.now() - startedAt;
     if (!this.#wasBusy || session.busy) return;
     this.#wasBusy = false;
     this.#end();
@@ -197,10 +199,10 @@ export class Meter {
     if (weight === 0 && !isTimed) return;
     const now = this.#all.now();
     if (weight > 0) {
-      const tookMs = now - this.#since;
-      add(traffic, TRAFFIC.queryMs, tookMs * weight);
-      this.#all.requests.add(tookMs / 1000, weight);
-      this.#all.own.add(this.#ownMs / 1000, weight);
+      const elapsedMs = now - this.#since;
+      add(traffic, TRAFFIC.queryMs, elapsedMs * weight);
+      this.#all.requests.add(elapsedMs / 1000, weight);
+      this.#all.overhead.add(this.#overheadMs / 1000, weight);
       this.#weight = 0;
     }
     if (isTimed) {

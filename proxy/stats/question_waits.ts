@@ -5,7 +5,7 @@
 
 import type { Clock } from "../../core/base/ports.ts";
 
-export class QuestionWaits {
+export class InternalQueryWaits {
   readonly #clock: Clock;
   #since = 0;
   /** The wait of the statement that is being routed. */
@@ -26,7 +26,7 @@ export class QuestionWaits {
   }
 
   /** The internal query failed, and so did the statement. */
-  forget(): void {
+  clear(): void {
     this.#waited = 0;
   }
 

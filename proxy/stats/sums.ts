@@ -12,18 +12,18 @@ export const TRAFFIC = {
   waitMs: 6,
 } as const satisfies Record<keyof DatabaseTraffic, number>;
 
-export const newSums = (indexes: object): Float64Array =>
+export const newCounters = (indexes: object): Float64Array =>
   new Float64Array(Object.keys(indexes).length);
 
-export function add(sums: Float64Array, index: number, amount: number): void {
-  sums[index] = (sums[index] as number) + amount;
+export function add(counters: Float64Array, index: number, amount: number): void {
+  counters[index] = (counters[index] as number) + amount;
 }
 
 /** Returns the current values by name. */
-export function namedSums<Name extends string>(
-  sums: Float64Array,
+export function namedCounters<Name extends string>(
+  counters: Float64Array,
   indexes: Readonly<Record<Name, number>>,
 ): Record<Name, number> {
-  const entries = Object.entries<number>(indexes).map(([name, index]) => [name, sums[index]]);
+  const entries = Object.entries<number>(indexes).map(([name, index]) => [name, counters[index]]);
   return Object.fromEntries(entries);
 }

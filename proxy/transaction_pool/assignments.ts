@@ -6,25 +6,26 @@
 
 import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
 import { tokensOf } from "../../core/sql/syntax/tokens.ts";
-import { AUTHORIZATION, isAboutRole, ROLE } from "./session_settings.ts";
+import { AUTHORIZATION, isRoleSetting, ROLE } from "./session_settings.ts";
 
 export class Assignments {
   /** The last assignment of each setting. The key undefined stands for a computed name. */
-  readonly #texts = new Map<string | undefined, string>();
+  readonly #sqlByName = new Map<string | undefined, string>();
 
-  note(changes: readonly SettingChange[], sql: string): void {
-    const texts = this.#texts;
+  record(changes: readonly SettingChange[], sql: string): void {
+    const sqlByName = this.#sqlByName;
     for (const { name, to, isLocal } of changes) {
       if (isLocal) continue;
-      if (to === "value") texts.set(name, sql);
-      else if (name !== "") texts.delete(name);
-      else for (const each of texts.keys()) if (!isAboutRole(each ?? "")) texts.delete(each);
+      if (to === "value") sqlByName.set(name, sql);
+      else if (name !== "") sqlByName.delete(name);
+      else
+        for (const each of sqlByName.keys()) if (!isRoleSetting(each ?? "")) sqlByName.delete(each);
     }
   }
 
   /** Whether the SQL may have assigned this setting. */
   has(name: string): boolean {
-    return this.#texts.has(name) || this.#texts.has(undefined);
+    return this.#sqlByName.has(name) || this.#sqlByName.has(undefined);
   }
 
   /**
@@ -33,11 +34,11 @@ export class Assignments {
    */
   hasChosen(name: string, value: string): boolean {
     if (name !== ROLE) return this.has(name);
-    const sql = this.#texts.get(name) ?? "";
+    const sql = this.#sqlByName.get(name) ?? "";
     // SET SESSION AUTHORIZATION resets the role.
-    if (value === "none" && sql === this.#texts.get(AUTHORIZATION)) return true;
-    return tokensOf(sql).some(({ from, to }) => bare(sql.slice(from, to)) === bare(value));
+    if (value === "none" && sql === this.#sqlByName.get(AUTHORIZATION)) return true;
+    return tokensOf(sql).some(({ from, to }) => unquote(sql.slice(from, to)) === unquote(value));
   }
 }
 
-const bare = (token: string): string => token.replaceAll(/['"]/g, "").toLowerCase();
+const unquote = (token: string): string => token.replaceAll(/['"]/g, "").toLowerCase();

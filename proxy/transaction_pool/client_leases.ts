@@ -8,8 +8,8 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
-import type { Leaves, StatementFacts } from "../../core/sql/analysis/facts.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
@@ -17,25 +17,25 @@ import { reasonOf } from "../backend/connection.ts";
 import { BackendSet } from "../pool/pool.ts";
 import type {
   NodeStatementLabel,
+  PooledConnections,
   Restoration,
-  SharedConnections,
 } from "../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
 import type { Session } from "../session/session.ts";
-import { ClientRemains } from "./client_remains.ts";
+import { SessionStateTracker } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
-import { Lease, type Tenant } from "./lease.ts";
+import { Lease, type LeaseOwner } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
-import { leavingOf, mayDrawNumber, unsettles } from "./leaving.ts";
-import { LentBackend } from "./lent_backend.ts";
+import { mayCallNextval, preventsParseSharing, sessionEffectOf } from "./leaving.ts";
+import { LeasedBackend } from "./lent_backend.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
-import { mayForgetAll } from "./remains.ts";
-import type { Reported } from "./reported.ts";
+import { mayDeallocateAll } from "./remains.ts";
+import type { ReportedParameters } from "./reported.ts";
 import { restorationAfter } from "./restored_settings.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type ServerPool, WaitedTooLong } from "./server_pool.ts";
+import { AcquireTimeout, type ServerPool } from "./server_pool.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
 
@@ -50,7 +50,7 @@ export interface LeaseHost {
   /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
   /** Adds a node's connection to the session. */
-  joined(backend: LentBackend): void;
+  joined(backend: LeasedBackend): void;
   terminate(error: PgpoolError): void;
 }
 
@@ -63,20 +63,20 @@ export type SharedAccess = {
   readonly login: LoginResult;
 };
 
-export class ClientLeases implements Tenant, StatementUser, SharedConnections, ReleasingClient {
+export class ClientLeases implements LeaseOwner, StatementUser, PooledConnections, ReleasingClient {
   readonly mode: SharedMode;
   readonly statements: ClientStatements;
   readonly host: LeaseHost;
   readonly pools: UserPools;
   readonly #login: LoginResult;
   settings: SessionSettings;
-  learning: Promise<void> | undefined;
+  pendingInspection: Promise<void> | undefined;
   /** The ParameterStatus values that the client has received. */
-  #told: Reported;
+  #reported: ReportedParameters;
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
   /** Created lazily, since most clients have no session state. */
-  remains: ClientRemains | undefined;
+  sessionState: SessionStateTracker | undefined;
   #rebalancing: Rebalancing | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
@@ -85,7 +85,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     this.pools = pools;
     this.#login = login;
     this.settings = login.settings;
-    this.#told = login.reported;
+    this.#reported = login.reported;
     this.statements = new ClientStatements(pools.statements, this);
   }
 
@@ -102,7 +102,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
       backends,
       demand,
       secret: undefined,
-      openedAs: undefined,
+      loginInfo: undefined,
       now: clock(),
     });
   }
@@ -110,18 +110,18 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   /** Must be called on disconnect, before the connections are closed. */
   end(): void {
     this.pools.clientCount--;
-    const { hasSaidGoodbye, links, stream } = this.host.session;
-    if (hasSaidGoodbye) return; // PostgreSQL completes statements sent before Terminate
+    const { hasSentTerminate, links, stream } = this.host.session;
+    if (hasSentTerminate) return; // PostgreSQL completes statements sent before Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
   }
 
-  get hasSaidGoodbye(): boolean {
-    return this.host.session.hasSaidGoodbye;
+  get hasSentTerminate(): boolean {
+    return this.host.session.hasSentTerminate;
   }
 
-  get told(): Reported {
-    return this.#told;
+  get reported(): ReportedParameters {
+    return this.#reported;
   }
 
   serverOf(node: NodeId): ServerConnection | undefined {
@@ -129,37 +129,38 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   /** Undefined during an internal query, after which another client may acquire the connection. */
-  backendAtWork(node: NodeId): Backend | undefined {
+  activeBackend(node: NodeId): Backend | undefined {
     const lease = this.#leases[node];
     return lease?.isBusy === false ? lease.server?.backend : undefined;
   }
 
-  #isToExamine(node: NodeId): boolean {
-    return this.remains?.isToExamine(node) === true;
+  #needsInspection(node: NodeId): boolean {
+    return this.sessionState?.needsInspection(node) === true;
   }
 
-  awaitsExamination(node: NodeId): boolean {
-    if (this.learning !== undefined && this.#leases[node]?.ownWork === "examining") return true;
-    return this.#isToExamine(node) && this.serverOf(node) !== undefined;
+  awaitsInspection(node: NodeId): boolean {
+    if (this.pendingInspection !== undefined && this.#leases[node]?.internalWork === "examining")
+      return true;
+    return this.#needsInspection(node) && this.serverOf(node) !== undefined;
   }
 
-  mayMeanOtherwise(node: NodeId): boolean {
+  mayParseDifferently(node: NodeId): boolean {
     return (
-      this.remains?.mayMeanOtherwise(node) === true ||
-      this.serverOf(node)?.reportsOtherMeaning === true
+      this.sessionState?.mayParseDifferently(node) === true ||
+      this.serverOf(node)?.driftAffectsParsing === true
     );
   }
 
-  isSettled(node: NodeId): boolean {
-    return this.remains?.isSettled(node) !== false;
+  canShareParse(node: NodeId): boolean {
+    return this.sessionState?.canShareParse(node) !== false;
   }
 
-  get hiddenCode(): UserPools["hiddenCode"] {
-    return this.pools.hiddenCode;
+  get hiddenCode(): UserPools["implicitCode"] {
+    return this.pools.implicitCode;
   }
 
   get needsOwnPlans(): boolean {
-    return this.pools.hiddenCode.summaries.hasSettingsInPlans;
+    return this.pools.implicitCode.summaries.hasSettingsInPlans;
   }
 
   get setsIsolation(): boolean {
@@ -170,83 +171,89 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.#login.isSerializable;
   }
 
-  get refusesBlocks(): boolean {
+  get rejectsBlocks(): boolean {
     return this.mode === "statement";
   }
 
-  refuseBlock(): void {
+  rejectBlock(): void {
     this.host.terminate(new NoTransactions());
   }
 
-  restorationAfter(facts: StatementFacts): Restoration | undefined {
-    return restorationAfter(facts, this.#login);
+  restorationAfter(analysis: StatementAnalysis): Restoration | undefined {
+    return restorationAfter(analysis, this.#login);
   }
 
-  reportOf(node: NodeId, name: string): Uint8Array | undefined {
+  parameterStatusOf(node: NodeId, name: string): Uint8Array | undefined {
     return this.serverOf(node)?.reported.frames.get(name);
   }
 
-  heardInstead(node: NodeId, bytes: Uint8Array): void {
+  deliverSynthetic(node: NodeId, bytes: Uint8Array): void {
     this.#leases[node]?.handler.onData(bytes);
-    this.heard();
+    this.onResponse();
   }
 
   /** Returns a lease that the session uses like a dedicated connection. */
-  open(node: NodeId): LentBackend {
+  open(node: NodeId): LeasedBackend {
     const lease = new Lease(node, this.pools.pool(node), this);
     this.#leases[node] = lease;
-    const { greeting, demand } = this.#login;
-    return new LentBackend(lease, greeting, demand, this);
+    const { loginResponse, demand } = this.#login;
+    return new LeasedBackend(lease, loginResponse, demand, this);
   }
 
   /**
    * Like `open`, but first verifies that the server responds. If the pool is exhausted the
    * statement waits instead, up to query_wait_timeout.
    */
-  async reach(node: NodeId, signal: AbortSignal): Promise<LentBackend> {
+  async openVerified(node: NodeId, signal: AbortSignal): Promise<LeasedBackend> {
     const pool = this.pools.pool(node);
-    if (!pool.isExhausted) pool.give(await this.pools.lease(node, this.settings, signal));
+    if (!pool.isExhausted) pool.release(await this.pools.lease(node, this.settings, signal));
     return this.open(node);
   }
 
   // ---------------------------------------------------------------- acquire
 
   /** `links` must be ascending. All clients acquire in this order to avoid deadlocks. */
-  hold(links: readonly NodeLink[]): boolean {
+  acquire(links: readonly NodeLink[]): boolean {
     this.#wanted = links;
     for (const lease of this.#leases) {
       if (lease?.waitsFor !== undefined && !links.some(({ id }) => id === lease.node))
-        lease.leave();
+        lease.cancelWait();
     }
     let isReady = true;
     for (const { id } of links) {
       const lease = this.#leases[id];
-      if (lease?.hold() !== false) continue;
-      if (lease.waitsFor !== undefined || lease.ownWork === "examining") return false;
+      if (lease?.acquire() !== false) continue;
+      if (lease.waitsFor !== undefined || lease.internalWork === "examining") return false;
       isReady = false;
     }
     return isReady;
   }
 
-  willReadLastNumber(): "wait" | undefined {
+  beforeCurrval(): "wait" | undefined {
     const { id, inSegment, status, queue } = this.host.session.primaryLink;
     const lease = this.#leases[id];
     // Sequence state is discarded on acquire, so release the connection first.
-    if (lease?.hasOthersNumbers === true && status === IDLE && !inSegment && !this.keeps(id)) {
+    if (
+      lease?.hasForeignSequenceState === true &&
+      status === IDLE &&
+      !inSegment &&
+      !this.isPinned(id)
+    ) {
       if (queue.size > 0) return "wait";
-      this.examineNow();
+      this.inspectNow();
     }
-    lease?.willReadLastNumber();
+    lease?.beforeCurrval();
     return undefined;
   }
 
-  forgetLastNumbers(): void {
-    for (const lease of this.#leases) lease?.forgetLending();
+  discardSequenceValues(): void {
+    for (const lease of this.#leases) lease?.clearAffinity();
   }
 
-  get isAsAtLogin(): boolean {
+  get isInLoginState(): boolean {
     if (this.needsOwnPlans) return false; // cached plans may embed earlier setting values
-    if (this.settings.key !== this.#login.settings.key || this.learning !== undefined) return false;
+    if (this.settings.key !== this.#login.settings.key || this.pendingInspection !== undefined)
+      return false;
     return this.#leases.every(
       (lease) => lease?.server === undefined && lease?.waitsFor === undefined,
     );
@@ -261,7 +268,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
    * statement mode, which detects transaction blocks from the response. Also false for a primary
    * without any connection: it may be down, so BEGIN waits for it or its successor.
    */
-  isWithout(node: NodeId): boolean {
+  canDeferBegin(node: NodeId): boolean {
     const lease = this.#leases[node];
     if (this.mode !== "transaction" || lease?.isFree !== true) return false;
     return lease.isServed || this.host.activeSession?.primaryLink.id !== node;
@@ -271,24 +278,24 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   #wanted: readonly NodeLink[] = [];
 
   /** Releases the connections of a cancelled statement. */
-  giveUp(): void {
-    for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.leave();
-    this.heard();
+  cancelWait(): void {
+    for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.cancelWait();
+    this.onResponse();
   }
 
   /** Whether a statement waits for a connection. */
   get isWaiting(): boolean {
-    return this.awaits !== undefined;
+    return this.awaitedPool !== undefined;
   }
 
   /**
    * Whether an internal query is applying or inspecting settings, which can also delay a statement.
    */
-  get hasOwnWork(): boolean {
+  get hasInternalWork(): boolean {
     return this.#leases.some((lease) => lease?.isBusy);
   }
 
-  get awaits(): ServerPool | undefined {
+  get awaitedPool(): ServerPool | undefined {
     return this.#awaited?.waitsFor;
   }
 
@@ -305,20 +312,20 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.#leases.some((each) => each !== lease && each?.server !== undefined);
   }
 
-  lacksReports({ node }: Lease, { text }: Reported): boolean {
-    return text !== this.#told.text && this.host.activeSession?.primaryLink.id === node;
+  hasUnreportedParameters({ node }: Lease, { text }: ReportedParameters): boolean {
+    return text !== this.#reported.text && this.host.activeSession?.primaryLink.id === node;
   }
 
-  obtained(lease: Lease): void {
+  onAcquired(lease: Lease): void {
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     try {
       const { server } = lease;
-      if (server?.reported !== this.#told && session.primaryLink.id === lease.node)
-        this.tellDifferences(session, server);
-      if (server !== undefined && session.relayed?.sendWaiting(lease) === true) return;
+      if (server?.reported !== this.#reported && session.primaryLink.id === lease.node)
+        this.sendChangedParameters(session, server);
+      if (server !== undefined && session.fastPath?.sendWaiting(lease) === true) return;
       session.nodesChanged();
-      this.#heard(); // the route may have changed
+      this.#releaseIfIdle(); // the route may have changed
     } catch (error) {
       session.fail(error);
     }
@@ -334,11 +341,13 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     // A lagging standby may also reject a setting, such as a new role.
     const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
-    const isThere = error instanceof WaitedTooLong || isDenied(error);
+    const isReachable = error instanceof AcquireTimeout || isDenied(error);
     if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
     else if (isLogin && isDenied(error)) this.host.failed(sessionDenied(error));
-    else if (isThere && error instanceof BackendRefused) this.host.failed(settingsDenied(error));
-    else if (isThere || lackOf(error) !== undefined) this.host.failed(error as PgpoolError);
+    else if (isReachable && error instanceof BackendRefused)
+      this.host.failed(settingsDenied(error));
+    else if (isReachable || resourceErrorOf(error) !== undefined)
+      this.host.failed(error as PgpoolError);
     else {
       lease.close(error);
       this.host.activeSession?.nodesChanged(); // reroute the statement, or wait for another server
@@ -346,33 +355,41 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   /** Sends the client the parameters whose values differ from those of the last server. */
-  tellDifferences(session: Session, server: ServerConnection | undefined): void {
+  sendChangedParameters(session: Session, server: ServerConnection | undefined): void {
     if (server === undefined) return;
     const { reported } = server;
-    const before = this.#told;
+    const before = this.#reported;
     if (reported.text === before.text) return;
-    this.#told = reported;
-    for (const frame of changedParameters(before.frames, reported.frames)) session.aside(frame);
+    this.#reported = reported;
+    for (const frame of changedParameters(before.frames, reported.frames)) session.sendAsync(frame);
   }
 
   // ---------------------------------------------------------------- session state
 
   /** A statement is about to be sent to a node. */
-  note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void {
+  recordStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): void {
     if (label === "Bind") return;
-    if (isBegin(facts.statement) || facts.multiStatement) this.#leases[node]?.noteBegin();
-    if (label !== "Parse" && mayDrawNumber(facts)) this.#leases[node]?.noteDrawing();
-    if (label !== "Parse" && mayForgetAll(facts)) this.serverOf(node)?.statements.clear();
-    const leaving = leavingOf(this.pools, node, label, facts, this.keeps(node));
-    const remains = leaving !== "nothing" || unsettles(facts) ? this.ownRemains() : this.remains;
-    remains?.note(node, label, sql, facts, leaving);
+    if (isBegin(analysis.statement) || analysis.multiStatement) this.#leases[node]?.onBegin();
+    if (label !== "Parse" && mayCallNextval(analysis)) this.#leases[node]?.onNextval();
+    if (label !== "Parse" && mayDeallocateAll(analysis)) this.serverOf(node)?.statements.clear();
+    const effect = sessionEffectOf(this.pools, node, label, analysis, this.isPinned(node));
+    const sessionState =
+      effect !== "nothing" || preventsParseSharing(analysis)
+        ? this.ensureSessionState()
+        : this.sessionState;
+    sessionState?.record(node, label, sql, analysis, effect);
   }
 
   /**
    * Starts tracking named changes. Undefined without a ready connection, mid-response, or while the
    * server skips to Sync.
    */
-  followChanges(node: NodeId): NamedChanges | undefined {
+  trackChanges(node: NodeId): NamedChanges | undefined {
     const [lease, link] = [this.#leases[node], this.host.activeSession?.linkTo(node)];
     if (lease?.server === undefined || lease.isBusy || link === undefined) return undefined;
     const { server } = lease;
@@ -382,26 +399,26 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   ranUnknown(node: NodeId): void {
-    this.ownRemains().ranUnknown(node);
+    this.ensureSessionState().ranUnknown(node);
   }
 
-  ownRemains(): ClientRemains {
-    this.remains ??= new ClientRemains({
+  ensureSessionState(): SessionStateTracker {
+    this.sessionState ??= new SessionStateTracker({
       client: this,
       host: this.host,
       pools: this.pools,
       startup: this.#login.settings,
     });
-    return this.remains;
+    return this.sessionState;
   }
 
-  keeps(node: NodeId): boolean {
-    return this.remains?.keeps(node) === true;
+  isPinned(node: NodeId): boolean {
+    return this.sessionState?.isPinned(node) === true;
   }
 
   /** For SHOW and the log. */
-  get bond(): string | undefined {
-    return this.remains?.bond;
+  get pinReason(): string | undefined {
+    return this.sessionState?.pinReason;
   }
 
   /** Whether other clients wait for a connection that this one has. */
@@ -409,8 +426,8 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     return this.#leases.some((lease) => lease?.isAwaited);
   }
 
-  get left(): Leaves {
-    return this.bond === undefined ? "nothing" : "state";
+  get stateLevel(): SessionStateLevel {
+    return this.pinReason === undefined ? "nothing" : "state";
   }
 
   /** The nodes to which the client has a connection now. */
@@ -424,11 +441,11 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     if (session === undefined) return;
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
-    if (this.awaits?.isStalled === true) session.run(() => this.#leaveStalledStandby(session));
+    if (this.awaitedPool?.isStalled === true) session.run(() => this.#leaveStalledStandby(session));
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
-    else this.heard();
+    else this.onResponse();
   }
 
   /**
@@ -441,9 +458,9 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
     // Outside a transaction block writes are not tracked, and their locks last until Sync.
     const { hasBegun, wroteData } = router.transaction;
     const mayHaveLocks =
-      this.keeps(primaryLink.id) || (hasBegun ? wroteData : primaryLink.inSegment);
+      this.isPinned(primaryLink.id) || (hasBegun ? wroteData : primaryLink.inSegment);
     if (link === undefined || link === primaryLink || !mayHaveLocks) return;
-    this.#awaited?.leave();
+    this.#awaited?.cancelWait();
     session.nodeLost(
       link,
       "no connection to it has become free, and others may wait for this session's locks",
@@ -453,7 +470,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   /** Called when nodes or weights change, or the client is missing a node. Not for raw mode. */
   rebalance(cause: "cluster" | "client"): void {
     this.#rebalancing ??= new Rebalancing(this, this.pools);
-    this.#rebalancing.want(cause);
+    this.#rebalancing.request(cause);
   }
 
   join(node: NodeId): void {
@@ -462,13 +479,13 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
 
   // ---------------------------------------------------------------- release
 
-  heard(from?: Lease): void {
+  onResponse(from?: Lease): void {
     try {
-      const relay = from && this.host.session.relayed;
-      if (from === undefined || relay?.isIdle !== true) this.#heard();
-      else if (relay.inTransaction) return;
-      else if (!relay.wasSentToBoth) this.#giveBackRelayed(from);
-      else for (const lease of this.#leases) if (lease?.server) this.#giveBackRelayed(lease);
+      const fastPath = from && this.host.session.fastPath;
+      if (from === undefined || fastPath?.isIdle !== true) this.#releaseIfIdle();
+      else if (fastPath.inTransaction) return;
+      else if (!fastPath.wasSentToBoth) this.#releaseFastPath(from);
+      else for (const lease of this.#leases) if (lease?.server) this.#releaseFastPath(lease);
       if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.host.session);
     } catch (error) {
       this.host.session.fail(error);
@@ -476,35 +493,36 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
   }
 
   /** A connection used only by the fast path can be released without notifying the session. */
-  #giveBackRelayed(lease: Lease): void {
+  #releaseFastPath(lease: Lease): void {
     const { server } = lease;
-    const isUnchanged = server !== undefined && !server.hasNames && !server.mayHaveOthers;
-    if (isUnchanged && this.remains?.isNoted !== true && !lease.isBusy) lease.giveBack();
-    else this.#heard();
+    const isUnchanged =
+      server !== undefined && !server.needsDeallocate && !server.hasParameterDrift;
+    if (isUnchanged && this.sessionState?.isDirty !== true && !lease.isBusy) lease.release();
+    else this.#releaseIfIdle();
   }
 
-  #heard(): void {
+  #releaseIfIdle(): void {
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
-    if (!session.busy || awaited !== undefined) this.#releaseAtRest(session, awaited);
+    if (!session.busy || awaited !== undefined) this.#releaseIdleLeases(session, awaited);
   }
 
-  examineNow(): void {
+  inspectNow(): void {
     const { activeSession: session } = this.host;
-    if (session !== undefined) this.#releaseAtRest(session, this.#awaited);
+    if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited);
   }
 
-  #releaseAtRest(session: Session, awaited: Lease | undefined): void {
+  #releaseIdleLeases(session: Session, awaited: Lease | undefined): void {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      if (isSetting && this.#isToExamine(lease.node)) continue;
+      if (isSetting && this.#needsInspection(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
       const link = session.links[lease.node];
       if (link === undefined) lease.end();
-      else if (link.isAtRest) {
-        if (session.primaryLink === link) this.#told = lease.server.reported;
+      else if (link.isQuiescent) {
+        if (session.primaryLink === link) this.#reported = lease.server.reported;
         release(this, session, lease, link);
       }
     }
@@ -516,7 +534,7 @@ export class ClientLeases implements Tenant, StatementUser, SharedConnections, R
    * not released.
    */
   #isSettingOn(primary: NodeLink): boolean {
-    return this.remains?.isToExamineWithOthers(primary.id) === true && !primary.isAtRest;
+    return this.sessionState?.needsMultiNodeInspection(primary.id) === true && !primary.isQuiescent;
   }
 
   /** Whether the waiting statement has already acquired this lease, in node order. */

@@ -7,45 +7,50 @@
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
 import type { NodeStatementLabel, Restoration } from "../session/handler/ports.ts";
 import { maySet } from "../session/protocol/effects.ts";
 import { Assignments } from "./assignments.ts";
-import { changesMeaning, type Leaving, unsettles } from "./leaving.ts";
+import { affectsParsing, preventsParseSharing, type SessionEffect } from "./leaving.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import {
-  isAboutSettings,
-  lastingBond,
-  mayLoosen,
+  customSettingsIn,
+  isPinnedBySettings,
+  mayUnpin,
   ONLY_LOCKS,
-  ownSettingsIn,
-  type Remains,
+  permanentPinReason,
+  type SessionState,
   SessionStateLost,
   UNREADABLE,
 } from "./remains.ts";
-import { lacksRight, type ServerConnection } from "./server_connection.ts";
-import { ISOLATION, ownNamesOf, type SessionSettings, settingsLike } from "./session_settings.ts";
+import { isPermissionDenied, type ServerConnection } from "./server_connection.ts";
+import {
+  customNamesOf,
+  ISOLATION,
+  type SessionSettings,
+  settingsLike,
+} from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface Client {
   /** Applied to each connection that the client acquires. */
   settings: SessionSettings;
-  learning: Promise<void> | undefined;
-  followChanges(node: NodeId): NamedChanges | undefined;
-  restorationAfter(facts: StatementFacts): Restoration | undefined;
+  pendingInspection: Promise<void> | undefined;
+  trackChanges(node: NodeId): NamedChanges | undefined;
+  restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
 }
 
-interface Surroundings {
+interface TrackerDeps {
   readonly client: Client;
   readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
-  readonly pools: Pick<UserPools, "hiddenCode" | "user">;
+  readonly pools: Pick<UserPools, "implicitCode" | "user">;
   /** The settings in the startup packet. */
   readonly startup: SessionSettings;
 }
 
-class OnNode {
+class NodeState {
   /** Session state may have changed since the last inspection. */
-  toExamine = false;
+  needsInspection = false;
   /** Some of these changes are not among the connection's `NamedChanges`. */
   hasUnnamed = false;
   /** The connection may have custom settings with unknown names. */
@@ -53,185 +58,191 @@ class OnNode {
   /** The state comes from a statement that the primary may not have run. */
   ranAlone = false;
   /** The client's SQL itself may have changed a setting. */
-  setByText = false;
+  setBySql = false;
   /** Assignments since the last inspection. */
   assignments: Assignments | undefined;
   /**
    * Whether a statement in this transaction `preventsParseSharing`, and whether it also
    * `affectsParsing`.
    */
-  isUnsettled = false;
-  hasOtherMeaning = false;
-  bond: string | undefined;
+  isParseUnshareable = false;
+  parsesDifferently = false;
+  pinReason: string | undefined;
   /** A pin reason that lasts until disconnect. */
-  lasting: string | undefined;
+  permanentPin: string | undefined;
 }
 
-export class ClientRemains {
+export class SessionStateTracker {
   /**
    * Whether any node needs inspection, is pinned or cannot share parses. Cached because every query
    * reads it; while false, no per-node state is loaded.
    */
-  isNoted = false;
-  readonly #with: Surroundings;
+  isDirty = false;
+  readonly #deps: TrackerDeps;
   /** Pinned nodes are in pin order. */
-  readonly #nodes = new Map<NodeId, OnNode>();
-  #ownSettings: Set<string> | undefined;
+  readonly #nodes = new Map<NodeId, NodeState>();
+  #customSettings: Set<string> | undefined;
   /** A statement prepared by Parse may change session state when SQL EXECUTE runs it. */
-  #preparedLeaves = false;
+  #hasStatefulParse = false;
   /** Likewise for one prepared by SQL PREPARE and run by Bind. */
-  #preparedBySqlLeaves = false;
+  #hasStatefulPrepare = false;
 
-  constructor(surroundings: Surroundings) {
-    this.#with = surroundings;
+  constructor(deps: TrackerDeps) {
+    this.#deps = deps;
   }
 
-  #noted(node: NodeId): OnNode | undefined {
-    return this.isNoted ? this.#nodes.get(node) : undefined;
+  #stateIfDirty(node: NodeId): NodeState | undefined {
+    return this.isDirty ? this.#nodes.get(node) : undefined;
   }
 
-  #on(node: NodeId): OnNode {
-    let noted = this.#nodes.get(node);
-    if (noted === undefined) {
-      noted = new OnNode();
-      this.#nodes.set(node, noted);
+  #stateOf(node: NodeId): NodeState {
+    let state = this.#nodes.get(node);
+    if (state === undefined) {
+      state = new NodeState();
+      this.#nodes.set(node, state);
     }
-    return noted;
+    return state;
   }
 
-  #updateNoted(): void {
-    this.isNoted = false;
-    for (const { toExamine, isUnsettled, bond } of this.#nodes.values())
-      this.isNoted ||= toExamine || isUnsettled || bond !== undefined;
+  #updateDirty(): void {
+    this.isDirty = false;
+    for (const { needsInspection, isParseUnshareable, pinReason } of this.#nodes.values())
+      this.isDirty ||= needsInspection || isParseUnshareable || pinReason !== undefined;
   }
 
   // ---------------------------------------------------------------- accessors
 
-  isToExamine(node: NodeId): boolean {
-    return this.#noted(node)?.toExamine === true;
+  needsInspection(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.needsInspection === true;
   }
 
   /** Whether this node and at least one other need inspection. */
-  isToExamineWithOthers(node: NodeId): boolean {
-    if (!this.isToExamine(node)) return false;
-    for (const [id, { toExamine }] of this.#nodes) if (toExamine && id !== node) return true;
+  needsMultiNodeInspection(node: NodeId): boolean {
+    if (!this.needsInspection(node)) return false;
+    for (const [id, { needsInspection }] of this.#nodes)
+      if (needsInspection && id !== node) return true;
     return false;
   }
 
   /** Whether this node may have an untracked setting that affects parsing. */
-  mayMeanOtherwise(node: NodeId): boolean {
-    const noted = this.#noted(node);
-    if (noted === undefined) return false;
-    return noted.hasOtherMeaning || (noted.toExamine && (noted.hasUnnamed || noted.isUnsettled));
+  mayParseDifferently(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    if (state === undefined) return false;
+    return (
+      state.parsesDifferently ||
+      (state.needsInspection && (state.hasUnnamed || state.isParseUnshareable))
+    );
   }
 
-  keeps(node: NodeId): boolean {
-    return this.#noted(node)?.bond !== undefined;
+  isPinned(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.pinReason !== undefined;
   }
 
   /** Whether a statement parsed now is valid for other clients. */
-  isSettled(node: NodeId): boolean {
-    return this.#noted(node)?.isUnsettled !== true && !this.keeps(node);
+  canShareParse(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.isParseUnshareable !== true && !this.isPinned(node);
   }
 
   /** The oldest pin reason. */
-  get bond(): string | undefined {
-    if (!this.isNoted) return undefined;
-    for (const { bond } of this.#nodes.values()) if (bond !== undefined) return bond;
+  get pinReason(): string | undefined {
+    if (!this.isDirty) return undefined;
+    for (const { pinReason } of this.#nodes.values()) if (pinReason !== undefined) return pinReason;
     return undefined;
   }
 
   // ---------------------------------------------------------------- statement tracking
 
   /** A statement is about to be sent to a node. */
-  note(
+  record(
     node: NodeId,
     label: NodeStatementLabel,
     sql: string,
-    facts: StatementFacts,
-    leaving: Leaving,
+    analysis: StatementAnalysis,
+    effect: SessionEffect,
   ): void {
-    const leaves = leaving === "text" || leaving === "named";
-    if (leaves) this.#noteLeaving(node, sql, facts);
-    const preparesBySql = label !== "Parse" && facts.prepares.length > 0;
+    const changesState = effect === "text" || effect === "named";
+    if (changesState) this.#recordStateChange(node, sql, analysis);
+    const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
     if (label === "Parse" || preparesBySql)
-      this.#preparedLeaves ||= leaves || changesMeaning(facts);
-    if (preparesBySql) this.#preparedBySqlLeaves ||= leaves;
-    if (label === "Parse" || (preparesBySql && !facts.multiStatement)) return;
-    this.#noteAssignments(node, sql, facts);
-    if (unsettles(facts)) this.#noteUnsettled(node, facts);
+      this.#hasStatefulParse ||= changesState || affectsParsing(analysis);
+    if (preparesBySql) this.#hasStatefulPrepare ||= changesState;
+    if (label === "Parse" || (preparesBySql && !analysis.multiStatement)) return;
+    this.#recordAssignments(node, sql, analysis);
+    if (preventsParseSharing(analysis)) this.#recordUnshareable(node, analysis);
     const executes =
-      (this.#preparedLeaves && facts.executed.length > 0) ||
-      (label === "Execute" && this.#preparedBySqlLeaves);
-    const loosens = this.keeps(node) && mayLoosen(facts, sql);
-    if (leaving === "nothing" && !executes && !loosens) return;
-    const noted = this.#on(node);
-    this.isNoted = noted.toExamine = true;
-    noted.setByText ||= executes || maySet(facts);
-    noted.ranAlone ||= facts.destination !== "both" && !facts.onlySettings;
-    const isNamed = leaving === "named" || (leaving === "nothing" && facts.adds !== "anything");
-    noted.hasUnnamed ||= !isNamed || executes || (loosens && noted.bond !== ONLY_LOCKS);
-    noted.hasUnnamed ||= isAboutSettings(noted.bond) || !this.#noteNamed(node, facts, loosens);
+      (this.#hasStatefulParse && analysis.executed.length > 0) ||
+      (label === "Execute" && this.#hasStatefulPrepare);
+    const unpins = this.isPinned(node) && mayUnpin(analysis, sql);
+    if (effect === "nothing" && !executes && !unpins) return;
+    const state = this.#stateOf(node);
+    this.isDirty = state.needsInspection = true;
+    state.setBySql ||= executes || maySet(analysis);
+    state.ranAlone ||= analysis.destination !== "both" && !analysis.onlySettings;
+    const isNamed =
+      effect === "named" || (effect === "nothing" && analysis.addedState !== "anything");
+    state.hasUnnamed ||= !isNamed || executes || (unpins && state.pinReason !== ONLY_LOCKS);
+    state.hasUnnamed ||=
+      isPinnedBySettings(state.pinReason) || !this.#recordNamed(node, analysis, unpins);
   }
 
-  #noteUnsettled(node: NodeId, facts: StatementFacts): void {
-    const noted = this.#on(node);
-    this.isNoted = noted.isUnsettled = true;
-    noted.hasOtherMeaning ||= changesMeaning(facts);
+  #recordUnshareable(node: NodeId, analysis: StatementAnalysis): void {
+    const state = this.#stateOf(node);
+    this.isDirty = state.isParseUnshareable = true;
+    state.parsesDifferently ||= affectsParsing(analysis);
   }
 
   /** Returns false if the changes cannot be tracked on this connection. */
-  #noteNamed(node: NodeId, facts: StatementFacts, mayUnlock: boolean): boolean {
-    const { client } = this.#with;
-    const changes = client.followChanges(node);
+  #recordNamed(node: NodeId, analysis: StatementAnalysis, mayUnlock: boolean): boolean {
+    const { client } = this.#deps;
+    const changes = client.trackChanges(node);
     if (changes === undefined) return false;
-    changes.note(facts.settingChanges);
-    changes.note(client.restorationAfter(facts)?.changes ?? []);
-    changes.asksLocks ||= mayUnlock || facts.adds === "locks";
+    changes.record(analysis.settingChanges);
+    changes.record(client.restorationAfter(analysis)?.changes ?? []);
+    changes.checksLocks ||= mayUnlock || analysis.addedState === "locks";
     return true;
   }
 
-  #noteAssignments(node: NodeId, sql: string, { settingChanges }: StatementFacts): void {
+  #recordAssignments(node: NodeId, sql: string, { settingChanges }: StatementAnalysis): void {
     if (settingChanges.length === 0) return;
-    const noted = this.#on(node);
-    noted.assignments ??= new Assignments();
-    noted.assignments.note(settingChanges, sql);
+    const state = this.#stateOf(node);
+    state.assignments ??= new Assignments();
+    state.assignments.record(settingChanges, sql);
   }
 
-  #noteLeaving(node: NodeId, sql: string, facts: StatementFacts): void {
-    for (const name of ownSettingsIn(facts, sql)) {
-      this.#ownSettings ??= new Set();
-      this.#ownSettings.add(name);
+  #recordStateChange(node: NodeId, sql: string, analysis: StatementAnalysis): void {
+    for (const name of customSettingsIn(analysis, sql)) {
+      this.#customSettings ??= new Set();
+      this.#customSettings.add(name);
     }
-    const lasting = lastingBond(facts, sql);
-    if (lasting !== undefined) this.#on(node).lasting = lasting;
+    const permanentPin = permanentPinReason(analysis, sql);
+    if (permanentPin !== undefined) this.#stateOf(node).permanentPin = permanentPin;
   }
 
-  mustExamine(node: NodeId): void {
-    const noted = this.#on(node);
-    this.isNoted = noted.toExamine = noted.hasUnnamed = true;
+  requireInspection(node: NodeId): void {
+    const state = this.#stateOf(node);
+    this.isDirty = state.needsInspection = state.hasUnnamed = true;
   }
 
   ranUnknown(node: NodeId): void {
-    this.mustExamine(node);
-    this.#on(node).ranAlone = true;
+    this.requireInspection(node);
+    this.#stateOf(node).ranAlone = true;
   }
 
   /** Whether the connection needs a RESET ALL before another client gets it. The caller must then run that. */
   takeResetAll(node: NodeId): boolean {
     if (this.#nodes.get(node)?.needsResetAll !== true) return false;
-    this.#on(node).needsResetAll = false;
+    this.#stateOf(node).needsResetAll = false;
     return true;
   }
 
   /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
-  cameToRest(node: NodeId): boolean {
-    const noted = this.#noted(node);
-    if (noted === undefined) return false;
-    const { toExamine } = noted;
-    noted.toExamine = noted.isUnsettled = noted.hasOtherMeaning = false;
-    this.#updateNoted();
-    return toExamine;
+  onIdle(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    if (state === undefined) return false;
+    const { needsInspection } = state;
+    state.needsInspection = state.isParseUnshareable = state.parsesDifferently = false;
+    this.#updateDirty();
+    return needsInspection;
   }
 
   // ---------------------------------------------------------------- inspection
@@ -241,86 +252,96 @@ export class ClientRemains {
    * that may have changed settings is terminated. If only its current role lacks the privilege, it
    * is pinned to the primary instead.
    */
-  examine(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
-    const { client, host } = this.#with;
-    const noted = this.#on(node);
-    const { ranAlone, setByText, hasUnnamed, assignments } = noted;
-    noted.ranAlone = noted.setByText = noted.hasUnnamed = false;
-    noted.assignments = undefined;
+  inspect(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
+    const { client, host } = this.#deps;
+    const state = this.#stateOf(node);
+    const { ranAlone, setBySql, hasUnnamed, assignments } = state;
+    state.ranAlone = state.setBySql = state.hasUnnamed = false;
+    state.assignments = undefined;
     const changes = hasUnnamed ? undefined : server.changes;
     server.changes = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have
     // failed.
     const isAuthoritative = ranAlone || isPrimary;
-    const mayHaveSet = setByText || server.mayHaveOthers;
-    const examine = async () => {
+    const mayHaveSet = setBySql || server.hasParameterDrift;
+    const inspect = async () => {
       const { settings } = server;
       try {
-        const followed = changes && (await this.#examineNamed(node, server, changes));
-        const remains = followed ?? (await this.#ask(node, server, isPrimary, assignments));
-        if (isAuthoritative && remains.settings !== settings)
-          this.#learn(remains.settings, settings, isPrimary);
-        this.#learnBond(node, remains.bond);
+        const tracked = changes && (await this.#inspectNamed(node, server, changes));
+        const sessionState =
+          tracked ?? (await this.#queryState(node, server, isPrimary, assignments));
+        if (isAuthoritative && sessionState.settings !== settings)
+          this.#mergeSettings(sessionState.settings, settings, isPrimary);
+        this.#setPinReason(node, sessionState.pinReason);
       } catch (error) {
-        if (isPrimary && lacksRight(error)) this.#learnBond(node, UNREADABLE);
+        if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, UNREADABLE);
         else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
         throw error;
       }
     };
-    const examined = examine();
-    const learning = Promise.allSettled([client.learning, examined]).then(() => {
-      if (client.learning === learning) client.learning = undefined;
-    });
-    client.learning = learning;
-    return examined;
+    const inspection = inspect();
+    const pendingInspection = Promise.allSettled([client.pendingInspection, inspection]).then(
+      () => {
+        if (client.pendingInspection === pendingInspection) client.pendingInspection = undefined;
+      },
+    );
+    client.pendingInspection = pendingInspection;
+    return inspection;
   }
 
-  async #examineNamed(node: NodeId, server: ServerConnection, changes: NamedChanges) {
-    const after = await server.examineNamed(changes);
+  async #inspectNamed(node: NodeId, server: ServerConnection, changes: NamedChanges) {
+    const after = await server.inspectNamed(changes);
     if (after === undefined) return undefined;
-    let bond = this.#nodes.get(node)?.bond;
-    if (changes.asksLocks && bond === ONLY_LOCKS) bond = undefined;
-    return { settings: after.settings, bond: bond ?? (after.hasLocks ? ONLY_LOCKS : undefined) };
+    let pinReason = this.#nodes.get(node)?.pinReason;
+    if (changes.checksLocks && pinReason === ONLY_LOCKS) pinReason = undefined;
+    return {
+      settings: after.settings,
+      pinReason: pinReason ?? (after.hasLocks ? ONLY_LOCKS : undefined),
+    };
   }
 
   /** Also refreshes the function cache. Only the primary is sure to have the latest views. */
-  async #ask(
+  async #queryState(
     node: NodeId,
     server: ServerConnection,
     isPrimary: boolean,
     assignments: Assignments | undefined,
-  ): Promise<Remains> {
-    this.#on(node).needsResetAll = true;
-    const { pools, startup } = this.#with;
-    const { hiddenCode, user } = pools;
-    const known = hiddenCode.functionsOn(node);
-    const own = new Set([...ownNamesOf(startup.values), ...(this.#ownSettings ?? [])]);
-    const lent = ownNamesOf(server.settings.values);
-    const ask = (hidden: boolean, functions: boolean) => {
-      const suspected = [...new Set([...lent, ...known.settings])].filter((name) => !own.has(name));
-      return server.examine({ own: [...own], suspected, hidden, functions }, user, assignments);
+  ): Promise<SessionState> {
+    this.#stateOf(node).needsResetAll = true;
+    const { pools, startup } = this.#deps;
+    const { implicitCode, user } = pools;
+    const cache = implicitCode.functionsOn(node);
+    const own = new Set([...customNamesOf(startup.values), ...(this.#customSettings ?? [])]);
+    const initial = customNamesOf(server.settings.values);
+    const query = (hidden: boolean, functions: boolean) => {
+      const suspected = [...new Set([...initial, ...cache.settings])].filter(
+        (name) => !own.has(name),
+      );
+      return server.inspect({ own: [...own], suspected, hidden, functions }, user, assignments);
     };
-    const { generation } = hiddenCode;
-    const { settings, needsVersion, generation: ofFunctions } = known;
-    const remains = await ask(isPrimary && !hiddenCode.isKnown, needsVersion);
-    if (remains.hidden !== undefined) hiddenCode.learn(remains.hidden, generation);
-    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
+    const { generation } = implicitCode;
+    const { settings, needsVersion, generation: ofFunctions } = cache;
+    const sessionState = await query(isPrimary && !implicitCode.isKnown, needsVersion);
+    if (sessionState.hidden !== undefined) implicitCode.update(sessionState.hidden, generation);
+    implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
     if (needsVersion) {
-      await known.learnVersion(remains.functionsVersion, ofFunctions, server);
-      hiddenCode.summaries.learn(known, isPrimary);
+      await cache.updateVersion(sessionState.functionsVersion, ofFunctions, server);
+      implicitCode.summaries.update(cache, isPrimary);
     }
-    await known.learnEffects(server);
-    return known.settings.every((name) => settings.includes(name)) ? remains : ask(false, false);
+    await cache.loadEffects(server);
+    return cache.settings.every((name) => settings.includes(name))
+      ? sessionState
+      : query(false, false);
   }
 
   /** `initial`: the connection's settings when it was acquired. */
-  #learn(found: SessionSettings, lent: SessionSettings, isPrimary: boolean): void {
+  #mergeSettings(found: SessionSettings, initial: SessionSettings, isPrimary: boolean): void {
     const now = found.values;
-    const { client, startup } = this.#with;
+    const { client, startup } = this.#deps;
     const values = new Map(client.settings.values);
     // A statement may have changed a setting on one node only. The others must not undo that.
-    for (const name of new Set([...lent.values.keys(), ...now.keys()])) {
-      const [value, given] = [now.get(name), lent.values.get(name)];
+    for (const name of new Set([...initial.values.keys(), ...now.keys()])) {
+      const [value, given] = [now.get(name), initial.values.get(name)];
       const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
       if (value === given || isOlder) continue;
       if (value === undefined) values.delete(name);
@@ -333,17 +354,17 @@ export class ClientRemains {
     client.settings = settingsLike(found, values);
   }
 
-  #learnBond(node: NodeId, found: string | undefined): void {
-    const noted = this.#on(node);
-    const bond = noted.lasting ?? found;
-    if (bond === noted.bond) return;
-    if (noted.bond === undefined) this.#nodes.delete(node); // move it to the end
-    this.#nodes.set(node, noted);
-    noted.bond = bond;
-    this.#updateNoted();
-    const { log } = this.#with.host;
-    if (bond === undefined)
+  #setPinReason(node: NodeId, found: string | undefined): void {
+    const state = this.#stateOf(node);
+    const pinReason = state.permanentPin ?? found;
+    if (pinReason === state.pinReason) return;
+    if (state.pinReason === undefined) this.#nodes.delete(node); // move it to the end
+    this.#nodes.set(node, state);
+    state.pinReason = pinReason;
+    this.#updateDirty();
+    const { log } = this.#deps.host;
+    if (pinReason === undefined)
       log.write("LOG", `session shares its connection to DB node ${node} again`);
-    else log.write("LOG", `session keeps its connection to DB node ${node}: ${bond}`);
+    else log.write("LOG", `session keeps its connection to DB node ${node}: ${pinReason}`);
   }
 }

@@ -8,15 +8,15 @@ import type {
   StatementSharing,
 } from "../session/statements/shared_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { meaningOf, type SessionSettings } from "./session_settings.ts";
+import { parseKeyOf, type SessionSettings } from "./session_settings.ts";
 
 export interface StatementUser {
   readonly settings: SessionSettings;
   serverOf(node: NodeId): ServerConnection | undefined;
   /** Whether settings that affect parsing may have changed since the last inspection. */
-  mayMeanOtherwise(node: NodeId): boolean;
+  mayParseDifferently(node: NodeId): boolean;
   /** Whether a statement parsed now is valid for other clients. */
-  isSettled(node: NodeId): boolean;
+  canShareParse(node: NodeId): boolean;
 }
 
 export class ClientStatements implements StatementSharing {
@@ -29,34 +29,34 @@ export class ClientStatements implements StatementSharing {
   }
 
   of(parse: Uint8Array): SharedStatement {
-    return this.#shared.of(parse, meaningOf(this.#user.settings));
+    return this.#shared.of(parse, parseKeyOf(this.#user.settings));
   }
 
   find({ id }: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined {
-    if (!this.#isMeant(id, statement)) return undefined;
+    if (!this.#parsesSame(id, statement)) return undefined;
     return this.#user.serverOf(id)?.statements.find(statement);
   }
 
-  renew({ id }: NodeLink, statement: SharedStatement): SharedStatement | undefined {
-    return this.#user.serverOf(id)?.statements.renew(statement);
+  reprepare({ id }: NodeLink, statement: SharedStatement): SharedStatement | undefined {
+    return this.#user.serverOf(id)?.statements.reprepare(statement);
   }
 
   parsed({ id }: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean {
-    const isKept = !hasFailed && this.#user.isSettled(id) && this.#isMeant(id, statement);
-    this.#user.serverOf(id)?.statements.parsed(statement, isKept);
-    return isKept;
+    const isCached = !hasFailed && this.#user.canShareParse(id) && this.#parsesSame(id, statement);
+    this.#user.serverOf(id)?.statements.parsed(statement, isCached);
+    return isCached;
   }
 
   describe({ id }: NodeLink, statement: SharedStatement, columns: Columns): void {
     this.#user.serverOf(id)?.statements.describe(statement, columns);
   }
 
-  doubt({ id }: NodeLink, statement: SharedStatement): void {
-    this.#user.serverOf(id)?.statements.doubt(statement);
+  invalidate({ id }: NodeLink, statement: SharedStatement): void {
+    this.#user.serverOf(id)?.statements.invalidate(statement);
   }
 
   /** Whether the client's current settings match those of the shared statement. */
-  #isMeant(node: NodeId, { settings }: SharedStatement): boolean {
-    return !this.#user.mayMeanOtherwise(node) && settings === meaningOf(this.#user.settings);
+  #parsesSame(node: NodeId, { settings }: SharedStatement): boolean {
+    return !this.#user.mayParseDifferently(node) && settings === parseKeyOf(this.#user.settings);
   }
 }

@@ -11,16 +11,16 @@ import type { ServerConnection } from "./server_connection.ts";
 import type { PoolCaps, ServerPool } from "./server_pool.ts";
 
 /** The minimum lifetime of a busy connection, and the maximum deviation from FIFO order. */
-const TURN_MS = 100;
+const TIME_SLICE_MS = 100;
 /** A connection that is idle for less may be between two statements of a client. */
-const PAUSE_MS = 10;
+const MIN_IDLE_MS = 10;
 /** A cap with no release for this long counts as stalled. */
 const STALLED_MS = 1000;
 
 type CapName = "max_db_connections" | "max_user_connections";
 
 /** The pools of one server that have the same database, or the same user. */
-type Cap = { readonly name: CapName; readonly pools: Set<ServerPool>; returnedAt: number };
+type Cap = { readonly name: CapName; readonly pools: Set<ServerPool>; releasedAt: number };
 
 type CapsEngine = { readonly limits: Pick<Limits, CapName>; steadyClock(): number };
 type PoolName = { readonly node: NodeId; readonly user: string; readonly database: string };
@@ -47,7 +47,7 @@ export class ConnectionCaps implements PoolCaps {
   add(pool: ServerPool, { node, user, database }: PoolName): void {
     const join = (name: CapName, subject: string): Cap => {
       const key = `${name} ${node} ${subject}`;
-      const cap = this.#caps.get(key) ?? { name, pools: new Set(), returnedAt: -STALLED_MS };
+      const cap = this.#caps.get(key) ?? { name, pools: new Set(), releasedAt: -STALLED_MS };
       this.#caps.set(key, cap);
       cap.pools.add(pool);
       return cap;
@@ -88,10 +88,10 @@ export class ConnectionCaps implements PoolCaps {
   mustClose(pool: ServerPool, server: ServerConnection): boolean {
     const now = this.#engine.steadyClock();
     const caps = this.#capsOf(pool);
-    for (const cap of caps) cap.returnedAt = now;
+    for (const cap of caps) cap.releasedAt = now;
     if (this.#isExceeded && caps.some((cap) => this.#roomIn(cap) < 0)) return true;
-    if (now - server.openedAt < TURN_MS) return false;
-    return caps.some((cap) => this.#isOwedToOther(cap, pool) && this.#roomIn(cap) === 0);
+    if (now - server.openedAt < TIME_SLICE_MS) return false;
+    return caps.some((cap) => this.#isReservedForOther(cap, pool) && this.#roomIn(cap) === 0);
   }
 
   /** Opens connections for blocked pools that now have capacity, oldest waiter first. */
@@ -116,7 +116,7 @@ export class ConnectionCaps implements PoolCaps {
       this.#timer = undefined;
       this.admit();
       this.#admitLater();
-    }, PAUSE_MS);
+    }, MIN_IDLE_MS);
     this.#timer.unref();
   }
 
@@ -138,7 +138,7 @@ export class ConnectionCaps implements PoolCaps {
   #makeRoom(pool: ServerPool): boolean {
     const caps = this.#capsOf(pool);
     const isOpen = (cap: Cap) =>
-      this.#canHaveRoom(cap) && (this.#roomIn(cap) > 1 || !this.#isOwedToOther(cap, pool));
+      this.#canHaveRoom(cap) && (this.#roomIn(cap) > 1 || !this.#isReservedForOther(cap, pool));
     if (!caps.every(isOpen)) return false;
     for (const cap of caps) if (this.#roomIn(cap) === 0) this.#longestIdle(cap)?.closeOneIdle();
     return true;
@@ -148,13 +148,13 @@ export class ConnectionCaps implements PoolCaps {
    * Whether this cap's next capacity belongs to a pool that has waited a time slice longer. It
    * stays reserved while that pool waits for its other cap, unless that cap is stalled.
    */
-  #isOwedToOther(cap: Cap, pool: ServerPool): boolean {
-    const before = this.#since(pool) - TURN_MS;
-    const moves = (each: Cap) =>
-      this.#engine.steadyClock() - each.returnedAt < STALLED_MS || this.#canHaveRoom(each);
+  #isReservedForOther(cap: Cap, pool: ServerPool): boolean {
+    const before = this.#since(pool) - TIME_SLICE_MS;
+    const makesProgress = (each: Cap) =>
+      this.#engine.steadyClock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
     for (const other of this.#blocked) {
       if (!cap.pools.has(other) || this.#since(other) > before || other.isOpening) continue;
-      if (other.wantsMore && this.#capsOf(other).every(moves)) return true;
+      if (other.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
     }
     return false;
   }
@@ -164,15 +164,18 @@ export class ConnectionCaps implements PoolCaps {
    */
   #deadlocked(): ReadonlySet<ServerPool> {
     const pools = new Set([...this.#capsOfPool.keys()].filter((pool) => pool.waitingCount > 0));
-    const isHeldUp = (pool: ServerPool) =>
+    const isBlocked = (pool: ServerPool) =>
       pool.leasedCount === pool.size &&
-      pool.lessees.every(({ awaits }) => awaits !== undefined && pools.has(awaits));
+      pool.borrowers.every(
+        ({ awaitedPool }) => awaitedPool !== undefined && pools.has(awaitedPool),
+      );
     for (let before = 0; before !== pools.size; ) {
       before = pools.size;
-      const jammed = [...this.#caps.values()].filter(
-        (cap) => this.#roomIn(cap) <= 0 && [...cap.pools].every(isHeldUp),
+      const saturated = [...this.#caps.values()].filter(
+        (cap) => this.#roomIn(cap) <= 0 && [...cap.pools].every(isBlocked),
       );
-      for (const pool of pools) if (!jammed.some((cap) => cap.pools.has(pool))) pools.delete(pool);
+      for (const pool of pools)
+        if (!saturated.some((cap) => cap.pools.has(pool))) pools.delete(pool);
     }
     return pools;
   }
@@ -192,7 +195,7 @@ export class ConnectionCaps implements PoolCaps {
   /** The pool with the longest-idle connection, if idle for at least `MIN_IDLE_MS`. */
   #longestIdle({ pools }: Cap): ServerPool | undefined {
     let found: ServerPool | undefined;
-    let earliest = this.#engine.steadyClock() - PAUSE_MS;
+    let earliest = this.#engine.steadyClock() - MIN_IDLE_MS;
     for (const pool of pools) {
       const { idleSince } = pool;
       if (idleSince === undefined || idleSince > earliest) continue;

@@ -6,26 +6,26 @@
  */
 import { areEqual } from "../../core/wire/compare.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
-import { isReported, type Reported } from "./reported.ts";
+import { matchesParameters, type ReportedParameters } from "./reported.ts";
 
-type Reporting = Pick<Backend, "parameters" | "rememberParameter">;
+type Reporting = Pick<Backend, "parameters" | "recordParameter">;
 
-export class LateReports {
+export class DeferredReports {
   readonly #backend: Reporting;
   /** What the server would report without the client's request. */
-  readonly #expected: Reported;
+  readonly #expected: ReportedParameters;
   readonly #received: Uint8Array[] = [];
   readonly #onUnexpected: () => void;
 
-  constructor(backend: Reporting, expected: Reported, onUnexpected: () => void) {
+  constructor(backend: Reporting, expected: ReportedParameters, onUnexpected: () => void) {
     this.#onUnexpected = onUnexpected;
     this.#backend = backend;
     this.#expected = expected;
   }
 
   /** Records a ParameterStatus. */
-  note(frame: Uint8Array): void {
-    this.#backend.rememberParameter(frame);
+  record(frame: Uint8Array): void {
+    this.#backend.recordParameter(frame);
     this.#received.push(frame.slice());
   }
 
@@ -35,14 +35,13 @@ export class LateReports {
    */
   takeUnexpected(): readonly Uint8Array[] {
     const { parameters } = this.#backend;
-    if (isReported(this.#expected, parameters)) return [];
-    const placeOf = (frame: Uint8Array) =>
+    if (matchesParameters(this.#expected, parameters)) return [];
+    const positionOf = (frame: Uint8Array) =>
       this.#received.findIndex((each) => areEqual(each, frame));
     const { frames } = this.#expected;
     const unexpected = changedParameters(frames, parameters);
-    for (const frame of changedParameters(parameters, frames))
-      this.#backend.rememberParameter(frame);
+    for (const frame of changedParameters(parameters, frames)) this.#backend.recordParameter(frame);
     this.#onUnexpected();
-    return unexpected.toSorted((a, b) => placeOf(a) - placeOf(b));
+    return unexpected.toSorted((a, b) => positionOf(a) - positionOf(b));
   }
 }

@@ -18,19 +18,19 @@ import {
 } from "../session/protocol/own_messages.ts";
 import { concatenated } from "../session/protocol/partial_frame.ts";
 import { fieldOf, int32 } from "../session/protocol/server_frames.ts";
-import type { LateReports } from "./late_reports.ts";
+import type { DeferredReports } from "./late_reports.ts";
 
 /** Client data is buffered until the setup succeeds. Backpressure applies beyond this size. */
-const KEPT_SIZE_MAX = 64 * 1024;
+const BUFFER_SIZE_MAX = 64 * 1024;
 
 const run = concatenated(runMessagesOf(""));
-const opening = concatenated([parseOf("", "BEGIN"), run]);
+const beginMessages = concatenated([parseOf("", "BEGIN"), run]);
 /**
  * A cancel request can raise an error after the COMMIT response, so only CloseComplete confirms
  * success.
  */
-const closing = concatenated([parseOf("", "COMMIT"), run, closeOf("")]);
-const nothing = new Uint8Array();
+const commitMessages = concatenated([parseOf("", "COMMIT"), run, closeOf("")]);
+const noBytes = new Uint8Array();
 
 type State =
   | "unsent"
@@ -43,24 +43,28 @@ type State =
   | "failed"
   | "failed in a block";
 
-export class LeadingStatements {
+export class PipelinedSetup {
   #state: State = "unsent";
   readonly #statements: readonly string[];
   readonly #server: Pick<ByteSink, "send">;
-  readonly #reports: LateReports;
+  readonly #reports: DeferredReports;
   /** Client data sent after the setup, and data not yet sent. */
   readonly #unconfirmed: Uint8Array[] = [];
-  readonly #held: Uint8Array[] = [];
-  #room = KEPT_SIZE_MAX;
+  readonly #queued: Uint8Array[] = [];
+  #capacity = BUFFER_SIZE_MAX;
   #isSynced = false;
   /** Whether the queue was flushed without backpressure. */
-  #owesDrain = false;
+  #isDrainPending = false;
   /** The beginning of a message that must be read whole. */
-  #partial: Uint8Array = nothing;
+  #partial: Uint8Array = noBytes;
   /** Remaining bytes of the message being forwarded. */
   #passing = 0;
 
-  constructor(statements: readonly string[], server: Pick<ByteSink, "send">, reports: LateReports) {
+  constructor(
+    statements: readonly string[],
+    server: Pick<ByteSink, "send">,
+    reports: DeferredReports,
+  ) {
     this.#statements = statements;
     this.#server = server;
     this.#reports = reports;
@@ -72,7 +76,7 @@ export class LeadingStatements {
 
   /** After a failure: all client data, none of which was executed. */
   get skipped(): Uint8Array[] {
-    return [...this.#unconfirmed, ...this.#held];
+    return [...this.#unconfirmed, ...this.#queued];
   }
 
   /** Whether bytes of the client may still have to be sent, or sent again. */
@@ -82,9 +86,9 @@ export class LeadingStatements {
 
   /** Returns true once after the queue is flushed and the session may send more. */
   takeDrain(): boolean {
-    const owesDrain = this.#owesDrain;
-    this.#owesDrain = false;
-    return owesDrain;
+    const isDrainPending = this.#isDrainPending;
+    this.#isDrainPending = false;
+    return isDrainPending;
   }
 
   // ---------------------------------------------------------------- from the client
@@ -92,41 +96,41 @@ export class LeadingStatements {
   /** Returns false for backpressure. */
   send(bytes: Uint8Array): boolean {
     if (this.#state === "committed") return this.#server.send(bytes);
-    if (this.#isSynced || this.#held.length > 0) return this.#hold(bytes);
+    if (this.#isSynced || this.#queued.length > 0) return this.#enqueue(bytes);
     const pieces: Uint8Array[] = [];
     if (this.#state === "unsent") {
       if (bytes.length === HEADER_SIZE && bytes[0] === FRONTEND.Flush) return true;
       this.#state = "sent";
-      pieces.push(opening);
+      pieces.push(beginMessages);
       for (const sql of this.#statements) pieces.push(parseOf("", sql), run);
-      pieces.push(closing);
+      pieces.push(commitMessages);
     }
     const skippable = this.#takeSkippable(bytes);
     pieces.push(skippable);
     if (skippable.length === bytes.length) return this.#server.send(concatenated(pieces));
     if (!this.#isSynced) pieces.push(flushMessage);
     this.#server.send(concatenated(pieces));
-    return this.#hold(bytes.subarray(skippable.length));
+    return this.#enqueue(bytes.subarray(skippable.length));
   }
 
   /** Buffers and returns complete messages through the first Sync, up to the capacity. */
   #takeSkippable(bytes: Uint8Array): Uint8Array {
-    const limit = Math.min(bytes.length, this.#room);
+    const limit = Math.min(bytes.length, this.#capacity);
     let size = 0;
     while (!this.#isSynced && endOf(bytes, size) <= limit) {
       this.#isSynced = bytes[size] === FRONTEND.Sync;
       size = endOf(bytes, size);
     }
     const skippable = bytes.slice(0, size);
-    this.#room -= size;
+    this.#capacity -= size;
     if (size > 0) this.#unconfirmed.push(skippable);
     return skippable;
   }
 
-  #hold(bytes: Uint8Array): boolean {
-    this.#held.push(bytes.slice());
-    this.#room -= bytes.length;
-    return this.#room >= 0;
+  #enqueue(bytes: Uint8Array): boolean {
+    this.#queued.push(bytes.slice());
+    this.#capacity -= bytes.length;
+    return this.#capacity >= 0;
   }
 
   // ---------------------------------------------------------------- from the server
@@ -137,24 +141,24 @@ export class LeadingStatements {
     const passed: Uint8Array[] = [];
     let from = 0;
     let at = this.#passing;
-    while (at + HEADER_SIZE <= bytes.length && !this.isOver) {
+    while (at + HEADER_SIZE <= bytes.length && !this.isFinished) {
       const end = endOf(bytes, at);
       if (!this.#isForSession(bytes[at])) {
         if (end > bytes.length) break;
         if (from < at) passed.push(bytes.subarray(from, at));
-        from = this.#readOwn(bytes, at, end, passed) ? at : end;
+        from = this.#readInternal(bytes, at, end, passed) ? at : end;
       }
       at = end;
     }
-    if (this.isOver) at = bytes.length;
+    if (this.isFinished) at = bytes.length;
     if (from < at) passed.push(bytes.subarray(from, at));
     this.#passing = Math.max(0, at - bytes.length);
-    this.#partial = at < bytes.length ? bytes.slice(at) : nothing;
-    return passed.length > 1 ? concatenated(passed) : (passed[0] ?? nothing);
+    this.#partial = at < bytes.length ? bytes.slice(at) : noBytes;
+    return passed.length > 1 ? concatenated(passed) : (passed[0] ?? noBytes);
   }
 
   /** If true, `send` and `read` must not be called. */
-  get isOver(): boolean {
+  get isFinished(): boolean {
     const state = this.#state;
     return state === "done" || state === "failed" || state === "failed in a block";
   }
@@ -168,14 +172,15 @@ export class LeadingStatements {
    * Returns whether to forward this message too. Messages that must precede it are added to
    * `passed`.
    */
-  #readOwn(bytes: Uint8Array, at: number, end: number, passed: Uint8Array[]): boolean {
+  #readInternal(bytes: Uint8Array, at: number, end: number, passed: Uint8Array[]): boolean {
     switch (bytes[at]) {
       case BACKEND.CloseComplete:
         this.#state = "committed";
-        for (const held of this.#held.splice(0)) this.#owesDrain = this.#server.send(held);
+        for (const queued of this.#queued.splice(0))
+          this.#isDrainPending = this.#server.send(queued);
         return false;
       case BACKEND.ParameterStatus:
-        this.#reports.note(bytes.subarray(at, end));
+        this.#reports.record(bytes.subarray(at, end));
         return false;
       case BACKEND.ErrorResponse:
         if (fieldOf(bytes.subarray(at, end), "V") !== "ERROR") return true; // fatal error

@@ -6,20 +6,20 @@
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { cancelled } from "../session/protocol/messages.ts";
-import { type Conn, type ConnHandler, deaf } from "../transport/conn.ts";
-import { type LeadingStatements, withFirstRequestEnded } from "./leading_statements.ts";
-import type { Reported } from "./reported.ts";
+import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
+import { type PipelinedSetup, withFirstRequestEnded } from "./leading_statements.ts";
+import type { ReportedParameters } from "./reported.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import type { Lessee, ServerPool } from "./server_pool.ts";
+import type { Borrower, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
 
-export interface Tenant {
+export interface LeaseOwner {
   readonly settings: SessionSettings;
   /** The running query for the client's session settings, if any. */
-  readonly learning: Promise<void> | undefined;
-  readonly awaits: ServerPool | undefined;
+  readonly pendingInspection: Promise<void> | undefined;
+  readonly awaitedPool: ServerPool | undefined;
   readonly awaitsDrain?: boolean;
-  readonly hasSaidGoodbye: boolean;
+  readonly hasSentTerminate: boolean;
   /** Whether the client must not reuse plans cached for another client. */
   readonly needsOwnPlans: boolean;
   /** Whether other leases of the client have a connection. */
@@ -27,43 +27,43 @@ export interface Tenant {
   /**
    * Whether `onAcquired` must send these parameters to the client before it uses the connection.
    */
-  lacksReports(lease: Lease, reported: Reported): boolean;
+  hasUnreportedParameters(lease: Lease, reported: ReportedParameters): boolean;
   /** The awaited connection is ready. */
-  obtained(lease: Lease): void;
+  onAcquired(lease: Lease): void;
   /** Acquiring the connection failed. */
   refused(lease: Lease, error: Error): void;
   /** The session has processed data from the server. */
-  heard(from: Lease): void;
+  onResponse(from: Lease): void;
 }
 
-const nobody = { kind: "unix" } as const;
+const noPeer = { kind: "unix" } as const;
 const FLUSH = 0x48;
 /** Generates acquire ids. */
-let lendings = 0;
+let acquireCount = 0;
 
-export class Lease implements Conn, Lessee, ConnHandler {
+export class Lease implements Conn, Borrower, ConnHandler {
   /** The currently acquired connection, if any. */
   server: ServerConnection | undefined;
   waitsFor: ServerPool | undefined;
   readonly #pool: ServerPool;
-  readonly #tenant: Tenant;
-  handler: ConnHandler = deaf;
+  readonly #owner: LeaseOwner;
+  handler: ConnHandler = noopHandler;
   position = 0;
   readonly node: NodeId;
   /**
    * `adapting`: applying the client's settings. `examining`: inspecting session state, usually
    * before release.
    */
-  ownWork: "none" | "adapting" | "examining" = "none";
+  internalWork: "none" | "adapting" | "examining" = "none";
   /** Set until the first request on this connection completes. */
-  #leading: LeadingStatements | undefined;
+  #setup: PipelinedSetup | undefined;
   /**
    * Whether the client sent a cancel request since the setup was created. `void`: one that hits the
    * setup is ignored.
    */
   #cancel: "none" | "sent" | "void" = "none";
   /** The last connection's parameters when it was acquired. */
-  #reported: Reported | undefined;
+  #reported: ReportedParameters | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -71,40 +71,40 @@ export class Lease implements Conn, Lessee, ConnHandler {
   /** When the lost connection was opened, as a `performance.now()` timestamp. */
   lostOpenedAt = 0;
   /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
-  #readsLastNumbers = false;
+  #usesCurrval = false;
   /** Applies to the last connection, since another client last used it. */
-  #mayHaveDrawn = false;
+  #mayHaveCalledNextval = false;
   /** The `acquireId` of the client's last connection. */
-  #lending = 0;
-  readonly peer = nobody;
+  #acquireId = 0;
+  readonly peer = noPeer;
   readonly tls = undefined;
 
-  constructor(node: NodeId, pool: ServerPool, tenant: Tenant) {
+  constructor(node: NodeId, pool: ServerPool, owner: LeaseOwner) {
     this.node = node;
     this.#pool = pool;
-    this.#tenant = tenant;
+    this.#owner = owner;
   }
 
   get isBusy(): boolean {
-    return this.ownWork !== "none";
+    return this.internalWork !== "none";
   }
 
   get settings(): SessionSettings {
-    return this.#tenant.settings;
+    return this.#owner.settings;
   }
 
-  get preferredLending(): number | undefined {
-    return this.#readsLastNumbers || this.#tenant.needsOwnPlans ? this.#lending : undefined;
+  get preferredAcquireId(): number | undefined {
+    return this.#usesCurrval || this.#owner.needsOwnPlans ? this.#acquireId : undefined;
   }
 
   /** Treats the next connection as used by another client. */
-  forgetLending(): void {
-    this.#lending = -1;
+  clearAffinity(): void {
+    this.#acquireId = -1;
   }
 
   /** Called for a statement that may advance a sequence. */
-  noteDrawing(): void {
-    if (this.server !== undefined) this.#mayHaveDrawn = true;
+  onNextval(): void {
+    if (this.server !== undefined) this.#mayHaveCalledNextval = true;
   }
 
   /**
@@ -112,22 +112,22 @@ export class Lease implements Conn, Lessee, ConnHandler {
    * sequence state, which must not be discarded. If the client called no nextval() on its last
    * connection, the state there is another client's.
    */
-  willReadLastNumber(): void {
-    if (this.server !== undefined || this.#readsLastNumbers) return;
-    this.#readsLastNumbers = true;
-    if (!this.#mayHaveDrawn) this.forgetLending();
+  beforeCurrval(): void {
+    if (this.server !== undefined || this.#usesCurrval) return;
+    this.#usesCurrval = true;
+    if (!this.#mayHaveCalledNextval) this.clearAffinity();
   }
 
   /**
    * Whether the connection may hold other clients' sequence state, and this client's SQL created
    * none.
    */
-  get hasOthersNumbers(): boolean {
-    return this.server !== undefined && !this.#readsLastNumbers && !this.#mayHaveDrawn;
+  get hasForeignSequenceState(): boolean {
+    return this.server !== undefined && !this.#usesCurrval && !this.#mayHaveCalledNextval;
   }
 
   /** The newest connection that the client could acquire now. */
-  get youngest(): object {
+  get newest(): object {
     return this.#pool.newest ?? this;
   }
 
@@ -137,27 +137,27 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** The pool for which the client waits, which may be that of another server. */
-  get awaits(): ServerPool | undefined {
-    return this.#tenant.awaits;
+  get awaitedPool(): ServerPool | undefined {
+    return this.#owner.awaitedPool;
   }
 
   get awaitsDrain(): boolean {
-    return this.#tenant.awaitsDrain === true;
+    return this.#owner.awaitsDrain === true;
   }
 
   get holdsOther(): boolean {
-    return this.#tenant.holdsOther(this);
+    return this.#owner.holdsOther(this);
   }
 
   /** Returns whether the connection is ready. If not, the client waits for it. */
-  hold(): boolean {
+  acquire(): boolean {
     if (this.closed) return true; // the session falls back to another server
-    if (this.server === undefined && this.waitsFor === undefined) this.#ask();
+    if (this.server === undefined && this.waitsFor === undefined) this.#request();
     return this.server !== undefined && !this.isBusy;
   }
 
-  #ask(): void {
-    const server = this.#pool.take(this);
+  #request(): void {
+    const server = this.#pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);
       return;
@@ -166,119 +166,120 @@ export class Lease implements Conn, Lessee, ConnHandler {
     this.#pool.wait(this);
   }
 
-  leave(): void {
+  cancelWait(): void {
     if (this.waitsFor === undefined) return;
     this.waitsFor = undefined;
-    this.#pool.leave(this);
+    this.#pool.cancelWait(this);
   }
 
-  granted(server: ServerConnection): void {
+  onGranted(server: ServerConnection): void {
     this.waitsFor = undefined;
     this.#prepare(server);
-    if (!this.isBusy) this.#tenant.obtained(this);
+    if (!this.isBusy) this.#owner.onAcquired(this);
   }
 
   refused(error: Error): void {
     this.waitsFor = undefined;
-    this.#tenant.refused(this, error);
+    this.#owner.refused(this, error);
   }
 
   #prepare(server: ServerConnection): void {
     this.server = server;
-    const { settings, learning, needsOwnPlans } = this.#tenant;
-    const isShared = server.lending !== this.#lending;
-    const mustDiscard = (this.#readsLastNumbers || needsOwnPlans) && isShared;
-    if (isShared) this.#mayHaveDrawn = false;
-    this.#lending = server.lending = ++lendings;
+    const { settings, pendingInspection, needsOwnPlans } = this.#owner;
+    const isShared = server.acquireId !== this.#acquireId;
+    const mustDiscard = (this.#usesCurrval || needsOwnPlans) && isShared;
+    if (isShared) this.#mayHaveCalledNextval = false;
+    this.#acquireId = server.acquireId = ++acquireCount;
     if (server.needsCheck) void this.#beginChecked(server, mustDiscard ? this.#discards : []);
-    else if (learning !== undefined || server.settings.key !== settings.key || mustDiscard)
+    else if (pendingInspection !== undefined || server.settings.key !== settings.key || mustDiscard)
       this.#beginChanged(server, mustDiscard ? this.#discards : []);
-    else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#adapt(server, []));
+    else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#applySettings(server, []));
     else this.#begin(server);
   }
 
   /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
   async #beginChecked(server: ServerConnection, discards: readonly string[]): Promise<void> {
-    this.ownWork = "adapting";
+    this.internalWork = "adapting";
     if (await this.#pool.check(server)) {
-      this.#beginAfter(server, this.#adapt(server, discards));
+      this.#beginAfter(server, this.#applySettings(server, discards));
       return;
     }
-    this.ownWork = "none";
+    this.internalWork = "none";
     this.server = undefined;
-    if (!this.closed && this.hold()) this.#tenant.obtained(this);
+    if (!this.closed && this.acquire()) this.#owner.onAcquired(this);
   }
 
   /** A server reports a new default only once, to whichever client has the connection then. */
   #hasNewReports({ reported }: ServerConnection): boolean {
     if (reported === this.#reported) return false;
     this.#reported = reported;
-    return this.#tenant.lacksReports(this, reported);
+    return this.#owner.hasUnreportedParameters(this, reported);
   }
 
   /** Statements that clear other clients' state. */
   get #discards(): readonly string[] {
     return [
-      ...(this.#readsLastNumbers ? ["DISCARD SEQUENCES"] : []),
-      ...(this.#tenant.needsOwnPlans ? ["DISCARD PLANS"] : []),
+      ...(this.#usesCurrval ? ["DISCARD SEQUENCES"] : []),
+      ...(this.#owner.needsOwnPlans ? ["DISCARD PLANS"] : []),
     ];
   }
 
   #beginChanged(server: ServerConnection, discards: readonly string[]): void {
-    const { settings, learning } = this.#tenant;
-    const leading = learning === undefined ? server.becomeAhead(settings, discards) : undefined;
-    if (leading === undefined || this.#hasNewReports(server)) {
-      if (leading !== undefined) server.endAhead(leading);
-      this.#beginAfter(server, this.#adapt(server, discards));
+    const { settings, pendingInspection } = this.#owner;
+    const setup =
+      pendingInspection === undefined ? server.beginSetup(settings, discards) : undefined;
+    if (setup === undefined || this.#hasNewReports(server)) {
+      if (setup !== undefined) server.endSetup(setup);
+      this.#beginAfter(server, this.#applySettings(server, discards));
       return;
     }
-    this.#leading = leading;
+    this.#setup = setup;
     this.#cancel = "none";
     this.#begin(server);
   }
 
   /** Blocks the client until the internal `work` completes. */
   #beginAfter<T>(server: ServerConnection, work: Promise<T>, onBegun?: (result: T) => void): void {
-    this.ownWork = "adapting";
+    this.internalWork = "adapting";
     work.then(
       (result) => {
-        this.ownWork = "none";
+        this.internalWork = "none";
         if (this.closed) {
-          this.#finishAlone(server);
+          this.#finishAfterClose(server);
           return;
         }
         this.#begin(server);
         onBegun?.(result);
-        this.#tenant.obtained(this);
+        this.#owner.onAcquired(this);
       },
       (error: Error) => {
-        this.ownWork = "none";
+        this.internalWork = "none";
         this.server = undefined;
-        if (error instanceof BackendRefused && !server.isOutdated) this.#pool.give(server);
+        if (error instanceof BackendRefused && !server.isOutdated) this.#pool.release(server);
         else this.#pool.drop(server);
-        if (!this.closed) this.#tenant.refused(this, error);
+        if (!this.closed) this.#owner.refused(this, error);
       },
     );
   }
 
   /** The session ended during internal work. Requests sent before Terminate must still run. */
-  #finishAlone(server: ServerConnection): void {
-    if (this.hasUnsent && this.#tenant.hasSaidGoodbye) {
+  #finishAfterClose(server: ServerConnection): void {
+    if (this.hasUnsent && this.#owner.hasSentTerminate) {
       this.#begin(server);
       this.end();
-    } else this.giveBack();
+    } else this.release();
   }
 
   /** Runs `first`, and applies the client's settings when they are known. */
-  async #adapt(server: ServerConnection, first: readonly string[]): Promise<void> {
+  async #applySettings(server: ServerConnection, first: readonly string[]): Promise<void> {
     if (first.length > 0) await server.run(first);
-    while (this.#tenant.learning !== undefined) await this.#tenant.learning;
-    const { settings } = this.#tenant;
-    if (server.settings.key !== settings.key) await server.leaveShortTimeout();
-    await server.become(settings);
+    while (this.#owner.pendingInspection !== undefined) await this.#owner.pendingInspection;
+    const { settings } = this.#owner;
+    if (server.settings.key !== settings.key) await server.clearShortTimeout();
+    await server.applySettings(settings);
   }
 
-  #begin(server: ServerConnection, unasked?: readonly Uint8Array[]): void {
+  #begin(server: ServerConnection, unsolicited?: readonly Uint8Array[]): void {
     const { backend } = server;
     backend.onIdleLost = undefined;
     backend.conn.handler = this;
@@ -287,13 +288,13 @@ export class Lease implements Conn, Lessee, ConnHandler {
     const unsent = this.#unsent;
     this.#unsent = undefined;
     if (unsent !== undefined) for (const bytes of unsent) this.send(bytes);
-    if (unasked !== undefined) for (const bytes of unasked) this.handler.onData(bytes);
-    if (backend.closed) this.#lost(undefined);
+    if (unsolicited !== undefined) for (const bytes of unsolicited) this.handler.onData(bytes);
+    if (backend.closed) this.#onLost(undefined);
   }
 
   /** Returns the connection to the client after internal queries. See `Backend.unsolicited`. */
-  resumeServer(unasked: readonly Uint8Array[]): void {
-    if (this.server !== undefined) this.#begin(this.server, unasked);
+  resumeServer(unsolicited: readonly Uint8Array[]): void {
+    if (this.server !== undefined) this.#begin(this.server, unsolicited);
   }
 
   /** Whether the lease is open and neither holds nor awaits a connection. */
@@ -317,42 +318,42 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
-  giveBack(): void {
-    const server = this.#takeServer();
-    if (server !== undefined) this.#pool.give(server);
-    if (this.hasUnsent && !this.closed) this.hold();
+  release(): void {
+    const server = this.#detachServer();
+    if (server !== undefined) this.#pool.release(server);
+    if (this.hasUnsent && !this.closed) this.acquire();
   }
 
   /** Whether a pipelined setup is still pending. */
-  get awaitsFirstAnswer(): boolean {
-    return this.#leading !== undefined;
+  get awaitsFirstResponse(): boolean {
+    return this.#setup !== undefined;
   }
 
   /** Detaches and returns the connection. */
-  #takeServer(): ServerConnection | undefined {
+  #detachServer(): ServerConnection | undefined {
     const { server } = this;
     this.server = undefined;
-    if (this.#leading === undefined) return server;
-    server?.endAhead(this.#leading);
-    this.#leading = undefined;
-    this.forgetLending(); // the discards may not have run
+    if (this.#setup === undefined) return server;
+    server?.endSetup(this.#setup);
+    this.#setup = undefined;
+    this.clearAffinity(); // the discards may not have run
     return server;
   }
 
   // ---------------------------------------------------------------- from the server
 
   onData(chunk: Uint8Array): void {
-    if (this.#leading === undefined) this.#pass(chunk);
-    else this.#readBehind(this.#leading, this.server as ServerConnection, chunk);
+    if (this.#setup === undefined) this.#forward(chunk);
+    else this.#readAfterSetup(this.#setup, this.server as ServerConnection, chunk);
   }
 
-  #readBehind(leading: LeadingStatements, server: ServerConnection, chunk: Uint8Array): void {
-    const answers = leading.read(chunk);
-    if (leading.isOver) {
-      this.#leading = undefined;
-      server.endAhead(leading);
-      if (leading.state !== "done") {
-        this.#repeat(leading, server);
+  #readAfterSetup(setup: PipelinedSetup, server: ServerConnection, chunk: Uint8Array): void {
+    const responses = setup.read(chunk);
+    if (setup.isFinished) {
+      this.#setup = undefined;
+      server.endSetup(setup);
+      if (setup.state !== "done") {
+        this.#retry(setup, server);
         return;
       }
     }
@@ -360,21 +361,21 @@ export class Lease implements Conn, Lessee, ConnHandler {
       this.end();
       return;
     }
-    if (leading.takeDrain()) this.onDrain();
-    if (answers.length > 0) this.#pass(answers);
+    if (setup.takeDrain()) this.onDrain();
+    if (responses.length > 0) this.#forward(responses);
   }
 
   /**
    * The setup failed, so the server skipped the client's messages. Applies the settings separately
    * and resends them.
    */
-  #repeat({ skipped, state }: LeadingStatements, server: ServerConnection): void {
+  #retry({ skipped, state }: PipelinedSetup, server: ServerConnection): void {
     this.#unsent = skipped;
     const rollback = state === "failed in a block" ? ["ROLLBACK"] : [];
-    const adapted = this.#adapt(server, [...rollback, ...this.#discards]);
-    const work = adapted.then(() => this.#skipIfCancelled(server));
+    const applied = this.#applySettings(server, [...rollback, ...this.#discards]);
+    const work = applied.then(() => this.#skipIfCancelled(server));
     this.#beginAfter(server, work, (isSkipped) => {
-      if (isSkipped) this.#pass(cancelled);
+      if (isSkipped) this.#forward(cancelled);
       this.onDrain();
     });
   }
@@ -392,19 +393,19 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   /** A request for several nodes must not fail on one alone. */
-  noteCancel(): void {
+  onCancel(): void {
     if (this.#cancel === "none" && !this.holdsOther) this.#cancel = "sent";
   }
 
   /** A query that may contain BEGIN must not be skipped, or later requests would autocommit. */
-  noteBegin(): void {
+  onBegin(): void {
     this.#cancel = "void";
   }
 
-  #pass(chunk: Uint8Array): void {
-    this.server?.changes?.answers.read(chunk);
+  #forward(chunk: Uint8Array): void {
+    this.server?.changes?.responses.read(chunk);
     this.handler.onData(chunk);
-    this.#tenant.heard(this);
+    this.#owner.onResponse(this);
   }
 
   onDrain(): void {
@@ -412,11 +413,11 @@ export class Lease implements Conn, Lessee, ConnHandler {
   }
 
   onClose(error: Error | undefined): void {
-    this.#lost(error);
+    this.#onLost(error);
   }
 
-  #lost(error: Error | undefined): void {
-    const server = this.#takeServer();
+  #onLost(error: Error | undefined): void {
+    const server = this.#detachServer();
     if (server === undefined) return;
     this.lostOpenedAt = server.backend.openedAt;
     server.backend.markClosed();
@@ -428,20 +429,20 @@ export class Lease implements Conn, Lessee, ConnHandler {
   close(error: Error | undefined): void {
     if (this.closed) return;
     this.closed = true;
-    this.leave();
+    this.cancelWait();
     this.handler.onClose(error);
   }
 
   // ---------------------------------------------------------------- Conn interface
 
   send(bytes: Uint8Array): boolean {
-    if (this.#leading !== undefined) return this.#leading.send(bytes);
+    if (this.#setup !== undefined) return this.#setup.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
-    const isNothing = bytes[0] === FLUSH && !this.hasUnsent;
-    if (this.closed || isNothing) return true;
+    const isNoop = bytes[0] === FLUSH && !this.hasUnsent;
+    if (this.closed || isNoop) return true;
     this.#unsent ??= [];
     this.#unsent.push(bytes.slice());
-    this.hold();
+    this.acquire();
     return true;
   }
 
@@ -463,7 +464,7 @@ export class Lease implements Conn, Lessee, ConnHandler {
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = this.#leading = undefined;
+    this.server = this.#setup = undefined;
     this.#pool.abandon(server);
   }
 
@@ -473,17 +474,17 @@ export class Lease implements Conn, Lessee, ConnHandler {
    */
   end(): void {
     this.closed = true;
-    this.handler = deaf;
-    this.leave();
+    this.handler = noopHandler;
+    this.cancelWait();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
-    if (this.#leading?.isUnconfirmed === true && this.#tenant.hasSaidGoodbye) {
+    if (this.#setup?.isUnconfirmed === true && this.#owner.hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
-      this.#pool.dismiss(server);
+      this.#pool.detach(server);
       this.resume();
       return;
     }
-    this.server = this.#leading = undefined;
+    this.server = this.#setup = undefined;
     this.#pool.drop(server);
   }
 

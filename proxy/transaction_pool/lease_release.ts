@@ -9,7 +9,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import { reasonOf } from "../backend/connection.ts";
 import type { NodeLink } from "../session/protocol/due_response.ts";
 import type { Session } from "../session/session.ts";
-import type { ClientRemains } from "./client_remains.ts";
+import type { SessionStateTracker } from "./client_remains.ts";
 import type { Lease } from "./lease.ts";
 import { SessionStateLost, UNREADABLE } from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -22,14 +22,14 @@ export interface ReleasingClient {
     terminate(error: PgpoolError): void;
   };
   readonly settings: SessionSettings;
-  readonly remains: ClientRemains | undefined;
+  readonly sessionState: SessionStateTracker | undefined;
   readonly nodesInUse: readonly NodeId[];
-  ownRemains(): ClientRemains;
-  keeps(node: NodeId): boolean;
-  tellDifferences(session: Session, server: ServerConnection): void;
+  ensureSessionState(): SessionStateTracker;
+  isPinned(node: NodeId): boolean;
+  sendChangedParameters(session: Session, server: ServerConnection): void;
 }
 
-type Held = {
+type ReleaseContext = {
   readonly client: ReleasingClient;
   readonly session: Session;
   readonly lease: Lease;
@@ -46,75 +46,76 @@ export function release(
   const { node, server } = lease;
   if (server === undefined) return;
   if (link.fatal) server.isOutdated = true; // the server is closing this connection
-  if (lease.awaitsFirstAnswer) {
+  if (lease.awaitsFirstResponse) {
     session.released(link);
-    lease.giveBack();
+    lease.release();
   } else if (
-    client.remains?.cameToRest(node) === true ||
-    (server.mayHaveOthers && !client.keeps(node))
+    client.sessionState?.onIdle(node) === true ||
+    (server.hasParameterDrift && !client.isPinned(node))
   ) {
-    session.follow(clean({ client, session, lease, link, server }, true));
-  } else if (!client.keeps(node)) {
-    if (session.released(link) !== false) server.hasNames = true;
-    if (server.hasNames) session.follow(clean({ client, session, lease, link, server }, false));
-    else lease.giveBack();
+    session.guardAsync(clean({ client, session, lease, link, server }, true));
+  } else if (!client.isPinned(node)) {
+    if (session.released(link) !== false) server.needsDeallocate = true;
+    if (server.needsDeallocate)
+      session.guardAsync(clean({ client, session, lease, link, server }, false));
+    else lease.release();
   }
 }
 
-async function clean(held: Held, mustExamine: boolean): Promise<void> {
-  const { client, session, lease, link, server } = held;
+async function clean(context: ReleaseContext, mustInspect: boolean): Promise<void> {
+  const { client, session, lease, link, server } = context;
   const { node } = lease;
-  lease.ownWork = "examining";
-  const unasked: Uint8Array[] = [];
-  server.backend.unasked = unasked;
-  if (mustExamine) session.queried(link);
-  let isKept = false;
+  lease.internalWork = "examining";
+  const unsolicited: Uint8Array[] = [];
+  server.backend.unsolicited = unsolicited;
+  if (mustInspect) session.onInternalQuery(link);
+  let isPinned = false;
   try {
-    if (mustExamine) {
-      const remains = client.ownRemains();
+    if (mustInspect) {
+      const sessionState = client.ensureSessionState();
       const isPrimary = client.host.activeSession?.primaryLink.id === node;
-      const wasKept = client.keeps(node);
-      await remains.examine(node, server, isPrimary);
-      if (!wasKept && client.keeps(node)) session.router.noteObjectsFound();
+      const wasPinned = client.isPinned(node);
+      await sessionState.inspect(node, server, isPrimary);
+      if (!wasPinned && client.isPinned(node)) session.router.invalidateTempTables();
       // Buffered messages may refer to a statement that only this connection has.
-      if (lease.hasUnsent) remains.mustExamine(node);
+      if (lease.hasUnsent) sessionState.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
-      if (isPrimary && client.keeps(node)) await server.become(client.settings);
+      if (isPrimary && client.isPinned(node)) await server.applySettings(client.settings);
     }
-    isKept = client.keeps(node) || client.remains?.isToExamine(node) === true;
-    if (!isKept) {
-      if (session.released(link) !== false) server.hasNames = true;
-      if (client.remains?.takeResetAll(node) === true) await server.resetSettings();
-      await server.forgetNames();
+    isPinned = client.isPinned(node) || client.sessionState?.needsInspection(node) === true;
+    if (!isPinned) {
+      if (session.released(link) !== false) server.needsDeallocate = true;
+      if (client.sessionState?.takeResetAll(node) === true) await server.resetSettings();
+      await server.deallocateAll();
     }
   } catch (error) {
     // The connection's state is unknown, so it must not be reused.
     const message = `could not clean a connection to DB node ${node}`;
-    const isExpected = client.remains?.bond === UNREADABLE;
+    const isExpected = client.sessionState?.pinReason === UNREADABLE;
     client.host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
     server.isOutdated = true;
-    isKept = client.keeps(node);
-    if (isKept) session.router.noteSettingsStay();
+    isPinned = client.isPinned(node);
+    if (isPinned) session.router.onSettingsPinned();
     else session.released(link);
   }
-  lease.ownWork = "none";
-  server.backend.unasked = undefined;
+  lease.internalWork = "none";
+  server.backend.unsolicited = undefined;
   // The server may be ending the connection, or be in the middle of a message.
-  if (!isKept && unasked.length > 0) server.isOutdated = true;
+  if (!isPinned && unsolicited.length > 0) server.isOutdated = true;
   if (lease.closed) {
     // Either the client disconnected and its session state must not leak, or the node was detached
     // and that state is lost.
-    if (isKept) server.isOutdated = true;
-    if (client.keeps(node)) client.host.terminate(new SessionStateLost(node));
-    lease.giveBack();
+    if (isPinned) server.isOutdated = true;
+    if (client.isPinned(node)) client.host.terminate(new SessionStateLost(node));
+    lease.release();
     return;
   }
-  if (isKept) {
-    if (session.primaryLink === link) client.tellDifferences(session, server);
-    lease.resumeServer(unasked);
+  if (isPinned) {
+    if (session.primaryLink === link) client.sendChangedParameters(session, server);
+    lease.resumeServer(unsolicited);
   } else {
-    lease.giveBack();
-    if (mustExamine && client.nodesInUse.length === 0) session.router.noteSettingsFollow();
+    lease.release();
+    if (mustInspect && client.nodesInUse.length === 0) session.router.onSettingsReplayable();
   }
   client.host.activeSession?.nodesChanged();
 }

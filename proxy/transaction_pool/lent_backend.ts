@@ -1,21 +1,26 @@
 /** A `Backend` that delegates to the server connection currently leased to the client. */
-import { Backend, type BackendWorld, type Greeting } from "../backend/backend.ts";
+import { Backend, type BackendDeps, type LoginResponse } from "../backend/backend.ts";
 import type { Lease } from "./lease.ts";
-import type { Reported } from "./reported.ts";
+import type { ReportedParameters } from "./reported.ts";
 
-const nowhere = { kind: "unix", path: "" } as const;
+const noTarget = { kind: "unix", path: "" } as const;
 
-interface ToldOfSettings {
+interface ClientParameters {
   /** The ParameterStatus messages that the client has received last. */
-  readonly told: Reported;
+  readonly reported: ReportedParameters;
 }
 
-export class LentBackend extends Backend {
+export class LeasedBackend extends Backend {
   readonly lease: Lease;
-  readonly #client: ToldOfSettings;
+  readonly #client: ClientParameters;
 
-  constructor(lease: Lease, greeting: Greeting, demand: Backend["demand"], client: ToldOfSettings) {
-    super({ node: lease.node, conn: lease, target: nowhere, demand, greeting });
+  constructor(
+    lease: Lease,
+    loginResponse: LoginResponse,
+    demand: Backend["demand"],
+    client: ClientParameters,
+  ) {
+    super({ node: lease.node, conn: lease, target: noTarget, demand, loginResponse });
     this.lease = lease;
     this.#client = client;
   }
@@ -30,8 +35,8 @@ export class LentBackend extends Backend {
     return this.lease.lostOpenedAt;
   }
 
-  get #reported(): Reported {
-    return this.lease.server?.reported ?? this.#client.told;
+  get #reported(): ReportedParameters {
+    return this.lease.server?.reported ?? this.#client.reported;
   }
 
   override get parameters(): ReadonlyMap<string, Uint8Array> {
@@ -46,25 +51,25 @@ export class LentBackend extends Backend {
     return this.#reported.standardStrings;
   }
 
-  override get youngest(): object {
-    return this.lease.youngest;
+  override get newest(): object {
+    return this.lease.newest;
   }
 
   override get serverId(): string | undefined {
     return this.lease.next?.backend.serverId;
   }
 
-  override rememberParameter(frame: Uint8Array): void {
-    this.lease.server?.backend.rememberParameter(frame);
+  override recordParameter(frame: Uint8Array): void {
+    this.lease.server?.backend.recordParameter(frame);
   }
 
   override get closed(): boolean {
     return this.lease.closed;
   }
 
-  override async cancel(world: BackendWorld, timeoutMs: number): Promise<void> {
-    this.lease.noteCancel();
-    await this.lease.server?.backend.cancel(world, timeoutMs);
+  override async cancel(deps: BackendDeps, timeoutMs: number): Promise<void> {
+    this.lease.onCancel();
+    await this.lease.server?.backend.cancel(deps, timeoutMs);
   }
 
   override markClosed(): void {}

@@ -7,7 +7,7 @@ const TOO_MANY_CONNECTIONS = "53300";
 const INVALID_AUTHORIZATION = "28000";
 const INVALID_PASSWORD = "28P01";
 
-export const isFull = (error: unknown): boolean =>
+export const isTooManyConnections = (error: unknown): boolean =>
   error instanceof BackendRefused && error.code === TOO_MANY_CONNECTIONS;
 
 /**
@@ -20,10 +20,10 @@ export const isDenied = (error: unknown): error is AuthenticationFailed =>
 /** Terminates a session whose primary rejects all new connections. */
 export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
   if (error instanceof BackendTlsFailed) return error;
-  const isServers = error instanceof BackendRefused;
+  const isFromServer = error instanceof BackendRefused;
   return new AuthenticationFailed("the server no longer accepts the log-in of this session", {
-    sqlstate: (isServers ? error.code : undefined) ?? INVALID_PASSWORD,
-    detail: isServers ? error.detail : "It asks for another password than at the last log-in.",
+    sqlstate: (isFromServer ? error.code : undefined) ?? INVALID_PASSWORD,
+    detail: isFromServer ? error.detail : "It asks for another password than at the last log-in.",
     hint: "Connect again.",
   });
 }

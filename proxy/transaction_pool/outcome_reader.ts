@@ -11,7 +11,7 @@ export type Outcome = "committed" | "rolled_back" | "unknown";
 
 const HEADER_SIZE = 5;
 /** The header, and enough of a command tag to tell ROLLBACK from ROLLBACK PREPARED. */
-const KEPT_SIZE = HEADER_SIZE + "ROLLBACK ".length;
+const PREFIX_SIZE = HEADER_SIZE + "ROLLBACK ".length;
 
 /** The tags of frequent statements that never commit. CALL, VACUUM, DISCARD ALL and others may. */
 const neverCommits =
@@ -24,7 +24,7 @@ export class OutcomeReader {
   #mayHaveCommitted = false;
   #isIdle = false;
   /** The start of the current message. */
-  readonly #kept = new Uint8Array(KEPT_SIZE);
+  readonly #prefix = new Uint8Array(PREFIX_SIZE);
   /** Bytes received of the current message. */
   #received = 0;
 
@@ -35,40 +35,40 @@ export class OutcomeReader {
 
   /** The first chunk must begin with a message. */
   read(chunk: Uint8Array): void {
-    const kept = this.#kept;
+    const prefix = this.#prefix;
     for (let at = 0; at < chunk.length && this.#outcome !== "unknown"; ) {
-      if (this.#received < KEPT_SIZE) kept[this.#received++] = chunk[at++] as number;
+      if (this.#received < PREFIX_SIZE) prefix[this.#received++] = chunk[at++] as number;
       else {
-        const skipped = Math.min(chunk.length - at, 1 + int32(kept, 1) - this.#received);
+        const skipped = Math.min(chunk.length - at, 1 + int32(prefix, 1) - this.#received);
         at += skipped;
         this.#received += skipped;
       }
-      if (this.#received < HEADER_SIZE || this.#received <= int32(kept, 1)) continue;
-      this.#noteMessage();
+      if (this.#received < HEADER_SIZE || this.#received <= int32(prefix, 1)) continue;
+      this.#onMessage();
       this.#received = 0;
     }
   }
 
-  #noteMessage(): void {
-    const kept = this.#kept;
-    const type = kept[0];
-    this.#isIdle = type === BACKEND.ReadyForQuery && kept[HEADER_SIZE] === IDLE;
+  #onMessage(): void {
+    const prefix = this.#prefix;
+    const type = prefix[0];
+    this.#isIdle = type === BACKEND.ReadyForQuery && prefix[HEADER_SIZE] === IDLE;
     if (this.#isIdle) this.#mayHaveCommitted = true;
     else if (type === BACKEND.ErrorResponse) this.#outcome = "unknown";
     else if (type === BACKEND.NoticeResponse) this.hasNotice = true;
-    else if (type === BACKEND.PortalSuspended) this.#noteStatement("SELECT");
-    else if (type === BACKEND.CommandComplete) this.#noteStatement(this.#tag());
+    else if (type === BACKEND.PortalSuspended) this.#onCommandTag("SELECT");
+    else if (type === BACKEND.CommandComplete) this.#onCommandTag(this.#tag());
   }
 
   #tag(): string {
     let tag = "";
-    for (let at = HEADER_SIZE; this.#kept[at]; at++)
-      tag += String.fromCharCode(this.#kept[at] as number);
+    for (let at = HEADER_SIZE; this.#prefix[at]; at++)
+      tag += String.fromCharCode(this.#prefix[at] as number);
     return tag;
   }
 
   /** ROLLBACK TO has the tag of ROLLBACK, but another statement follows it before the transaction is over. */
-  #noteStatement(tag: string): void {
+  #onCommandTag(tag: string): void {
     if (tag === "ROLLBACK") this.#outcome = this.#mayHaveCommitted ? "unknown" : "rolled_back";
     else if (this.#outcome === "rolled_back") this.#outcome = "unknown";
     else if (!neverCommits.test(tag)) this.#mayHaveCommitted = true;

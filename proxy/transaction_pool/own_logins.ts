@@ -1,5 +1,5 @@
 /** Limits concurrent logins that use a connection outside the pool's limits. */
-export class OwnLogins {
+export class LoginLimiter {
   readonly #countMax: () => number;
   #count = 0;
   readonly #waiting: (() => void)[] = [];
@@ -12,7 +12,7 @@ export class OwnLogins {
     return this.#count;
   }
 
-  get areTooMany(): boolean {
+  get isFull(): boolean {
     return this.#count >= this.#countMax();
   }
 
@@ -22,10 +22,10 @@ export class OwnLogins {
     signal.throwIfAborted();
   }
 
-  async during<T>(logIn: () => Promise<T>): Promise<T> {
+  async run<T>(authenticator: () => Promise<T>): Promise<T> {
     this.#count++;
     try {
-      return await logIn();
+      return await authenticator();
     } finally {
       this.#count--;
       for (const wake of this.#waiting.splice(0)) wake();

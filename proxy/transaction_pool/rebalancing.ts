@@ -4,13 +4,13 @@
  * the primary.
  */
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
-import { nodeOfLot } from "../routing/balance.ts";
+import { nodeForSeed } from "../routing/balance.ts";
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { Session } from "../session/session.ts";
 import type { UserPools } from "./user_pools.ts";
 
 interface RebalancedClient {
-  readonly bond: string | undefined;
+  readonly pinReason: string | undefined;
   join(node: NodeId): void;
 }
 
@@ -18,10 +18,10 @@ interface RebalancedClient {
  * Cap on the exponential backoff in seconds. The client may lose the node again for a
  * client-specific reason.
  */
-const PAUSE_MAX = 300;
+const BACKOFF_MAX = 300;
 
-const ownNode = ({ session, cluster, rules }: SessionRouter) =>
-  nodeOfLot(session, cluster, rules, session.lot);
+const assignedNode = ({ session, cluster, rules }: SessionRouter) =>
+  nodeForSeed(session, cluster, rules, session.balanceSeed);
 
 /** Whether the session is missing a live node, or replication lag may have moved its reads. */
 export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean {
@@ -29,7 +29,7 @@ export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean
   const { router } = session;
   const mayHaveMoved =
     live.length > 1 && router.rules.preferLowerDelay && !router.rules.statementLevel;
-  return mayHaveMoved && ownNode(router) !== router.loadBalanceNode;
+  return mayHaveMoved && assignedNode(router) !== router.loadBalanceNode;
 }
 
 export class Rebalancing {
@@ -38,7 +38,7 @@ export class Rebalancing {
   readonly #client: RebalancedClient;
   readonly #pools: Pick<UserPools, "pool">;
   /** The current backoff and the time since the last move, in seconds. */
-  #pause = 0;
+  #backoff = 0;
   #sinceMove = 0;
 
   constructor(client: RebalancedClient, pools: Pick<UserPools, "pool">) {
@@ -51,14 +51,14 @@ export class Rebalancing {
     return this.#state === "due";
   }
 
-  want(cause: "cluster" | "client"): void {
+  request(cause: "cluster" | "client"): void {
     if (this.#state === "balanced") this.#state = "wanted";
-    if (cause === "cluster") this.#pause = 0;
+    if (cause === "cluster") this.#backoff = 0;
   }
 
   /** Called once a second. */
   tick(): void {
-    if (++this.#sinceMove > 2 * PAUSE_MAX) this.#pause = 0;
+    if (++this.#sinceMove > 2 * BACKOFF_MAX) this.#backoff = 0;
     if (this.#state === "wanted") this.#state = "due";
   }
 
@@ -71,14 +71,14 @@ export class Rebalancing {
     if (router.cluster.ongoing === "failback") return;
     for (const { id } of router.cluster.nodes.filter(isLive))
       if (session.lacks(id) && id !== router.primary) this.#client.join(id);
-    if (this.#client.bond !== undefined || this.#sinceMove < this.#pause) return;
-    if (links.some((link) => link?.isAtRest === false)) return;
-    const node = ownNode(router);
+    if (this.#client.pinReason !== undefined || this.#sinceMove < this.#backoff) return;
+    if (links.some((link) => link?.isQuiescent === false)) return;
+    const node = assignedNode(router);
     if (node === undefined) return;
     if (node !== router.loadBalanceNode) {
       if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;
       router.moveReads(node);
-      this.#pause = Math.min(2 * this.#pause || 1, PAUSE_MAX);
+      this.#backoff = Math.min(2 * this.#backoff || 1, BACKOFF_MAX);
       this.#sinceMove = 0;
     }
     this.#state = "balanced";

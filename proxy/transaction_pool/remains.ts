@@ -6,8 +6,8 @@
 
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { lastingAmong } from "../../core/sql/analysis/own_functions.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { findPinningFunction } from "../../core/sql/analysis/own_functions.ts";
 import { isTransactionMode, settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { STATEMENT_STRING } from "../../core/sql/analysis/unparsed_texts.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
@@ -16,32 +16,32 @@ import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { isAscii } from "../../core/wire/encodings.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { catalogOid, EQUALS } from "../cache/catalog_names.ts";
-import { fetches, mayHoldSeveral, runsCode } from "../session/protocol/effects.ts";
+import { isCallOrDo, isFetch, mayBeMultiStatement } from "../session/protocol/effects.ts";
 import { codeVersionSql } from "./code/code_summary.ts";
 import { changedSql } from "./code/function_settings.ts";
-import { hiddenInReadsSql, hiddenInWritesSql } from "./code/hidden_code.ts";
+import { implicitInReadsSql, implicitInWritesSql } from "./code/hidden_code.ts";
 import {
   AUTHORIZATION,
   literal,
-  PLAINLY,
   ROLE,
+  SET_READ_COMMITTED,
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
 
 /** The result of an inspection. */
-export type Remains = {
+export type SessionState = {
   readonly settings: SessionSettings;
   /** Settings that require privileges. */
   readonly privileged: readonly string[];
   /** Settings changed by code with privileges that the client lacks, so they cannot be replayed. */
-  readonly unmovable: ReadonlyMap<string, string>;
+  readonly nonTransferable: ReadonlyMap<string, string>;
   /** Undefined if the connection need not be pinned. */
-  readonly bond: string | undefined;
+  readonly pinReason: string | undefined;
   /** Whether the server's process has ever had a temporary object. */
   readonly hasTemporarySchema: boolean;
   /** Whether ALTER ROLE has given the connection a role. */
-  readonly hasFirstRole: boolean;
+  readonly hasDefaultRole: boolean;
   /** How many prepared statements it has. */
   readonly statements: number;
   /** Whether SQL PREPARE created any of them. */
@@ -54,7 +54,7 @@ export type Remains = {
 };
 
 /** What to query besides pg_settings. */
-export type Question = {
+export type InspectOptions = {
   /** Custom settings that the client has set. */
   readonly own: readonly string[];
   /** Custom settings that a function may have set. */
@@ -82,31 +82,33 @@ export class SessionStateLost extends PgpoolError {
  * Whether a statement may change a setting, create a temporary object, take a lock or run
  * user-defined code. Unanalyzed SQL may do any of these.
  */
-export const mayLeave = (facts: StatementFacts): boolean =>
-  facts.runs.length > 0 || facts.redefines !== "nothing" || mayLeaveByItself(facts);
+export const mayChangeState = (analysis: StatementAnalysis): boolean =>
+  analysis.userFunctions.length > 0 ||
+  analysis.ddlScope !== "nothing" ||
+  changesStateDirectly(analysis);
 
 /** Whether only the functions or the procedure that the statement calls may change the session. */
-export function mayLeaveOnlyByCalls(facts: StatementFacts): boolean {
-  const { statement, multiStatement, redefines, runs } = facts;
-  if (runs.length === 0 || mayLeaveByItself(facts)) return false;
+export function changesStateOnlyByCalls(analysis: StatementAnalysis): boolean {
+  const { statement, multiStatement, ddlScope, userFunctions } = analysis;
+  if (userFunctions.length === 0 || changesStateDirectly(analysis)) return false;
   const isCall = statement.kind === "other" && statement.tag === "CallStmt" && !multiStatement;
-  return isCall || redefines === "nothing";
+  return isCall || ddlScope === "nothing";
 }
 
-function mayLeaveByItself({
+function changesStateDirectly({
   statement,
   isAnalysed,
-  leaves,
-  leavesOnlyLocal,
-}: StatementFacts): boolean {
+  stateLevel,
+  hasOnlyLocalState,
+}: StatementAnalysis): boolean {
   if (statement.kind === "unparsable" || !isAnalysed) return true;
-  return leaves !== "nothing" && !leavesOnlyLocal;
+  return stateLevel !== "nothing" && !hasOnlyLocalState;
 }
 
 /** Whether the statement may remove a pin reason. */
-export function mayLoosen(facts: StatementFacts, sql: string): boolean {
-  if (facts.multiStatement) return true;
-  switch (facts.statement.kind) {
+export function mayUnpin(analysis: StatementAnalysis, sql: string): boolean {
+  if (analysis.multiStatement) return true;
+  switch (analysis.statement.kind) {
     case "transaction":
     case "set":
     case "show":
@@ -117,25 +119,26 @@ export function mayLoosen(facts: StatementFacts, sql: string): boolean {
     case "select":
       return /advisory_unlock/i.test(sql);
     default:
-      return !fetches(facts);
+      return !isFetch(analysis);
   }
 }
 
 /** Whether a statement may deallocate all prepared statements. */
-export const mayForgetAll = ({ statement, deallocates }: StatementFacts): boolean =>
+export const mayDeallocateAll = ({ statement, deallocates }: StatementAnalysis): boolean =>
   discardsAll(statement) ||
   (statement.kind === "deallocate" && statement.name === undefined) ||
   deallocates.includes("");
 
 /** A reason to pin until disconnect, such as a loaded library, which no query can detect. */
-export function lastingBond(facts: StatementFacts, sql: string): string | undefined {
-  const { statement } = facts;
+export function permanentPinReason(analysis: StatementAnalysis, sql: string): string | undefined {
+  const { statement } = analysis;
   if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded library";
-  const names = namesSet(facts, sql);
+  const names = namesSet(analysis, sql);
   if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
   // The code of a DO block usually closes what it has opened.
-  const isBlock = !facts.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
-  const called = isBlock ? undefined : lastingAmong(facts.runs);
+  const isBlock =
+    !analysis.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
+  const called = isBlock ? undefined : findPinningFunction(analysis.userFunctions);
   if (called !== undefined) return `${called}()`;
   if (names.includes(undefined)) return "set_config() of a computed name";
   // pgpool would have to convert the name from the client's encoding.
@@ -143,21 +146,24 @@ export function lastingBond(facts: StatementFacts, sql: string): string | undefi
 }
 
 /** Custom setting names in the SQL, such as `app.user`. pg_settings omits these. */
-export const ownSettingsIn = (facts: StatementFacts, sql: string): readonly string[] =>
-  namesSet(facts, sql).filter(
+export const customSettingsIn = (analysis: StatementAnalysis, sql: string): readonly string[] =>
+  namesSet(analysis, sql).filter(
     (name): name is string => name?.includes(".") === true && isAscii(name),
   );
 
 /** Settings that the SQL may change at session level. Undefined stands for a computed name. */
-function namesSet(facts: StatementFacts, sql: string): readonly (string | undefined)[] {
-  const names = facts.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
-  return mayHoldCode(facts, sql) ? [...names, ...namesInCode(sql)] : names;
+function namesSet(analysis: StatementAnalysis, sql: string): readonly (string | undefined)[] {
+  const names = analysis.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
+  return mayContainCode(analysis, sql) ? [...names, ...namesInCode(sql)] : names;
 }
 
 /** Whether the SQL may change settings that the parser did not find. */
-function mayHoldCode(facts: StatementFacts, sql: string): boolean {
-  if (!facts.isAnalysed) return mayHoldSeveral(facts) || facts.setsHere !== "nothing";
-  return facts.multiStatement ? beginsCode.test(sql) : mayHoldSeveral(facts) || runsCode(facts);
+function mayContainCode(analysis: StatementAnalysis, sql: string): boolean {
+  if (!analysis.isAnalysed)
+    return mayBeMultiStatement(analysis) || analysis.nodeSettingScope !== "nothing";
+  return analysis.multiStatement
+    ? beginsCode.test(sql)
+    : mayBeMultiStatement(analysis) || isCallOrDo(analysis);
 }
 
 /** `set_config` may appear in a string that a function executes. */
@@ -165,8 +171,8 @@ const beginsCode = /\b(do|call|function|procedure|set_config)\b/i;
 
 /** Like `namesSet`, for unparsed code such as a DO block. May return false positives. */
 export function namesInCode(code: string): readonly (string | undefined)[] {
-  const names = [...code.matchAll(settingInCode)].map(([, plain, quoted]) =>
-    settingName((plain ?? quoted ?? "").replaceAll('"', "")),
+  const names = [...code.matchAll(settingInCode)].map(([, unquoted, quoted]) =>
+    settingName((unquoted ?? quoted ?? "").replaceAll('"', "")),
   );
   return setsComputedName(code) ? [...names, undefined] : names;
 }
@@ -211,7 +217,7 @@ export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
 export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
 
 /** A query that returns one row with one column. */
-export function remainsSql({ own, suspected, hidden, functions }: Question): string {
+export function sessionStateSql({ own, suspected, hidden, functions }: InspectOptions): string {
   const named = own.flatMap((name) => [
     literal(name),
     `pg_catalog.current_setting(${literal(name)}, true)`,
@@ -233,7 +239,7 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
     "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
   ];
   if (hidden)
-    columns.push(`'hidden', ${hiddenInWritesSql}`, `'hiddenInReads', ${hiddenInReadsSql}`);
+    columns.push(`'hidden', ${implicitInWritesSql}`, `'hiddenInReads', ${implicitInReadsSql}`);
   if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
   // Before the November 2024 minor releases, reverting the next call would restore a role that
@@ -243,18 +249,18 @@ export function remainsSql({ own, suspected, hidden, functions }: Question): str
   );
   // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
-  const answer = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
+  const result = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
   const listed = `SELECT name, context, source, setting ${EQUALS} reset_val AS usual FROM pg_catalog.pg_settings`;
   const select =
-    hidden || functions ? selectWithoutJit([inHex(answer)]) : `SELECT ${inHex(answer)}`;
-  return `${PLAINLY}; WITH listed AS (${listed}) ${select}`;
+    hidden || functions ? selectWithoutJit([inHex(result)]) : `SELECT ${inHex(result)}`;
+  return `${SET_READ_COMMITTED}; WITH listed AS (${listed}) ${select}`;
 }
 
 /** `isDefault`: RESET would not change the value. */
-type Listed = readonly [name: string, value: string, context: string, isUsual: boolean];
+type SettingRow = readonly [name: string, value: string, context: string, isUsual: boolean];
 
-type Told = {
-  readonly set: readonly Listed[] | null;
+type StateJson = {
+  readonly set: readonly SettingRow[] | null;
   readonly superuser: "on" | "off";
   readonly role: string;
   readonly firstRole: string;
@@ -274,7 +280,7 @@ type Told = {
 };
 
 /** What is known about the connection before the inspection. */
-export type Known = {
+export type InspectContext = {
   readonly user: string;
   /** Whether the client set this value explicitly, even if it equals the default. */
   isChosen(name: string, value: string): boolean;
@@ -285,36 +291,39 @@ export type Known = {
 };
 
 /** Parses the result of `sessionStateSql`. */
-export function remainsIn(column: string | undefined, known: Known): Remains {
-  const { user, isChosen, isAssigned, timeout } = known;
-  const told = JSON.parse(fromHex(column ?? "")) as Told;
+export function parseSessionState(
+  column: string | undefined,
+  context: InspectContext,
+): SessionState {
+  const { user, isChosen, isAssigned, timeout } = context;
+  const json = JSON.parse(fromHex(column ?? "")) as StateJson;
   const values = new Map<string, string>();
-  const unmovable = new Map<string, string>();
+  const nonTransferable = new Map<string, string>();
   const privileged: string[] = [];
-  for (const [spelled, value, context, isUsual] of told.set ?? []) {
-    const name = settingName(spelled);
+  for (const [rawName, value, context, isDefault] of json.set ?? []) {
+    const name = settingName(rawName);
     if (isTransactionMode(name)) continue; // set by the inspection query itself
-    const maySet = context === "user" || (context === "superuser" && told.superuser === "on");
+    const maySet = context === "user" || (context === "superuser" && json.superuser === "on");
     if (maySet || isAssigned(name)) values.set(name, value);
-    else if (!isUsual) unmovable.set(name, value);
+    else if (!isDefault) nonTransferable.set(name, value);
     if (context !== "user") privileged.push(name);
   }
-  for (const [name, value] of Object.entries({ ...told.suspected, ...told.own })) {
+  for (const [name, value] of Object.entries({ ...json.suspected, ...json.own })) {
     if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
   }
   if (timeout !== undefined) values.set("statement_timeout", timeout);
-  if (told.user !== user) values.set(AUTHORIZATION, told.user);
+  if (json.user !== user) values.set(AUTHORIZATION, json.user);
   // Changing the session user clears the default role.
-  const usualRole = told.user === user ? told.firstRole : "none";
-  if (told.role !== usualRole || isChosen(ROLE, told.role)) values.set(ROLE, told.role);
-  const { statements, bySql, hidden, hiddenInReads, functionsVersion } = told;
+  const defaultRole = json.user === user ? json.firstRole : "none";
+  if (json.role !== defaultRole || isChosen(ROLE, json.role)) values.set(ROLE, json.role);
+  const { statements, bySql, hidden, hiddenInReads, functionsVersion } = json;
   const ofSession = {
     settings: settingsOf(values),
     privileged,
-    unmovable,
-    bond: unmovable.size > 0 ? UNMOVABLE : bondOf(told),
-    hasTemporarySchema: told.temporarySchema,
-    hasFirstRole: told.firstRole !== "none",
+    nonTransferable,
+    pinReason: nonTransferable.size > 0 ? NON_TRANSFERABLE : pinReasonOf(json),
+    hasTemporarySchema: json.temporarySchema,
+    hasDefaultRole: json.firstRole !== "none",
     statements,
     bySql,
   };
@@ -326,17 +335,17 @@ export function remainsIn(column: string | undefined, known: Known): Remains {
   };
 }
 
-const UNMOVABLE = "privileged setting";
+const NON_TRANSFERABLE = "privileged setting";
 export const UNREADABLE = "settings that cannot be read";
 
 /** Whether SET or RESET may remove this pin reason. */
-export const isAboutSettings = (bond: string | undefined): boolean =>
-  bond === UNMOVABLE || bond === UNREADABLE;
+export const isPinnedBySettings = (pinReason: string | undefined): boolean =>
+  pinReason === NON_TRANSFERABLE || pinReason === UNREADABLE;
 
 /** `pinReasonOf` returns this only if there is no other reason. */
 export const ONLY_LOCKS = "advisory lock";
 
-function bondOf({ temporary, channels, locks, cursors }: Told): string | undefined {
+function pinReasonOf({ temporary, channels, locks, cursors }: StateJson): string | undefined {
   if (temporary) return "temporary table";
   if (channels) return "LISTEN";
   if (cursors) return "cursor WITH HOLD";

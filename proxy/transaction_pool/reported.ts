@@ -2,10 +2,10 @@
 import { settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { areEqual, hasAt } from "../../core/wire/compare.ts";
 import { hasStandardStrings } from "../backend/backend.ts";
-import { byteText } from "../session/protocol/messages.ts";
+import { latin1Text } from "../session/protocol/messages.ts";
 
 /** The last ParameterStatus values of the server. */
-export type Reported = {
+export type ReportedParameters = {
   readonly text: string;
   readonly frames: ReadonlyMap<string, Uint8Array>;
   /** All frames, joined. */
@@ -13,14 +13,14 @@ export type Reported = {
   readonly standardStrings: boolean;
 };
 
-const KNOWN_MAX = 1000;
+const CACHE_SIZE_MAX = 1000;
 /** Interned, since most connections report the same parameters. */
-const known = new Map<string, Reported>();
+const cache = new Map<string, ReportedParameters>();
 
-export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reported {
+export function internParameters(parameters: ReadonlyMap<string, Uint8Array>): ReportedParameters {
   const bytes = Buffer.concat([...parameters.values()]);
   const text = bytes.toString("latin1");
-  let reported = known.get(text);
+  let reported = cache.get(text);
   if (reported === undefined) {
     reported = {
       text,
@@ -28,15 +28,15 @@ export function reportedOf(parameters: ReadonlyMap<string, Uint8Array>): Reporte
       bytes,
       standardStrings: hasStandardStrings(parameters),
     };
-    if (known.size >= KNOWN_MAX) known.clear();
-    known.set(text, reported);
+    if (cache.size >= CACHE_SIZE_MAX) cache.clear();
+    cache.set(text, reported);
   }
   return reported;
 }
 
 /** Several times faster than comparing the result of `internParameters`. */
-export function isReported(
-  { bytes }: Reported,
+export function matchesParameters(
+  { bytes }: ReportedParameters,
   parameters: ReadonlyMap<string, Uint8Array>,
 ): boolean {
   let at = 0;
@@ -48,16 +48,19 @@ export function isReported(
 }
 
 /** The reported value of a setting, with a character for each byte; undefined when the server does not report it. */
-export function reportedValue({ frames }: Reported, setting: string): string | undefined {
+export function reportedValue({ frames }: ReportedParameters, setting: string): string | undefined {
   for (const [name, frame] of frames) {
     if (name.length === setting.length && settingName(name) === setting)
-      return byteText(frame, frame.indexOf(0, 5) + 1, frame.length - 1);
+      return latin1Text(frame, frame.indexOf(0, 5) + 1, frame.length - 1);
   }
   return undefined;
 }
 
 /** The settings whose reported values differ. */
-export function changedBetween(before: Reported, now: Reported): readonly string[] {
+export function changedBetween(
+  before: ReportedParameters,
+  now: ReportedParameters,
+): readonly string[] {
   if (before.text === now.text) return [];
   return [...now.frames].flatMap(([name, frame]) => {
     const earlier = before.frames.get(name);

@@ -4,39 +4,42 @@
  * transaction's snapshot.
  */
 
-import type { StatementFacts } from "../../core/sql/analysis/facts.ts";
-import { listOfNames, listsOfNames } from "../../core/sql/analysis/set_values.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { identifierList, identifierListSettings } from "../../core/sql/analysis/set_values.ts";
 import { type SettingChange, settingName } from "../../core/sql/analysis/tree_findings.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import type { Restoration } from "../session/handler/ports.ts";
-import { AUTHORIZATION, ISOLATION, isAboutRole, literal, ROLE } from "./session_settings.ts";
+import { AUTHORIZATION, ISOLATION, isRoleSetting, literal, ROLE } from "./session_settings.ts";
 import type { LoginResult } from "./user_pools.ts";
 
 type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
 
 /** Driver pools send the same reset for each request, and their clients share a login result. */
-const lastDecided = new WeakMap<
+const cache = new WeakMap<
   Login,
-  { facts: StatementFacts; restoration: Restoration | undefined }
+  { analysis: StatementAnalysis; restoration: Restoration | undefined }
 >();
 
 /** Undefined if the statement resets no startup parameter. */
-export function restorationAfter(facts: StatementFacts, login: Login): Restoration | undefined {
-  if (!facts.settingChanges.some(({ to }) => to === "reset")) return undefined;
-  const last = lastDecided.get(login);
-  if (last?.facts === facts) return last.restoration;
-  const restoration = decideRestoration(facts, login);
-  lastDecided.set(login, { facts, restoration });
+export function restorationAfter(
+  analysis: StatementAnalysis,
+  login: Login,
+): Restoration | undefined {
+  if (!analysis.settingChanges.some(({ to }) => to === "reset")) return undefined;
+  const last = cache.get(login);
+  if (last?.analysis === analysis) return last.restoration;
+  const restoration = decideRestoration(analysis, login);
+  cache.set(login, { analysis, restoration });
   return restoration;
 }
 
 function decideRestoration(
-  { multiStatement, onlySettings, settingChanges }: StatementFacts,
+  { multiStatement, onlySettings, settingChanges }: StatementAnalysis,
   { settings, privileged, reported }: Login,
 ): Restoration | undefined {
   // Other multi-statement queries may roll the RESET back or wait for COPY data.
   if (multiStatement && !onlySettings) return undefined;
-  const ordinary = [...settings.values.keys()].filter((name) => !isAboutRole(name));
+  const ordinary = [...settings.values.keys()].filter((name) => !isRoleSetting(name));
   const last = new Map<string | undefined, SettingChange>();
   for (const change of settingChanges) {
     for (const name of change.name === "" ? ordinary : [change.name]) last.set(name, change);
@@ -63,8 +66,8 @@ function decideRestoration(
       return `${head} ${isRefused ? "DEFAULT" : argumentsOf(name, value)}`;
     }),
     changes: restored.map(({ name, value, isLocal }) => {
-      const spelled = listsOfNames.has(name) ? listOfNames(namesIn(value)) : value;
-      return { name, to: "value", isLocal, value: spelled };
+      const formatted = identifierListSettings.has(name) ? identifierList(namesIn(value)) : value;
+      return { name, to: "value", isLocal, value: formatted };
     }),
     reports: new Map([...reported.frames].filter(isRestored)),
   };
@@ -72,7 +75,7 @@ function decideRestoration(
 
 /** Split lists, since SET would quote them as one name. */
 function argumentsOf(name: string, value: string): string {
-  const names = listsOfNames.has(name) ? namesIn(value) : [];
+  const names = identifierListSettings.has(name) ? namesIn(value) : [];
   return names.length === 0 ? literal(value) : names.map(literal).join(", ");
 }
 

@@ -4,7 +4,7 @@
  */
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
-import { isDenied, isFull } from "./login_refused.ts";
+import { isDenied, isTooManyConnections } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
@@ -19,18 +19,18 @@ const PROBE_MS = 5000;
 const STALLED_MS = 2000;
 
 /** A lease that needs a connection. */
-export interface Lessee extends Waiter {
+export interface Borrower extends Waiter {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
   /** An idle connection with this `acquireId` is preferred to all others. */
-  readonly preferredLending?: number | undefined;
+  readonly preferredAcquireId?: number | undefined;
   /** Undefined if the client is not waiting, and so will release its connection. */
-  readonly awaits: ServerPool | undefined;
+  readonly awaitedPool: ServerPool | undefined;
   /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
   readonly awaitsDrain?: boolean;
   /** The client holds a connection to another server. */
   readonly holdsOther: boolean;
-  granted(server: ServerConnection): void;
+  onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }
 
@@ -64,7 +64,7 @@ export interface PoolCaps {
   admit(): void;
 }
 
-type PoolWorld = {
+type PoolDeps = {
   limits(): PoolLimits;
   clock(): number;
   readonly caps?: PoolCaps;
@@ -84,28 +84,28 @@ type PoolWorld = {
 };
 
 export class ServerPool {
-  readonly #world: PoolWorld;
+  readonly #deps: PoolDeps;
   /** Most recently used last. */
   readonly #idle: ServerConnection[] = [];
   /**
    * Each connection's borrower. Idle ones keep their entry, since Map insertion and deletion
    * allocate.
    */
-  readonly #all = new Map<ServerConnection, Lessee | undefined>();
+  readonly #all = new Map<ServerConnection, Borrower | undefined>();
   /** Connections still running a disconnected client's statement, with the disconnect time. */
   readonly #abandoned = new Map<ServerConnection, number>();
-  readonly #waiting = new WaitQueue<Lessee>();
+  readonly #waiting = new WaitQueue<Borrower>();
   #opening = 0;
   /**
    * Whether a released connection may exceed a limit. Cached because every transaction reads it.
    */
-  #mayHaveTooMany: boolean;
+  #mayHaveExcess: boolean;
   /** Suppresses retries until the next tick after the server refuses a connection. */
   #isRefused = false;
   /** The latest refusal, and the time of the first in this series. */
   refusal: { readonly error: Error; readonly since: number } | undefined;
   /** Incremented by `recycle`, to invalidate connections that are still being opened. */
-  #renewals = 0;
+  #generation = 0;
   #probedAt = Number.NEGATIVE_INFINITY;
   /** Total wait time since the caller last reset it. */
   waitedMs = 0;
@@ -114,9 +114,9 @@ export class ServerPool {
   /** Number of query_wait_timeout errors since startup. */
   timeouts = 0;
 
-  constructor(world: PoolWorld) {
-    this.#world = world;
-    this.#mayHaveTooMany = world.caps?.areSet === true;
+  constructor(deps: PoolDeps) {
+    this.#deps = deps;
+    this.#mayHaveExcess = deps.caps?.areSet === true;
   }
 
   get size(): number {
@@ -136,7 +136,7 @@ export class ServerPool {
   }
   /** Whether this pool, or one under the same cap, has an open connection. */
   get isServed(): boolean {
-    return this.hasConnections || this.#world.caps?.isServed(this) === true;
+    return this.hasConnections || this.#deps.caps?.isServed(this) === true;
   }
   /** Whether clients have all the connections that the limits allow. */
   get isExhausted(): boolean {
@@ -157,7 +157,7 @@ export class ServerPool {
   /** The idle ones come first. */
   *connections(): Generator<ServerConnection> {
     yield* this.#idle;
-    for (const [server, lessee] of this.#all) if (lessee !== undefined) yield server;
+    for (const [server, borrower] of this.#all) if (borrower !== undefined) yield server;
   }
 
   /** Enqueue time of the oldest waiter. */
@@ -167,44 +167,44 @@ export class ServerPool {
 
   get isStalled(): boolean {
     const { since } = this.#waiting;
-    return since !== undefined && this.#world.clock() - since >= STALLED_MS;
+    return since !== undefined && this.#deps.clock() - since >= STALLED_MS;
   }
 
   /** Acquires an idle connection unless others are waiting. */
-  take(lessee: Lessee): ServerConnection | undefined {
+  tryAcquire(borrower: Borrower): ServerConnection | undefined {
     if (this.#waiting.size > 0 || this.#idle.length === 0) return undefined;
-    return this.#lend(lessee);
+    return this.#acquireIdle(borrower);
   }
 
   /**
    * The connection that `tryAcquire` would return; undefined if uncertain. With none idle this is a
    * guess, which is safe because a statement is rerouted after waiting.
    */
-  peek(lessee: Lessee): ServerConnection | undefined {
+  peek(borrower: Borrower): ServerConnection | undefined {
     if (this.#idle.length === 0) return this.newest;
-    const server = this.#idle[placeOfBest(this.#idle, lessee)];
-    return server?.mayBecome(lessee.settings) ? server : undefined;
+    const server = this.#idle[bestIndex(this.#idle, borrower)];
+    return server?.canApply(borrower.settings) ? server : undefined;
   }
 
-  #lend(lessee: Lessee): ServerConnection | undefined {
+  #acquireIdle(borrower: Borrower): ServerConnection | undefined {
     const idle = this.#idle;
-    const at = placeOfBest(idle, lessee);
+    const at = bestIndex(idle, borrower);
     const server = idle[at];
     if (server === undefined) return undefined;
-    if (!server.mayBecome(lessee.settings)) {
+    if (!server.canApply(borrower.settings)) {
       this.drop(server);
-      return this.#lend(lessee);
+      return this.#acquireIdle(borrower);
     }
     if (at === idle.length - 1) idle.pop();
     else idle.splice(at, 1);
-    this.#all.set(server, lessee);
+    this.#all.set(server, borrower);
     return server;
   }
 
   /** Checks an acquired connection that `needsCheck`. If the result is false it was dropped: acquire another. */
   async check(server: ServerConnection): Promise<boolean> {
     server.needsCheck = false;
-    if (await this.#world.check(server)) return true;
+    if (await this.#deps.check(server)) return true;
     // The others were probably dropped too, and each would cost another timeout.
     for (const each of [...this.#idle.filter(({ needsCheck }) => needsCheck), server])
       this.drop(each);
@@ -212,15 +212,15 @@ export class ServerPool {
   }
 
   /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
-  wait(lessee: Lessee): void {
-    this.#waiting.add(lessee, this.#world.clock());
-    const { size } = this.#world.limits();
+  wait(borrower: Borrower): void {
+    this.#waiting.add(borrower, this.#deps.clock());
+    const { size } = this.#deps.limits();
     if (this.#waiting.size <= this.#opening || this.#isRefused) return;
-    if (this.size < size || (lessee.holdsOther && isStuck(this))) this.#openIfAllowed();
+    if (this.size < size || (borrower.holdsOther && isDeadlocked(this))) this.#openIfAllowed();
   }
 
-  leave(lessee: Lessee): void {
-    this.#waiting.remove(lessee);
+  cancelWait(borrower: Borrower): void {
+    this.#waiting.remove(borrower);
   }
 
   /**
@@ -230,20 +230,20 @@ export class ServerPool {
   get wantsMore(): boolean {
     const { size: waiting, since = 0 } = this.#waiting;
     if (waiting <= this.#opening || this.#isRefused) return false;
-    const { size, reserve, reserveAfterMs } = this.#world.limits();
-    const isLate = this.#world.clock() - since >= reserveAfterMs;
-    if (this.size < (isLate ? size + reserve : size)) return true;
-    return isStuck(this) && this.#waiting.all().some((each) => each.holdsOther);
+    const { size, reserve, reserveAfterMs } = this.#deps.limits();
+    const mayUseReserve = this.#deps.clock() - since >= reserveAfterMs;
+    if (this.size < (mayUseReserve ? size + reserve : size)) return true;
+    return isDeadlocked(this) && this.#waiting.all().some((each) => each.holdsOther);
   }
 
   #openIfAllowed(): void {
-    const { caps } = this.#world;
+    const { caps } = this.#deps;
     if (caps?.areSet !== true || caps.mayOpen(this)) this.open();
   }
 
   /** Whether the pool may add a spare connection. */
   get hasRoom(): boolean {
-    return this.size < this.#world.limits().size && this.#world.caps?.hasRoom(this) !== false;
+    return this.size < this.#deps.limits().size && this.#deps.caps?.hasRoom(this) !== false;
   }
 
   /**
@@ -253,8 +253,8 @@ export class ServerPool {
   probe(): boolean {
     if (this.hasConnections) return true;
     if (!this.hasRoom) return this.isServed && this.refusal === undefined;
-    const now = this.#world.clock();
-    if (this.isOpening || now < this.#probedAt + PROBE_MS || !this.#world.isServing()) return false;
+    const now = this.#deps.clock();
+    if (this.isOpening || now < this.#probedAt + PROBE_MS || !this.#deps.isServing()) return false;
     this.#probedAt = now;
     this.open();
     return false;
@@ -263,18 +263,18 @@ export class ServerPool {
   /** Opens a connection regardless of limits. */
   open(): void {
     this.#opening++;
-    const renewals = this.#renewals;
-    this.#world.open().then(
+    const generation = this.#generation;
+    this.#deps.open().then(
       (server) => {
         this.#opening--;
-        const isNeeded = this.#waiting.size > 0 || this.#world.isServing();
-        if (!isNeeded || renewals !== this.#renewals) server.backend.close();
+        const isNeeded = this.#waiting.size > 0 || this.#deps.isServing();
+        if (!isNeeded || generation !== this.#generation) server.backend.close();
         this.add(server);
-        if (server.backend.closed) this.#world.caps?.admit();
+        if (server.backend.closed) this.#deps.caps?.admit();
       },
       (error: Error) => {
         this.#opening--;
-        this.#notOpened(error);
+        this.#onOpenFailed(error);
       },
     );
   }
@@ -286,72 +286,73 @@ export class ServerPool {
       this.refusal = undefined;
       this.#isRefused = false;
       this.newest = server;
-      this.#keep(server);
+      this.#addIdle(server);
     }
     this.serve();
   }
 
-  #keep(server: ServerConnection): void {
-    server.idleSince = this.#world.clock();
+  #addIdle(server: ServerConnection): void {
+    server.idleSince = this.#deps.clock();
     this.#idle.push(server);
     this.#all.set(server, undefined);
-    this.#world.watch(server);
+    this.#deps.watch(server);
   }
 
   /**
    * Waiters stay queued if other connections are in use or a full server may free one. Otherwise
    * they are rejected.
    */
-  #notOpened(error: Error): void {
-    const now = this.#world.clock();
+  #onOpenFailed(error: Error): void {
+    const now = this.#deps.clock();
     const since = this.refusal?.since ?? now;
-    if (isDenied(error) || isFull(error)) this.refusal = { error, since };
-    const isInVain =
-      now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#world.isStandby();
-    const isThere = error instanceof AuthenticationFailed;
-    this.#isRefused = isThere && (this.leasedCount > 0 || (isFull(error) && !isInVain));
+    if (isDenied(error) || isTooManyConnections(error)) this.refusal = { error, since };
+    const shouldFailFast =
+      now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#deps.isStandby();
+    const isReachable = error instanceof AuthenticationFailed;
+    this.#isRefused =
+      isReachable && (this.leasedCount > 0 || (isTooManyConnections(error) && !shouldFailFast));
     if (this.#isRefused) return;
     const all = this.#waiting.all();
-    for (const lessee of all) this.#waiting.remove(lessee);
-    for (const lessee of all) lessee.refused(error);
+    for (const borrower of all) this.#waiting.remove(borrower);
+    for (const borrower of all) borrower.refused(error);
   }
 
   /** Hands the connection to the oldest waiter, or returns it to the pool. */
-  give(server: ServerConnection): void {
+  release(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
-    const { lifeMs } = this.#world.limits();
-    const now = this.#world.clock();
-    const isOld = lifeMs > 0 && now - server.openedAt > lifeMs;
-    const isUnfit =
-      server.isOutdated || isOld || server.backend.closed || server.backend.mayBeCancelled;
-    if (isUnfit || (this.#mayHaveTooMany && this.#isOneTooMany(server))) {
+    const { lifeMs } = this.#deps.limits();
+    const now = this.#deps.clock();
+    const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
+    const isUnusable =
+      server.isOutdated || isExpired || server.backend.closed || server.backend.mayBeCancelled;
+    if (isUnusable || (this.#mayHaveExcess && this.#isExcess(server))) {
       this.drop(server);
       return;
     }
     const next = this.#waiting.first;
-    if (next === undefined || this.#idle.length > 0 || !server.mayBecome(next.settings)) {
-      this.#keep(server);
+    if (next === undefined || this.#idle.length > 0 || !server.canApply(next.settings)) {
+      this.#addIdle(server);
       if (next !== undefined) this.serve();
       return;
     }
-    this.#world.watch(server);
+    this.#deps.watch(server);
     this.#endWait(next, now);
     this.#all.set(server, next);
-    next.granted(server);
+    next.onGranted(server);
   }
 
-  #endWait(first: Lessee, now: number): void {
+  #endWait(first: Borrower, now: number): void {
     this.waitedMs += now - (this.#waiting.since ?? now);
     this.#waiting.remove(first);
   }
 
-  #isOneTooMany(server: ServerConnection): boolean {
-    return this.#world.caps?.mustClose(this, server) === true || this.#isOversized;
+  #isExcess(server: ServerConnection): boolean {
+    return this.#deps.caps?.mustClose(this, server) === true || this.#isOversized;
   }
 
   /** A deadlock or a reload has left more connections than the pool may have. */
   get #isOversized(): boolean {
-    const { size, reserve } = this.#world.limits();
+    const { size, reserve } = this.#deps.limits();
     return this.size > size + reserve;
   }
 
@@ -360,9 +361,9 @@ export class ServerPool {
    * statement ends, so the connection counts until then.
    */
   abandon(server: ServerConnection): void {
-    this.#abandoned.set(server, this.#world.clock());
+    this.#abandoned.set(server, this.#deps.clock());
     if (server.isOutdated) this.drop(server);
-    else server.backend.leave(() => this.drop(server));
+    else server.backend.terminate(() => this.drop(server));
   }
 
   /** Replaces a connection that its borrower has terminated. */
@@ -379,30 +380,30 @@ export class ServerPool {
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
-    if (this.#abandoned.delete(server) && !server.backend.closed) this.#world.cancel(server);
+    if (this.#abandoned.delete(server) && !server.backend.closed) this.#deps.cancel(server);
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();
-    this.dismiss(server);
+    this.detach(server);
   }
 
   /** Stops counting a leased connection. It stays open until its borrower drops it. */
-  dismiss(server: ServerConnection): void {
+  detach(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
     this.#isRefused = false;
-    this.#world.caps?.admit();
+    this.#deps.caps?.admit();
     if (this.wantsMore) this.#openIfAllowed();
   }
 
   /** Assigns idle connections to waiters in FIFO order. */
   serve(): void {
-    for (let lessee = this.#next; lessee !== undefined; lessee = this.#next) {
-      const server = this.#lend(lessee);
+    for (let borrower = this.#next; borrower !== undefined; borrower = this.#next) {
+      const server = this.#acquireIdle(borrower);
       if (server === undefined) break;
-      this.#endWait(lessee, this.#world.clock());
-      lessee.granted(server);
+      this.#endWait(borrower, this.#deps.clock());
+      borrower.onGranted(server);
     }
-    const { size } = this.#world.limits();
+    const { size } = this.#deps.limits();
     if (this.#waiting.size > this.#opening && this.size < size && !this.#isRefused)
       this.#openIfAllowed();
   }
@@ -411,7 +412,7 @@ export class ServerPool {
    * A connection beyond the limits must go to a deadlocked client. Another client might hold it,
    * requiring yet another.
    */
-  get #next(): Lessee | undefined {
+  get #next(): Borrower | undefined {
     const isExtra = this.#idle.length > 0 && this.#isOversized;
     const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
     return holder ?? this.#waiting.first;
@@ -419,25 +420,25 @@ export class ServerPool {
 
   /** Called once a second. */
   tick(): void {
-    const limits = this.#world.limits();
-    const now = this.#world.clock();
+    const limits = this.#deps.limits();
+    const now = this.#deps.clock();
     this.#isRefused = false;
     while (limits.waitMs > 0) {
-      const { first: lessee, since = now } = this.#waiting;
-      if (lessee === undefined || now - since < limits.waitMs) break;
-      this.#endWait(lessee, now);
+      const { first: borrower, since = now } = this.#waiting;
+      if (borrower === undefined || now - since < limits.waitMs) break;
+      this.#endWait(borrower, now);
       this.timeouts++;
-      const isCapped = this.size < limits.size && this.#world.caps?.hasRoom(this) === false;
-      lessee.refused(waitedTooLong(limits, isCapped));
+      const isCapped = this.size < limits.size && this.#deps.caps?.hasRoom(this) === false;
+      borrower.refused(acquireTimeout(limits, isCapped));
     }
     this.openWanted();
     for (const [server, since] of this.#abandoned)
-      if (now - since >= ABANDONED_MS) this.#world.cancel(server);
+      if (now - since >= ABANDONED_MS) this.#deps.cancel(server);
     this.#ageIdle(limits, now);
     const mayFill =
-      this.#world.isServing() && this.#world.keepsMin() && !isDenied(this.refusal?.error);
+      this.#deps.isServing() && this.#deps.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
-    this.#mayHaveTooMany = this.#world.caps?.areSet === true || this.#isOversized;
+    this.#mayHaveExcess = this.#deps.caps?.areSet === true || this.#isOversized;
   }
 
   /** Opens the reserve for all waiting clients at once, or one connection for a deadlock. */
@@ -459,25 +460,25 @@ export class ServerPool {
    * if there is none.
    */
   refuseOneHolder(): boolean {
-    const lessee = this.#waiting.all().findLast((each) => each.holdsOther);
-    if (lessee === undefined) return false;
-    this.#waiting.remove(lessee);
-    lessee.refused(deadlock());
+    const borrower = this.#waiting.all().findLast((each) => each.holdsOther);
+    if (borrower === undefined) return false;
+    this.#waiting.remove(borrower);
+    borrower.refused(deadlock());
     return true;
   }
 
   #ageIdle({ min, idleMs, lifeMs, checkMs }: PoolLimits, now: number): void {
     for (const server of [...this.#idle]) {
-      const isOld = lifeMs > 0 && now - server.openedAt > lifeMs;
+      const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
       const isUnused = idleMs > 0 && now - server.idleSince > idleMs && this.size > min;
-      if (isOld || isUnused || this.#isOversized) this.drop(server);
+      if (isExpired || isUnused || this.#isOversized) this.drop(server);
       else server.needsCheck = checkMs > 0 && now - server.idleSince >= checkMs;
     }
   }
 
   /** Closes idle connections now, and the others on release. */
-  renew(): void {
-    this.#renewals++;
+  recycle(): void {
+    this.#generation++;
     this.#expire(() => true);
   }
 
@@ -492,24 +493,28 @@ export class ServerPool {
   }
 
   /** Whether any borrower is not blocked. Usually true of the first. */
-  get hasWorkingLessee(): boolean {
-    for (const lessee of this.#all.values())
-      if (lessee !== undefined && lessee.awaits === undefined && lessee.awaitsDrain !== true)
+  get hasActiveBorrower(): boolean {
+    for (const borrower of this.#all.values())
+      if (
+        borrower !== undefined &&
+        borrower.awaitedPool === undefined &&
+        borrower.awaitsDrain !== true
+      )
         return true;
     return false;
   }
 
-  get lessees(): readonly Lessee[] {
-    return [...this.#all.values()].filter((lessee) => lessee !== undefined);
+  get borrowers(): readonly Borrower[] {
+    return [...this.#all.values()].filter((borrower) => borrower !== undefined);
   }
 }
 
 /** The index of the best idle connection for the borrower; -1 if none. */
-function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number {
-  const { preferredLending, settings } = lessee;
+function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): number {
+  const { preferredAcquireId, settings } = borrower;
   const last = idle.length - 1;
-  if (preferredLending !== undefined)
-    for (let at = last; at >= 0; at--) if (idle[at]?.lending === preferredLending) return at;
+  if (preferredAcquireId !== undefined)
+    for (let at = last; at >= 0; at--) if (idle[at]?.acquireId === preferredAcquireId) return at;
   for (let at = last; at >= 0; at--) if (idle[at]?.settings.key === settings.key) return at;
   return last;
 }
@@ -518,27 +523,27 @@ function placeOfBest(idle: readonly ServerConnection[], lessee: Lessee): number 
  * Whether every borrower waits for another deadlocked pool, or for a drain that may be waiting for
  * this pool.
  */
-function isStuck(pool: ServerPool, seen?: Set<ServerPool>): boolean {
+function isDeadlocked(pool: ServerPool, seen?: Set<ServerPool>): boolean {
   if (seen?.has(pool)) return true;
   const { leasedCount, size } = pool;
   if (leasedCount === 0 || leasedCount < size) return false; // one is idle, or being opened
-  if (pool.hasWorkingLessee) return false;
+  if (pool.hasActiveBorrower) return false;
   const all = (seen ?? new Set<ServerPool>()).add(pool);
-  return pool.lessees.every(
-    ({ awaits, awaitsDrain }) =>
-      awaitsDrain === true || (awaits !== undefined && isStuck(awaits, all)),
+  return pool.borrowers.every(
+    ({ awaitedPool, awaitsDrain }) =>
+      awaitsDrain === true || (awaitedPool !== undefined && isDeadlocked(awaitedPool, all)),
   );
 }
 
 /** Fails the statement but not the session. */
-export class WaitedTooLong extends PgpoolError {
+export class AcquireTimeout extends PgpoolError {
   override readonly sqlstate = "53300";
 }
 
 const CAPS = "max_db_connections or max_user_connections";
 
-const waitedTooLong = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
-  new WaitedTooLong("no server connection became free within query_wait_timeout", {
+const acquireTimeout = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
+  new AcquireTimeout("no server connection became free within query_wait_timeout", {
     detail: isCapped
       ? `All connections that ${CAPS} allows were in use for ${waitMs / 1000} s.`
       : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
@@ -546,7 +551,7 @@ const waitedTooLong = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
   });
 
 const deadlock = () =>
-  new WaitedTooLong("no server connection can become free", {
+  new AcquireTimeout("no server connection can become free", {
     detail: `All connections that ${CAPS} allows are held by sessions that wait for each other's.`,
     hint: "Roll back, and try the transaction again.",
   });

@@ -2,7 +2,7 @@
  * Session settings. A pooled connection receives only the differences from the previous client, in
  * one query string.
  */
-import { isBesideMeaning, listOfNames } from "../../core/sql/analysis/set_values.ts";
+import { identifierList, isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import { encodeText } from "../../core/wire/text.ts";
 
 /** Non-default values by lowercase name. */
@@ -10,24 +10,24 @@ export type SessionSettings = {
   /** Equal for equal settings. */
   readonly key: string;
   readonly values: ReadonlyMap<string, string>;
-  meaning?: string;
+  parseKey?: string;
 };
 
 export const noSettings: SessionSettings = { key: "", values: new Map() };
 
 /** Settings are interned, so equal ones share an object. */
-const KNOWN_MAX = 10_000;
-const known = new Map<string, SessionSettings>();
+const CACHE_SIZE_MAX = 10_000;
+const cache = new Map<string, SessionSettings>();
 
 export function settingsOf(values: ReadonlyMap<string, string>): SessionSettings {
   if (values.size === 0) return noSettings;
   const sorted = [...values].sort(([a], [b]) => (a < b ? -1 : a > b ? 1 : 0));
   const key = JSON.stringify(sorted);
-  let settings = known.get(key);
+  let settings = cache.get(key);
   if (settings === undefined) {
     settings = { key, values: new Map(sorted) };
-    if (known.size >= KNOWN_MAX) known.clear();
-    known.set(key, settings);
+    if (cache.size >= CACHE_SIZE_MAX) cache.clear();
+    cache.set(key, settings);
   }
   return settings;
 }
@@ -44,11 +44,11 @@ export function settingsLike(
 }
 
 /** The settings that may change the meaning or the result of a statement, as a key. */
-export function meaningOf(settings: SessionSettings): string {
-  settings.meaning ??= JSON.stringify(
-    [...settings.values].filter(([name]) => !isBesideMeaning(name)),
+export function parseKeyOf(settings: SessionSettings): string {
+  settings.parseKey ??= JSON.stringify(
+    [...settings.values].filter(([name]) => !isParseNeutral(name)),
   );
-  return settings.meaning;
+  return settings.parseKey;
 }
 
 /** This setting cannot be applied on a standby, and does not count there. */
@@ -59,10 +59,10 @@ export const AUTHORIZATION = "session_authorization";
 export const ROLE = "role";
 
 /** Custom settings, which pg_settings omits. */
-export const ownNamesOf = (values: ReadonlyMap<string, string>): readonly string[] =>
+export const customNamesOf = (values: ReadonlyMap<string, string>): readonly string[] =>
   [...values.keys()].filter((name) => name.includes("."));
 
-export const isAboutRole = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
+export const isRoleSetting = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
 
 export const hasRole = ({ values }: SessionSettings): boolean =>
   values.has(ROLE) || values.has(AUTHORIZATION);
@@ -91,17 +91,17 @@ export function changeSql(from: SessionSettings, to: SessionSettings): string | 
 
 /** The statements of `changeSql`, which must run in one transaction. */
 export const changeStatements = (from: SessionSettings, to: SessionSettings): readonly string[] =>
-  from.key === to.key ? [] : [...leaveRole(from), ...changeValues(from, to), ...takeRole(to)];
+  from.key === to.key ? [] : [...resetRole(from), ...changeValues(from, to), ...setRole(to)];
 
 /** `changeSql` with the new role's privileges. RESET ALL needs none. */
 export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
-  [...leaveRole(from), "RESET ALL", ...takeRole(to), ...changeValues(noSettings, to)].join("; ");
+  [...resetRole(from), "RESET ALL", ...setRole(to), ...changeValues(noSettings, to)].join("; ");
 
 const userResets = ["RESET SESSION AUTHORIZATION", "RESET ROLE"];
 export const RESET_USER = userResets.join("; ");
 
-const leaveRole = (from: SessionSettings): readonly string[] => [
-  ...(from.values.has(ISOLATION) ? [PLAINLY] : []),
+const resetRole = (from: SessionSettings): readonly string[] => [
+  ...(from.values.has(ISOLATION) ? [SET_READ_COMMITTED] : []),
   ...(hasRole(from) ? userResets : []),
 ];
 
@@ -109,15 +109,15 @@ function changeValues(from: SessionSettings, to: SessionSettings): readonly stri
   const statements: string[] = [];
   const calls: string[] = [];
   for (const name of from.values.keys()) {
-    if (to.values.has(name) || isAboutRole(name)) continue;
-    if (frequent.has(name)) statements.push(`RESET ${name}`);
-    else calls.push(call(name, "NULL"));
+    if (to.values.has(name) || isRoleSetting(name)) continue;
+    if (commonSettings.has(name)) statements.push(`RESET ${name}`);
+    else calls.push(setConfigSql(name, "NULL"));
   }
   for (const [name, value] of to.values) {
-    if (from.values.get(name) === value || isAboutRole(name)) continue;
-    const list = frequent.has(name) ? argumentsOfSet(name, value) : undefined;
+    if (from.values.get(name) === value || isRoleSetting(name)) continue;
+    const list = commonSettings.has(name) ? argumentsOfSet(name, value) : undefined;
     if (list !== undefined) statements.push(`SET ${name} TO ${list}`);
-    else calls.push(call(name, given(name, value)));
+    else calls.push(setConfigSql(name, valueSql(name, value)));
   }
   if (calls.length > 0) statements.push(`SELECT ${calls.join(", ")}`);
   return statements;
@@ -127,7 +127,7 @@ function changeValues(from: SessionSettings, to: SessionSettings): readonly stri
  * Clients mostly differ in these settings. They are changed by SET, which the server does not plan. Others may have so
  * many values that each SET would push an entry out of pg_stat_statements.
  */
-const frequent: ReadonlySet<string> = new Set([
+const commonSettings: ReadonlySet<string> = new Set([
   "application_name",
   "client_encoding",
   "client_min_messages",
@@ -142,28 +142,28 @@ const frequent: ReadonlySet<string> = new Set([
 function argumentsOfSet(name: string, value: string): string | undefined {
   if (name !== "search_path") return literal(value);
   const names = value.split(", ");
-  return listOfNames(names) === value ? names.map(literal).join(", ") : undefined;
+  return identifierList(names) === value ? names.map(literal).join(", ") : undefined;
 }
 
-const takeRole = ({ values }: SessionSettings): readonly string[] =>
+const setRole = ({ values }: SessionSettings): readonly string[] =>
   [AUTHORIZATION, ROLE].flatMap((name) => {
     const value = values.get(name);
-    return value === undefined ? [] : [`SELECT ${call(name, literal(value))}`];
+    return value === undefined ? [] : [`SELECT ${setConfigSql(name, literal(value))}`];
   });
 
 /**
  * Must come first in the query string, because a standby runs no statement while `serializable` is the
  * default.
  */
-export const PLAINLY = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
+export const SET_READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
 /** A standby keeps its own value, since it runs no statement while `serializable` is the default. */
-const given = (name: string, value: string): string =>
+const valueSql = (name: string, value: string): string =>
   name === ISOLATION && value === "serializable"
     ? `CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL ELSE ${literal(value)} END`
     : literal(value);
 
-const call = (name: string, value: string): string =>
+const setConfigSql = (name: string, value: string): string =>
   `pg_catalog.set_config(${literal(name)}, ${value}, false)`;
 
 /** Has the same meaning with any client_encoding and any standard_conforming_strings. Values are bytes in the server's encoding. */

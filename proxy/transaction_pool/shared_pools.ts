@@ -7,27 +7,27 @@ import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { add, TRAFFIC } from "../stats/sums.ts";
-import { inTimeOr } from "../util/in_time.ts";
+import { withTimeoutOr } from "../util/in_time.ts";
 import { CodeSummaries } from "./code/code_summaries.ts";
-import { HiddenCode } from "./code/hidden_code.ts";
+import { ImplicitCode } from "./code/hidden_code.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import type { PoolLimits, ServerPool } from "./server_pool.ts";
 import type { SharedStartup } from "./startup_settings.ts";
 import { type PoolingEngine, UserPools } from "./user_pools.ts";
 
-export type PoolTold = {
+export type PoolEntry = {
   readonly node: NodeId;
   readonly pools: UserPools;
   readonly pool: ServerPool;
 };
 
-const CANCELS_WITHIN_MS = 1000;
+const CANCEL_WAIT_MS = 1000;
 
 /**
  * CREATE DATABASE waits five seconds for other connections to its template to end. Clients keep one connection, as
  * the server may not accept their password again.
  */
-const ofTemplate = (limits: PoolLimits, clientCount: number): PoolLimits => ({
+const templateLimits = (limits: PoolLimits, clientCount: number): PoolLimits => ({
   ...limits,
   min: Math.min(clientCount, 1),
   idleMs: 1,
@@ -58,12 +58,12 @@ export class SharedPools {
       pools = new UserPools({
         ...client,
         startup,
-        hiddenCode: this.#hiddenCodeOf(client.database),
-        world: {
+        implicitCode: this.#implicitCodeOf(client.database),
+        deps: {
           engine: this.#engine,
           log: this.#log,
           limits: () =>
-            isTemplate ? ofTemplate(this.#limits, pools?.clientCount ?? 0) : this.#limits,
+            isTemplate ? templateLimits(this.#limits, pools?.clientCount ?? 0) : this.#limits,
           caps: this.#caps,
           isServing: (node) => this.#isServing(node, client.database),
           cancel: (backend) => this.#cancel(backend),
@@ -75,7 +75,7 @@ export class SharedPools {
   }
 
   #cancel(backend: Backend): void {
-    const sent = cancelOn(backend, this.#engine.backendWorld, this.#log);
+    const sent = cancelOn(backend, this.#engine.backendDeps, this.#log);
     this.#cancels.add(sent);
     void sent.then(() => this.#cancels.delete(sent));
   }
@@ -85,25 +85,28 @@ export class SharedPools {
    * delivered.
    */
   async close(): Promise<void> {
-    this.renew(undefined);
-    await inTimeOr(Promise.all(this.#cancels), CANCELS_WITHIN_MS, []);
+    this.recycle(undefined);
+    await withTimeoutOr(Promise.all(this.#cancels), CANCEL_WAIT_MS, []);
   }
 
-  #hiddenCodeOf(database: string): HiddenCode {
+  #implicitCodeOf(database: string): ImplicitCode {
     for (const pools of this.#all.values())
-      if (pools.database === database) return pools.hiddenCode;
-    return new HiddenCode(() => this.#engine.steadyClock(), new CodeSummaries(this.#log, database));
+      if (pools.database === database) return pools.implicitCode;
+    return new ImplicitCode(
+      () => this.#engine.steadyClock(),
+      new CodeSummaries(this.#log, database),
+    );
   }
 
   /** Cached per configuration, since every transaction reads them. */
   get #limits(): PoolLimits {
     const { config } = this.#engine;
-    if (this.#known?.config !== config) this.#known = { config, limits: poolLimits(this.#engine) };
-    return this.#known.limits;
+    if (this.#cache?.config !== config) this.#cache = { config, limits: poolLimits(this.#engine) };
+    return this.#cache.limits;
   }
-  #known: { readonly config: Config; readonly limits: PoolLimits } | undefined;
+  #cache: { readonly config: Config; readonly limits: PoolLimits } | undefined;
 
-  *all(): Generator<PoolTold> {
+  *all(): Generator<PoolEntry> {
     for (const pools of this.#all.values()) {
       for (const [node, pool] of pools.pools.entries()) {
         if (pool !== undefined) yield { node: node as NodeId, pools, pool };
@@ -160,25 +163,25 @@ export class SharedPools {
   publish(state: ClusterState): void {
     for (const { node, pool } of this.all()) {
       const now = state.nodes[node];
-      if (now === undefined || !isLive(now)) pool.renew();
+      if (now === undefined || !isLive(now)) pool.recycle();
     }
   }
 
   /** The primary has changed, and a promoted server reports other parameters than before. */
-  forgetGreetings(): void {
-    for (const pools of this.#all.values()) pools.forgetGreetings();
+  clearLoginCache(): void {
+    for (const pools of this.#all.values()) pools.clearLoginCache();
   }
 
   /** Closes idle connections to a database (undefined: all) now, and active ones on release. */
-  renew(database: string | undefined): void {
+  recycle(database: string | undefined): void {
     for (const { pools, pool } of this.all()) {
-      if (database === undefined || pools.database === database) pool.renew();
+      if (database === undefined || pools.database === database) pool.recycle();
     }
   }
 
   /** Roles have changed, so the next client of each role must log in to a server. */
-  mustProve(): void {
-    for (const pools of this.#all.values()) pools.doubtAccess();
+  invalidateAccess(): void {
+    for (const pools of this.#all.values()) pools.invalidateAccess();
   }
 
   /** Whether connections marked by `recycle` are still in use. */
@@ -200,7 +203,7 @@ export class SharedPools {
 
 /** During shutdown, frees server connections that the new process of an upgrade may need. */
 function closeSpare(pool: ServerPool, clientCount: number): void {
-  if (clientCount === 0) pool.renew();
+  if (clientCount === 0) pool.recycle();
   while (pool.idleCount > clientCount) pool.closeOneIdle();
 }
 

@@ -37,10 +37,10 @@ function split({ user, database, major, minor, parameters }: Startup): SharedSta
   ]);
   const settings = new Map<string, string>();
   const options = parameters.get("options") ?? "";
-  const inOptions = settingsIn(options);
+  const inOptions = parseOptions(options);
   if (inOptions === undefined) common.set("options", options);
   const add = (name: string, value: string) => {
-    if (neededAtStart.has(name)) common.set(name, value);
+    if (startupOnly.has(name)) common.set(name, value);
     else settings.set(name, name === "application_name" ? withValidBytes(value) : value);
   };
   for (const [name, value] of inOptions ?? []) add(name, value);
@@ -55,7 +55,7 @@ function split({ user, database, major, minor, parameters }: Startup): SharedSta
 }
 
 /** PostgreSQL refuses these settings later, or they have no effect then. */
-const neededAtStart: ReadonlySet<string> = new Set([
+const startupOnly: ReadonlySet<string> = new Set([
   ...["log_connections", "log_disconnections", "ignore_system_indexes", "post_auth_delay"],
   ...["jit_debugging_support", "jit_profiling_support"],
   ...["local_preload_libraries", "session_preload_libraries", "event_triggers"],
@@ -71,7 +71,9 @@ const withValidBytes = (name: string): string => name.replace(/[\udc80-\udcff]/g
 export function withAsciiName(settings: ReadonlyMap<string, string>): ReadonlyMap<string, string> {
   const name = settings.get("application_name");
   if (name === undefined) return settings;
-  const ascii = name.replace(/\P{ASCII}/gu, (letter) => "?".repeat(Buffer.byteLength(letter)));
+  const ascii = name.replace(/\P{ASCII}/gu, (character) =>
+    "?".repeat(Buffer.byteLength(character)),
+  );
   return new Map(settings).set("application_name", ascii);
 }
 
@@ -79,14 +81,14 @@ export function withAsciiName(settings: ReadonlyMap<string, string>): ReadonlyMa
  * The settings in `options` (`-c name=value` and `--name=value`); undefined when there are other options,
  * which only work at the start of a connection.
  */
-function settingsIn(options: string): readonly (readonly [string, string])[] | undefined {
-  const words = wordsOf(options);
+function parseOptions(options: string): readonly (readonly [string, string])[] | undefined {
+  const args = splitArguments(options);
   const settings: [string, string][] = [];
-  for (let i = 0; i < words.length; i++) {
-    const word = words[i] ?? "";
-    const isShort = word.startsWith("-c");
-    if (!isShort && !/^--./.test(word)) return undefined;
-    const setting = word === "-c" ? (words[++i] ?? "") : word.slice(2);
+  for (let i = 0; i < args.length; i++) {
+    const arg = args[i] ?? "";
+    const isShort = arg.startsWith("-c");
+    if (!isShort && !/^--./.test(arg)) return undefined;
+    const setting = arg === "-c" ? (args[++i] ?? "") : arg.slice(2);
     const equals = setting.indexOf("=");
     if (equals <= 0) return undefined;
     const name = settingName(setting.slice(0, equals).replaceAll("-", "_"));
@@ -96,7 +98,7 @@ function settingsIn(options: string): readonly (readonly [string, string])[] | u
 }
 
 /** Splits on whitespace. A backslash escapes the next character. */
-function wordsOf(options: string): readonly string[] {
-  const words = options.match(/(?:\\.|[^\s\\])+/gs) ?? [];
-  return words.map((word) => word.replace(/\\(.)/gs, "$1"));
+function splitArguments(options: string): readonly string[] {
+  const args = options.match(/(?:\\.|[^\s\\])+/gs) ?? [];
+  return args.map((arg) => arg.replace(/\\(.)/gs, "$1"));
 }

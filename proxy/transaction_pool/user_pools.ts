@@ -9,26 +9,26 @@ import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts"
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { Limits } from "../../core/config/workers.ts";
-import type { LogIn } from "../auth/startup.ts";
-import type { Backend, Greeting, SetDemand } from "../backend/backend.ts";
+import type { Authenticator } from "../auth/startup.ts";
+import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
 import { checkIdle } from "../backend/idle_check.ts";
 import type { Gate } from "../pool/gate.ts";
-import type { OpenedAs } from "../pool/kept_access.ts";
+import type { LoginInfo } from "../pool/kept_access.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { Meters } from "../stats/meter.ts";
-import type { HiddenCode } from "./code/hidden_code.ts";
+import type { ImplicitCode } from "./code/hidden_code.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
-import { openInPlace } from "./full_server.ts";
-import { isDenied, isFull, roleReplaced } from "./login_refused.ts";
-import { takeTriggersSettings, undoTrigger } from "./login_trigger.ts";
-import { OwnLogins } from "./own_logins.ts";
+import { openOrReplace } from "./full_server.ts";
+import { isDenied, isTooManyConnections, roleReplaced } from "./login_refused.ts";
+import { takeTriggerSettings, undoTrigger } from "./login_trigger.ts";
+import { LoginLimiter } from "./own_logins.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type Lessee, type PoolLimits, ServerPool } from "./server_pool.ts";
+import { type Borrower, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
   AUTHORIZATION,
+  customNamesOf,
   noSettings,
-  ownNamesOf,
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
@@ -46,7 +46,7 @@ export interface PoolingEngine extends OpeningEngine {
   terminateClientsOf(pools: UserPools, error: PgpoolError): void;
 }
 
-type UserPoolsWorld = {
+type UserPoolsDeps = {
   readonly engine: PoolingEngine;
   readonly log: Log;
   limits(): PoolLimits;
@@ -57,7 +57,10 @@ type UserPoolsWorld = {
 };
 
 /** The password or key that opens connections. The next client is checked against it. */
-type Access = { readonly demand: SetDemand; readonly secret: BackendSecret | undefined };
+type Access = {
+  readonly authMethod: BackendAuthMethod;
+  readonly secret: BackendSecret | undefined;
+};
 
 /** What a client receives when it has logged in. */
 export type LoginResult = {
@@ -65,52 +68,52 @@ export type LoginResult = {
   /** Settings that require privileges. */
   readonly privileged: readonly string[];
   readonly reported: ServerConnection["reported"];
-  readonly greeting: Greeting;
-  readonly demand: SetDemand;
+  readonly loginResponse: LoginResponse;
+  readonly demand: BackendAuthMethod;
   /** See `LoginInfo`. */
   readonly isSerializable: boolean;
 };
 
 const INVALID_BYTES = "22021";
-const GREETINGS_MAX = 100;
+const LOGIN_CACHE_MAX = 100;
 /** How long a login waits for a pooled connection. */
-const FREE_WITHIN_MS = 1000;
+const ACQUIRE_TIMEOUT_MS = 1000;
 
 /** One client's login. `startedAt` is a `performance.now()` timestamp. */
 type Attempt = {
-  readonly logIn: LogIn;
+  readonly authenticator: Authenticator;
   readonly settings: SessionSettings;
   readonly node: NodeId;
   readonly signal: AbortSignal;
-  readonly beganAt: number;
+  readonly startedAt: number;
 };
 
 export class UserPools {
   readonly statements = new SharedStatements();
-  readonly hiddenCode: HiddenCode;
+  readonly implicitCode: ImplicitCode;
   readonly user: string;
   readonly database: string;
   readonly #opener: ConnectionOpener;
-  readonly #world: UserPoolsWorld;
+  readonly #deps: UserPoolsDeps;
   readonly #pools: (ServerPool | undefined)[] = [];
   #access: Access | undefined;
   /** The next client must log in to a server itself, because roles may have changed. */
-  #mustProve = false;
+  #mustReauthenticate = false;
   /** The connection of the last successful access check. */
   #checked: ServerConnection | undefined;
   /** The role metadata that the login cache depends on. */
-  #greetedAs: OpenedAs | undefined;
+  #loginInfo: LoginInfo | undefined;
   /** Clients authenticating directly with a server. They may never send a password. */
-  readonly #alone = new OwnLogins(() => this.#world.limits().size);
+  readonly #directLogins = new LoginLimiter(() => this.#deps.limits().size);
   /** Authenticated clients running a login trigger. */
-  readonly #triggered = new OwnLogins(() => this.#world.limits().size);
+  readonly #triggerLogins = new LoginLimiter(() => this.#deps.limits().size);
   /** Keyed by startup settings. */
-  readonly #greetings = new Map<
+  readonly #loginCache = new Map<
     string,
-    { readonly coming: Promise<LoginResult>; told?: LoginResult }
+    { readonly promise: Promise<LoginResult>; result?: LoginResult }
   >();
   /** The first login also checks whether reads run implicit code. */
-  #hasGreeted = false;
+  #hasInspected = false;
   /** Whether the user may read pg_proc. A denied lookup slows all users' writes for a minute. */
   mayReadCode = false;
   clientCount = 0;
@@ -120,35 +123,35 @@ export class UserPools {
     readonly database: string;
     readonly startup: SharedStartup;
     /** The same object for all users of the database. */
-    readonly hiddenCode: HiddenCode;
-    readonly world: UserPoolsWorld;
+    readonly implicitCode: ImplicitCode;
+    readonly deps: UserPoolsDeps;
   }) {
     this.user = options.user;
     this.database = options.database;
-    const { user, database, startup, world } = options;
-    this.#opener = new ConnectionOpener(world, { user, database, startup: startup.packet }, this);
-    this.#world = options.world;
-    this.hiddenCode = options.hiddenCode;
+    const { user, database, startup, deps } = options;
+    this.#opener = new ConnectionOpener(deps, { user, database, startup: startup.packet }, this);
+    this.#deps = options.deps;
+    this.implicitCode = options.implicitCode;
   }
 
   pool(node: NodeId): ServerPool {
     let pool = this.#pools[node];
     if (pool === undefined) {
-      const world = this.#world;
+      const deps = this.#deps;
       pool = new ServerPool({
-        limits: () => world.limits(),
-        clock: () => world.engine.steadyClock(),
-        caps: world.caps,
-        isServing: () => world.isServing(node),
-        keepsMin: () => this.clientCount > 0 && !world.engine.isClosing,
-        isStandby: () => node !== primaryOrMain(world.engine.state),
+        limits: () => deps.limits(),
+        clock: () => deps.engine.steadyClock(),
+        caps: deps.caps,
+        isServing: () => deps.isServing(node),
+        keepsMin: () => this.clientCount > 0 && !deps.engine.isClosing,
+        isStandby: () => node !== primaryOrMain(deps.engine.state),
         open: () => this.#open(node),
-        check: ({ backend }) => checkIdle(backend, world.engine.config, world.log),
+        check: ({ backend }) => checkIdle(backend, deps.engine.config, deps.log),
         watch: (server) => this.#watch(node, server),
-        cancel: ({ backend }) => world.cancel(backend),
+        cancel: ({ backend }) => deps.cancel(backend),
       });
       this.#pools[node] = pool;
-      world.caps.add(pool, { node, user: this.user, database: this.database });
+      deps.caps.add(pool, { node, user: this.user, database: this.database });
     }
     return pool;
   }
@@ -173,15 +176,15 @@ export class UserPools {
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
-    server.onIdleLost ??= this.#dropperOf(node, server);
-    server.backend.watch(server.onIdleLost);
+    server.onIdleLost ??= this.#idleLostHandler(node, server);
+    server.backend.watchIdle(server.onIdleLost);
   }
 
-  #dropperOf(node: NodeId, server: ServerConnection): () => void {
+  #idleLostHandler(node: NodeId, server: ServerConnection): () => void {
     return () => {
       this.pool(node).drop(server);
       const why = "an idle connection was closed by the server";
-      this.#world.engine.control.lost(node, "shutdown", why);
+      this.#deps.engine.control.lost(node, "shutdown", why);
     };
   }
 
@@ -204,21 +207,21 @@ export class UserPools {
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
     return new Promise((resolve, reject) => {
-      const give = () => {
-        pool.leave(lessee);
+      const onAbort = () => {
+        pool.cancelWait(borrower);
         reject(signal.reason as Error);
       };
-      const lessee: Lessee = {
+      const borrower: Borrower = {
         settings,
-        awaits: undefined,
+        awaitedPool: undefined,
         holdsOther: false,
-        granted: (server) => {
-          signal.removeEventListener("abort", give);
-          if (signal.aborted) pool.give(server);
+        onGranted: (server) => {
+          signal.removeEventListener("abort", onAbort);
+          if (signal.aborted) pool.release(server);
           else resolve(server);
         },
         refused: (error) => {
-          signal.removeEventListener("abort", give);
+          signal.removeEventListener("abort", onAbort);
           reject(error);
         },
       };
@@ -226,28 +229,28 @@ export class UserPools {
         reject(signal.reason as Error);
         return;
       }
-      signal.addEventListener("abort", give, { once: true });
-      const server = pool.take(lessee);
-      if (server === undefined) pool.wait(lessee);
-      else lessee.granted(server);
+      signal.addEventListener("abort", onAbort, { once: true });
+      const server = pool.tryAcquire(borrower);
+      if (server === undefined) pool.wait(borrower);
+      else borrower.onGranted(server);
     });
   }
 
   /** Runs an internal query on a pooled connection. */
-  async ask<T>(
+  async runQuery<T>(
     node: NodeId,
     signal: AbortSignal,
-    question: (backend: Backend) => Promise<T>,
+    query: (backend: Backend) => Promise<T>,
   ): Promise<T> {
     const server = await this.lease(node, noSettings, signal);
     try {
-      await server.leaveShortTimeout();
-      return await question(server.backend);
+      await server.clearShortTimeout();
+      return await query(server.backend);
     } catch (error) {
       server.isOutdated = true;
       throw error;
     } finally {
-      this.pool(node).give(server);
+      this.pool(node).release(server);
     }
   }
 
@@ -255,87 +258,87 @@ export class UserPools {
    * Roles or settings may have changed, so new clients must not use the existing connections. They
    * serve current clients until the next login, since the old password may no longer work.
    */
-  doubtAccess(): void {
-    this.#mustProve = true;
+  invalidateAccess(): void {
+    this.#mustReauthenticate = true;
   }
 
   /** The user name now refers to another role, whose privileges current clients must not get. */
   roleReplaced(): void {
-    this.doubtAccess();
-    this.#world.engine.terminateClientsOf(this, roleReplaced(this.user));
-    this.#renew();
+    this.invalidateAccess();
+    this.#deps.engine.terminateClientsOf(this, roleReplaced(this.user));
+    this.#recycle();
   }
 
-  forgetGreetings(): void {
-    this.#greetings.clear();
+  clearLoginCache(): void {
+    this.#loginCache.clear();
   }
 
-  #renew(): void {
-    this.forgetGreetings();
-    for (const pool of this.#pools) pool?.renew();
+  #recycle(): void {
+    this.clearLoginCache();
+    for (const pool of this.#pools) pool?.recycle();
   }
 
   // ---------------------------------------------------------------- login
 
   /** The result of `admit` if no round trip is needed; otherwise undefined. */
-  enterAtOnce(settings: SessionSettings, node: NodeId): LoginResult | undefined {
-    if (this.#mustProve || this.#access?.demand !== "trust") return undefined;
-    return this.#isKnownToBeCurrent(node) ? this.#greetings.get(settings.key)?.told : undefined;
+  tryFastLogin(settings: SessionSettings, node: NodeId): LoginResult | undefined {
+    if (this.#mustReauthenticate || this.#access?.authMethod !== "trust") return undefined;
+    return this.#isCachedAsCurrent(node) ? this.#loginCache.get(settings.key)?.result : undefined;
   }
 
   /** Whether a cached check covers this login, so it needs no connection. */
-  #isKnownToBeCurrent(node: NodeId): boolean {
+  #isCachedAsCurrent(node: NodeId): boolean {
     const server = this.#checked;
     if (server?.backend.node !== node || server.isOutdated || server.backend.closed) return false;
-    const { keptAccess } = this.#world.engine;
-    return keptAccess.isKnownToBeCurrent({ identity: this, openedAs: server.openedAs });
+    const { accessValidator } = this.#deps.engine;
+    return accessValidator.isCachedAsCurrent({ identity: this, loginInfo: server.loginInfo });
   }
 
   /** Logs a client in with its startup settings. Rejects with the error to send to it. */
-  async enter(
-    logIn: LogIn,
+  async admit(
+    authenticator: Authenticator,
     settings: SessionSettings,
     node: NodeId,
     signal: AbortSignal,
   ): Promise<LoginResult> {
-    const attempt = { logIn, settings, node, signal, beganAt: performance.now() };
+    const attempt = { authenticator, settings, node, signal, startedAt: performance.now() };
     for (;;) {
-      const access = this.#mustProve ? undefined : this.#access;
-      const verdict = access && (await this.#judge(settings, node, signal));
+      const access = this.#mustReauthenticate ? undefined : this.#access;
+      const verdict = access && (await this.#checkAccess(settings, node, signal));
       if (verdict === "changed") {
-        if (access === this.#access) this.doubtAccess();
+        if (access === this.#access) this.invalidateAccess();
         continue;
       }
       if (access === undefined || verdict === "busy") {
-        if (this.#alone.areTooMany) {
-          await this.#alone.untilOneEnds(signal);
+        if (this.#directLogins.isFull) {
+          await this.#directLogins.untilOneEnds(signal);
           continue; // a pooled connection may exist by now
         }
         try {
-          return await this.#enterAlone(attempt);
+          return await this.#loginDirectly(attempt);
         } catch (error) {
-          if (isFull(error) && this.#mayShare(node)) continue;
+          if (isTooManyConnections(error) && this.#mayShare(node)) continue;
           throw error;
         }
       }
-      await logIn.reuse(access);
+      await authenticator.reuse(access);
       signal.throwIfAborted();
       if (this.#hasLoginTrigger) return await this.#runTrigger(attempt, access);
-      return await this.#greeting(settings, () => this.#greetInTurn(settings, node));
+      return await this.#cachedResult(settings, () => this.#resultFromPool(settings, node));
     }
   }
 
   get #hasLoginTrigger(): boolean {
-    return this.#greetedAs?.hasLoginTrigger === true;
+    return this.#loginInfo?.hasLoginTrigger === true;
   }
 
   /** Opens a connection for an authenticated client, to fire the login trigger. */
   async #runTrigger(attempt: Attempt, { secret }: Access): Promise<LoginResult> {
     const { settings, node, signal } = attempt;
-    while (this.#triggered.areTooMany) await this.#triggered.untilOneEnds(signal);
-    const opening = this.#openOwn(attempt, () => this.#opener.withSecret(node, secret));
-    return await this.#withOwn(this.#triggered, node, opening, (server) =>
-      this.#greetByTrigger(settings, server),
+    while (this.#triggerLogins.isFull) await this.#triggerLogins.untilOneEnds(signal);
+    const opening = this.#openDedicated(attempt, () => this.#opener.withSecret(node, secret));
+    return await this.#withDedicated(this.#triggerLogins, node, opening, (server) =>
+      this.#resultWithTrigger(settings, server),
     );
   }
 
@@ -343,42 +346,43 @@ export class UserPools {
    * Checks that PostgreSQL would still accept this user with the same settings. Returns `busy` if
    * no connection is free, so that an operator can still log in to investigate.
    */
-  async #judge(
+  async #checkAccess(
     wanted: SessionSettings,
     node: NodeId,
     signal: AbortSignal,
   ): Promise<"same" | "changed" | "busy"> {
-    if (this.#isKnownToBeCurrent(node)) return "same";
+    if (this.#isCachedAsCurrent(node)) return "same";
     // The client needs a dedicated connection anyway, and opening one here would fire the trigger
     // twice.
-    const mayGoAlone = this.#hasLoginTrigger && !this.#alone.areTooMany;
-    if (mayGoAlone && this.pool(node).idleCount === 0) return "busy";
-    const patience = AbortSignal.timeout(FREE_WITHIN_MS);
+    const mayLoginDirectly = this.#hasLoginTrigger && !this.#directLogins.isFull;
+    if (mayLoginDirectly && this.pool(node).idleCount === 0) return "busy";
+    const timeout = AbortSignal.timeout(ACQUIRE_TIMEOUT_MS);
     let server: ServerConnection;
     try {
-      server = await this.lease(node, wanted, AbortSignal.any([signal, patience]));
+      server = await this.lease(node, wanted, AbortSignal.any([signal, timeout]));
     } catch (error) {
       signal.throwIfAborted();
-      if (patience.aborted) return "busy";
+      if (timeout.aborted) return "busy";
       if (isDenied(error)) return "changed";
       throw error;
     }
-    const { openedAs, backend } = server;
+    const { loginInfo, backend } = server;
     try {
-      if (server.settings.values.has(AUTHORIZATION)) await server.become(noSettings);
-      await server.leaveShortTimeout();
+      if (server.settings.values.has(AUTHORIZATION)) await server.applySettings(noSettings);
+      await server.clearShortTimeout();
       const backends = byNode(backend);
-      const { keptAccess } = this.#world.engine;
-      if (!(await keptAccess.isCurrent({ identity: this, backends, openedAs }))) return "changed";
-      const isAsProven = !this.#mustProve && backend.demand === this.#access?.demand;
-      if (!isAsProven || this.#noteRole(server) === "changed") return "changed";
+      const { accessValidator } = this.#deps.engine;
+      if (!(await accessValidator.isCurrent({ identity: this, backends, loginInfo })))
+        return "changed";
+      const isSameAuth = !this.#mustReauthenticate && backend.demand === this.#access?.authMethod;
+      if (!isSameAuth || this.#recordRole(server) === "changed") return "changed";
       this.#checked = server;
       return "same";
     } catch {
       server.isOutdated = true;
       return "changed";
     } finally {
-      this.pool(node).give(server);
+      this.pool(node).release(server);
     }
   }
 
@@ -386,67 +390,67 @@ export class UserPools {
    * Compares with the last login, since `AccessValidator` cannot see changes from before a
    * connection was opened.
    */
-  #noteRole({ openedAs }: ServerConnection): "same" | "changed" {
-    const before = this.#greetedAs;
-    this.#greetedAs = openedAs;
-    if (openedAs?.answer !== before?.answer) this.forgetGreetings();
+  #recordRole({ loginInfo }: ServerConnection): "same" | "changed" {
+    const before = this.#loginInfo;
+    this.#loginInfo = loginInfo;
+    if (loginInfo?.fingerprint !== before?.fingerprint) this.clearLoginCache();
     const isSame = (["settings", "role", "database", "hasLoginTrigger"] as const).every(
-      (fact) => openedAs?.[fact] === before?.[fact],
+      (field) => loginInfo?.[field] === before?.[field],
     );
     return isSame ? "same" : "changed";
   }
 
   /** Opens a connection with the client's password. Concurrency is limited. */
-  async #enterAlone(attempt: Attempt): Promise<LoginResult> {
-    const { logIn, settings, node, signal } = attempt;
-    const secretFor = logIn.secretFor.bind(logIn);
-    const opening = this.#openOwn(attempt, () => this.#opener.open(node, secretFor, signal));
-    return await this.#withOwn(this.#alone, node, opening, async (server) => {
+  async #loginDirectly(attempt: Attempt): Promise<LoginResult> {
+    const { authenticator, settings, node, signal } = attempt;
+    const secretFor = authenticator.secretFor.bind(authenticator);
+    const opening = this.#openDedicated(attempt, () => this.#opener.open(node, secretFor, signal));
+    return await this.#withDedicated(this.#directLogins, node, opening, async (server) => {
       const { demand } = server.backend;
-      logIn.conclude([demand]);
-      this.#access = { demand, secret: await logIn.secretGiven(demand) };
-      if (this.#noteRole(server) === "changed" || this.#mustProve) this.#renew();
-      this.#mustProve = false;
-      if (server.openedAs?.hasLoginTrigger === true)
-        return await this.#greetByTrigger(settings, server);
-      return await this.#greeting(settings, () => this.#greet(settings, server));
+      authenticator.finish([demand]);
+      this.#access = { authMethod: demand, secret: await authenticator.usedSecret(demand) };
+      if (this.#recordRole(server) === "changed" || this.#mustReauthenticate) this.#recycle();
+      this.#mustReauthenticate = false;
+      if (server.loginInfo?.hasLoginTrigger === true)
+        return await this.#resultWithTrigger(settings, server);
+      return await this.#cachedResult(settings, () => this.#buildResult(settings, server));
     });
   }
 
-  async #openOwn(
-    { logIn, node, signal, beganAt }: Attempt,
+  async #openDedicated(
+    { authenticator, node, signal, startedAt }: Attempt,
     open: () => Promise<ServerConnection>,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
-    const lease = (patience: AbortSignal) => {
+    const lease = (timeout: AbortSignal) => {
       // Waiting helps only if this pool or its other logins have connections.
-      const hasOthers = pool.size > 0 || this.#alone.count + this.#triggered.count > 1;
+      const hasOthers = pool.size > 0 || this.#directLogins.count + this.#triggerLogins.count > 1;
       if (!hasOthers || this.#mayShare(node)) return undefined;
-      return this.lease(node, noSettings, AbortSignal.any([signal, patience]));
+      return this.lease(node, noSettings, AbortSignal.any([signal, timeout]));
     };
-    return await openInPlace(open, { pool, beganAt, lease }).catch((error: unknown) => {
-      throw logIn.toldOf(error);
+    return await openOrReplace(open, { pool, startedAt, lease }).catch((error: unknown) => {
+      throw authenticator.clientErrorFor(error);
     });
   }
 
   /** Uses a connection outside the pool's limits, then adds it to the pool if it fits. */
-  #withOwn(
-    logins: OwnLogins,
+  #withDedicated(
+    logins: LoginLimiter,
     node: NodeId,
     opening: Promise<ServerConnection>,
     use: (server: ServerConnection) => Promise<LoginResult>,
   ): Promise<LoginResult> {
-    return logins.during(async () => {
+    return logins.run(async () => {
       const server = await opening;
       try {
         return await use(server);
       } catch (error) {
         // The trigger's session state may remain.
-        server.isOutdated ||= server.openedAs?.hasLoginTrigger === true;
+        server.isOutdated ||= server.loginInfo?.hasLoginTrigger === true;
         throw error;
       } finally {
         const pool = this.pool(node);
-        if (pool.has(server)) pool.give(server);
+        if (pool.has(server)) pool.release(server);
         else if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
         else server.backend.close();
       }
@@ -454,84 +458,98 @@ export class UserPools {
   }
 
   /** Reported parameters depend only on the settings, so clients share the result. */
-  async #greeting(
+  async #cachedResult(
     settings: SessionSettings,
-    ask: () => Promise<LoginResult>,
+    runQuery: () => Promise<LoginResult>,
   ): Promise<LoginResult> {
     const { key } = settings;
-    let greeting = this.#greetings.get(key);
-    if (greeting === undefined) {
-      if (this.#greetings.size >= GREETINGS_MAX) this.#greetings.clear();
-      greeting = { coming: ask() };
-      this.#greetings.set(key, greeting);
-      greeting.coming.catch(() => this.#greetings.delete(key));
+    let loginResponse = this.#loginCache.get(key);
+    if (loginResponse === undefined) {
+      if (this.#loginCache.size >= LOGIN_CACHE_MAX) this.#loginCache.clear();
+      loginResponse = { promise: runQuery() };
+      this.#loginCache.set(key, loginResponse);
+      loginResponse.promise.catch(() => this.#loginCache.delete(key));
     }
-    greeting.told = await greeting.coming;
-    return greeting.told;
+    loginResponse.result = await loginResponse.promise;
+    return loginResponse.result;
   }
 
-  async #greetInTurn(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
+  async #resultFromPool(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     // Other clients wait for the same result, so it is not cancelled when this client disconnects.
-    const patience = AbortSignal.timeout(FREE_WITHIN_MS);
-    const server = await this.lease(node, settings, patience).catch((error) => {
-      if (!patience.aborted) throw error;
+    const timeout = AbortSignal.timeout(ACQUIRE_TIMEOUT_MS);
+    const server = await this.lease(node, settings, timeout).catch((error) => {
+      if (!timeout.aborted) throw error;
     });
-    if (server === undefined) return await this.#greetAlone(settings, node);
+    if (server === undefined) return await this.#resultFromDedicated(settings, node);
     try {
-      return await this.#greet(settings, server);
+      return await this.#buildResult(settings, server);
     } catch (error) {
       if (!(error instanceof BackendRefused)) server.isOutdated = true;
       throw error;
     } finally {
-      this.pool(node).give(server);
+      this.pool(node).release(server);
     }
   }
 
   /** Fallback when no pooled connection becomes free. */
-  async #greetAlone(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
-    if (this.#alone.areTooMany) return await this.#greetInTurn(settings, node);
+  async #resultFromDedicated(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
+    if (this.#directLogins.isFull) return await this.#resultFromPool(settings, node);
     try {
-      return await this.#withOwn(this.#alone, node, this.#open(node), (server) =>
-        this.#greet(settings, server),
+      return await this.#withDedicated(this.#directLogins, node, this.#open(node), (server) =>
+        this.#buildResult(settings, server),
       );
     } catch (error) {
-      if (!isFull(error) || !this.pool(node).hasConnections || this.#hasLoginTrigger) throw error;
-      return await this.#greetInTurn(settings, node);
+      if (!isTooManyConnections(error) || !this.pool(node).hasConnections || this.#hasLoginTrigger)
+        throw error;
+      return await this.#resultFromPool(settings, node);
     }
   }
 
   /** Whether pooled connections can serve a login when the server is full. */
   #mayShare(node: NodeId): boolean {
-    const isProven = this.#access !== undefined && !this.#mustProve;
-    return isProven && this.pool(node).hasConnections && !this.#hasLoginTrigger;
+    const isAuthenticated = this.#access !== undefined && !this.#mustReauthenticate;
+    return isAuthenticated && this.pool(node).hasConnections && !this.#hasLoginTrigger;
   }
 
-  async #greetByTrigger(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
-    const made = await takeTriggersSettings(server, this);
-    return await this.#greet(settingsOf(new Map([...settings.values, ...made.values])), server);
+  async #resultWithTrigger(
+    settings: SessionSettings,
+    server: ServerConnection,
+  ): Promise<LoginResult> {
+    const triggerSettings = await takeTriggerSettings(server, this);
+    return await this.#buildResult(
+      settingsOf(new Map([...settings.values, ...triggerSettings.values])),
+      server,
+    );
   }
 
-  async #greet(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
+  async #buildResult(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
     // A partial value, such as `ISO` for DateStyle, must not inherit the rest from the previous
     // client.
-    await server.become(noSettings);
-    await server.become(settings).catch((error: unknown) => {
+    await server.applySettings(noSettings);
+    await server.applySettings(settings).catch((error: unknown) => {
       if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;
-      return server.become(settingsOf(withAsciiName(settings.values)));
+      return server.applySettings(settingsOf(withAsciiName(settings.values)));
     });
-    const { hiddenCode, user } = this;
-    const own = ownNamesOf(settings.values);
-    const question = { own, suspected: [], hidden: !this.#hasGreeted, functions: false };
-    const remains = await server.examine(question, user);
-    this.#hasGreeted = true;
-    this.mayReadCode ||= remains.hiddenInReads !== undefined;
-    hiddenCode.isInReads = remains.hiddenInReads ?? hiddenCode.isInReads;
+    const { implicitCode, user } = this;
+    const own = customNamesOf(settings.values);
+    const query = { own, suspected: [], hidden: !this.#hasInspected, functions: false };
+    const sessionState = await server.inspect(query, user);
+    this.#hasInspected = true;
+    this.mayReadCode ||= sessionState.hiddenInReads !== undefined;
+    implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;
     const { reported } = server;
     const parameters = new Map(reported.frames);
-    const greeting = { processId, secretKey, parameters, negotiated, notices: [] };
-    const { privileged } = remains;
-    const isSerializable = server.openedAs?.isSerializable === true;
-    return { settings: remains.settings, privileged, reported, greeting, demand, isSerializable };
+    const loginResponse = { processId, secretKey, parameters, negotiated, notices: [] };
+    const { privileged } = sessionState;
+    const isSerializable = server.loginInfo?.isSerializable === true;
+    return {
+      settings: sessionState.settings,
+      privileged,
+      reported,
+      loginResponse,
+      demand,
+      isSerializable,
+    };
   }
 }

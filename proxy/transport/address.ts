@@ -8,7 +8,7 @@ import { chmod, chown, lstat, unlink } from "node:fs/promises";
 import { connect, isIP } from "node:net";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
-import { codeOf, type DialAddress, isForeignFamily, systemError } from "./refusal.ts";
+import { codeOf, type DialAddress, isUnavailableFamily, systemError } from "./refusal.ts";
 
 export type ConnectLimits = {
   /** Covers the whole `connect`, including DNS. 0 uses the kernel's timeout. */
@@ -28,36 +28,36 @@ export async function connectAny<T extends { destroy(): void }>(
   dial: (address: DialAddress, signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const deadline = limits.timeoutMs > 0 ? performance.now() + limits.timeoutMs : undefined;
-  const leftMs = () => (deadline === undefined ? undefined : deadline - performance.now());
-  const addresses = await located(target, leftMs(), limits.signal);
+  const remainingMs = () => (deadline === undefined ? undefined : deadline - performance.now());
+  const addresses = await resolveTarget(target, remainingMs(), limits.signal);
   let failure: unknown;
-  let untried: unknown;
+  let familyError: unknown;
   for (const [index, address] of addresses.entries()) {
-    const left = leftMs();
-    const share = left === undefined ? undefined : left / (addresses.length - index);
+    const remaining = remainingMs();
+    const share = remaining === undefined ? undefined : remaining / (addresses.length - index);
     try {
-      return await limited((signal) => dial(address, signal), share, limits.signal, destroy);
+      return await withTimeout((signal) => dial(address, signal), share, limits.signal, destroy);
     } catch (error) {
       if (limits.signal?.aborted) throw error;
-      if (isForeignFamily(error, address)) untried = error;
+      if (isUnavailableFamily(error, address)) familyError = error;
       else if (failure === undefined || !isRefusal(error)) failure = error;
     }
   }
-  throw failure ?? untried;
+  throw failure ?? familyError;
 }
 
 const destroy = (conn: { destroy(): void }) => conn.destroy();
 
 /** A DNS timeout becomes EAI_AGAIN, since it does not imply a server failure. */
-async function located(
+async function resolveTarget(
   target: ConnectTarget,
-  limitMs: number | undefined,
+  timeoutMs: number | undefined,
   signal: AbortSignal | undefined,
 ): Promise<readonly DialAddress[]> {
   if (target.kind === "unix") return [target];
   if (isIP(target.host) !== 0) return [{ kind: "tcp", host: target.host, port: target.port }];
   try {
-    return await limited(() => addressesOf(target), limitMs, signal);
+    return await withTimeout(() => addressesOf(target), timeoutMs, signal);
   } catch (error) {
     if (codeOf(error) !== "ETIMEDOUT" && signal?.aborted !== true) throw error;
     throw systemError("EAI_AGAIN", "host name was not resolved in time");
@@ -87,32 +87,32 @@ export async function resolveHost(host: string): Promise<readonly string[]> {
  * On timeout or when `outer` is aborted, rejects and aborts the signal passed to `run`, which must
  * close anything it opens later. `discard` receives a late result.
  */
-function limited<T>(
+function withTimeout<T>(
   run: (signal: AbortSignal) => Promise<T>,
-  limitMs: number | undefined,
+  timeoutMs: number | undefined,
   outer: AbortSignal | undefined,
   discard?: (result: T) => void,
 ): Promise<T> {
   return new Promise((resolve, reject) => {
     const inner = new AbortController();
-    const giveUp = (reason: Error) => {
-      forget();
+    const abort = (reason: Error) => {
+      cleanup();
       reject(reason);
       inner.abort(reason);
     };
-    const onAbort = () => giveUp(abortReason(outer));
+    const onAbort = () => abort(abortReason(outer));
     const timer =
-      limitMs === undefined
+      timeoutMs === undefined
         ? undefined
-        : setTimeout(() => giveUp(timedOut()), clampDelay(Math.max(1, limitMs)));
-    const forget = () => {
+        : setTimeout(() => abort(timedOut()), clampDelay(Math.max(1, timeoutMs)));
+    const cleanup = () => {
       clearTimeout(timer);
       outer?.removeEventListener("abort", onAbort);
     };
     if (outer?.aborted) return onAbort();
     outer?.addEventListener("abort", onAbort);
     const finish = (result: T) => (inner.signal.aborted ? discard?.(result) : resolve(result));
-    run(inner.signal).then(finish, reject).finally(forget);
+    run(inner.signal).then(finish, reject).finally(cleanup);
   });
 }
 
@@ -144,7 +144,7 @@ export async function bindAll(
       bound.push(await bind(host, bound[0]?.port ?? address.port));
       if (address.host === "*") break;
     } catch (error) {
-      if (!isAbsentAddress(error)) {
+      if (!isAddressUnavailable(error)) {
         await close();
         throw error;
       }
@@ -159,7 +159,7 @@ export async function bindAll(
 }
 
 /** Whether bind failed because the host lacks the address or its family. */
-function isAbsentAddress(error: unknown): boolean {
+function isAddressUnavailable(error: unknown): boolean {
   const code = codeOf(error);
   return code === "EADDRNOTAVAIL" || code === "EAFNOSUPPORT" || code === "EPROTONOSUPPORT";
 }
@@ -168,7 +168,7 @@ function isAbsentAddress(error: unknown): boolean {
  * Converts the address of an IPv4 client on a dual-stack socket to the IPv4 form, for pool_hba.conf and the
  * log.
  */
-export function plainAddress(address: string): string {
+export function unmapIpv4(address: string): string {
   return address.startsWith("::ffff:") && address.includes(".") ? address.slice(7) : address;
 }
 
@@ -184,14 +184,14 @@ export async function hasStaleSocket(path: string): Promise<boolean> {
     if (codeOf(error) === "ENOENT") return false;
     throw error;
   }
-  if (!isSocket || (await answers(path))) {
+  if (!isSocket || (await isListening(path))) {
     throw systemError("EADDRINUSE", `address already in use ${path}`);
   }
   return true;
 }
 
 /** Whether a process may be listening there. Only a refused connection proves that none is. */
-function answers(path: string): Promise<boolean> {
+function isListening(path: string): Promise<boolean> {
   return new Promise((resolve) => {
     const probe = connect(path);
     probe.once("connect", () => {
@@ -212,15 +212,15 @@ function answers(path: string): Promise<boolean> {
 export async function listenUnix(
   address: UnixListenAddress,
   bind: () => Promise<Listener>,
-  isTheirs?: () => boolean,
+  isShared?: () => boolean,
 ): Promise<Listener> {
-  if (isTheirs === undefined && (await hasStaleSocket(address.path))) await unlink(address.path);
+  if (isShared === undefined && (await hasStaleSocket(address.path))) await unlink(address.path);
   const listener = await bind();
-  const inode = await admitTo(address);
+  const inode = await setPermissions(address);
   return {
     port: undefined,
     async close() {
-      if (isTheirs?.() !== true) removeOwnSocket(address.path, inode);
+      if (isShared?.() !== true) removeOwnSocket(address.path, inode);
       await listener.close();
     },
     ...(listener.sockets && { sockets: listener.sockets, leave: () => listener.close() }),
@@ -228,7 +228,7 @@ export async function listenUnix(
 }
 
 /** Sets the mode and the group of a new socket file. Returns its inode, which identifies it. */
-async function admitTo({ path, mode, groupId }: UnixListenAddress): Promise<number> {
+async function setPermissions({ path, mode, groupId }: UnixListenAddress): Promise<number> {
   const { uid, ino } = await lstat(path);
   if (groupId !== undefined) await chown(path, uid, groupId);
   await chmod(path, mode);

@@ -7,14 +7,14 @@
  * always 512.
  */
 import type { Socket, SocketHandler, TLSOptions } from "bun";
-import { bindAll, connectAny, listenUnix, plainAddress } from "./address.ts";
+import { bindAll, connectAny, listenUnix, unmapIpv4 } from "./address.ts";
 import {
+  type CertInfoOptions,
   clientOptions,
-  judgeServer,
   peerCertificate,
-  type Shown,
   serverOptions,
   tlsInfo,
+  verifyServer,
 } from "./bun_tls.ts";
 import type {
   ClientTls,
@@ -30,7 +30,7 @@ import type {
 import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { countGarbage } from "./garbage.ts";
 import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
-import { type DialAddress, truthful } from "./refusal.ts";
+import { type DialAddress, withActualError } from "./refusal.ts";
 import { SendQueue } from "./send_queue.ts";
 
 /** `data` is undefined for the raw socket under TLS, whose events must be ignored. */
@@ -39,15 +39,15 @@ type BunSocket = Socket<BunConn | undefined>;
 type BunHandler = SocketHandler<BunConn | undefined>;
 
 /** A TLS handshake in progress. */
-type Handshake = Shown & {
+type Handshake = CertInfoOptions & {
   readonly resolve: () => void;
   readonly reject: (error: Error) => void;
-  readonly judge: (
+  readonly verify: (
     socket: BunSocket,
     completed: boolean,
-    complaint: Error | null,
+    verifyError: Error | null,
   ) => Error | undefined;
-  readonly farewell?: ServerTls["farewell"];
+  readonly rejectionMessage?: ServerTls["rejectionMessage"];
 };
 
 export const bunTransport: Transport = {
@@ -60,7 +60,7 @@ export const bunTransport: Transport = {
   },
 
   async connect(target, options) {
-    return await connectAny(target, options, truthful(dial));
+    return await connectAny(target, options, withActualError(dial));
   },
 };
 
@@ -72,12 +72,12 @@ class BunConn implements Conn {
   #socket: BunSocket;
   /** `ending`: flushing queued data; new writes are ignored. */
   #phase: "open" | "ending" | "closed" = "open";
-  #peerFinished = false;
+  #peerEnded = false;
   #handshake: Handshake | undefined;
   #linger: ReturnType<typeof setTimeout> | undefined;
-  readonly #early: Uint8Array;
+  readonly #earlyData: Uint8Array;
   readonly #queue = new SendQueue();
-  readonly #delivery = new Delivery({ onThrown: (error) => this.#abort(error) });
+  readonly #delivery = new Delivery({ onHandlerError: (error) => this.#abort(error) });
 
   /** Callbacks shared by all connections. The listener or `dial` adds `open`. */
   static readonly handler: BunHandler = {
@@ -93,7 +93,7 @@ class BunConn implements Conn {
     },
     end(socket) {
       const conn = socket.data;
-      if (conn !== undefined) conn.#onPeerFinished();
+      if (conn !== undefined) conn.#onPeerEnd();
     },
     close(socket, error) {
       const conn = socket.data;
@@ -103,19 +103,19 @@ class BunConn implements Conn {
       const conn = socket.data;
       if (conn !== undefined) conn.#abort(error);
     },
-    handshake(socket, completed, complaint) {
+    handshake(socket, completed, verifyError) {
       const conn = socket.data;
-      if (conn !== undefined) conn.#onHandshake(socket, completed, complaint);
+      if (conn !== undefined) conn.#onHandshake(socket, completed, verifyError);
     },
     // Defined so that a failed connect only rejects its promise.
     connectError() {},
   };
 
   /** `earlyData` holds TLS bytes that were already read from the socket. */
-  constructor(socket: BunSocket, peer: PeerAddress, early: Uint8Array = noBytes) {
+  constructor(socket: BunSocket, peer: PeerAddress, earlyData: Uint8Array = noBytes) {
     this.#socket = socket;
     this.peer = peer;
-    this.#early = early;
+    this.#earlyData = earlyData;
     if (peer.kind === "tcp") {
       socket.setNoDelay(true);
       socket.setKeepAlive(true);
@@ -187,18 +187,25 @@ class BunConn implements Conn {
   }
 
   startServerTls(options: ServerTls, received?: Uint8Array): Promise<void> {
-    const judge: Handshake["judge"] = (socket, completed, complaint) => {
-      if (!completed) return tlsFailure(complaint);
+    const verify: Handshake["verify"] = (socket, completed, verifyError) => {
+      if (!completed) return tlsFailure(verifyError);
       if (received !== undefined && socket.alpnProtocol !== postgresqlAlpn) return alpnMissing();
       // A client certificate is optional, but must be valid if presented.
       const presented = options.ca !== undefined && peerCertificate(socket) !== undefined;
-      return presented && !socket.authorized ? tlsFailure(complaint) : undefined;
+      return presented && !socket.authorized ? tlsFailure(verifyError) : undefined;
     };
     const initialData =
-      received === undefined ? this.#early : new Uint8Array(Buffer.concat([received, this.#early]));
-    const { endPoint, farewell } = options;
-    const terms = { judge, withPeerName: options.ca !== undefined, endPoint, farewell };
-    return this.#upgrade(terms, {
+      received === undefined
+        ? this.#earlyData
+        : new Uint8Array(Buffer.concat([received, this.#earlyData]));
+    const { endPoint, rejectionMessage } = options;
+    const handshakeOptions = {
+      verify,
+      withPeerName: options.ca !== undefined,
+      endPoint,
+      rejectionMessage,
+    };
+    return this.#upgrade(handshakeOptions, {
       isServer: true,
       tls: serverOptions(options),
       ...(initialData.length === 0 ? {} : { initialData }),
@@ -206,16 +213,16 @@ class BunConn implements Conn {
   }
 
   startClientTls(options: ClientTls): Promise<void> {
-    const judge: Handshake["judge"] = (socket, completed, complaint) =>
-      judgeServer(options, socket, completed, complaint);
+    const verify: Handshake["verify"] = (socket, completed, verifyError) =>
+      verifyServer(options, socket, completed, verifyError);
     return this.#upgrade(
-      { judge, withPeerName: false, endPoint: "the peer's" },
+      { verify, withPeerName: false, endPoint: "the peer's" },
       { tls: clientOptions(options) },
     );
   }
 
   #upgrade(
-    terms: Omit<Handshake, "resolve" | "reject">,
+    handshakeOptions: Omit<Handshake, "resolve" | "reject">,
     options: {
       readonly tls: TLSOptions;
       readonly isServer?: true;
@@ -225,15 +232,15 @@ class BunConn implements Conn {
     return new Promise((resolve, reject) => {
       if (this.#phase !== "open") return reject(new Error("connection is closed"));
       const isServer = options.isServer === true;
-      if (this.#delivery.holdsData || (this.#early.length > 0 && !isServer)) {
+      if (this.#delivery.hasQueuedData || (this.#earlyData.length > 0 && !isServer)) {
         const refusal = plainBytesBeforeTls();
         reject(refusal);
         this.#abort(refusal);
         return;
       }
       const raw = this.#socket;
-      this.#handshake = { ...terms, resolve, reject };
-      this.#delivery.settle();
+      this.#handshake = { ...handshakeOptions, resolve, reject };
+      this.#delivery.beginHandshake();
       raw.resume();
       try {
         raw.data = undefined;
@@ -246,14 +253,14 @@ class BunConn implements Conn {
     });
   }
 
-  #onHandshake(socket: BunSocket, completed: boolean, complaint: Error | null): void {
+  #onHandshake(socket: BunSocket, completed: boolean, verifyError: Error | null): void {
     const handshake = this.#handshake;
     if (handshake === undefined) return;
     this.#socket = socket;
-    const failure = handshake.judge(socket, completed, complaint);
+    const failure = handshake.verify(socket, completed, verifyError);
     if (failure !== undefined) {
-      if (completed && handshake.farewell !== undefined)
-        this.#dismiss(handshake.farewell(failure), failure);
+      if (completed && handshake.rejectionMessage !== undefined)
+        this.#rejectClient(handshake.rejectionMessage(failure), failure);
       else this.#abort(failure);
       return;
     }
@@ -261,7 +268,7 @@ class BunConn implements Conn {
     this.#tls = tlsInfo(socket, handshake);
     if (this.#delivery.paused) socket.pause();
     handshake.resolve();
-    this.#delivery.settled();
+    this.#delivery.endHandshake();
   }
 
   #flush(): void {
@@ -281,7 +288,7 @@ class BunConn implements Conn {
 
   /** Everything is written. Linger so that the peer can read it and close. */
   #finishSending(): void {
-    if (this.#peerFinished) {
+    if (this.#peerEnded) {
       this.#socket.end();
       return;
     }
@@ -293,9 +300,9 @@ class BunConn implements Conn {
    * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
    * peer keeps reading, then close.
    */
-  #onPeerFinished(): void {
-    if (this.#peerFinished) return;
-    this.#peerFinished = true;
+  #onPeerEnd(): void {
+    if (this.#peerEnded) return;
+    this.#peerEnded = true;
     if (this.#phase !== "open") {
       if (this.#queue.bytes === 0) this.#socket.end();
       return;
@@ -336,11 +343,11 @@ class BunConn implements Conn {
    * The runtime sends no TLS alert for an invalid certificate, but the handshake is complete, so
    * send an error message. The owner sees a closed connection, and further input is discarded.
    */
-  #dismiss(farewell: Uint8Array, failure: Error): void {
+  #rejectClient(rejectionMessage: Uint8Array, failure: Error): void {
     this.#phase = "closed";
     this.#failHandshake(() => failure);
     this.#delivery.closeSoon(failure);
-    this.#socket.write(farewell); // a short write to an empty buffer
+    this.#socket.write(rejectionMessage); // a short write to an empty buffer
     this.#socket.shutdown();
     this.#startLinger();
   }
@@ -357,7 +364,7 @@ class BunConn implements Conn {
 export async function adoptDescriptor(
   fd: number,
   peer: PeerAddress,
-  early: Uint8Array,
+  earlyData: Uint8Array,
 ): Promise<Conn> {
   const options = {
     fd,
@@ -366,7 +373,7 @@ export async function adoptDescriptor(
     socket: {
       ...BunConn.handler,
       open(socket: BunSocket) {
-        socket.data = new BunConn(socket, peer, early);
+        socket.data = new BunConn(socket, peer, earlyData);
       },
     },
   };
@@ -401,7 +408,7 @@ async function dial(address: DialAddress, signal: AbortSignal): Promise<Conn> {
 }
 
 /** The shared callbacks, plus an `open` that calls `onConn`. */
-function accepting(kind: "tcp" | "unix", onConn: (conn: Conn) => void): BunHandler {
+function listenerHandler(kind: "tcp" | "unix", onConn: (conn: Conn) => void): BunHandler {
   return {
     ...BunConn.handler,
     open(socket) {
@@ -426,7 +433,7 @@ function accepting(kind: "tcp" | "unix", onConn: (conn: Conn) => void): BunHandl
 function remotePeer(socket: BunSocket): PeerAddress | undefined {
   const address: string | undefined = socket.remoteAddress;
   if (address === undefined) return undefined;
-  return { kind: "tcp", host: plainAddress(address), port: socket.remotePort };
+  return { kind: "tcp", host: unmapIpv4(address), port: socket.remotePort };
 }
 
 async function bindUnix(path: string, onConn: (conn: Conn) => void): Promise<Listener> {
@@ -434,7 +441,7 @@ async function bindUnix(path: string, onConn: (conn: Conn) => void): Promise<Lis
     unix: path,
     allowHalfOpen: true,
     data: undefined,
-    socket: accepting("unix", onConn),
+    socket: listenerHandler("unix", onConn),
   });
   return {
     port: undefined,
@@ -456,7 +463,7 @@ async function bindTcp(
     exclusive: true,
     allowHalfOpen: true,
     data: undefined,
-    socket: accepting("tcp", onConn),
+    socket: listenerHandler("tcp", onConn),
   });
   return {
     port: server.port,

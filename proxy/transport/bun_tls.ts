@@ -1,7 +1,7 @@
 /** TLS under Bun: socket options, server certificate verification and connection info. */
 import { checkServerIdentity, type PeerCertificate } from "node:tls";
 import type { Socket, TLSOptions } from "bun";
-import { serverEndPoint, subjectCommonName } from "./certificate.ts";
+import { channelBindingHash, subjectCommonName } from "./certificate.ts";
 import type { ClientTls, ServerTls, TlsInfo } from "./conn.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
 import { CertificateRejected, postgresqlAlpn, secureOptionsOf, tlsFailure } from "./handshake.ts";
@@ -12,7 +12,7 @@ type TlsSocket = Pick<
 >;
 
 /** Which certificate details `tlsInfo` reports. */
-export type Shown = {
+export type CertInfoOptions = {
   readonly withPeerName: boolean;
   /** The local certificate's hash. A TLS client uses the peer's. */
   readonly endPoint: Uint8Array | undefined | "the peer's";
@@ -22,22 +22,22 @@ export type Shown = {
  * Verifies the server certificate. Bun checks it against the SNI name, but `verifyName` decides
  * whether the name matters.
  */
-export function judgeServer(
+export function verifyServer(
   options: ClientTls,
   socket: TlsSocket,
   completed: boolean,
-  complaint: Error | null,
+  verifyError: Error | null,
 ): Error | undefined {
-  const code = complaintCode(complaint);
+  const code = verifyErrorCode(verifyError);
   // A failed handshake has a system error code (EPROTO, ECONNRESET). An OpenSSL verification code
   // (CERT_HAS_EXPIRED) means the handshake itself completed.
-  const secured = complaint === null ? completed : !/^E[A-Z0-9]*$/.test(code);
-  if (!secured) return tlsFailure(complaint);
+  const secured = verifyError === null ? completed : !/^E[A-Z0-9]*$/.test(code);
+  if (!secured) return tlsFailure(verifyError);
   if (options.ca === undefined && options.verifyName === undefined) return undefined;
   // Trust depends on `verifyError`, not `completed`. The chain is verified before the name, so a
   // name mismatch implies a valid chain.
-  const trusted = complaint === null || code === "ERR_TLS_CERT_ALTNAME_INVALID";
-  if (!trusted) return new CertificateRejected(complaint);
+  const trusted = verifyError === null || code === "ERR_TLS_CERT_ALTNAME_INVALID";
+  if (!trusted) return new CertificateRejected(verifyError);
   if (options.verifyName === undefined) return undefined;
   const certificate = peerCertificate(socket);
   if (certificate === undefined) return tlsFailure(null);
@@ -46,8 +46,8 @@ export function judgeServer(
 }
 
 /** Defaults to `E`, since an error without a code is not a certificate error. */
-function complaintCode(complaint: Error | null): string {
-  return complaint !== null && "code" in complaint ? String(complaint.code) : "E";
+function verifyErrorCode(verifyError: Error | null): string {
+  return verifyError !== null && "code" in verifyError ? String(verifyError.code) : "E";
 }
 
 /** Undefined when there is none, for which Bun may also return an empty object. */
@@ -56,7 +56,7 @@ export function peerCertificate(socket: TlsSocket): PeerCertificate | undefined 
   return certificate?.raw === undefined ? undefined : certificate;
 }
 
-export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: Shown): TlsInfo {
+export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: CertInfoOptions): TlsInfo {
   const certificate = withPeerName ? peerCertificate(socket) : undefined;
   return {
     version: socket.getTLSVersion(),
@@ -65,8 +65,8 @@ export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: Shown): T
     // Lazy, since few server logins need it.
     get endPoint() {
       if (endPoint !== "the peer's") return endPoint;
-      const shown = peerCertificate(socket);
-      return shown && serverEndPoint(shown.raw);
+      const peerCert = peerCertificate(socket);
+      return peerCert && channelBindingHash(peerCert.raw);
     },
     peerCommonName: certificate && subjectCommonName(certificate.raw),
     peerDistinguishedName: certificate && subjectDistinguishedName(certificate.raw),

@@ -48,7 +48,7 @@ export function subjectCommonName(certificateDer: Uint8Array): string | undefine
  * that is weak. Undefined if the signature has no such algorithm (Ed25519): then channel binding is not
  * possible.
  */
-export function serverEndPoint(certificateDer: Uint8Array): Uint8Array | undefined {
+export function channelBindingHash(certificateDer: Uint8Array): Uint8Array | undefined {
   const [certificate] = elements(certificateDer);
   const [, algorithm] = elements(certificate?.body ?? new Uint8Array());
   const [identifier, parameters] = elements(algorithm?.body ?? new Uint8Array());

@@ -32,11 +32,11 @@ export class Channel implements ConnHandler {
   #chunks: Uint8Array[] = [];
   #unread = 0;
   #closed: Error | undefined;
-  #securing = false;
+  #inHandshake = false;
   /** Whether the peer has sent a message after its startup packet. */
-  hasAnswered = false;
-  #gone = false;
-  #isBehind = false;
+  hasResponded = false;
+  #isDisconnected = false;
+  #needsDrain = false;
   #wake: (() => void) | undefined;
   /** Called when the peer closes the connection, even with no read pending. */
   onClosed: (() => void) | undefined;
@@ -77,7 +77,7 @@ export class Channel implements ConnHandler {
     for (;;) {
       const frame = this.#frames.shift();
       if (frame !== undefined) {
-        this.hasAnswered = true;
+        this.hasResponded = true;
         return frame;
       }
       for (const next of this.#decoder.push(await this.#chunk())) this.#frames.push(next);
@@ -91,8 +91,8 @@ export class Channel implements ConnHandler {
   /** Removes and returns the unread bytes, for the next owner of the connection. */
   takeRest(): Uint8Array[] {
     const rest = this.#frames.splice(0).map((frame) => frame.raw);
-    const half = this.#decoder.rest();
-    if (half.length > 0) rest.push(half);
+    const partial = this.#decoder.rest();
+    if (partial.length > 0) rest.push(partial);
     rest.push(...this.#chunks.splice(0));
     this.#unread = 0;
     return rest;
@@ -101,12 +101,12 @@ export class Channel implements ConnHandler {
   /** Transfers the connection. The new owner gets `onClose` even if it has already closed. */
   handOver(owner: ConnHandler): void {
     this.conn.handler = owner;
-    if (this.#gone) owner.onClose();
+    if (this.#isDisconnected) owner.onClose();
   }
 
   /** Runs a TLS handshake. It can only be interrupted by closing the connection. */
   async secure(handshake: Promise<void>): Promise<void> {
-    this.#securing = true;
+    this.#inHandshake = true;
     try {
       await handshake;
     } catch (error) {
@@ -116,7 +116,7 @@ export class Channel implements ConnHandler {
         cause: error,
       });
     } finally {
-      this.#securing = false;
+      this.#inHandshake = false;
     }
     this.conn.handler = this;
   }
@@ -124,9 +124,9 @@ export class Channel implements ConnHandler {
   /**
    * Rejects the pending operation. The connection stays open unless a TLS handshake is in progress.
    */
-  giveUp(reason: Error | PgpoolError): void {
+  abort(reason: Error | PgpoolError): void {
     this.#closed ??= reason;
-    if (this.#securing) this.conn.destroy();
+    if (this.#inHandshake) this.conn.destroy();
     this.#wake?.();
   }
 
@@ -139,18 +139,18 @@ export class Channel implements ConnHandler {
 
   /** Applies backpressure: resolves when more can be sent, or rejects on close. */
   async send(bytes: Uint8Array): Promise<void> {
-    this.#isBehind = !this.conn.send(bytes);
-    while (this.#isBehind) await this.#event();
+    this.#needsDrain = !this.conn.send(bytes);
+    while (this.#needsDrain) await this.#event();
   }
 
   onDrain(): void {
-    this.#isBehind = false;
+    this.#needsDrain = false;
     this.#wake?.();
   }
 
   onClose(error?: Error): void {
-    this.#gone = true;
-    this.giveUp(new ChannelClosed(error?.message ?? "connection closed", { cause: error }));
+    this.#isDisconnected = true;
+    this.abort(new ChannelClosed(error?.message ?? "connection closed", { cause: error }));
     this.onClosed?.();
   }
 

@@ -19,13 +19,13 @@ export interface ConnHandler {
    * The peer disconnected while reading was paused. Remaining data and `onClose` follow later. Not
    * all transports report this.
    */
-  onLeaving?(): void;
+  onHangup?(): void;
   /** Called exactly once, with an error unless one side has closed the connection normally. */
   onClose(error?: Error): void;
 }
 
 /** Ignores all events. */
-export const deaf: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
+export const noopHandler: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 
 export type PeerAddress =
   | { readonly kind: "tcp"; readonly host: string; readonly port: number }
@@ -44,7 +44,7 @@ export type ServerTls = {
   /** Certificate hash for channel binding (`channelBindingHash`). */
   readonly endPoint?: Uint8Array | undefined;
   /** Builds the error sent over TLS to a client whose certificate is rejected. */
-  readonly farewell?: ((failure: Error) => Uint8Array) | undefined;
+  readonly rejectionMessage?: ((failure: Error) => Uint8Array) | undefined;
 };
 
 export type ClientTls = {
@@ -89,7 +89,7 @@ export interface Conn {
   /** Undefined until TLS is established. */
   readonly tls: TlsInfo | undefined;
   /** The peer's UID on a Unix socket, if available. */
-  readonly peerAccountId?: number | undefined;
+  readonly peerUid?: number | undefined;
   handler: ConnHandler;
 
   /**
@@ -100,7 +100,7 @@ export interface Conn {
   /** Bytes accepted by `send` and not yet handed to the kernel. */
   readonly buffered: number;
   /** Whether the transport calls `onHangup`. */
-  readonly reportsLeaving?: boolean;
+  readonly reportsHangup?: boolean;
   /** For a new TCP connection, before TLS. The runtimes' sockets support only `idleSeconds`. */
   setTcpOptions?(options: TcpOptions): void;
   pause(): void;
@@ -109,7 +109,7 @@ export interface Conn {
    * Flushes, then closes. No more data is delivered. `peerIsClosing`: the peer has announced that
    * it is closing too, so there is no need to linger.
    */
-  end(peerLeaves?: boolean): void;
+  end(peerIsClosing?: boolean): void;
   /** Closes immediately. */
   destroy(): void;
   /**
@@ -154,7 +154,7 @@ export interface InheritedSockets {
   /** Returns the descriptor, which the caller must close; undefined when there is none for this address. */
   take(name: string): number | undefined;
   /** Whether the other process is still accepting on them. */
-  readonly areTheirs: boolean;
+  readonly areShared: boolean;
   /** Resolves when this process must accept clients. */
   readonly mayAccept: Promise<void>;
 }

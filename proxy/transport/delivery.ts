@@ -13,27 +13,27 @@ import { scheduleImmediate } from "./immediate.ts";
 export const lingerMs = 2_000;
 
 /** Placeholder until a handler is set. Data is queued meanwhile. */
-const nobody: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
+const noHandler: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 
 /** The connection that owns a `Delivery`. */
 export interface DeliveryOwner {
   /** A handler has thrown. The connection must be closed, since messages may be lost. */
-  onThrown(error: Error): void;
+  onHandlerError(error: Error): void;
   /** All queued chunks have been delivered. */
   onDelivered?(): void;
 }
 
 export class Delivery {
-  #handler: ConnHandler = nobody;
+  #handler: ConnHandler = noHandler;
   /** Undefined in the normal case, when chunks go straight to the handler. */
-  #held: Uint8Array[] | undefined = [];
+  #queued: Uint8Array[] | undefined = [];
   #paused = false;
-  #settling = false;
+  #inHandshake = false;
   /** Only `onClose` may follow. */
   #muted = false;
   /** Queued chunks may remain after the close. */
-  #over = false;
-  #told = false;
+  #isClosed = false;
+  #closeReported = false;
   readonly #owner: DeliveryOwner;
 
   constructor(owner: DeliveryOwner) {
@@ -45,7 +45,7 @@ export class Delivery {
   }
 
   set handler(handler: ConnHandler) {
-    const first = this.#handler === nobody;
+    const first = this.#handler === noHandler;
     this.#handler = handler;
     if (first) this.#release();
   }
@@ -54,30 +54,30 @@ export class Delivery {
     return this.#paused;
   }
 
-  get holdsData(): boolean {
-    return this.#held !== undefined && this.#held.length > 0;
+  get hasQueuedData(): boolean {
+    return this.#queued !== undefined && this.#queued.length > 0;
   }
 
   /** `chunk` is copied if it is needed after this call. */
   data(chunk: Uint8Array): void {
-    if (this.#held !== undefined) {
-      this.#held.push(copyOfChunk(chunk));
+    if (this.#queued !== undefined) {
+      this.#queued.push(copyOfChunk(chunk));
       return;
     }
     if (this.#muted) return;
     try {
       this.#handler.onData(chunk);
     } catch (error) {
-      this.#owner.onThrown(asError(error));
+      this.#owner.onHandlerError(asError(error));
     }
   }
 
-  leaving(): void {
+  hangup(): void {
     if (this.#muted) return;
     try {
-      this.#handler.onLeaving?.();
+      this.#handler.onHangup?.();
     } catch (error) {
-      this.#owner.onThrown(asError(error));
+      this.#owner.onHandlerError(asError(error));
     }
   }
 
@@ -86,13 +86,13 @@ export class Delivery {
     try {
       this.#handler.onDrain();
     } catch (error) {
-      this.#owner.onThrown(asError(error));
+      this.#owner.onHandlerError(asError(error));
     }
   }
 
   pause(): void {
     this.#paused = true;
-    this.#held ??= [];
+    this.#queued ??= [];
   }
 
   /** Data read while paused is delivered first, in a microtask. */
@@ -103,18 +103,18 @@ export class Delivery {
   }
 
   /** Queues chunks during the TLS handshake, independently of `pause`. */
-  settle(): void {
-    this.#settling = true;
-    this.#held ??= [];
+  beginHandshake(): void {
+    this.#inHandshake = true;
+    this.#queued ??= [];
   }
 
   /**
    * Resumes delivery on a later loop iteration. Application data may arrive with the end of the
    * handshake, and the caller must be able to set its handler first.
    */
-  settled(): void {
+  endHandshake(): void {
     scheduleImmediate(() => {
-      this.#settling = false;
+      this.#inHandshake = false;
       this.#release();
     });
   }
@@ -122,62 +122,62 @@ export class Delivery {
   /** From now on nothing but `onClose` reaches the handler. */
   mute(): void {
     this.#muted = true;
-    this.#held = undefined;
-    if (this.#over) queueMicrotask(() => this.#tell(undefined));
+    this.#queued = undefined;
+    if (this.#isClosed) queueMicrotask(() => this.#reportClose(undefined));
   }
 
   /** On a clean close, delivers queued chunks first. On error, drops them. */
   close(error?: Error): void {
-    if (this.#over) return;
-    this.#over = true;
-    const waits = error === undefined && this.#held !== undefined && this.#held.length > 0;
-    if (!waits) this.#tell(error);
+    if (this.#isClosed) return;
+    this.#isClosed = true;
+    const waits = error === undefined && this.#queued !== undefined && this.#queued.length > 0;
+    if (!waits) this.#reportClose(error);
   }
 
   /**
    * Drops queued chunks and calls `onClose` in a microtask, since the caller may be the handler.
    */
   closeSoon(error?: Error): void {
-    this.#over = true;
+    this.#isClosed = true;
     this.#muted = true;
-    this.#held = undefined;
-    queueMicrotask(() => this.#tell(error));
+    this.#queued = undefined;
+    queueMicrotask(() => this.#reportClose(error));
   }
 
   #release(): void {
-    if (this.#held === undefined) return;
-    if (this.#held.length > 0 || this.#over) {
-      queueMicrotask(() => this.#deliverHeld());
-    } else if (this.#mayFlow()) {
-      this.#held = undefined;
+    if (this.#queued === undefined) return;
+    if (this.#queued.length > 0 || this.#isClosed) {
+      queueMicrotask(() => this.#deliverQueued());
+    } else if (this.#canDeliver()) {
+      this.#queued = undefined;
     }
   }
 
-  #mayFlow(): boolean {
-    return !this.#paused && !this.#settling && this.#handler !== nobody;
+  #canDeliver(): boolean {
+    return !this.#paused && !this.#inHandshake && this.#handler !== noHandler;
   }
 
-  #deliverHeld(): void {
-    const held = this.#held;
-    if (held === undefined || !this.#mayFlow()) return;
-    this.#held = undefined;
-    for (const [index, chunk] of held.entries()) {
+  #deliverQueued(): void {
+    const queued = this.#queued;
+    if (queued === undefined || !this.#canDeliver()) return;
+    this.#queued = undefined;
+    for (const [index, chunk] of queued.entries()) {
       this.data(chunk);
       if (this.#muted) return;
-      if (!this.#mayFlow()) {
-        this.#held = held.slice(index + 1);
+      if (!this.#canDeliver()) {
+        this.#queued = queued.slice(index + 1);
         return;
       }
     }
-    if (this.#over) this.#tell(undefined);
+    if (this.#isClosed) this.#reportClose(undefined);
     else this.#owner.onDelivered?.();
   }
 
-  #tell(error: Error | undefined): void {
-    if (this.#told) return;
-    this.#told = true;
+  #reportClose(error: Error | undefined): void {
+    if (this.#closeReported) return;
+    this.#closeReported = true;
     this.#muted = true;
-    this.#held = undefined;
+    this.#queued = undefined;
     try {
       this.#handler.onClose(error);
     } catch {

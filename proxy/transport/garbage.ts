@@ -22,18 +22,18 @@ export class ChunkGarbage {
   readonly #collector: Collector;
   #youngBytes = 0;
   /** Since the last full GC. */
-  #leastHeapSize = Number.POSITIVE_INFINITY;
-  #mayCollectAllAt = 0;
+  #minHeapSize = Number.POSITIVE_INFINITY;
+  #nextFullGcAt = 0;
 
   constructor(collector: Collector) {
     this.#collector = collector;
   }
 
   count(size: number): void {
-    const wasDue = this.#youngBytes >= YOUNG_BYTES_MAX;
+    const wasScheduled = this.#youngBytes >= YOUNG_BYTES_MAX;
     this.#youngBytes += size;
     // Deferred, because the current chunk is live until its handler returns.
-    if (!wasDue && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.collect());
+    if (!wasScheduled && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.collect());
   }
 
   /** Runs a minor GC, then a full GC if too much has survived. */
@@ -41,11 +41,11 @@ export class ChunkGarbage {
     const collector = this.#collector;
     this.#youngBytes = 0;
     const heapSize = collector.collectYoung();
-    this.#leastHeapSize = Math.min(this.#leastHeapSize, heapSize);
-    const began = collector.now();
-    if (heapSize - this.#leastHeapSize < OLD_BYTES_MAX || began < this.#mayCollectAllAt) return;
-    this.#leastHeapSize = collector.collectAll();
-    this.#mayCollectAllAt = began + (collector.now() - began) / TIME_SHARE_MAX;
+    this.#minHeapSize = Math.min(this.#minHeapSize, heapSize);
+    const startedAt = collector.now();
+    if (heapSize - this.#minHeapSize < OLD_BYTES_MAX || startedAt < this.#nextFullGcAt) return;
+    this.#minHeapSize = collector.collectAll();
+    this.#nextFullGcAt = startedAt + (collector.now() - startedAt) / TIME_SHARE_MAX;
   }
 }
 

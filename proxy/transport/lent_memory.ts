@@ -3,13 +3,13 @@
  * it was passed to another connection's `send`.
  */
 
-const lent = new WeakSet<ArrayBufferLike>();
+const borrowed = new WeakSet<ArrayBufferLike>();
 
 /** Chunks in this memory must be copied to be retained. */
-export function markAsLent(memory: Uint8Array): void {
-  lent.add(memory.buffer);
+export function markAsBorrowed(memory: Uint8Array): void {
+  borrowed.add(memory.buffer);
 }
 
-export function isLent(bytes: Uint8Array): boolean {
-  return lent.has(bytes.buffer);
+export function isBorrowed(bytes: Uint8Array): boolean {
+  return borrowed.has(bytes.buffer);
 }

@@ -4,7 +4,7 @@ import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { ListenAddress, Listener } from "./conn.ts";
-import { distinct } from "./overlap.ts";
+import { dedupeAddresses } from "./overlap.ts";
 
 /** As in Pgpool-II. */
 const BACKLOG_MAX = 10_000;
@@ -60,11 +60,11 @@ export async function openListeners<Client>(
 ): Promise<readonly Listener[]> {
   const listeners: Listener[] = [];
   const failures: string[] = [];
-  const { addresses: places, repeated } = await distinct(withoutLongPaths(addresses, log));
-  for (const name of repeated) {
+  const { addresses: unique, duplicates } = await dedupeAddresses(withoutLongPaths(addresses, log));
+  for (const name of duplicates) {
     log.write("LOG", `"${name}" is listened at already, under another name`);
   }
-  for (const address of places) {
+  for (const address of unique) {
     const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;
     log.write("LOG", `Setting up socket for ${name}`);
     try {
@@ -72,11 +72,11 @@ export async function openListeners<Client>(
     } catch (error) {
       const reason = reasonOf(error);
       failures.push(`${name}: ${reason}`);
-      if (address.kind === "unix" || isTaken(error)) {
+      if (address.kind === "unix" || isAddressInUse(error)) {
         await Promise.all(listeners.map((listener) => listener.close()));
         throw new ConfigError(`failed to bind a socket: "${name}"`, {
           detail: `bind socket failed with error: "${reason}"`,
-          hint: isTaken(error) ? inUseHint : undefined,
+          hint: isAddressInUse(error) ? inUseHint : undefined,
         });
       }
       const detail = `bind on socket failed with error "${reason}"`;
@@ -97,19 +97,19 @@ export async function openListeners<Client>(
  */
 function withoutLongPaths(addresses: readonly ListenAddress[], log: Log): readonly ListenAddress[] {
   const isUnix = ({ kind }: ListenAddress): boolean => kind === "unix";
-  const possible = addresses.filter((address) => {
+  const usable = addresses.filter((address) => {
     if (address.kind === "tcp") return true;
     if (Buffer.byteLength(address.path) <= SOCKET_PATH_BYTES_MAX) return true;
-    const most = `maximum ${SOCKET_PATH_BYTES_MAX} bytes`;
-    log.write("WARNING", `Unix-domain socket path "${address.path}" is too long (${most})`);
+    const limit = `maximum ${SOCKET_PATH_BYTES_MAX} bytes`;
+    log.write("WARNING", `Unix-domain socket path "${address.path}" is too long (${limit})`);
     return false;
   });
-  if (addresses.some(isUnix) && !possible.some(isUnix)) {
+  if (addresses.some(isUnix) && !usable.some(isUnix)) {
     throw new ConfigError("could not create any Unix-domain sockets", {
       hint: "Shorten unix_socket_directories.",
     });
   }
-  return possible;
+  return usable;
 }
 
 /** strerror(3) messages for common errors. */
@@ -127,6 +127,6 @@ function reasonOf(error: unknown): string {
 }
 
 /** Fatal, because pgpool would appear to work while another process owns the port. */
-function isTaken(error: unknown): boolean {
+function isAddressInUse(error: unknown): boolean {
   return error instanceof Error && (error as { code?: unknown }).code === "EADDRINUSE";
 }

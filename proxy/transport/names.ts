@@ -10,9 +10,9 @@ import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 
 /** Wraps a transport so that connects survive DNS failures once a name has resolved. */
-export function withKnownNames(transport: Transport, log: Log): Transport {
-  const names = new KnownNames(resolveHost, log);
-  const resolve = (host: string) => names.resolve(host);
+export function withDnsCache(transport: Transport, log: Log): Transport {
+  const cache = new DnsCache(resolveHost, log);
+  const resolve = (host: string) => cache.resolve(host);
   return {
     ...transport,
     connect: (target, options) =>
@@ -20,23 +20,23 @@ export function withKnownNames(transport: Transport, log: Log): Transport {
   };
 }
 
-type Name = {
+type DnsEntry = {
   /** Undefined until first resolved. */
   addresses: readonly string[] | undefined;
   /** The lookup in progress, shared by all callers. */
-  asked: Promise<readonly string[]> | undefined;
-  missing: boolean;
+  pending: Promise<readonly string[]> | undefined;
+  isStale: boolean;
 };
 
 /** How long to wait for DNS before using the cached addresses. */
-const PATIENCE_MS = 1000;
+const LOOKUP_TIMEOUT_MS = 1000;
 /** The shorter timeout after a failed lookup. */
-const SHORT_PATIENCE_MS = 200;
+const RETRY_TIMEOUT_MS = 200;
 
-export class KnownNames {
+export class DnsCache {
   readonly #lookup: (host: string) => Promise<readonly string[]>;
   readonly #log: Log;
-  readonly #names = new Map<string, Name>();
+  readonly #entries = new Map<string, DnsEntry>();
 
   constructor(lookup: (host: string) => Promise<readonly string[]>, log: Log) {
     this.#lookup = lookup;
@@ -46,57 +46,57 @@ export class KnownNames {
   /** Rejects with the resolver's error if nothing is cached. */
   async resolve(host: string): Promise<readonly string[]> {
     if (isIP(host) !== 0) return [host];
-    const name = this.#names.get(host) ?? {
+    const entry = this.#entries.get(host) ?? {
       addresses: undefined,
-      asked: undefined,
-      missing: false,
+      pending: undefined,
+      isStale: false,
     };
-    this.#names.set(host, name);
-    name.asked ??= this.#ask(host, name);
-    const { asked } = name;
-    if (name.addresses === undefined) return await asked;
-    const found = await within(name.missing ? SHORT_PATIENCE_MS : PATIENCE_MS, asked);
-    const { addresses } = name;
-    if (found !== undefined || addresses === undefined) return found ?? (await asked);
-    if (!name.missing) {
+    this.#entries.set(host, entry);
+    entry.pending ??= this.#refresh(host, entry);
+    const { pending } = entry;
+    if (entry.addresses === undefined) return await pending;
+    const found = await withTimeout(entry.isStale ? RETRY_TIMEOUT_MS : LOOKUP_TIMEOUT_MS, pending);
+    const { addresses } = entry;
+    if (found !== undefined || addresses === undefined) return found ?? (await pending);
+    if (!entry.isStale) {
       const message = `host name "${host}" could not be resolved: its last address is used`;
       this.#log.write("WARNING", message, { detail: addresses.join(", ") });
     }
-    name.missing = true;
+    entry.isStale = true;
     return addresses;
   }
 
-  async #ask(host: string, name: Name): Promise<readonly string[]> {
+  async #refresh(host: string, entry: DnsEntry): Promise<readonly string[]> {
     try {
       const addresses = await this.#lookup(host);
-      if (name.missing) this.#log.write("LOG", `host name "${host}" is resolved again`);
-      name.addresses = addresses;
-      name.missing = false;
-      this.#takeOver(addresses);
+      if (entry.isStale) this.#log.write("LOG", `host name "${host}" is resolved again`);
+      entry.addresses = addresses;
+      entry.isStale = false;
+      this.#dropReassigned(addresses);
       return addresses;
     } finally {
-      name.asked = undefined;
+      entry.pending = undefined;
     }
   }
 
   /** Drops stale addresses that now belong to another name. */
-  #takeOver(addresses: readonly string[]): void {
-    for (const other of this.#names.values()) {
-      if (!other.missing || other.addresses === undefined) continue;
-      const left = other.addresses.filter((address) => !addresses.includes(address));
-      other.addresses = left.length > 0 ? left : undefined;
+  #dropReassigned(addresses: readonly string[]): void {
+    for (const other of this.#entries.values()) {
+      if (!other.isStale || other.addresses === undefined) continue;
+      const remaining = other.addresses.filter((address) => !addresses.includes(address));
+      other.addresses = remaining.length > 0 ? remaining : undefined;
     }
   }
 }
 
 /** Resolves to undefined on failure or timeout. */
-function within<T>(ms: number, asked: Promise<T>): Promise<T | undefined> {
+function withTimeout<T>(ms: number, pending: Promise<T>): Promise<T | undefined> {
   return new Promise((resolve) => {
     const timer = setTimeout(() => resolve(undefined), clampDelay(ms));
     const end = (value?: T) => {
       clearTimeout(timer);
       resolve(value);
     };
-    asked.then(end, () => end());
+    pending.then(end, () => end());
   });
 }

@@ -13,8 +13,8 @@ import {
   type TlsOptions,
   connect as tlsConnect,
 } from "node:tls";
-import { bindAll, connectAny, listenUnix, plainAddress } from "./address.ts";
-import { serverEndPoint, subjectCommonName } from "./certificate.ts";
+import { bindAll, connectAny, listenUnix, unmapIpv4 } from "./address.ts";
+import { channelBindingHash, subjectCommonName } from "./certificate.ts";
 import type {
   ClientTls,
   Conn,
@@ -36,7 +36,7 @@ import {
   secureOptionsOf,
   tlsFailure,
 } from "./handshake.ts";
-import { type DialAddress, truthful } from "./refusal.ts";
+import { type DialAddress, withActualError } from "./refusal.ts";
 
 export const nodeTransport: Transport = {
   name: "node",
@@ -50,7 +50,7 @@ export const nodeTransport: Transport = {
   },
 
   async connect(target, options) {
-    return await connectAny(target, options, truthful(dial));
+    return await connectAny(target, options, withActualError(dial));
   },
 };
 
@@ -60,11 +60,11 @@ const underDeno = "Deno" in globalThis;
 type Handshake = {
   readonly resolve: () => void;
   readonly reject: (error: Error) => void;
-  readonly judge: (socket: TLSSocket) => Error | undefined;
+  readonly verify: (socket: TLSSocket) => Error | undefined;
   readonly withPeerName: boolean;
   /** The local certificate's hash. A TLS client uses the peer's. */
   readonly endPoint: Uint8Array | undefined | "the peer's";
-  readonly farewell?: ServerTls["farewell"];
+  readonly rejectionMessage?: ServerTls["rejectionMessage"];
 };
 
 class NodeConn implements Conn {
@@ -78,7 +78,7 @@ class NodeConn implements Conn {
   #error: Error | undefined;
   #handshake: Handshake | undefined;
   #linger: ReturnType<typeof setTimeout> | undefined;
-  readonly #delivery = new Delivery({ onThrown: (error) => this.#abort(error) });
+  readonly #delivery = new Delivery({ onHandlerError: (error) => this.#abort(error) });
 
   constructor(socket: Socket, peer: PeerAddress) {
     this.peer = peer;
@@ -145,7 +145,7 @@ class NodeConn implements Conn {
   }
 
   startServerTls(options: ServerTls, received?: Uint8Array): Promise<void> {
-    const judge = (socket: TLSSocket) => {
+    const verify = (socket: TLSSocket) => {
       const direct = received !== undefined;
       if (direct && socket.alpnProtocol !== postgresqlAlpn) return alpnMissing();
       // A client certificate is optional, but must be valid if presented.
@@ -154,9 +154,14 @@ class NodeConn implements Conn {
         ? tlsFailure(asError(socket.authorizationError))
         : undefined;
     };
-    const { endPoint, farewell } = options;
-    const terms = { judge, withPeerName: options.ca !== undefined, endPoint, farewell };
-    return this.#upgrade(terms, (raw) => {
+    const { endPoint, rejectionMessage } = options;
+    const handshakeOptions = {
+      verify,
+      withPeerName: options.ca !== undefined,
+      endPoint,
+      rejectionMessage,
+    };
+    return this.#upgrade(handshakeOptions, (raw) => {
       if (underDeno && options.crl !== undefined) {
         throw new Error("certificate revocation lists have no effect under Deno");
       }
@@ -175,8 +180,8 @@ class NodeConn implements Conn {
   }
 
   startClientTls(options: ClientTls): Promise<void> {
-    const judge = (socket: TLSSocket) => judgeServer(options, socket);
-    return this.#upgrade({ judge, withPeerName: false, endPoint: "the peer's" }, (raw) => {
+    const verify = (socket: TLSSocket) => verifyServer(options, socket);
+    return this.#upgrade({ verify, withPeerName: false, endPoint: "the peer's" }, (raw) => {
       const socket = tlsConnect({ socket: raw, ...clientOptions(options) });
       socket.once("secureConnect", () => this.#onHandshake(socket));
       socket.once("error", (error) => this.#abort(tlsFailure(error)));
@@ -185,20 +190,20 @@ class NodeConn implements Conn {
   }
 
   #upgrade(
-    terms: Omit<Handshake, "resolve" | "reject">,
+    handshakeOptions: Omit<Handshake, "resolve" | "reject">,
     begin: (raw: Socket) => void,
   ): Promise<void> {
     return new Promise((resolve, reject) => {
       if (this.#phase !== "open") return reject(new Error("connection is closed"));
-      if (this.#delivery.holdsData) {
+      if (this.#delivery.hasQueuedData) {
         const refusal = plainBytesBeforeTls();
         reject(refusal);
         this.#abort(refusal);
         return;
       }
       const raw = this.#socket;
-      this.#handshake = { ...terms, resolve, reject };
-      this.#delivery.settle();
+      this.#handshake = { ...handshakeOptions, resolve, reject };
+      this.#delivery.beginHandshake();
       raw.removeAllListeners("data");
       raw.removeAllListeners("drain");
       raw.removeAllListeners("end");
@@ -220,11 +225,11 @@ class NodeConn implements Conn {
     }
     this.#socket.removeAllListeners("close");
     this.#socket = socket;
-    const failure = handshake.judge(socket);
+    const failure = handshake.verify(socket);
     if (failure !== undefined) {
       socket.on("error", ignore);
-      if (handshake.farewell === undefined) this.#abort(failure);
-      else this.#dismiss(handshake.farewell(failure), failure);
+      if (handshake.rejectionMessage === undefined) this.#abort(failure);
+      else this.#rejectClient(handshake.rejectionMessage(failure), failure);
       return;
     }
     this.#handshake = undefined;
@@ -232,7 +237,7 @@ class NodeConn implements Conn {
     this.#listenTo(socket);
     if (this.#delivery.paused) this.#stopReading();
     handshake.resolve();
-    this.#delivery.settled();
+    this.#delivery.endHandshake();
   }
 
   #listenTo(socket: Socket): void {
@@ -243,7 +248,7 @@ class NodeConn implements Conn {
     socket.on("drain", () => {
       if (this.#phase === "open") this.#delivery.drained();
     });
-    socket.on("end", () => this.#onPeerFinished());
+    socket.on("end", () => this.#onPeerEnd());
     socket.on("error", (error) => {
       this.#error ??= error;
     });
@@ -254,7 +259,7 @@ class NodeConn implements Conn {
    * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
    * peer keeps reading, then close.
    */
-  #onPeerFinished(): void {
+  #onPeerEnd(): void {
     if (this.#phase !== "open") return;
     this.#phase = "ending";
     this.#delivery.close();
@@ -291,14 +296,14 @@ class NodeConn implements Conn {
    * The runtime sends no TLS alert for an invalid certificate, but the handshake is complete, so
    * send an error message. The owner sees a closed connection, and further input is discarded.
    */
-  #dismiss(farewell: Uint8Array, failure: Error): void {
+  #rejectClient(rejectionMessage: Uint8Array, failure: Error): void {
     this.#phase = "closed";
     this.#failHandshake(() => failure);
     this.#delivery.closeSoon(failure);
     // Discard input, because closing with unread data sends an RST.
     this.#startReading();
     this.#socket.once("close", () => clearTimeout(this.#linger));
-    this.#socket.end(farewell);
+    this.#socket.end(rejectionMessage);
     this.#linger = setTimeout(() => this.#closeSockets(), lingerMs);
   }
 
@@ -342,7 +347,7 @@ function denoHandle(raw: Socket & { readonly _handle?: DenoHandle | null }) {
 /** Ignores errors on a socket whose close was already reported. */
 function ignore(): void {}
 
-function judgeServer(options: ClientTls, socket: TLSSocket): Error | undefined {
+function verifyServer(options: ClientTls, socket: TLSSocket): Error | undefined {
   if (options.ca === undefined && options.verifyName === undefined) return undefined;
   if (!socket.authorized) return new CertificateRejected(asError(socket.authorizationError));
   if (options.verifyName === undefined) return undefined;
@@ -370,8 +375,8 @@ function tlsInfo(
     // Lazy, since few server logins need it.
     get endPoint() {
       if (endPoint !== "the peer's") return endPoint;
-      const shown = peerCertificate(socket);
-      return shown && serverEndPoint(shown.raw);
+      const peerCert = peerCertificate(socket);
+      return peerCert && channelBindingHash(peerCert.raw);
     },
     peerCommonName: certificate && subjectCommonName(certificate.raw),
     peerDistinguishedName: certificate && subjectDistinguishedName(certificate.raw),
@@ -416,25 +421,25 @@ function dial(address: DialAddress, signal: AbortSignal): Promise<Conn> {
   return new Promise((resolve, reject) => {
     const socket =
       address.kind === "unix" ? connect(address.path) : connect(address.port, address.host);
-    const giveUp = () => socket.destroy();
-    signal.addEventListener("abort", giveUp, { once: true });
+    const abort = () => socket.destroy();
+    signal.addEventListener("abort", abort, { once: true });
     socket.once("error", reject);
     socket.once("connect", () => {
-      signal.removeEventListener("abort", giveUp);
+      signal.removeEventListener("abort", abort);
       socket.off("error", reject);
       resolve(new NodeConn(socket, address.kind === "unix" ? { kind: "unix" } : address));
     });
   });
 }
 
-type Place = { readonly host: string; readonly port: number; readonly backlog: number };
+type BindAddress = { readonly host: string; readonly port: number; readonly backlog: number };
 
 async function bind(
-  place: Place | { readonly path: string },
+  bindAddress: BindAddress | { readonly path: string },
   onConn: (conn: Conn) => void,
 ): Promise<Listener> {
-  const server = createServer((socket) => accept(socket, place, onConn));
-  await listening(server, place);
+  const server = createServer((socket) => accept(socket, bindAddress, onConn));
+  await listening(server, bindAddress);
   const address = server.address();
   return {
     port: address !== null && typeof address === "object" ? address.port : undefined,
@@ -445,10 +450,13 @@ async function bind(
   };
 }
 
-function listening(server: Server, place: Place | { readonly path: string }): Promise<void> {
+function listening(
+  server: Server,
+  bindAddress: BindAddress | { readonly path: string },
+): Promise<void> {
   return new Promise((resolve, reject) => {
     server.once("error", reject);
-    server.listen(place, () => {
+    server.listen(bindAddress, () => {
       server.off("error", reject);
       // A failed accept, such as EMFILE, affects only one client.
       server.on("error", ignore);
@@ -459,10 +467,10 @@ function listening(server: Server, place: Place | { readonly path: string }): Pr
 
 function accept(
   socket: Socket,
-  place: Place | { readonly path: string },
+  bindAddress: BindAddress | { readonly path: string },
   onConn: (conn: Conn) => void,
 ): void {
-  const peer = "path" in place ? ({ kind: "unix" } as const) : remotePeer(socket);
+  const peer = "path" in bindAddress ? ({ kind: "unix" } as const) : remotePeer(socket);
   if (peer === undefined) {
     socket.on("error", ignore);
     socket.destroy();
@@ -481,5 +489,5 @@ function accept(
 function remotePeer(socket: Socket): PeerAddress | undefined {
   const { remoteAddress, remotePort } = socket;
   if (remoteAddress === undefined || remotePort === undefined) return undefined;
-  return { kind: "tcp", host: plainAddress(remoteAddress), port: remotePort };
+  return { kind: "tcp", host: unmapIpv4(remoteAddress), port: remotePort };
 }

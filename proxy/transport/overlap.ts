@@ -14,40 +14,40 @@ type Resolve = (host: string) => Promise<readonly string[]>;
 type Distinct = {
   readonly addresses: readonly ListenAddress[];
   /** As written in pgpool.conf. */
-  readonly repeated: readonly string[];
+  readonly duplicates: readonly string[];
 };
 
 /** An unresolvable name is retained, and fails later at bind. */
-export async function distinct(
+export async function dedupeAddresses(
   addresses: readonly ListenAddress[],
   resolve: Resolve = resolveHost,
 ): Promise<Distinct> {
   const hosts = addresses.flatMap((address) => (address.kind === "tcp" ? [address.host] : []));
-  const taken = new Set<string>();
-  const kept: ListenAddress[] = [];
-  const repeated: string[] = [];
+  const seen = new Set<string>();
+  const unique: ListenAddress[] = [];
+  const duplicates: string[] = [];
   for (const address of addresses) {
     if (address.kind === "unix") {
-      const place = realSocketPath(address.path);
-      if (taken.has(place)) repeated.push(address.path);
-      else kept.push(address);
-      taken.add(place);
+      const endpoint = realSocketPath(address.path);
+      if (seen.has(endpoint)) duplicates.push(address.path);
+      else unique.push(address);
+      seen.add(endpoint);
       continue;
     }
-    const places = await placesOf(address.host, hosts, resolve);
-    const free = places.filter((place) => !taken.has(place));
-    for (const place of free) taken.add(place);
-    if (free.length === 0) repeated.push(address.host);
-    else if (free.length === places.length && !free.some(isWildcard)) kept.push(address);
-    else kept.push(...free.map((host) => ({ ...address, host })));
+    const endpoints = await endpointsOf(address.host, hosts, resolve);
+    const free = endpoints.filter((endpoint) => !seen.has(endpoint));
+    for (const endpoint of free) seen.add(endpoint);
+    if (free.length === 0) duplicates.push(address.host);
+    else if (free.length === endpoints.length && !free.some(isWildcard)) unique.push(address);
+    else unique.push(...free.map((host) => ({ ...address, host })));
   }
-  return { addresses: kept, repeated };
+  return { addresses: unique, duplicates };
 }
 
 const isWildcard = (host: string): boolean => host === "*" || host === "0.0.0.0";
 
 /** The addresses of a host. `*` and `::` mean all addresses of both families. */
-async function placesOf(
+async function endpointsOf(
   host: string,
   hosts: readonly string[],
   resolve: Resolve,

@@ -19,7 +19,7 @@ export function codeOf(error: unknown): string | undefined {
 }
 
 /** Errors that Bun may misreport as ECONNREFUSED. */
-const reasonsOfOurs: readonly string[] = [
+const LOCAL_ERROR_CODES: readonly string[] = [
   "EMFILE",
   "ENFILE",
   "ENOMEM",
@@ -35,7 +35,7 @@ const reasonsOfOurs: readonly string[] = [
  * Recovers a misreported error by connecting a UDP socket to the address, which sends nothing but
  * fails for the same local reasons.
  */
-export async function trueFailure(error: unknown, address: DialAddress): Promise<unknown> {
+export async function actualConnectError(error: unknown, address: DialAddress): Promise<unknown> {
   if (codeOf(error) !== "ECONNREFUSED" || !("Bun" in globalThis)) return error;
   const hostname = address.kind === "tcp" ? address.host : "127.0.0.1";
   try {
@@ -47,20 +47,20 @@ export async function trueFailure(error: unknown, address: DialAddress): Promise
     return error;
   } catch (reason) {
     const code = codeOf(reason);
-    if (code === undefined || !reasonsOfOurs.includes(code)) return error;
+    if (code === undefined || !LOCAL_ERROR_CODES.includes(code)) return error;
     return systemError(code, `connect ${code} ${hostname}`);
   }
 }
 
 /** Wraps `dial` so that it rejects with the actual error. */
-export function truthful<T>(
+export function withActualError<T>(
   dial: (address: DialAddress, signal: AbortSignal) => Promise<T>,
 ): typeof dial {
   return async (address, signal) => {
     try {
       return await dial(address, signal);
     } catch (error) {
-      throw await trueFailure(error, address);
+      throw await actualConnectError(error, address);
     }
   };
 }
@@ -72,15 +72,15 @@ const DISCARD_PORT = 9;
  * Whether connect failed because this host has no address in the family, such as `::1` without
  * IPv6. The results for the other addresses take precedence over such an error.
  */
-export function isForeignFamily(error: unknown, address: DialAddress): boolean {
+export function isUnavailableFamily(error: unknown, address: DialAddress): boolean {
   if (address.kind === "unix") return false;
   const code = codeOf(error);
   if (code !== "EADDRNOTAVAIL" && code !== "ENETUNREACH" && code !== "EAFNOSUPPORT") return false;
   const family = `IPv${isIP(address.host)}`;
   const isLocal = address.host === "::1" || address.host.startsWith("127.");
-  const own = Object.values(networkInterfaces()).flatMap((each) => each ?? []);
-  return !own.some((each) => each.family === family && (isLocal || reachesOthers(each)));
+  const local = Object.values(networkInterfaces()).flatMap((each) => each ?? []);
+  return !local.some((each) => each.family === family && (isLocal || isRoutable(each)));
 }
 
-const reachesOthers = (own: { readonly address: string; readonly internal: boolean }): boolean =>
-  !own.internal && !own.address.toLowerCase().startsWith("fe80:");
+const isRoutable = (local: { readonly address: string; readonly internal: boolean }): boolean =>
+  !local.internal && !local.address.toLowerCase().startsWith("fe80:");

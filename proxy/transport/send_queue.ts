@@ -3,16 +3,16 @@
  * coalesced.
  */
 import { copyOfChunk, countGarbage } from "./garbage.ts";
-import { isLent } from "./lent_memory.ts";
+import { isBorrowed } from "./lent_memory.ts";
 
 /** Smaller chunks are coalesced, since a system call costs more than the copy. */
 const smallBytes = 16 * 1024;
 const joinedBytesMax = 64 * 1024;
 /** The array is compacted after this many consumed entries. */
-const spentMax = 1024;
+const CONSUMED_MAX = 1024;
 
 /** Replaces a sent chunk so that it can be freed before compaction. */
-const spent = new Uint8Array(0);
+const CONSUMED = new Uint8Array(0);
 
 export class SendQueue {
   #chunks: Uint8Array[] = [];
@@ -24,7 +24,7 @@ export class SendQueue {
   }
 
   push(chunk: Uint8Array): void {
-    this.#chunks.push(isLent(chunk) ? copyOfChunk(chunk) : chunk);
+    this.#chunks.push(isBorrowed(chunk) ? copyOfChunk(chunk) : chunk);
     this.#bytes += chunk.length;
   }
 
@@ -43,12 +43,12 @@ export class SendQueue {
       this.#chunks[this.#head] = head.subarray(bytes);
       return;
     }
-    this.#chunks[this.#head] = spent;
+    this.#chunks[this.#head] = CONSUMED;
     this.#head += 1;
     if (this.#head === this.#chunks.length) {
       this.#chunks = [];
       this.#head = 0;
-    } else if (this.#head >= spentMax) {
+    } else if (this.#head >= CONSUMED_MAX) {
       this.#chunks = this.#chunks.slice(this.#head);
       this.#head = 0;
     }

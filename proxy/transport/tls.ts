@@ -9,7 +9,7 @@ import type { Validity } from "../../core/config/certificate_end.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { type BackendTls, isTlsOptional } from "../backend/backend_tls.ts";
-import { serverEndPoint } from "./certificate.ts";
+import { channelBindingHash } from "./certificate.ts";
 import type { ClientTls, ServerTls } from "./conn.ts";
 
 /** The parameters this file reads. */
@@ -49,9 +49,9 @@ export function serverTlsOf(
   const tls: ServerTls = {
     key,
     cert,
-    endPoint: serverEndPoint(leaf.raw),
+    endPoint: channelBindingHash(leaf.raw),
     passphrase: extras.passphrase,
-    ca: authoritiesOf(config, readFile, extras),
+    ca: caBundleOf(config, readFile, extras),
     crl:
       config.ssl_crl_file === ""
         ? undefined
@@ -59,14 +59,14 @@ export function serverTlsOf(
     ciphers: config.ssl_ciphers || undefined,
     honorCipherOrder: config.ssl_prefer_server_ciphers,
     ecdhCurve: config.ssl_ecdh_curve || undefined,
-    farewell,
+    rejectionMessage,
   };
   checkRest(config, tls);
   return tls;
 }
 
 /** The error sent to a client whose certificate is rejected. */
-export const farewell = ({ message }: Error): Uint8Array =>
+export const rejectionMessage = ({ message }: Error): Uint8Array =>
   errorResponse({
     severity: "FATAL",
     code: "28000",
@@ -85,7 +85,7 @@ export function clientTlsOf(
   extras: TlsExtras = {},
 ): ClientTls {
   const isDirect = config.backend_sslnegotiation === "direct";
-  return { ca: authoritiesOf(config, readFile, extras), isDirect };
+  return { ca: caBundleOf(config, readFile, extras), isDirect };
 }
 
 /**
@@ -146,13 +146,15 @@ function backendCasOf(
 }
 
 function backendCrlsOf(config: TlsConfig, readFile: ReadFile, ca: string | undefined): string[] {
-  if (ca === undefined) throw fault(config, "backend_sslcrl", "it requires backend_sslrootcert");
-  if ("Deno" in globalThis) throw fault(config, "backend_sslcrl", "Deno does not support CRLs");
+  if (ca === undefined)
+    throw parameterError(config, "backend_sslcrl", "it requires backend_sslrootcert");
+  if ("Deno" in globalThis)
+    throw parameterError(config, "backend_sslcrl", "Deno does not support CRLs");
   const crl = revocationListsOf(textOf(config, "backend_sslcrl", readFile));
   try {
     createSecureContext({ ca, crl });
   } catch (error) {
-    throw fault(config, "backend_sslcrl", error);
+    throw parameterError(config, "backend_sslcrl", error);
   }
   return crl;
 }
@@ -165,7 +167,7 @@ function backendPairOf(config: TlsConfig, readFile: ReadFile): Pick<ClientTls, "
     if (!new X509Certificate(cert).checkPrivateKey(createPrivateKey(key)))
       throw new Error(`it does not match backend_sslcert "${config.backend_sslcert}"`);
   } catch (error) {
-    throw fault(config, "backend_sslkey", error);
+    throw parameterError(config, "backend_sslkey", error);
   }
   return { cert, key };
 }
@@ -215,11 +217,7 @@ function validitiesIn(
 }
 
 /** Concatenates ssl_ca_cert and ssl_ca_cert_dir; undefined if neither is set. */
-function authoritiesOf(
-  config: TlsConfig,
-  readFile: ReadFile,
-  extras: TlsExtras,
-): string | undefined {
+function caBundleOf(config: TlsConfig, readFile: ReadFile, extras: TlsExtras): string | undefined {
   const all: string[] = [];
   const add = (parameter: Parameter, texts: readonly string[]) => {
     const found = texts.flatMap(certificatesIn);
@@ -234,11 +232,11 @@ function authoritiesOf(
   if (config.ssl_ca_cert_dir !== "") {
     const texts = extras.caDirectory ?? [];
     if (!texts.some(hasCertificate))
-      throw fault(config, "ssl_ca_cert_dir", "no certificate was read");
+      throw parameterError(config, "ssl_ca_cert_dir", "no certificate was read");
     add("ssl_ca_cert_dir", texts);
   }
   if (file !== undefined && all.length === 0)
-    throw fault(config, "ssl_ca_cert", indentationIn(file) ?? NO_CERTIFICATE);
+    throw parameterError(config, "ssl_ca_cert", indentationIn(file) ?? NO_CERTIFICATE);
   return all.join("") || undefined;
 }
 
@@ -257,7 +255,7 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
   try {
     return readFile(name);
   } catch (error) {
-    throw fault(config, parameter, error);
+    throw parameterError(config, parameter, error);
   }
 }
 
@@ -267,9 +265,11 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
  */
 function chainOf(config: TlsConfig, parameter: Parameter, text: string): string {
   // CAs are independent of each other, but a chain must be complete.
-  if (hasCutOffCertificate(text)) throw fault(config, parameter, "a certificate in it is cut off");
+  if (hasCutOffCertificate(text))
+    throw parameterError(config, parameter, "a certificate in it is cut off");
   const all = certificatesIn(text);
-  if (all.length === 0) throw fault(config, parameter, indentationIn(text) ?? NO_CERTIFICATE);
+  if (all.length === 0)
+    throw parameterError(config, parameter, indentationIn(text) ?? NO_CERTIFICATE);
   for (const pem of all) certificateOf(config, parameter, pem);
   return all.join("");
 }
@@ -286,7 +286,11 @@ function checkPair(
   if (!certificate.checkPrivateKey(privateKey)) {
     const indentation = indentationIn(cert);
     const reason = `it does not belong to the certificate in ssl_cert "${config.ssl_cert}"`;
-    throw fault(config, "ssl_key", indentation ? `${reason}, whose ${indentation}` : reason);
+    throw parameterError(
+      config,
+      "ssl_key",
+      indentation ? `${reason}, whose ${indentation}` : reason,
+    );
   }
   return certificate;
 }
@@ -294,7 +298,11 @@ function checkPair(
 function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undefined): KeyObject {
   const isEncrypted = /ENCRYPTED/.test(key);
   if (isEncrypted && passphrase === undefined) {
-    throw fault(config, "ssl_key", "it is encrypted, and ssl_passphrase_command gives nothing");
+    throw parameterError(
+      config,
+      "ssl_key",
+      "it is encrypted, and ssl_passphrase_command gives nothing",
+    );
   }
   try {
     return createPrivateKey(
@@ -302,7 +310,7 @@ function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undef
     );
   } catch (error) {
     const reason = isEncrypted ? "the output of ssl_passphrase_command does not open it" : error;
-    throw fault(config, "ssl_key", reason);
+    throw parameterError(config, "ssl_key", reason);
   }
 }
 
@@ -320,7 +328,7 @@ function checkRest(config: TlsConfig, tls: ServerTls): void {
     try {
       createSecureContext(options);
     } catch (error) {
-      throw fault(config, parameter, error);
+      throw parameterError(config, parameter, error);
     }
   }
 }
@@ -361,11 +369,11 @@ function certificateOf(config: TlsConfig, parameter: Parameter, pem: string): X5
   try {
     return new X509Certificate(pem);
   } catch (error) {
-    throw fault(config, parameter, error);
+    throw parameterError(config, parameter, error);
   }
 }
 
-function fault(config: TlsConfig, parameter: Parameter, cause: unknown): Error {
+function parameterError(config: TlsConfig, parameter: Parameter, cause: unknown): Error {
   const reason = cause instanceof Error ? cause.message : String(cause);
   return new Error(`${parameter} "${config[parameter]}": ${reason}`, { cause });
 }

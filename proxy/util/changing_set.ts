@@ -22,7 +22,7 @@ export class ChangingSet<T extends Member> implements Iterable<T> {
 
   add(member: T): void {
     if (this.has(member)) return;
-    if (this.#members.length > 2 * this.size + GAPS_MIN) this.#closeGaps();
+    if (this.#members.length > 2 * this.size + GAPS_MIN) this.#compact();
     member.indexInSet = this.#members.push(member) - 1;
     this.size++;
   }
@@ -49,7 +49,7 @@ export class ChangingSet<T extends Member> implements Iterable<T> {
     }
   }
 
-  #closeGaps(): void {
+  #compact(): void {
     const members = this.#members;
     let count = 0;
     for (const member of members) {

@@ -2,8 +2,12 @@
 import { clampDelay } from "../../core/base/timer.ts";
 
 /** Resolves to the result of `work`, or to `fallback` on timeout. */
-export async function inTimeOr<T>(work: Promise<T>, limitMs: number, late: T): Promise<T> {
+export async function withTimeoutOr<T>(
+  work: Promise<T>,
+  timeoutMs: number,
+  fallback: T,
+): Promise<T> {
   const { promise, resolve } = Promise.withResolvers<T>();
-  const timer = setTimeout(() => resolve(late), clampDelay(limitMs));
+  const timer = setTimeout(() => resolve(fallback), clampDelay(timeoutMs));
   return await Promise.race([work, promise]).finally(() => clearTimeout(timer));
 }

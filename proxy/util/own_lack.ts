@@ -1,12 +1,12 @@
 /** Local resource exhaustion. The client gets an error, and no server is detached. */
 import { closeSync, openSync } from "node:fs";
 import { BackendUnavailable } from "../../core/base/errors.ts";
-import { lackOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/lack.ts";
 
-/** `exhaustion` is the result of `lackOf`. */
-export const ownLack = (lack: string): BackendUnavailable =>
+/** `exhaustion` is the result of `resourceErrorOf`. */
+export const resourceExhausted = (exhaustion: string): BackendUnavailable =>
   new BackendUnavailable("pgpool cannot open another connection now", {
-    detail: lack,
+    detail: exhaustion,
     hint: "The servers may be well. Try again when others have left.",
     sqlstate: "53000",
   });
@@ -15,11 +15,11 @@ export const ownLack = (lack: string): BackendUnavailable =>
  * Throws when no file descriptor is left. One must stay free, so that the next client can get an error
  * message.
  */
-export function leaveDescriptor(open = () => openSync("/dev/null", "r")): void {
+export function requireFreeDescriptor(open = () => openSync("/dev/null", "r")): void {
   try {
     closeSync(open());
   } catch (error) {
-    const lack = lackOf(error);
-    if (lack !== undefined) throw ownLack(lack);
+    const exhaustion = resourceErrorOf(error);
+    if (exhaustion !== undefined) throw resourceExhausted(exhaustion);
   }
 }

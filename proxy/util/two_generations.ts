@@ -4,7 +4,7 @@
  * list.
  */
 
-export class TwoGenerations<V> {
+export class GenerationalCache<V> {
   readonly #countMax: number;
   readonly #weightMax: number;
   #young = new Map<string, V>();

@@ -8,15 +8,15 @@ import type { Conn } from "../transport/conn.ts";
 // biome-ignore lint/suspicious/noExplicitAny: the functions of an interface take whatever they take
 type Callable = (...args: any[]) => unknown;
 
-export type Callables<T> = { readonly [K in keyof T]: Callable };
+export type RpcMethods<T> = { readonly [K in keyof T]: Callable };
 
 /** Excludes a trailing AbortSignal, which `call` takes separately. */
-type Said<F> = F extends (...args: infer A) => unknown
+type RpcArgs<F> = F extends (...args: infer A) => unknown
   ? A extends readonly [...infer Before, AbortSignal]
     ? Before
     : A
   : never;
-type Answer<F> = F extends (...args: never[]) => infer R ? Awaited<R> : never;
+type RpcResult<F> = F extends (...args: never[]) => infer R ? Awaited<R> : never;
 
 type Message =
   | { readonly kind: "call"; readonly id?: number; readonly name: string; readonly args: unknown[] }
@@ -26,14 +26,14 @@ type Message =
   | { readonly kind: "given up"; readonly id: number };
 
 /** One end of the channel. `Remote` is the peer's interface. */
-export class Calls<Theirs extends Callables<Theirs>> {
+export class RpcChannel<Remote extends RpcMethods<Remote>> {
   readonly #conn: Conn;
-  readonly #own: { readonly [name: string]: Callable };
-  readonly #asked = new Map<number, PromiseWithResolvers<unknown>>();
+  readonly #handlers: { readonly [name: string]: Callable };
+  readonly #pending = new Map<number, PromiseWithResolvers<unknown>>();
   /** Incoming calls in progress. */
-  readonly #answering = new Map<number, AbortController>();
+  readonly #running = new Map<number, AbortController>();
   #lastId = 0;
-  #isOver = false;
+  #isClosed = false;
   /** The number of messages that were sent. */
   sent = 0;
   /** The number of messages of the other process that were handled. */
@@ -42,32 +42,32 @@ export class Calls<Theirs extends Callables<Theirs>> {
   betweenMessages: () => void = () => {};
 
   /** `onEnd` is called when the peer exits. */
-  constructor(conn: Conn, own: object, onEnd: () => void) {
+  constructor(conn: Conn, handlers: object, onEnd: () => void) {
     this.#conn = conn;
-    this.#own = own as { readonly [name: string]: Callable };
-    const messages = new Pieces();
+    this.#handlers = handlers as { readonly [name: string]: Callable };
+    const messages = new MessageDecoder();
     conn.handler = {
       onData: (chunk) => {
         for (const message of messages.add(chunk)) {
           this.betweenMessages();
           this.handled++;
-          this.#hear(message as Message);
+          this.#receive(message as Message);
         }
         this.betweenMessages();
       },
       onDrain() {},
       onClose: () => {
-        this.#isOver = true;
-        for (const { reject } of this.#asked.values()) reject(gone());
-        for (const waiting of this.#answering.values()) waiting.abort();
+        this.#isClosed = true;
+        for (const { reject } of this.#pending.values()) reject(closedError());
+        for (const controller of this.#running.values()) controller.abort();
         onEnd();
       },
     };
   }
 
   /** Whether the peer has exited or closed the connection. */
-  get hasGone(): boolean {
-    return this.#isOver;
+  get isClosed(): boolean {
+    return this.#isClosed;
   }
 
   /** Bytes queued for sending. */
@@ -76,39 +76,39 @@ export class Calls<Theirs extends Callables<Theirs>> {
   }
 
   /** Calls a function without waiting for its result. */
-  tell<K extends keyof Theirs & string>(name: K, ...args: Said<Theirs[K]>): void {
-    this.#say({ kind: "call", name, args });
+  notify<K extends keyof Remote & string>(name: K, ...args: RpcArgs<Remote[K]>): void {
+    this.#send({ kind: "call", name, args });
   }
 
   /** Rejects with the remote error, or if the peer exits. */
-  ask<K extends keyof Theirs & string>(
+  call<K extends keyof Remote & string>(
     name: K,
-    args: Said<Theirs[K]>,
+    args: RpcArgs<Remote[K]>,
     signal?: AbortSignal,
-  ): Promise<Answer<Theirs[K]>> {
-    if (this.#isOver) return Promise.reject(gone());
+  ): Promise<RpcResult<Remote[K]>> {
+    if (this.#isClosed) return Promise.reject(closedError());
     const id = ++this.#lastId;
-    const answer = Promise.withResolvers<unknown>();
-    this.#asked.set(id, answer);
-    this.#say({ kind: "call", id, name, args });
-    const giveUp = () => this.#say({ kind: "given up", id });
-    if (signal?.aborted) giveUp();
-    else signal?.addEventListener("abort", giveUp, { once: true });
-    return answer.promise.finally(() => {
-      signal?.removeEventListener("abort", giveUp);
-    }) as Promise<Answer<Theirs[K]>>;
+    const response = Promise.withResolvers<unknown>();
+    this.#pending.set(id, response);
+    this.#send({ kind: "call", id, name, args });
+    const sendAbort = () => this.#send({ kind: "given up", id });
+    if (signal?.aborted) sendAbort();
+    else signal?.addEventListener("abort", sendAbort, { once: true });
+    return response.promise.finally(() => {
+      signal?.removeEventListener("abort", sendAbort);
+    }) as Promise<RpcResult<Remote[K]>>;
   }
 
-  #say(message: Message): void {
-    if (this.#isOver) return;
-    this.#conn.send(packed(message));
+  #send(message: Message): void {
+    if (this.#isClosed) return;
+    this.#conn.send(encodeMessage(message));
     this.sent++;
   }
 
-  #hear(message: Message): void {
+  #receive(message: Message): void {
     switch (message.kind) {
       case "call":
-        void this.#answer(message);
+        void this.#dispatch(message);
         return;
       case "answer":
         this.#take(message.id)?.resolve(message.value);
@@ -117,33 +117,33 @@ export class Calls<Theirs extends Callables<Theirs>> {
         this.#take(message.id)?.reject(new Error(message.message));
         return;
       case "given up":
-        this.#answering.get(message.id)?.abort();
+        this.#running.get(message.id)?.abort();
     }
   }
 
   #take(id: number): PromiseWithResolvers<unknown> | undefined {
-    const asked = this.#asked.get(id);
-    this.#asked.delete(id);
-    return asked;
+    const pending = this.#pending.get(id);
+    this.#pending.delete(id);
+    return pending;
   }
 
-  async #answer({ id, name, args }: Message & { readonly kind: "call" }): Promise<void> {
-    const work = this.#own[name];
-    if (work === undefined) throw new Error(`nobody here does "${name}"`);
+  async #dispatch({ id, name, args }: Message & { readonly kind: "call" }): Promise<void> {
+    const handler = this.#handlers[name];
+    if (handler === undefined) throw new Error(`nobody here does "${name}"`);
     if (id === undefined) {
-      work.apply(this.#own, args);
+      handler.apply(this.#handlers, args);
       return;
     }
-    const waiting = new AbortController();
-    this.#answering.set(id, waiting);
+    const controller = new AbortController();
+    this.#running.set(id, controller);
     try {
-      const value = await work.apply(this.#own, [...args, waiting.signal]);
-      this.#say({ kind: "answer", id, value });
+      const value = await handler.apply(this.#handlers, [...args, controller.signal]);
+      this.#send({ kind: "answer", id, value });
     } catch (error) {
       const text = error instanceof Error ? error.message : String(error);
-      this.#say({ kind: "failure", id, message: text });
+      this.#send({ kind: "failure", id, message: text });
     } finally {
-      this.#answering.delete(id);
+      this.#running.delete(id);
     }
   }
 
@@ -152,11 +152,11 @@ export class Calls<Theirs extends Callables<Theirs>> {
   }
 }
 
-const gone = () => new Error("the other process has ended");
+const closedError = () => new Error("the other process has ended");
 
 const LENGTH_SIZE = 4;
 
-export function packed(message: unknown): Uint8Array {
+export function encodeMessage(message: unknown): Uint8Array {
   const body = serialize(message);
   const bytes = new Uint8Array(LENGTH_SIZE + body.length);
   new DataView(bytes.buffer).setUint32(0, body.length);
@@ -165,26 +165,26 @@ export function packed(message: unknown): Uint8Array {
 }
 
 /** Decodes messages from the received chunks. */
-export class Pieces {
-  #pieces: Buffer[] = [];
+export class MessageDecoder {
+  #chunks: Buffer[] = [];
   #size = 0;
-  #wanted = LENGTH_SIZE;
+  #bytesNeeded = LENGTH_SIZE;
 
   /** Copies `chunk`, so the caller may reuse it. */
   *add(chunk: Uint8Array): Generator<unknown> {
-    this.#pieces.push(Buffer.from(chunk));
+    this.#chunks.push(Buffer.from(chunk));
     this.#size += chunk.length;
-    while (this.#size >= this.#wanted) {
-      const [only] = this.#pieces;
+    while (this.#size >= this.#bytesNeeded) {
+      const [only] = this.#chunks;
       const all =
-        only !== undefined && only.length === this.#size ? only : Buffer.concat(this.#pieces);
+        only !== undefined && only.length === this.#size ? only : Buffer.concat(this.#chunks);
       const end = LENGTH_SIZE + all.readUInt32BE(0);
-      const isWhole = all.length >= end;
-      const rest = isWhole ? all.subarray(end) : all;
-      this.#pieces = [rest];
+      const isComplete = all.length >= end;
+      const rest = isComplete ? all.subarray(end) : all;
+      this.#chunks = [rest];
       this.#size = rest.length;
-      this.#wanted = isWhole ? LENGTH_SIZE : end;
-      if (isWhole) yield deserialize(all.subarray(LENGTH_SIZE, end));
+      this.#bytesNeeded = isComplete ? LENGTH_SIZE : end;
+      if (isComplete) yield deserialize(all.subarray(LENGTH_SIZE, end));
     }
   }
 }

@@ -8,27 +8,27 @@ import type { LogSeverity } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { NodeHealth } from "../../core/cluster/health.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Part } from "../../core/config/workers.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
+import type { WorkerShare } from "../../core/config/workers.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import type { Operator } from "../frontend/console.ts";
 import type { SlotRecord } from "../pool/slots.ts";
-import type { FilesInForce } from "./files_in_force.ts";
-import type { Redefined } from "./redefinitions.ts";
-import type { Detail } from "./report.ts";
+import type { LoadedFiles } from "./files_in_force.ts";
+import type { DdlDatabases } from "./redefinitions.ts";
+import type { ReportDetail } from "./report.ts";
 
 /** The data that a worker needs before it serves clients. */
 export type WorkerSetup = {
-  readonly part: Part;
+  readonly part: WorkerShare;
   readonly config: Config;
-  readonly files: FilesInForce;
+  readonly files: LoadedFiles;
   readonly state: ClusterState;
   readonly slots: readonly SlotRecord[];
   /** max_client_conn slots borrowed from other workers; negative if lent to them. */
-  readonly sharedPlaces: number;
+  readonly borrowedClientSlots: number;
   /** Wall clock minus the main engine's clock. */
-  readonly clockBehindMs: number;
+  readonly clockOffsetMs: number;
   /** The first id for clients without a slot. */
   readonly firstNumber: number;
   /** The same in all workers, so that unknown users look the same in each of them. */
@@ -48,26 +48,26 @@ export type WorkerLoad = {
   /** When the first of them began to wait; infinite when none waits. */
   readonly waitingSince: number;
   /** The number of clients that it has received since its start. */
-  readonly given: number;
+  readonly received: number;
 };
 
 /** A drain or quiesce, ended by calling `release` with this id. */
-export type Held = { readonly id: number; readonly empty: boolean };
+export type DrainHandle = { readonly id: number; readonly empty: boolean };
 
-export interface WorkerDuties {
+export interface WorkerApi {
   begin(setup: WorkerSetup): Promise<WorkerLoad>;
   /** Liveness ping. */
   isThere(): void;
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
   publish(state: ClusterState): void;
-  reconfigure(config: Config, files: FilesInForce): void;
-  drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Held>;
-  quiesce(timeoutMs: number, signal: AbortSignal): Promise<Held>;
+  reconfigure(config: Config, files: LoadedFiles): void;
+  drain(nodes: readonly NodeId[], timeoutMs: number): Promise<DrainHandle>;
+  quiesce(timeoutMs: number, signal: AbortSignal): Promise<DrainHandle>;
   release(id: number): void;
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   killClient(pid: number): boolean;
-  report(detail: Detail): WorkerReport;
+  report(detail: ReportDetail): WorkerReport;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves with a free slot once this worker's earlier waiters are served. */
   giveSlotInTurn(): Promise<SlotRecord>;
@@ -75,16 +75,16 @@ export interface WorkerDuties {
   areSlotsHeldForGood(): boolean;
   /** False if it has no spare max_client_conn slot. */
   giveSharedPlace(): boolean;
-  keptConcerned(facts: KeptConnectionFacts): void;
-  redefined(databases: Redefined): void;
-  loginEnded(origin: LoginOrigin, isRight: boolean): void;
+  keptConcerned(effects: PoolEffects): void;
+  redefined(databases: DdlDatabases): void;
+  loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   startCold(): void;
   turnAway(): void;
   terminateAll(): void;
   untilEmpty(): Promise<void>;
 }
 
-export interface MainDuties extends Omit<EngineControl, "healthOf"> {
+export interface MainApi extends Omit<EngineControl, "healthOf"> {
   loadChanged(load: WorkerLoad): void;
   /** Sent once a second while counters change. */
   counted(counts: WorkerReport): void;
@@ -96,18 +96,18 @@ export interface MainDuties extends Omit<EngineControl, "healthOf"> {
     operator: Omit<Operator, "signal">,
     signal: AbortSignal,
   ): Promise<Uint8Array>;
-  keptConcerned(facts: KeptConnectionFacts): void;
-  redefined(databases: Redefined): void;
-  loginEnded(origin: LoginOrigin, isRight: boolean): void;
+  keptConcerned(effects: PoolEffects): void;
+  redefined(databases: DdlDatabases): void;
+  loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   findSlot(): Promise<boolean>;
   findSharedPlace(): Promise<boolean>;
   areSlotsHeldForGood(): Promise<boolean>;
 }
 
 /** A blocking request for all workers' reports. `report` is the requester's. */
-export type Question = {
+export type ReportRequest = {
   readonly report: WorkerReport;
-  readonly detail: Detail;
+  readonly detail: ReportDetail;
   readonly user: string;
 };
 export type AllReports = {
@@ -118,4 +118,4 @@ export type AllReports = {
 };
 
 /** A worker's file descriptors in addition to stdio. */
-export const descriptors = { calls: 3, clients: 4, questions: 5 } as const;
+export const descriptors = { calls: 3, clients: 4, requests: 5 } as const;

@@ -3,40 +3,40 @@
  * have been changed without a reload.
  */
 import { HbaRules } from "../../core/auth/hba_index.ts";
-import type { LoginWorld } from "../auth/startup.ts";
-import type { BackendWorld } from "../backend/backend.ts";
+import type { LoginDeps } from "../auth/startup.ts";
+import type { BackendDeps } from "../backend/backend.ts";
 import type { ServerTls } from "../transport/conn.ts";
-import { farewell } from "../transport/tls.ts";
+import { rejectionMessage } from "../transport/tls.ts";
 
 /** Serializable for IPC. */
-export type FilesInForce = {
+export type LoadedFiles = {
   /** Without the shutdown error callback, which cannot be serialized. */
-  readonly withClients: ServerTls | undefined;
-  readonly withServers: BackendWorld["tls"];
-  readonly withPeers: BackendWorld["peerTls"];
+  readonly clientTls: ServerTls | undefined;
+  readonly serverTls: BackendDeps["tls"];
+  readonly peerTls: BackendDeps["peerTls"];
   readonly hba: Pick<HbaRules, "rules" | "identMaps"> | "broken" | undefined;
 };
 
-type InForce = {
-  readonly login: Pick<LoginWorld, "tls" | "hba">;
-  readonly backendWorld: Pick<BackendWorld, "tls" | "peerTls">;
+type LoadedDeps = {
+  readonly login: Pick<LoginDeps, "tls" | "hba">;
+  readonly backendDeps: Pick<BackendDeps, "tls" | "peerTls">;
 };
 
-export function filesInForce({ login, backendWorld }: InForce): FilesInForce {
+export function exportLoadedFiles({ login, backendDeps }: LoadedDeps): LoadedFiles {
   const { hba } = login;
   return {
-    withClients: login.tls && { ...login.tls, farewell: undefined },
-    withServers: backendWorld.tls,
-    withPeers: backendWorld.peerTls,
+    clientTls: login.tls && { ...login.tls, rejectionMessage: undefined },
+    serverTls: backendDeps.tls,
+    peerTls: backendDeps.peerTls,
     hba: hba instanceof HbaRules ? { rules: hba.rules, identMaps: hba.identMaps } : hba,
   };
 }
 
 /** Converts them back in a worker. */
-export function inForce({ withClients, withServers, withPeers, hba }: FilesInForce): InForce {
+export function importLoadedFiles({ clientTls, serverTls, peerTls, hba }: LoadedFiles): LoadedDeps {
   const rules = typeof hba === "object" ? new HbaRules(hba.rules, hba.identMaps) : hba;
   return {
-    login: { tls: withClients && { ...withClients, farewell }, hba: rules },
-    backendWorld: { tls: withServers, peerTls: withPeers },
+    login: { tls: clientTls && { ...clientTls, rejectionMessage }, hba: rules },
+    backendDeps: { tls: serverTls, peerTls: peerTls },
   };
 }

@@ -1,46 +1,46 @@
 /** Active drains and quiesces, applied to all workers including those started later. */
 import type { Drained } from "../../core/cluster/control.ts";
-import { inTimeOr } from "../util/in_time.ts";
-import type { Held } from "./duties.ts";
+import { withTimeoutOr } from "../util/in_time.ts";
+import type { DrainHandle } from "./duties.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
-type Hold = {
-  readonly begin: (worker: WorkerProcess) => Promise<Held>;
+type ActiveDrain = {
+  readonly begin: (worker: WorkerProcess) => Promise<DrainHandle>;
   readonly ids: Map<WorkerProcess, number>;
 };
 
-export class Holds {
-  readonly #holds = new Set<Hold>();
+export class ActiveDrains {
+  readonly #drains = new Set<ActiveDrain>();
 
-  repeatFor(worker: WorkerProcess): void {
-    for (const hold of this.#holds) void this.#join(hold, worker);
+  applyTo(worker: WorkerProcess): void {
+    for (const drain of this.#drains) void this.#join(drain, worker);
   }
 
   /** A worker that times out counts as not empty. */
   async add(
     workers: readonly WorkerProcess[],
-    begin: Hold["begin"],
-    limitMs = Infinity,
+    begin: ActiveDrain["begin"],
+    timeoutMs = Infinity,
   ): Promise<Drained> {
-    const hold: Hold = { begin, ids: new Map() };
-    this.#holds.add(hold);
-    const answers = Promise.all(workers.map((worker) => this.#join(hold, worker)));
-    const empty = await inTimeOr(answers, limitMs, [false]);
+    const drain: ActiveDrain = { begin, ids: new Map() };
+    this.#drains.add(drain);
+    const responses = Promise.all(workers.map((worker) => this.#join(drain, worker)));
+    const empty = await withTimeoutOr(responses, timeoutMs, [false]);
     return {
       empty: !empty.includes(false),
       release: () => {
-        this.#holds.delete(hold);
-        for (const [{ calls }, id] of hold.ids) calls.tell("release", id);
+        this.#drains.delete(drain);
+        for (const [{ calls }, id] of drain.ids) calls.notify("release", id);
       },
     };
   }
 
   /** Resolves to false if clients remain. */
-  async #join(hold: Hold, worker: WorkerProcess): Promise<boolean> {
+  async #join(drain: ActiveDrain, worker: WorkerProcess): Promise<boolean> {
     try {
-      const { id, empty } = await hold.begin(worker);
-      if (this.#holds.has(hold)) hold.ids.set(worker, id);
-      else worker.calls.tell("release", id);
+      const { id, empty } = await drain.begin(worker);
+      if (this.#drains.has(drain)) drain.ids.set(worker, id);
+      else worker.calls.notify("release", id);
       return empty;
     } catch {
       return true; // the worker exited, so it has no clients

@@ -13,13 +13,21 @@ type PassedClient = {
 };
 
 /** Throws if the channel is full or closed. */
-export function passClient(way: number, socket: AcceptedSocket, messagesBefore: number): void {
-  sendDescriptor(way, socket.descriptor, 2 * messagesBefore + (socket.kind === "unix" ? 1 : 0));
+export function passClient(
+  channelFd: number,
+  socket: AcceptedSocket,
+  messagesBefore: number,
+): void {
+  sendDescriptor(
+    channelFd,
+    socket.descriptor,
+    2 * messagesBefore + (socket.kind === "unix" ? 1 : 0),
+  );
 }
 
 /** The next client of `passClient`; undefined when there is none. */
-export function receiveClient(way: number): PassedClient | undefined {
-  const received = receiveDescriptor(way);
+export function receiveClient(channelFd: number): PassedClient | undefined {
+  const received = receiveDescriptor(channelFd);
   if (received === undefined) return undefined;
   const { descriptor, label } = received;
   const kind = label % 2 === 1 ? "unix" : "tcp";
@@ -31,20 +39,24 @@ export function receiveClient(way: number): PassedClient | undefined {
 
 /** The worker's end. */
 export class PassedClients {
-  readonly #way: number;
+  readonly #channelFd: number;
   readonly #accept: (socket: PassedClient["socket"]) => void;
   /** Clients that arrived before an earlier RPC message. */
   readonly #early: PassedClient[] = [];
 
-  constructor(way: number, accept: (socket: PassedClient["socket"]) => void) {
-    this.#way = way;
+  constructor(channelFd: number, accept: (socket: PassedClient["socket"]) => void) {
+    this.#channelFd = channelFd;
     this.#accept = accept;
   }
 
   /** Accepts the clients whose earlier messages are all handled. `handled` is the number of handled messages. */
   acceptUpTo(handled: number): void {
     const early = this.#early;
-    for (let next = receiveClient(this.#way); next !== undefined; next = receiveClient(this.#way))
+    for (
+      let next = receiveClient(this.#channelFd);
+      next !== undefined;
+      next = receiveClient(this.#channelFd)
+    )
       early.push(next);
     while (early[0] !== undefined && early[0].messagesBefore <= handled)
       this.#accept(early.shift()?.socket);

@@ -5,9 +5,9 @@ import { adminView } from "../engine/admin.ts";
 import type { Engine } from "../engine/engine.ts";
 
 /** A brief report omits slots and clients, which may number thousands. */
-export type Detail = "brief" | "full";
+export type ReportDetail = "brief" | "full";
 
-export function reportOf(engine: Engine, detail: Detail): WorkerReport {
+export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
   const view = adminView(engine);
   const counts = countsOf(engine);
   const brief = {
@@ -23,15 +23,15 @@ export function reportOf(engine: Engine, detail: Detail): WorkerReport {
   return {
     ...brief,
     // Copying evaluates the getters.
-    places: engine.slots.all.map(({ index }, at) => {
-      const place = processes[at];
-      if (place === undefined) throw new Error("a place has no process");
+    slots: engine.slots.all.map(({ index }, at) => {
+      const slot = processes[at];
+      if (slot === undefined) throw new Error("a place has no process");
       return {
         index,
-        process: { ...place, pools: place.pools.map((set) => set && { ...set }) },
+        process: { ...slot, pools: slot.pools.map((set) => set && { ...set }) },
       };
     }),
-    sharingClients: view.sharingClients().map((client) => ({ ...client })),
+    pooledClients: view.pooledClients().map((client) => ({ ...client })),
     waiting: view.waiting(),
   };
 }
@@ -40,9 +40,9 @@ export function reportOf(engine: Engine, detail: Detail): WorkerReport {
 export function countsOf({ state, counters, meters, loginDelays }: Engine): WorkerReport {
   const { user, system } = process.cpuUsage();
   return {
-    ...{ places: [], sharingClients: [], serverPools: [], waiting: [], servers: [] },
+    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
     times: { ...timesOf(meters), perSecond: new Map() },
-    refusals: counters.refusals,
+    loginFailures: counters.refusals,
     loginDelays: { delayedCount: loginDelays.delayedCount, waitingCount: 0, origins: [] },
     nodes: state.nodes.map(({ id }) => ({
       counters: counters.of(id),
@@ -60,9 +60,9 @@ export function activityOf({ counters, meters, loginDelays }: Engine): number {
   return total;
 }
 
-const timesOf = ({ requests, own, waits, databases, perSecond }: TimesView): TimesView => ({
+const timesOf = ({ requests, overhead, waits, databases, perSecond }: TimesView): TimesView => ({
   requests: histogramOf(requests),
-  own: histogramOf(own),
+  overhead: histogramOf(overhead),
   waits: histogramOf(waits),
   databases,
   perSecond,

@@ -1,28 +1,28 @@
 /** The latest worker reports, and the counters of exited workers. */
-import { formerReport, type WorkerReport } from "../../core/admin/joined_view.ts";
-import type { Detail } from "./report.ts";
+import { exitedWorkersReport, type WorkerReport } from "../../core/admin/joined_view.ts";
+import type { ReportDetail } from "./report.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
 type Reporter = Pick<WorkerProcess, "calls">;
 
 /** On timeout, the worker's previous report is used. */
-const PATIENCE_MS = 500;
+const TIMEOUT_MS = 500;
 
 export class Reports {
-  readonly #full: Gathering;
-  readonly #brief: Gathering;
+  readonly #full: ReportCollector;
+  readonly #brief: ReportCollector;
   /** Counters pushed by each worker, in case it crashes. */
   readonly #counts = new Map<Reporter, WorkerReport>();
   /** The merged report of exited workers; empty if none. */
-  #former: readonly WorkerReport[] = [];
+  #exited: readonly WorkerReport[] = [];
 
   constructor(workers: () => readonly Reporter[]) {
-    this.#full = new Gathering(workers, "full");
-    this.#brief = new Gathering(workers, "brief");
+    this.#full = new ReportCollector(workers, "full");
+    this.#brief = new ReportCollector(workers, "brief");
   }
 
   get all(): readonly WorkerReport[] {
-    return [...this.#former, ...this.#full.last.values()];
+    return [...this.#exited, ...this.#full.last.values()];
   }
 
   refresh(): Promise<void> {
@@ -33,74 +33,74 @@ export class Reports {
    * Collects all reports for a blocked worker. Its full report also serves as a brief one, so that
    * two workers cannot deadlock.
    */
-  async with(
+  async collectFor(
     worker: Reporter,
     report: WorkerReport,
-    detail: Detail,
+    detail: ReportDetail,
   ): Promise<readonly WorkerReport[]> {
-    const wanted = detail === "full" ? this.#full : this.#brief;
-    wanted.told(worker, report);
-    this.#brief.told(worker, { ...report, places: [], sharingClients: [] });
-    await wanted.refresh();
-    for (const { asking } of [wanted, this.#brief]) asking.delete(worker);
-    return [...this.#former, ...wanted.last.values()];
+    const collector = detail === "full" ? this.#full : this.#brief;
+    collector.onReport(worker, report);
+    this.#brief.onReport(worker, { ...report, slots: [], pooledClients: [] });
+    await collector.refresh();
+    for (const { blocked } of [collector, this.#brief]) blocked.delete(worker);
+    return [...this.#exited, ...collector.last.values()];
   }
 
-  noteCounts(worker: Reporter, counts: WorkerReport): void {
+  recordCounts(worker: Reporter, counts: WorkerReport): void {
     this.#counts.set(worker, counts);
   }
 
   /** Retains the worker's last counters. */
-  forget(worker: Reporter): void {
+  onWorkerExit(worker: Reporter): void {
     const sources = [this.#full.last, this.#brief.last, this.#counts];
     // Reports arrive on different sockets, so order them by CPU time.
     const [last] = sources
       .flatMap((source) => source.get(worker) ?? [])
       .sort((a, b) => b.usage.cpuSeconds - a.usage.cpuSeconds);
     for (const source of sources) source.delete(worker);
-    if (last !== undefined) this.#former = [formerReport([...this.#former, last])];
+    if (last !== undefined) this.#exited = [exitedWorkersReport([...this.#exited, last])];
   }
 }
 
 /** Collects reports at one detail level. */
-class Gathering {
+class ReportCollector {
   readonly #workers: () => readonly Reporter[];
-  readonly #detail: Detail;
+  readonly #detail: ReportDetail;
   readonly last = new Map<Reporter, WorkerReport>();
   /** Workers blocked on a request, which included their report. */
-  readonly asking = new Set<Reporter>();
+  readonly blocked = new Set<Reporter>();
   /** Not queried again until they respond, since SHOW blocks the requesting worker. */
-  readonly #late = new WeakSet<Reporter>();
-  readonly #onTold = new WeakMap<Reporter, Set<() => void>>();
+  readonly #overdue = new WeakSet<Reporter>();
+  readonly #waiters = new WeakMap<Reporter, Set<() => void>>();
 
-  constructor(workers: () => readonly Reporter[], detail: Detail) {
+  constructor(workers: () => readonly Reporter[], detail: ReportDetail) {
     this.#workers = workers;
     this.#detail = detail;
   }
 
   async refresh(): Promise<void> {
-    await Promise.all(this.#workers().map((worker) => this.#ask(worker)));
+    await Promise.all(this.#workers().map((worker) => this.#request(worker)));
   }
 
-  told(worker: Reporter, report: WorkerReport): void {
+  onReport(worker: Reporter, report: WorkerReport): void {
     // A request may be read after its worker has exited.
     if (this.#workers().includes(worker)) this.last.set(worker, report);
-    this.asking.add(worker);
-    for (const tell of this.#onTold.get(worker) ?? []) tell();
+    this.blocked.add(worker);
+    for (const wake of this.#waiters.get(worker) ?? []) wake();
   }
 
-  async #ask(worker: Reporter): Promise<void> {
-    if (this.asking.has(worker) || this.#late.has(worker)) return;
+  async #request(worker: Reporter): Promise<void> {
+    if (this.blocked.has(worker) || this.#overdue.has(worker)) return;
     const { promise, resolve } = Promise.withResolvers<void>();
-    const waiting = this.#onTold.get(worker) ?? new Set();
-    this.#onTold.set(worker, waiting);
+    const waiting = this.#waiters.get(worker) ?? new Set();
+    this.#waiters.set(worker, waiting);
     waiting.add(resolve);
     const timer = setTimeout(() => {
-      this.#late.add(worker);
+      this.#overdue.add(worker);
       resolve();
-    }, PATIENCE_MS);
-    worker.calls.ask("report", [this.#detail]).then((report) => {
-      this.#late.delete(worker);
+    }, TIMEOUT_MS);
+    worker.calls.call("report", [this.#detail]).then((report) => {
+      this.#overdue.delete(worker);
       if (this.#workers().includes(worker)) this.last.set(worker, report);
       resolve();
     }, resolve);

@@ -13,11 +13,11 @@ type Workers = readonly (Worker | undefined)[];
  * How long a client waits before a slot is moved from another worker. A moved slot may need a new
  * connection, which takes about as long.
  */
-const PATIENCE_MS = 20;
+const REBALANCE_DELAY_MS = 20;
 /** Beyond this difference in wait time, another worker hands over its next released slot. */
-const UNFAIR_MS = 1000;
+const MAX_WAIT_SKEW_MS = 1000;
 
-export class SlotOwners {
+export class SlotBalancer {
   readonly #all: readonly SlotRecord[];
   /** The index of the worker for each slot. */
   readonly #owners: number[];
@@ -26,8 +26,8 @@ export class SlotOwners {
   /** A worker's load changed during a transfer. */
   #isOutdated = false;
   /** Workers with a pending request for their next spare slot. */
-  readonly #asked = new Set<Worker>();
-  #later: ReturnType<typeof setTimeout> | undefined;
+  readonly #requested = new Set<Worker>();
+  #timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(all: readonly Slot[], workerCount: number, clock: Clock) {
     this.#clock = clock;
@@ -44,24 +44,29 @@ export class SlotOwners {
   balance(workers: Workers): void {
     this.#isOutdated = this.#isBalancing;
     if (this.#isBalancing) return;
-    const needy = neediest(workers);
-    if (needy === undefined) return;
-    const waitedMs = this.#clock() - (workers[needy]?.load.waitingSince ?? 0);
-    if (waitedMs < PATIENCE_MS) {
-      clearTimeout(this.#later);
-      this.#later = setTimeout(() => this.balance(workers), PATIENCE_MS - waitedMs);
+    const starved = longestWaiting(workers);
+    if (starved === undefined) return;
+    const waitedMs = this.#clock() - (workers[starved]?.load.waitingSince ?? 0);
+    if (waitedMs < REBALANCE_DELAY_MS) {
+      clearTimeout(this.#timer);
+      this.#timer = setTimeout(() => this.balance(workers), REBALANCE_DELAY_MS - waitedMs);
       return;
     }
     const free = workers.map((worker) => worker?.load.freeSlots ?? 0);
     const most = Math.max(...free);
-    if (most === 0) this.#askOthers(workers, needy);
-    else void this.#relieve(workers, needy, free.indexOf(most), Math.ceil(most / 2));
+    if (most === 0) this.#requestSlots(workers, starved);
+    else void this.#rebalance(workers, starved, free.indexOf(most), Math.ceil(most / 2));
   }
 
-  async #relieve(workers: Workers, needy: number, from: number, countMax: number): Promise<void> {
+  async #rebalance(
+    workers: Workers,
+    starved: number,
+    from: number,
+    countMax: number,
+  ): Promise<void> {
     this.#isBalancing = true;
-    const waiting = workers[needy]?.load.waiting ?? 0;
-    await this.move(workers, from, needy, Math.min(waiting, countMax));
+    const waiting = workers[starved]?.load.waiting ?? 0;
+    await this.move(workers, from, starved, Math.min(waiting, countMax));
     this.#isBalancing = false;
     if (this.#isOutdated) this.balance(workers);
   }
@@ -69,8 +74,8 @@ export class SlotOwners {
   /** Moves at most `count` free slots. False when there were none. */
   async move(workers: Workers, from: number, to: number, count: number): Promise<boolean> {
     try {
-      const slots = (await workers[from]?.calls.ask("giveSlots", [count])) ?? [];
-      this.#hand(workers, slots, to);
+      const slots = (await workers[from]?.calls.call("giveSlots", [count])) ?? [];
+      this.#assign(workers, slots, to);
       return slots.length > 0;
     } catch {
       return false; // The source worker exited; its replacement inherits the slots.
@@ -78,36 +83,36 @@ export class SlotOwners {
   }
 
   /** If the worker has exited, its replacement gets the slots. */
-  #hand(workers: Workers, slots: readonly SlotRecord[], to: number): void {
+  #assign(workers: Workers, slots: readonly SlotRecord[], to: number): void {
     for (const { index } of slots) this.#owners[index] = to;
-    if (slots.length > 0) workers[to]?.calls.tell("takeSlots", slots);
+    if (slots.length > 0) workers[to]?.calls.notify("takeSlots", slots);
   }
 
-  #askOthers(workers: Workers, needy: number): void {
-    const since = workers[needy]?.load.waitingSince ?? Number.POSITIVE_INFINITY;
+  #requestSlots(workers: Workers, starved: number): void {
+    const since = workers[starved]?.load.waitingSince ?? Number.POSITIVE_INFINITY;
     const now = this.#clock();
     for (const [at, worker] of workers.entries()) {
-      if (worker === undefined || at === needy || this.#asked.has(worker)) continue;
-      if (Math.min(worker.load.waitingSince, now) > since + UNFAIR_MS)
-        void this.#await(workers, worker, at);
+      if (worker === undefined || at === starved || this.#requested.has(worker)) continue;
+      if (Math.min(worker.load.waitingSince, now) > since + MAX_WAIT_SKEW_MS)
+        void this.#awaitSlot(workers, worker, at);
     }
   }
 
   /** The slot goes to whoever needs it by then. */
-  async #await(workers: Workers, worker: Worker, from: number): Promise<void> {
-    this.#asked.add(worker);
+  async #awaitSlot(workers: Workers, worker: Worker, from: number): Promise<void> {
+    this.#requested.add(worker);
     try {
-      const slot = await worker.calls.ask("giveSlotInTurn", []);
-      this.#hand(workers, [slot], neediest(workers) ?? from);
+      const slot = await worker.calls.call("giveSlotInTurn", []);
+      this.#assign(workers, [slot], longestWaiting(workers) ?? from);
     } catch {
       // The worker exited; its replacement inherits the slot.
     }
-    this.#asked.delete(worker);
+    this.#requested.delete(worker);
   }
 }
 
 /** The worker without a free slot whose client has waited longest. */
-function neediest(workers: Workers): number | undefined {
+function longestWaiting(workers: Workers): number | undefined {
   let found: number | undefined;
   let longest = Number.POSITIVE_INFINITY;
   for (const [at, worker] of workers.entries()) {

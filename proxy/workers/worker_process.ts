@@ -3,70 +3,74 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { adoptDescriptor } from "../transport/bun.ts";
 import type { AcceptedSocket, Conn } from "../transport/conn.ts";
 import { closeDescriptor, socketPair } from "../transport/kernel/pair.ts";
-import { Calls, Pieces, packed } from "./calls.ts";
-import type { AllReports, MainDuties, Question, WorkerDuties, WorkerLoad } from "./duties.ts";
+import { encodeMessage, MessageDecoder, RpcChannel } from "./calls.ts";
+import type { AllReports, MainApi, ReportRequest, WorkerApi, WorkerLoad } from "./duties.ts";
 import { passClient, receiveClient } from "./passed_clients.ts";
 
 /** The program to run, which calls cmd/server/worker.ts. */
 export type WorkerProgram = { readonly file: string; readonly args: readonly string[] };
 
 type WorkerEvents = {
-  readonly duties: MainDuties;
+  readonly handlers: MainApi;
   /** The worker exited before receiving these clients. */
   readonly onReturned: (clients: readonly AcceptedSocket[]) => void;
   /** Handles a blocking request. */
-  readonly answer: (question: Question) => Promise<AllReports>;
+  readonly respond: (request: ReportRequest) => Promise<AllReports>;
 };
 
-const LOOK_MS = 5000;
+const PING_INTERVAL_MS = 5000;
 /** The worker is then killed, since its clients would wait forever. */
-const SILENT_LOOKS_MAX = 6;
-const TERMINATE_WITHIN_MS = 5000;
+const MISSED_PINGS_MAX = 6;
+const TERMINATE_TIMEOUT_MS = 5000;
 /** Time allowed to acknowledge a ping or a client. */
-const LATE_MS = 1000;
+const UNRESPONSIVE_MS = 1000;
 
 export class WorkerProcess {
-  readonly calls: Calls<WorkerDuties>;
+  readonly calls: RpcChannel<WorkerApi>;
   /** Resolves to the exit reason. */
-  readonly ended: Promise<string>;
+  readonly exited: Promise<string>;
   #load: WorkerLoad = {
-    ...{ clients: 0, busy: 0, given: 0 },
+    ...{ clients: 0, busy: 0, received: 0 },
     ...{ freeSlots: 0, waiting: 0, waitingSince: Number.POSITIVE_INFINITY },
   };
   readonly #child: ChildProcess;
   /** The socket on which clients are sent. */
-  readonly #clients: number;
+  readonly #clientsFd: number;
   /** The worker's end, held open to reclaim unreceived clients if it dies. */
-  readonly #clientsThere: number;
-  #given = 0;
-  #hasEnded = false;
-  #silentLooks = 0;
+  readonly #childClientsFd: number;
+  #clientsSent = 0;
+  #hasExited = false;
+  #missedPings = 0;
   /** Time of the oldest unacknowledged ping or client. */
-  #awaitedSince: number | undefined;
+  #pendingSince: number | undefined;
 
   private constructor(
     child: ChildProcess,
-    [clients, clientsThere]: readonly [number, number],
-    { calls, questions }: { readonly calls: Conn; readonly questions: Conn },
-    { duties, answer, onReturned }: WorkerEvents,
-    { ended, lookMs }: { readonly ended: Promise<string>; readonly lookMs: number },
+    [clients, childClientsFd]: readonly [number, number],
+    { calls, requests }: { readonly calls: Conn; readonly requests: Conn },
+    { handlers, respond, onReturned }: WorkerEvents,
+    {
+      exited,
+      pingIntervalMs,
+    }: { readonly exited: Promise<string>; readonly pingIntervalMs: number },
   ) {
     this.#child = child;
-    this.#clients = clients;
-    this.#clientsThere = clientsThere;
-    this.calls = new Calls(calls, duties, () => onReturned(this.#takeBack()));
-    const looking = setInterval(() => void this.#look(), lookMs);
-    this.ended = ended.then((how) => {
-      this.#hasEnded = true;
-      clearInterval(looking);
+    this.#clientsFd = clients;
+    this.#childClientsFd = childClientsFd;
+    this.calls = new RpcChannel(calls, handlers, () => onReturned(this.#reclaimClients()));
+    const pingTimer = setInterval(() => void this.#ping(), pingIntervalMs);
+    this.exited = exited.then((exitReason) => {
+      this.#hasExited = true;
+      clearInterval(pingTimer);
       closeDescriptor(clients);
-      return this.#hangs ? "it had stopped answering, and was killed" : how;
+      return this.#isHung ? "it had stopped answering, and was killed" : exitReason;
     });
-    const pieces = new Pieces();
-    const tell = async (question: Question) => questions.send(packed(await answer(question)));
-    questions.handler = {
+    const decoder = new MessageDecoder();
+    const handleRequest = async (request: ReportRequest) =>
+      requests.send(encodeMessage(await respond(request)));
+    requests.handler = {
       onData: (chunk) => {
-        for (const question of pieces.add(chunk)) void tell(question as Question);
+        for (const request of decoder.add(chunk)) void handleRequest(request as ReportRequest);
       },
       onDrain() {},
       onClose() {},
@@ -76,39 +80,39 @@ export class WorkerProcess {
   static async start(
     { file, args }: WorkerProgram,
     events: WorkerEvents,
-    lookMs = LOOK_MS,
+    pingIntervalMs = PING_INTERVAL_MS,
   ): Promise<WorkerProcess> {
-    const ours: number[] = [];
-    const theirs: number[] = [];
+    const parentFds: number[] = [];
+    const childFds: number[] = [];
     let child: ChildProcess;
     try {
       for (let i = 0; i < 3; i++) {
-        const [own, other] = socketPair();
-        ours.push(own);
-        theirs.push(other);
+        const [parentFd, childFd] = socketPair();
+        parentFds.push(parentFd);
+        childFds.push(childFd);
       }
       child = spawn(file, args, {
         argv0: "pgpool",
         cwd: "/",
-        stdio: ["ignore", "inherit", "inherit", ...theirs],
+        stdio: ["ignore", "inherit", "inherit", ...childFds],
       });
     } catch (error) {
-      for (const descriptor of [...ours, ...theirs]) closeDescriptor(descriptor);
+      for (const descriptor of [...parentFds, ...childFds]) closeDescriptor(descriptor);
       throw error;
     }
-    const ended = new Promise<string>((resolve) => {
+    const exited = new Promise<string>((resolve) => {
       child.once("error", ({ message }) => resolve(message));
       child.once("exit", (code, signal) => resolve(signal ?? `exit code ${code}`));
     });
-    const [calls = -1, clients = -1, questions = -1] = ours;
-    const [callsThere = -1, clientsThere = -1, questionsThere = -1] = theirs;
-    closeDescriptor(callsThere);
-    closeDescriptor(questionsThere);
+    const [calls = -1, clients = -1, requests = -1] = parentFds;
+    const [childCallsFd = -1, childClientsFd = -1, childRequestsFd = -1] = childFds;
+    closeDescriptor(childCallsFd);
+    closeDescriptor(childRequestsFd);
     const adopt = (descriptor: number) =>
       adoptDescriptor(descriptor, { kind: "unix" }, new Uint8Array());
-    const conns = { calls: await adopt(calls), questions: await adopt(questions) };
-    const ways = [clients, clientsThere] as const;
-    return new WorkerProcess(child, ways, conns, events, { ended, lookMs });
+    const conns = { calls: await adopt(calls), requests: await adopt(requests) };
+    const clientFds = [clients, childClientsFd] as const;
+    return new WorkerProcess(child, clientFds, conns, events, { exited, pingIntervalMs });
   }
 
   get pid(): number {
@@ -121,65 +125,67 @@ export class WorkerProcess {
 
   set load(load: WorkerLoad) {
     this.#load = load;
-    this.#awaitedSince = undefined;
+    this.#pendingSince = undefined;
   }
 
   /** Includes clients in transit. */
   get clientCount(): number {
-    return this.load.clients + this.#given - this.load.given;
+    return this.load.clients + this.#clientsSent - this.load.received;
   }
 
   /** Whether it may hang, so that new clients should go to others. */
-  get isLate(): boolean {
-    return this.#awaitedSince !== undefined && performance.now() - this.#awaitedSince > LATE_MS;
+  get isUnresponsive(): boolean {
+    return (
+      this.#pendingSince !== undefined && performance.now() - this.#pendingSince > UNRESPONSIVE_MS
+    );
   }
 
   /** Passes a client's socket to the worker. Throws when that is not possible now. */
-  give(client: AcceptedSocket): void {
+  sendClient(client: AcceptedSocket): void {
     // The descriptor may have been reused.
-    if (this.#hasEnded || this.calls.hasGone) throw new Error("it has ended");
-    passClient(this.#clients, client, this.calls.sent);
+    if (this.#hasExited || this.calls.isClosed) throw new Error("it has ended");
+    passClient(this.#clientsFd, client, this.calls.sent);
     closeDescriptor(client.descriptor);
-    this.#given++;
-    this.#awaitedSince ??= performance.now();
+    this.#clientsSent++;
+    this.#pendingSince ??= performance.now();
   }
 
   /**
    * Returns the clients that the exited worker never received. The others may be mid-protocol and
    * are disconnected.
    */
-  #takeBack(): readonly AcceptedSocket[] {
+  #reclaimClients(): readonly AcceptedSocket[] {
     const clients: AcceptedSocket[] = [];
-    const way = this.#clientsThere;
-    for (let next = receiveClient(way); next !== undefined; next = receiveClient(way))
+    const channelFd = this.#childClientsFd;
+    for (let next = receiveClient(channelFd); next !== undefined; next = receiveClient(channelFd))
       if (next.socket !== undefined) clients.push(next.socket);
-    closeDescriptor(way);
+    closeDescriptor(channelFd);
     return clients;
   }
 
   /** Counts missed pings instead of time, since the machine may have been suspended. */
-  async #look(): Promise<void> {
-    if (this.#hangs) this.kill();
-    if (this.#silentLooks++ > 0) return;
-    this.#awaitedSince ??= performance.now();
+  async #ping(): Promise<void> {
+    if (this.#isHung) this.kill();
+    if (this.#missedPings++ > 0) return;
+    this.#pendingSince ??= performance.now();
     try {
-      await this.calls.ask("isThere", []);
-      this.#awaitedSince = undefined;
-      this.#silentLooks = 0;
+      await this.calls.call("isThere", []);
+      this.#pendingSince = undefined;
+      this.#missedPings = 0;
     } catch {
       // The worker exited.
     }
   }
 
-  get #hangs(): boolean {
-    return this.#silentLooks >= SILENT_LOOKS_MAX;
+  get #isHung(): boolean {
+    return this.#missedPings >= MISSED_PINGS_MAX;
   }
 
   /** Terminates its clients for shutdown. A hung worker is killed. */
   terminateAll(): void {
-    const late = setTimeout(() => this.kill(), TERMINATE_WITHIN_MS);
-    const done = () => clearTimeout(late);
-    this.calls.ask("terminateAll", []).then(done, done);
+    const killTimer = setTimeout(() => this.kill(), TERMINATE_TIMEOUT_MS);
+    const done = () => clearTimeout(killTimer);
+    this.calls.call("terminateAll", []).then(done, done);
   }
 
   kill(): void {

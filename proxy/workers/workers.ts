@@ -4,7 +4,7 @@
  */
 
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import { joinedView } from "../../core/admin/joined_view.ts";
+import { mergedView } from "../../core/admin/joined_view.ts";
 import type { AdminView } from "../../core/admin/view.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -12,22 +12,22 @@ import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { reloadedFor } from "../../core/config/workers.ts";
-import type { KeptConnectionFacts } from "../../core/sql/analysis/kept_connections.ts";
-import type { LoginWorld } from "../auth/startup.ts";
-import type { BackendWorld } from "../backend/backend.ts";
+import { reloadForWorkers } from "../../core/config/workers.ts";
+import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { LoginDeps } from "../auth/startup.ts";
+import type { BackendDeps } from "../backend/backend.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import { adminView } from "../engine/admin.ts";
 import { type ClientService, isSocket, type NewClient } from "../engine/client_service.ts";
-import { actOnDatabase } from "../engine/database_actions.ts";
+import { executeDatabaseAction } from "../engine/database_actions.ts";
 import type { Engine } from "../engine/engine.ts";
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
-import type { MainDuties, WorkerLoad, WorkerSetup } from "./duties.ts";
-import { filesInForce } from "./files_in_force.ts";
-import { Holds } from "./holds.ts";
+import type { MainApi, WorkerLoad, WorkerSetup } from "./duties.ts";
+import { exportLoadedFiles } from "./files_in_force.ts";
+import { ActiveDrains } from "./holds.ts";
 import { Reports } from "./reports.ts";
-import { SlotOwners } from "./slot_owners.ts";
+import { SlotBalancer } from "./slot_owners.ts";
 import { WorkerProcess, type WorkerProgram } from "./worker_process.ts";
 
 export type WorkersOptions = {
@@ -39,15 +39,15 @@ export type WorkersOptions = {
   readonly poolKey: () => PoolKey | undefined;
   /** pool_passwd entries from a connection URL. */
   readonly builtInPasswords?: string | undefined;
-  readonly duties: Pick<
-    MainDuties,
+  readonly handlers: Pick<
+    MainApi,
     "connected" | "suspect" | "lost" | "disagreed" | "log" | "console"
   >;
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */
   readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
-  readonly onKeptConcerned: (facts: KeptConnectionFacts) => void;
-  readonly onRedefined: (database: string | undefined) => void;
+  readonly onPoolEffects: (effects: PoolEffects) => void;
+  readonly onDdl: (database: string | undefined) => void;
   readonly log: Log;
 };
 
@@ -55,11 +55,11 @@ export type WorkersOptions = {
 const RESTART_MS = 1000;
 /** Delay before retrying to dispatch a client. */
 const RETRY_MS = 10;
-const END_WITHIN_MS = 2000;
+const EXIT_TIMEOUT_MS = 2000;
 /** Added to a worker's timeout when waiting for its response. */
-const ANSWER_WITHIN_MS = 1000;
+const RESPONSE_GRACE_MS = 1000;
 /** Size of each worker's id range for clients without a slot. */
-const NUMBERS_EACH = 10_000_000;
+const IDS_PER_WORKER = 10_000_000;
 
 export class Workers implements ClientService {
   readonly #options: WorkersOptions;
@@ -69,13 +69,13 @@ export class Workers implements ClientService {
   #state: ClusterState;
   /** By index; undefined while one is being started. */
   readonly #workers: (WorkerProcess | undefined)[] = [];
-  readonly #slots: SlotOwners;
+  readonly #slots: SlotBalancer;
   /** Net max_client_conn slots borrowed, per worker. */
-  readonly #sharedPlaces: number[];
+  readonly #borrowedClientSlots: number[];
   readonly #reports: Reports;
-  readonly #holds = new Holds();
+  readonly #drains = new ActiveDrains();
   /** Quiesce requests for which not all workers have confirmed that they are empty. */
-  readonly #unquiet = new Set<object>();
+  readonly #pendingQuiesces = new Set<object>();
   /** Clients that no worker could take yet. */
   #waiting: AcceptedSocket[] = [];
   #retry: ReturnType<typeof setTimeout> | undefined;
@@ -87,8 +87,8 @@ export class Workers implements ClientService {
     this.#engine = options.engine;
     this.#log = options.log;
     this.#state = options.engine.state;
-    this.#slots = new SlotOwners(this.#engine.slots.all, options.count, this.#engine.clock);
-    this.#sharedPlaces = Array.from({ length: options.count }, () => 0);
+    this.#slots = new SlotBalancer(this.#engine.slots.all, options.count, this.#engine.clock);
+    this.#borrowedClientSlots = Array.from({ length: options.count }, () => 0);
     this.#reports = new Reports(() => this.#serving);
   }
 
@@ -96,7 +96,7 @@ export class Workers implements ClientService {
     return this.#workers.filter((worker) => worker !== undefined);
   }
 
-  #tellAll(work: (calls: WorkerProcess["calls"]) => void): void {
+  #broadcast(work: (calls: WorkerProcess["calls"]) => void): void {
     for (const { calls } of this.#serving) work(calls);
   }
 
@@ -119,12 +119,12 @@ export class Workers implements ClientService {
     const engine = this.#engine;
     const startedAt = performance.now();
     const worker: WorkerProcess = await WorkerProcess.start(this.#options.program, {
-      duties: this.#dutiesFor(index),
+      handlers: this.#handlersFor(index),
       onReturned: (clients) => {
-        for (const client of clients) this.#give(client);
+        for (const client of clients) this.#dispatch(client);
       },
-      answer: async ({ report, detail, user }) => ({
-        reports: await this.#reports.with(worker, report, detail),
+      respond: async ({ report, detail, user }) => ({
+        reports: await this.#reports.collectFor(worker, report, detail),
         health: engine.state.nodes.map(({ id }) => engine.control.healthOf(id)),
         readsAllStats: this.#options.readsAllStats(user),
       }),
@@ -134,50 +134,50 @@ export class Workers implements ClientService {
     const setup: WorkerSetup = {
       part: { index, count: this.#options.count },
       config,
-      files: filesInForce(engine),
+      files: exportLoadedFiles(engine),
       state,
       slots: this.#slots.of(index),
-      sharedPlaces: this.#sharedPlaces[index] ?? 0,
-      clockBehindMs: engine.timeOfDay() - engine.clock(),
-      firstNumber: engine.pid + config.num_init_children + index * NUMBERS_EACH,
+      borrowedClientSlots: this.#borrowedClientSlots[index] ?? 0,
+      clockOffsetMs: engine.timeOfDay() - engine.clock(),
+      firstNumber: engine.pid + config.num_init_children + index * IDS_PER_WORKER,
       processSecret: this.#options.processSecret,
       poolKey: this.#options.poolKey(),
       builtInPasswords: this.#options.builtInPasswords,
     };
     try {
-      worker.load = await worker.calls.ask("begin", [setup]);
+      worker.load = await worker.calls.call("begin", [setup]);
     } catch (error) {
-      const { hasGone } = worker.calls;
+      const { isClosed } = worker.calls;
       worker.kill();
-      const how = await worker.ended;
-      throw hasGone ? new Error(how) : error;
+      const exitReason = await worker.exited;
+      throw isClosed ? new Error(exitReason) : error;
     }
     // No new worker is needed during shutdown.
     if (this.#phase !== "serving") return worker.calls.end();
     // Send changes made while it was starting.
     if (engine.config !== config)
-      worker.calls.tell("reconfigure", engine.config, filesInForce(engine));
-    if (this.#state !== state) worker.calls.tell("publish", this.#state);
-    this.#repeatGate(worker);
-    this.#holds.repeatFor(worker);
+      worker.calls.notify("reconfigure", engine.config, exportLoadedFiles(engine));
+    if (this.#state !== state) worker.calls.notify("publish", this.#state);
+    this.#replayGate(worker);
+    this.#drains.applyTo(worker);
     const late = this.#slots.of(index).filter((slot) => !setup.slots.includes(slot));
-    if (late.length > 0) worker.calls.tell("takeSlots", late);
+    if (late.length > 0) worker.calls.notify("takeSlots", late);
     this.#workers[index] = worker;
-    void worker.ended.then((how) => this.#hasEnded(index, worker, { how, startedAt }));
-    this.#giveWaiting();
+    void worker.exited.then((exitReason) => this.#onExit(index, worker, { exitReason, startedAt }));
+    this.#dispatchWaiting();
     this.#slots.balance(this.#workers); // clients of other workers may wait for its slots
   }
 
-  #hasEnded(
+  #onExit(
     index: number,
     worker: WorkerProcess,
-    { how, startedAt }: { readonly how: string; readonly startedAt: number },
+    { exitReason, startedAt }: { readonly exitReason: string; readonly startedAt: number },
   ): void {
     this.#workers[index] = undefined;
-    this.#reports.forget(worker);
+    this.#reports.onWorkerExit(worker);
     if (this.#phase === "closed") return;
     const successor = this.#phase === "serving" ? " Another worker takes its place." : "";
-    this.#log.write("WARNING", `worker ${index} (process ${worker.pid}) has ended: ${how}`, {
+    this.#log.write("WARNING", `worker ${index} (process ${worker.pid}) has ended: ${exitReason}`, {
       detail: `Its clients have lost their connections.${successor}`,
     });
     if (this.#phase === "serving")
@@ -199,51 +199,52 @@ export class Workers implements ClientService {
   }
 
   /** Databases that an operator has paused or disabled. */
-  #repeatGate({ calls }: WorkerProcess): void {
+  #replayGate({ calls }: WorkerProcess): void {
     const { gate } = this.#engine;
     const repeat = (action: DatabaseAction, name: string | undefined) =>
-      calls.ask("act", [action, name]).catch(() => {});
+      calls.call("act", [action, name]).catch(() => {});
     for (const name of gate.named) if (gate.isDisabled(name)) void repeat("disable", name);
     for (const name of gate.pausedByName) void repeat("pause", name);
     if (gate.isPaused(undefined)) void repeat("pause", undefined);
   }
 
-  #dutiesFor(index: number): MainDuties {
+  #handlersFor(index: number): MainApi {
     const others = (work: (calls: WorkerProcess["calls"]) => void) => {
       for (const [at, worker] of this.#workers.entries()) {
         if (at !== index && worker !== undefined) work(worker.calls);
       }
     };
     return {
-      ...this.#options.duties,
+      ...this.#options.handlers,
       loadChanged: (load) => this.#loadChanged(index, load),
       counted: (counts) => {
         const worker = this.#workers[index];
-        if (worker !== undefined) this.#reports.noteCounts(worker, counts);
+        if (worker !== undefined) this.#reports.recordCounts(worker, counts);
       },
       cancel: (key) => this.cancel(key, index),
-      keptConcerned: (facts) => {
-        others((calls) => calls.tell("keptConcerned", facts));
-        this.#options.onKeptConcerned(facts);
+      keptConcerned: (effects) => {
+        others((calls) => calls.notify("keptConcerned", effects));
+        this.#options.onPoolEffects(effects);
       },
       redefined: (databases) => {
-        others((calls) => calls.tell("redefined", databases));
-        for (const database of databases) this.#options.onRedefined(database);
+        others((calls) => calls.notify("redefined", databases));
+        for (const database of databases) this.#options.onDdl(database);
       },
-      loginEnded: (origin, isRight) => others((calls) => calls.tell("loginEnded", origin, isRight)),
+      loginEnded: (origin, succeeded) =>
+        others((calls) => calls.notify("loginEnded", origin, succeeded)),
       findSlot: () =>
-        this.#findAt(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),
+        this.#findInOthers(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),
       findSharedPlace: () =>
-        this.#findAt(index, async ({ calls }, from) => {
-          if (!(await calls.ask("giveSharedPlace", []))) return false;
-          this.#sharedPlaces[from] = (this.#sharedPlaces[from] ?? 0) - 1;
-          this.#sharedPlaces[index] = (this.#sharedPlaces[index] ?? 0) + 1;
+        this.#findInOthers(index, async ({ calls }, from) => {
+          if (!(await calls.call("giveSharedPlace", []))) return false;
+          this.#borrowedClientSlots[from] = (this.#borrowedClientSlots[from] ?? 0) - 1;
+          this.#borrowedClientSlots[index] = (this.#borrowedClientSlots[index] ?? 0) + 1;
           return true;
         }),
       areSlotsHeldForGood: async () => {
         const isFree = async ({ calls }: WorkerProcess) =>
-          !(await calls.ask("areSlotsHeldForGood", []));
-        return !(await this.#findAt(index, isFree));
+          !(await calls.call("areSlotsHeldForGood", []));
+        return !(await this.#findInOthers(index, isFree));
       },
     };
   }
@@ -252,22 +253,22 @@ export class Workers implements ClientService {
    * Whether `check` succeeds for any other worker. If one has exited, retries all once its
    * replacement is up.
    */
-  async #findAt(
+  async #findInOthers(
     index: number,
-    look: (worker: WorkerProcess, at: number) => Promise<boolean>,
+    check: (worker: WorkerProcess, at: number) => Promise<boolean>,
   ): Promise<boolean> {
-    const asking = this.#workers[index];
-    const isAway = (worker: WorkerProcess | undefined) => worker?.calls.hasGone !== false;
+    const requester = this.#workers[index];
+    const isDown = (worker: WorkerProcess | undefined) => worker?.calls.isClosed !== false;
     for (;;) {
-      const asked = [...this.#workers];
-      for (const [at, worker] of asked.entries()) {
-        if (this.#workers[index] !== asking) return false; // the requester exited
+      const queried = [...this.#workers];
+      for (const [at, worker] of queried.entries()) {
+        if (this.#workers[index] !== requester) return false; // the requester exited
         if (at === index || worker === undefined) continue;
-        if (await look(worker, at).catch(() => false)) return true;
+        if (await check(worker, at).catch(() => false)) return true;
       }
-      const away = [...asked.keys()].filter((at) => isAway(asked[at]));
-      if (away.length === 0 || this.#phase !== "serving") return false;
-      while (away.every((at) => isAway(this.#workers[at])) && this.#phase === "serving") {
+      const down = [...queried.keys()].filter((at) => isDown(queried[at]));
+      if (down.length === 0 || this.#phase !== "serving") return false;
+      while (down.every((at) => isDown(this.#workers[at])) && this.#phase === "serving") {
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
     }
@@ -284,16 +285,17 @@ export class Workers implements ClientService {
 
   accept(client: NewClient): void {
     if (!isSocket(client)) throw new Error("workers need the descriptors of their clients");
-    this.#give(client);
+    this.#dispatch(client);
   }
 
-  #give(client: AcceptedSocket): void {
+  #dispatch(client: AcceptedSocket): void {
     const workers = [...this.#serving].sort(
-      (a, b) => Number(a.isLate) - Number(b.isLate) || a.clientCount - b.clientCount,
+      (a, b) =>
+        Number(a.isUnresponsive) - Number(b.isUnresponsive) || a.clientCount - b.clientCount,
     );
     for (const worker of workers) {
       try {
-        worker.give(client);
+        worker.sendClient(client);
         return;
       } catch {
         // The worker exited or its socket is full. Try the next.
@@ -304,20 +306,20 @@ export class Workers implements ClientService {
       return;
     }
     this.#waiting.push(client);
-    this.#retry ??= setTimeout(() => this.#giveWaiting(), RETRY_MS);
+    this.#retry ??= setTimeout(() => this.#dispatchWaiting(), RETRY_MS);
   }
 
-  #giveWaiting(): void {
+  #dispatchWaiting(): void {
     clearTimeout(this.#retry);
     this.#retry = undefined;
-    for (const client of this.#waiting.splice(0)) this.#give(client);
+    for (const client of this.#waiting.splice(0)) this.#dispatch(client);
   }
 
   /** Passes a cancel request on. False when no process has the client. `from` has checked already. */
   async cancel(key: CancelKey, from?: number): Promise<boolean> {
     const others = this.#workers.filter((_, index) => index !== from);
-    const asked = others.flatMap((worker) => worker?.calls.ask("cancel", [key]) ?? []);
-    return (await isAnyTrue(asked)) || (await this.#options.cancelElsewhere(key));
+    const queried = others.flatMap((worker) => worker?.calls.call("cancel", [key]) ?? []);
+    return (await isAnyTrue(queried)) || (await this.#options.cancelElsewhere(key));
   }
 
   get clientCount(): number {
@@ -329,8 +331,11 @@ export class Workers implements ClientService {
    * empty.
    */
   get busyCount(): number {
-    const told = this.#serving.reduce((sum, { load }) => sum + load.busy, this.#engine.busyCount);
-    return Math.max(told, this.#unquiet.size);
+    const reported = this.#serving.reduce(
+      (sum, { load }) => sum + load.busy,
+      this.#engine.busyCount,
+    );
+    return Math.max(reported, this.#pendingQuiesces.size);
   }
 
   get gate(): ClientService["gate"] {
@@ -338,7 +343,7 @@ export class Workers implements ClientService {
   }
 
   get isShut(): boolean {
-    return this.#engine.slots.isShut;
+    return this.#engine.slots.isBlocked;
   }
 
   // ---------------------------------------------------------------- changes
@@ -346,20 +351,20 @@ export class Workers implements ClientService {
   publish(state: ClusterState): void {
     this.#state = state;
     this.#engine.publish(state);
-    this.#tellAll((calls) => calls.tell("publish", state));
+    this.#broadcast((calls) => calls.notify("publish", state));
   }
 
-  reconfigure(config: Config, login: LoginWorld, backendWorld: BackendWorld): void {
+  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
     const isReload = login !== this.#engine.login;
-    const reloaded = reloadedFor(this.#options.count, config, this.#engine.config);
-    if (isReload && reloaded.remark !== undefined) this.#log.write("WARNING", reloaded.remark);
-    this.#engine.reconfigure(reloaded.config, login, backendWorld);
-    const files = filesInForce(this.#engine);
-    this.#tellAll((calls) => calls.tell("reconfigure", reloaded.config, files));
+    const reloaded = reloadForWorkers(this.#options.count, config, this.#engine.config);
+    if (isReload && reloaded.warning !== undefined) this.#log.write("WARNING", reloaded.warning);
+    this.#engine.reconfigure(reloaded.config, login, backendDeps);
+    const files = exportLoadedFiles(this.#engine);
+    this.#broadcast((calls) => calls.notify("reconfigure", reloaded.config, files));
   }
 
   startCold(): void {
-    this.#tellAll((calls) => calls.tell("startCold"));
+    this.#broadcast((calls) => calls.notify("startCold"));
   }
 
   /** Workers have neither a query cache nor read_consistency. */
@@ -368,21 +373,21 @@ export class Workers implements ClientService {
   }
 
   redefinedElsewhere(database: string | undefined): void {
-    this.#tellAll((calls) => calls.tell("redefined", [database]));
+    this.#broadcast((calls) => calls.notify("redefined", [database]));
   }
 
-  adjustKept(facts: KeptConnectionFacts): void {
-    this.#tellAll((calls) => calls.tell("keptConcerned", facts));
+  adjustKept(effects: PoolEffects): void {
+    this.#broadcast((calls) => calls.notify("keptConcerned", effects));
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
-    const own = this.#engine.draining.drain(nodes, timeoutMs);
-    const all = await this.#holds.add(
+    const local = this.#engine.draining.drain(nodes, timeoutMs);
+    const all = await this.#drains.add(
       this.#serving,
-      ({ calls }) => calls.ask("drain", [nodes, timeoutMs]),
-      timeoutMs + ANSWER_WITHIN_MS,
+      ({ calls }) => calls.call("drain", [nodes, timeoutMs]),
+      timeoutMs + RESPONSE_GRACE_MS,
     );
-    const { empty, release } = await own;
+    const { empty, release } = await local;
     return {
       empty: empty && all.empty,
       release: () => {
@@ -394,19 +399,19 @@ export class Workers implements ClientService {
 
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     // The engine of this process waits for clients of the old process during an upgrade.
-    const own = this.#engine.draining.quiesce(timeoutMs, signal);
+    const local = this.#engine.draining.quiesce(timeoutMs, signal);
     const request = {};
-    this.#unquiet.add(request);
-    const all = await this.#holds.add(this.#serving, ({ calls }) =>
-      calls.ask("quiesce", [timeoutMs], signal),
+    this.#pendingQuiesces.add(request);
+    const all = await this.#drains.add(this.#serving, ({ calls }) =>
+      calls.call("quiesce", [timeoutMs], signal),
     );
-    if (all.empty) this.#unquiet.delete(request);
-    const { empty, doubt, release } = await own;
+    if (all.empty) this.#pendingQuiesces.delete(request);
+    const { empty, verify, release } = await local;
     return {
       empty: empty && all.empty,
-      doubt,
+      verify,
       release: () => {
-        this.#unquiet.delete(request);
+        this.#pendingQuiesces.delete(request);
         release();
         all.release();
       },
@@ -420,7 +425,7 @@ export class Workers implements ClientService {
   }
 
   view(): AdminView {
-    return joinedView(adminView(this.#engine), this.#reports.all);
+    return mergedView(adminView(this.#engine), this.#reports.all);
   }
 
   /** This process has no clients, but checks whether the action is possible. */
@@ -429,22 +434,22 @@ export class Workers implements ClientService {
     database: string | undefined,
     signal: AbortSignal,
   ): Promise<void> {
-    await actOnDatabase(this.#engine, action, database, signal);
+    await executeDatabaseAction(this.#engine, action, database, signal);
     const all = this.#serving.map(({ calls }) =>
       // An exited worker has no clients.
-      calls.ask("act", [action, database], signal).catch(() => {}),
+      calls.call("act", [action, database], signal).catch(() => {}),
     );
     await Promise.all(all);
   }
 
   async killClient(pid: number): Promise<boolean> {
-    return await isAnyTrue(this.#serving.map(({ calls }) => calls.ask("killClient", [pid])));
+    return await isAnyTrue(this.#serving.map(({ calls }) => calls.call("killClient", [pid])));
   }
 
   // ---------------------------------------------------------------- shutdown
 
   turnAway(): void {
-    this.#tellAll((calls) => calls.tell("turnAway"));
+    this.#broadcast((calls) => calls.notify("turnAway"));
   }
 
   terminateAll(): void {
@@ -455,7 +460,7 @@ export class Workers implements ClientService {
     if (this.#phase === "serving") this.#phase = "emptying";
     // Workers refuse the clients that reach them after this call.
     while (this.#waiting.length > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
-    const all = this.#serving.map(({ calls }) => calls.ask("untilEmpty", []).catch(() => {}));
+    const all = this.#serving.map(({ calls }) => calls.call("untilEmpty", []).catch(() => {}));
     await Promise.all([...all, this.#engine.untilEmpty()]);
   }
 
@@ -463,12 +468,12 @@ export class Workers implements ClientService {
     this.#phase = "closed";
     clearTimeout(this.#retry);
     for (const { descriptor } of this.#waiting.splice(0)) closeDescriptor(descriptor);
-    const left = this.#serving;
-    for (const { calls } of left) calls.end();
+    const remaining = this.#serving;
+    for (const { calls } of remaining) calls.end();
     const late = setTimeout(() => {
-      for (const worker of left) worker.kill();
-    }, END_WITHIN_MS);
-    await Promise.all(left.map(({ ended }) => ended));
+      for (const worker of remaining) worker.kill();
+    }, EXIT_TIMEOUT_MS);
+    await Promise.all(remaining.map(({ exited }) => exited));
     clearTimeout(late);
   }
 }
@@ -477,9 +482,9 @@ export class Workers implements ClientService {
  * Resolves at the first true, so that a hung worker delays no one else. A rejection counts as
  * false.
  */
-function isAnyTrue(answers: readonly Promise<boolean>[]): Promise<boolean> {
+function isAnyTrue(responses: readonly Promise<boolean>[]): Promise<boolean> {
   return new Promise((resolve) => {
-    const heard = answers.map(async (answer) => (await answer) && resolve(true));
-    void Promise.allSettled(heard).then(() => resolve(false));
+    const settled = responses.map(async (response) => (await response) && resolve(true));
+    void Promise.allSettled(settled).then(() => resolve(false));
   });
 }

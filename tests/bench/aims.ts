@@ -2,7 +2,7 @@
 import type { ContenderName } from "./contenders.ts";
 import { type CaseResult, type Metric, markdown, ratios, withKernelOnly } from "./table.ts";
 
-export type Aim = {
+export type PerfTarget = {
   readonly figure: string;
   /** The names of the cases, which share a row. */
   readonly cases: readonly string[];
@@ -11,14 +11,14 @@ export type Aim = {
   readonly subject: ContenderName;
   readonly peer: ContenderName;
   /** The least throughput, or the most time. */
-  readonly aim: number;
+  readonly target: number;
   /** The relay on the subject's sockets, which shows what a proxy can have at best. */
   readonly relay?: ContenderName;
   /** What the relay's figure is divided by, if not by that of `peer`. */
   readonly relayPeer?: ContenderName;
 };
 
-type Contenders = Pick<Aim, "subject" | "peer" | "relay" | "relayPeer">;
+type Contenders = Pick<PerfTarget, "subject" | "peer" | "relay" | "relayPeer">;
 const alone: Contenders = { subject: "ours", peer: "PgBouncer" };
 const withRelay: Contenders = { ...alone, relay: "relay" };
 const toPgpool: Contenders = { ...withRelay, peer: "Pgpool-II" };
@@ -40,10 +40,10 @@ const row = (
   cases: readonly string[],
   metric: Metric,
   contenders: Contenders,
-  aim: number,
-): Aim => ({ figure, cases, metric, ...contenders, aim });
+  target: number,
+): PerfTarget => ({ figure, cases, metric, ...contenders, target });
 
-export const aims: readonly Aim[] = [
+export const perfTargets: readonly PerfTarget[] = [
   row("throughput, 32 clients", protocols(32), "rate", withRelay, 1.1),
   row("throughput, 8 clients", protocols(8), "rate", withRelay, 1.1),
   row("throughput, 32 clients", protocols(32), "rate", toPgpool, 2.5),
@@ -70,7 +70,7 @@ export const aims: readonly Aim[] = [
 
 /** The programs that must run this case for the table; none when no aim is about it. */
 export function contendersFor(name: string): ReadonlySet<ContenderName> {
-  const about = aims.filter(({ cases }) => cases.includes(name));
+  const about = perfTargets.filter(({ cases }) => cases.includes(name));
   return new Set(
     about.flatMap(({ subject, peer, relay = subject, relayPeer = peer }) => [
       subject,
@@ -82,22 +82,22 @@ export function contendersFor(name: string): ReadonlySet<ContenderName> {
 }
 
 /** The rows of which something was measured. A figure that misses its aim is bold. */
-export function renderAims(results: readonly CaseResult[]): string {
-  const rows = aims.flatMap((aim) => {
-    const reached = mediansOf(results, aim, aim.subject);
+export function renderTargets(results: readonly CaseResult[]): string {
+  const rows = perfTargets.flatMap((target) => {
+    const reached = mediansOf(results, target, target.subject);
     if (reached.every((median) => median === undefined)) return [];
     const marked = reached.map((median) => {
-      const isMissed = median !== undefined && !meets(aim, Number(shown(median)));
+      const isMissed = median !== undefined && !meets(target, Number(shown(median)));
       return isMissed ? `**${shown(median)}**` : shown(median);
     });
     const best =
-      aim.relay === undefined
+      target.relay === undefined
         ? []
-        : mediansOf(results, { ...aim, peer: aim.relayPeer ?? aim.peer }, aim.relay);
-    const ideal = mediansOf(results.map(withoutOwnCode), aim, aim.subject);
-    const bound = `${aim.metric === "rate" ? "≥" : "≤"} ${shown(aim.aim)}`;
-    const peer = aim.peer === "ours" ? "one server" : aim.peer;
-    return [[aim.figure, peer, marked.join(" / "), bound, listed(best), listed(ideal)]];
+        : mediansOf(results, { ...target, peer: target.relayPeer ?? target.peer }, target.relay);
+    const ideal = mediansOf(results.map(withoutOwnCode), target, target.subject);
+    const bound = `${target.metric === "rate" ? "≥" : "≤"} ${shown(target.target)}`;
+    const peer = target.peer === "ours" ? "one server" : target.peer;
+    return [[target.figure, peer, marked.join(" / "), bound, listed(best), listed(ideal)]];
   });
   if (rows.length === 0) return "";
   const table = markdown(["figure", "divided by", "pgpool", "aim", "relay", "kernel only"], rows);
@@ -117,12 +117,12 @@ const listed = (medians: readonly (number | undefined)[]): string =>
 
 const shown = (median: number | undefined): string => median?.toFixed(2) ?? "–";
 
-const meets = ({ metric, aim }: Aim, value: number): boolean =>
-  metric === "rate" ? value >= aim : value <= aim;
+const meets = ({ metric, target }: PerfTarget, value: number): boolean =>
+  metric === "rate" ? value >= target : value <= target;
 
 const mediansOf = (
   results: readonly CaseResult[],
-  { cases, metric, peer }: Aim,
+  { cases, metric, peer }: PerfTarget,
   subject: ContenderName,
 ): (number | undefined)[] =>
   cases.map((wanted) => {

@@ -8,7 +8,7 @@
  */
 import { parseArgs } from "node:util";
 import { mustRun, Postgres, Scope } from "../cluster/harness/harness.ts";
-import { contendersFor, renderAims } from "./aims.ts";
+import { contendersFor, renderTargets } from "./aims.ts";
 import { allCases, type BenchContext, type Case, copyFile } from "./cases.ts";
 import {
   benchRole,
@@ -20,7 +20,7 @@ import {
 } from "./contenders.ts";
 import { nativeCases, nativeContenders, runNative } from "./native.ts";
 import { type CaseResult, renderReport, type Sample } from "./table.ts";
-import { Turns } from "./turns.ts";
+import { TimeSlices } from "./turns.ts";
 import { warmUp } from "./warming.ts";
 
 /** They run the cases that no aim is about. */
@@ -91,7 +91,7 @@ async function main(): Promise<number> {
     results.push(...(await runNative(native, run)));
   }
   console.log(renderReport(results, args.subject, chosen));
-  console.log(`\n${renderAims(results)}`);
+  console.log(`\n${renderTargets(results)}`);
   return 0;
 }
 
@@ -233,7 +233,7 @@ async function runCase(
   for (let round = 0; round < count; round++) {
     progress(`${one.name}: round ${round + 1} of ${count}`);
     const present = rotated(contenders, round).filter(({ name }) => !failures.has(name));
-    const turns = new Turns(present.length, one.pace);
+    const turns = new TimeSlices(present.length, one.pace);
     const runOne = async (contender: Contender) => {
       try {
         const sample = await one.run(contender, one.inTurns ? { ...context, turns } : context);

@@ -6,14 +6,14 @@
 /** Larger than the caches that belong to one core. */
 const others = new Uint8Array(4 * 2 ** 20).fill(1);
 
-export function emptyCaches(): void {
+export function flushCaches(): void {
   for (let at = 0; at < others.length; at += 64) others[at] = at;
 }
 
 /** Larger than the caches that several cores share, too. */
 const many = new Uint8Array(64 * 2 ** 20);
 
-/** Takes some milliseconds. Other programs change figures less after this than after `emptyCaches`. */
-export function emptyAllCaches(): void {
+/** Takes some milliseconds. Other programs change figures less after this than after `flushCaches`. */
+export function flushAllCaches(): void {
   for (let at = 0; at < many.length; at += 64) many[at] = at;
 }

@@ -11,7 +11,7 @@ import { benchRole, type Contender, type Setting } from "./contenders.ts";
 import { memoryMb, ownMemoryMb, type PgbenchOptions, pgbench, psqlSeconds } from "./measure.ts";
 import type { Sample } from "./table.ts";
 import { timeTransfer } from "./transfer.ts";
-import type { Pace, Turns } from "./turns.ts";
+import type { Pace, TimeSlices } from "./turns.ts";
 
 export type BenchContext = {
   readonly backend: Postgres;
@@ -25,7 +25,7 @@ export type BenchContext = {
 };
 
 /** A round in which the contenders work in turns. */
-export type Round = BenchContext & { readonly turns?: Turns };
+export type Round = BenchContext & { readonly turns?: TimeSlices };
 
 export type Case = {
   readonly name: string;

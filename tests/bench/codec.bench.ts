@@ -25,7 +25,7 @@ const pipeline = [
   encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 }),
   encodeFrontend({ kind: "Sync" }),
 ];
-const answer = Buffer.concat([
+const response = Buffer.concat([
   row,
   encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" }),
   encodeBackend({ kind: "ReadyForQuery", status: "I" }),
@@ -49,7 +49,7 @@ function cutter(chunks: readonly Uint8Array[]): () => number {
 }
 
 group("frames", () => {
-  const onAnswer = cutter([answer]);
+  const onAnswer = cutter([response]);
   bench("frames: a short answer (3 messages)", () => do_not_optimize(onAnswer()));
   const onRows = cutter([rows]);
   bench("frames: 1000 rows in a chunk", () => do_not_optimize(onRows()));

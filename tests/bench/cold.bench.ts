@@ -6,8 +6,8 @@
  */
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { emptyCaches } from "./caches.ts";
-import { AnsweringConn, answerTo, engineOf } from "./engine.ts";
+import { flushCaches } from "./caches.ts";
+import { engineOf, RespondingConn, responseTo } from "./engine.ts";
 import { percentile } from "./table.ts";
 
 const CLIENTS = 32;
@@ -18,15 +18,15 @@ const TOGETHER = 8;
 const KEPT = 100;
 
 /** A connection whose answer waits until it is asked for. */
-class WaitingConn extends AnsweringConn {
-  asked: Uint8Array | undefined;
+class WaitingConn extends RespondingConn {
+  requested: Uint8Array | undefined;
   constructor() {
     super((bytes) => {
       if (bytes[0] !== 0 && this.isReady) {
-        this.asked = bytes;
+        this.requested = bytes;
         return undefined;
       }
-      return answerTo(bytes);
+      return responseTo(bytes);
     });
   }
   isReady = false;
@@ -86,16 +86,16 @@ const startup = encodeFrontend({
   ]),
 });
 
-type Client = { readonly conn: AnsweringConn; readonly server: WaitingConn; received: number };
+type Client = { readonly conn: RespondingConn; readonly server: WaitingConn; received: number };
 
 async function logIn(): Promise<Client> {
-  const conn = new AnsweringConn(() => {
+  const conn = new RespondingConn(() => {
     client.received++;
     return undefined;
   });
   const client = { conn, server: undefined as unknown as WaitingConn, received: 0 };
   engine.accept(conn);
-  conn.hear(startup);
+  conn.receive(startup);
   const before = servers.length;
   while (servers.length === before || client.received === 0) {
     await new Promise((resolve) => setImmediate(resolve));
@@ -104,7 +104,7 @@ async function logIn(): Promise<Client> {
   // The catalogs' answers are known after the first statement, and then the query cache is filled.
   for (let i = 0; i < (areHits ? KEPT + 1 : 2); i++) {
     const now = client.received;
-    conn.hear(requestOf(Math.max(1, i), i === 0));
+    conn.receive(requestOf(Math.max(1, i), i === 0));
     while (client.received === now) await new Promise((resolve) => setImmediate(resolve));
   }
   client.server.isReady = true;
@@ -117,23 +117,24 @@ const isCold = process.argv[3] !== "warm";
 
 /** The time that each of these steps takes, which follow each other in one turn of the event loop. */
 function timeOf(steps: readonly (() => void)[]): number {
-  if (isCold) emptyCaches();
+  if (isCold) flushCaches();
   const began = Bun.nanoseconds();
   for (const step of steps) step();
   return (Bun.nanoseconds() - began) / steps.length;
 }
 
-function answerOf(server: WaitingConn): Uint8Array {
-  const { asked } = server;
-  server.asked = undefined;
-  if (asked === undefined || asked[0] === FRONTEND.Terminate) throw new Error("nothing was sent");
-  return answerTo(asked);
+function responseOf(server: WaitingConn): Uint8Array {
+  const { requested } = server;
+  server.requested = undefined;
+  if (requested === undefined || requested[0] === FRONTEND.Terminate)
+    throw new Error("nothing was sent");
+  return responseTo(requested);
 }
 
 /** The query cache asks for some facts again after a while, and then the client waits for the server. */
-async function answerQuestions({ server }: Client): Promise<void> {
-  while (server.asked !== undefined) {
-    server.handler.onData(answerOf(server));
+async function respondToLookups({ server }: Client): Promise<void> {
+  while (server.requested !== undefined) {
+    server.handler.onData(responseOf(server));
     await new Promise((resolve) => setImmediate(resolve));
   }
 }
@@ -155,17 +156,17 @@ for (let query = 0; query < QUERIES; query += TOGETHER) {
     ),
   );
   if (areHits) {
-    for (const client of asking) await answerQuestions(client);
+    for (const client of asking) await respondToLookups(client);
     if (query % 64 === 0) await new Promise((resolve) => setImmediate(resolve));
     continue;
   }
-  const answers = asking.map(({ server }) => answerOf(server));
+  const responses = asking.map(({ server }) => responseOf(server));
   back.push(
     timeOf(
       asking.map(
         ({ server }, i) =>
           () =>
-            server.handler.onData(answers[i] as Uint8Array),
+            server.handler.onData(responses[i] as Uint8Array),
       ),
     ),
   );

@@ -10,7 +10,7 @@ import {
 } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { accessAnswers, catalogAccessSql } from "../../proxy/cache/catalog_access.ts";
+import { accessCodes, catalogAccessSql } from "../../proxy/cache/catalog_access.ts";
 import type { Engine } from "../../proxy/engine/engine.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
@@ -19,38 +19,38 @@ import { configOf, type Settings } from "../proxy/routing/rules.ts";
 import { noCode } from "../proxy/transaction_pool/no_code.ts";
 
 /** One end of a connection: what pgpool sends is answered, and heard as `bring` decides. */
-export class AnsweringConn implements Conn {
+export class RespondingConn implements Conn {
   /** Brings an answer in the next microtask. A bench may set another function, to do so when it wants. */
   static bring = (
-    answer: () => Uint8Array | undefined,
-    hear: (bytes: Uint8Array) => void,
+    response: () => Uint8Array | undefined,
+    receive: (bytes: Uint8Array) => void,
   ): void => {
-    const bytes = answer();
-    if (bytes !== undefined) queueMicrotask(() => hear(bytes));
+    const bytes = response();
+    if (bytes !== undefined) queueMicrotask(() => receive(bytes));
   };
 
   readonly peer = { kind: "tcp", host: "127.0.0.1", port: 40_000 } as const;
   readonly tls = undefined;
   readonly buffered = 0;
   handler: ConnHandler = { onData() {}, onDrain() {}, onClose() {} };
-  readonly #answerTo: (bytes: Uint8Array, conn: AnsweringConn) => Uint8Array | undefined;
+  readonly #answerTo: (bytes: Uint8Array, conn: RespondingConn) => Uint8Array | undefined;
   onEnd: () => void = () => {};
 
-  constructor(answerTo: (bytes: Uint8Array, conn: AnsweringConn) => Uint8Array | undefined) {
-    this.#answerTo = answerTo;
+  constructor(responseTo: (bytes: Uint8Array, conn: RespondingConn) => Uint8Array | undefined) {
+    this.#answerTo = responseTo;
   }
 
   send(bytes: Uint8Array): boolean {
-    AnsweringConn.bring(
+    RespondingConn.bring(
       () => this.#answerTo(bytes, this),
-      (answer) => this.handler.onData(answer),
+      (response) => this.handler.onData(response),
     );
     return true;
   }
-  hear(bytes: Uint8Array): void {
-    AnsweringConn.bring(
+  receive(bytes: Uint8Array): void {
+    RespondingConn.bring(
       () => bytes,
-      (said) => this.handler.onData(said),
+      (output) => this.handler.onData(output),
     );
   }
   pause(): void {}
@@ -122,13 +122,13 @@ const nothingLeft = rowOf(
   ).toString("hex"),
 );
 /** Its answer about the database's code: there is none. The first row is that of a setting for the query. */
-const noCodeAnswer = Buffer.concat([
+const noCodeResponse = Buffer.concat([
   row.subarray(0, -readyForQuery("I").length),
   rowOf(null, JSON.stringify(noCode)),
 ]);
 
 /** What a server says to each message of the extended protocol. */
-const answers: { readonly [type: number]: Uint8Array } = {
+const responses: { readonly [type: number]: Uint8Array } = {
   [FRONTEND.Parse]: encodeBackend({ kind: "ParseComplete" }),
   [FRONTEND.Bind]: encodeBackend({ kind: "BindComplete" }),
   [FRONTEND.Describe]: encodeBackend({
@@ -149,7 +149,7 @@ const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes:
 
 /** The answers to the questions of the query cache, by a part of their text. */
 const cacheAnswers = [
-  [`SELECT ${catalogAccessSql}\0`, rowOf(accessAnswers.all)],
+  [`SELECT ${catalogAccessSql}\0`, rowOf(accessCodes.all)],
   ["pg_client_encoding", rowOf("UTF8 settings")],
   ["json_build_object('odd'", rowOf('{"odd": false}', ' ["pgbench_accounts"]')],
 ] as const;
@@ -157,36 +157,36 @@ const READY_SIZE = readyForQuery("I").length;
 
 /** The answer to the Execute in these messages. */
 function executed(bytes: Uint8Array): Uint8Array {
-  const asked = bytes.length > catalogAccessSql.length ? Buffer.from(bytes) : undefined;
-  const [, answer = row] = cacheAnswers.find(([part]) => asked?.includes(part)) ?? [];
-  return answer.subarray(0, -READY_SIZE);
+  const requested = bytes.length > catalogAccessSql.length ? Buffer.from(bytes) : undefined;
+  const [, response = row] = cacheAnswers.find(([part]) => requested?.includes(part)) ?? [];
+  return response.subarray(0, -READY_SIZE);
 }
 
-export function answerTo(bytes: Uint8Array): Uint8Array {
+export function responseTo(bytes: Uint8Array): Uint8Array {
   const first = bytes[0] as number;
   if (first === FRONTEND.Query) {
     if (bytes.length > 500 && Buffer.from(bytes).includes("pg_my_temp_schema")) return nothingLeft;
-    if (bytes.length > 500 && Buffer.from(bytes).includes("'ofTriggers'")) return noCodeAnswer;
+    if (bytes.length > 500 && Buffer.from(bytes).includes("'ofTriggers'")) return noCodeResponse;
     if (bytes[5] === 0x44) return done; // DISCARD ALL
     if (bytes.length < 400 || !Buffer.from(bytes).includes("get_xact_numscans")) return row;
     return Buffer.from(bytes).includes("to_regrole") ? firstFacts : presentFacts;
   }
-  if (answers[first] === undefined) return letIn;
+  if (responses[first] === undefined) return letIn;
   const parts: Uint8Array[] = [];
   for (let at = 0; at < bytes.length; at += 1 + int32At(bytes, at + 1)) {
     const type = bytes[at] as number;
     if (type === FRONTEND.Describe && bytes[at + 5] === STATEMENT) parts.push(oneInteger);
-    parts.push(type === FRONTEND.Execute ? executed(bytes) : (answers[type] ?? row));
+    parts.push(type === FRONTEND.Execute ? executed(bytes) : (responses[type] ?? row));
   }
   return Buffer.concat(parts);
 }
 
-const serve = () => new AnsweringConn(answerTo);
+const serve = () => new RespondingConn(responseTo);
 
 const parser = await StatementParser.load();
 
 /** One server, and a pgpool with these settings in front of it. */
-export function engineOf(settings: Settings, connect: () => AnsweringConn = serve): Engine {
+export function engineOf(settings: Settings, connect: () => RespondingConn = serve): Engine {
   const { config } = configOf(settings, 1);
   const log = createLog(
     { settings: () => config, write() {}, clock: Date.now },

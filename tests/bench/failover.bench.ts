@@ -173,8 +173,8 @@ async function benchPrimary(): Promise<string> {
 
 async function killPrimary(kind: "ours" | "pgpool2", everywhere: boolean): Promise<Outcome> {
   await using scope = new Scope();
-  const team = await makeTeam(scope, await takingOver(scope, kind), everywhere);
-  const { nodes, pgpool } = team;
+  const testCluster = await makeTeam(scope, await takingOver(scope, kind), everywhere);
+  const { nodes, pgpool } = testCluster;
   const [primary] = nodes;
   const load = new WriteLoad(pgpool, Number(args.clients));
   await load.untilAcked(500);
@@ -185,8 +185,8 @@ async function killPrimary(kind: "ours" | "pgpool2", everywhere: boolean): Promi
   await killed;
   await load.untilAcked(load.acked.length + 200);
   await load.stop();
-  const heir = nodes.find(({ port }) => port === first.port);
-  const rows = (await heir?.sql("SELECT id FROM acked")) ?? [];
+  const nextPrimary = nodes.find(({ port }) => port === first.port);
+  const rows = (await nextPrimary?.sql("SELECT id FROM acked")) ?? [];
   const { missing, twice } = load.compare(rows.map(({ id }) => Number(id)));
   const { sessionsLost } = load;
   return { ms: Math.round(first.at - killedAt), missing: missing.length, twice, sessionsLost };
@@ -343,8 +343,8 @@ async function killStandby(): Promise<Losses> {
   over = true;
   await Promise.all(reading);
   for (const client of [...idle, ...readers]) {
-    const answer = client.ended ? undefined : await client.query("INSERT INTO acked VALUES (1)");
-    if (answer?.status !== "I" || answer.errors.length > 0) losses.sessions++;
+    const response = client.ended ? undefined : await client.query("INSERT INTO acked VALUES (1)");
+    if (response?.status !== "I" || response.errors.length > 0) losses.sessions++;
     client.destroy();
   }
   return losses;

@@ -10,7 +10,7 @@ import { decodeText, encodeText } from "../../core/wire/text.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import { decideRoute } from "../../proxy/routing/route.ts";
 import { RoutingSession } from "../../proxy/routing/session_routing.ts";
-import { loadAfresh } from "../core/sql/afresh.ts";
+import { loadUncached } from "../core/sql/afresh.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf } from "../proxy/routing/rules.ts";
 
 const select = "SELECT abalance FROM pgbench_accounts WHERE aid = 4711";
@@ -47,7 +47,7 @@ function benchCodec(): void {
 
 async function benchRouting(): Promise<void> {
   const parser = await StatementParser.load();
-  const afresh = await loadAfresh();
+  const uncached = await loadUncached();
   const session = new RoutingSession({ user: "u", database: "d" });
   const view = {
     cluster: clusterOf([{}, {}]),
@@ -57,17 +57,17 @@ async function benchRouting(): Promise<void> {
     random: () => 0.7,
     writes: nothingWritten,
   };
-  const facts = parser.facts(select);
+  const info = parser.analysis(select);
   const bytes = encodeText(select);
   let literal = 0;
   summary(() => {
     // Decodes the text each time, as the same string would be found without being compared.
-    bench("facts of a text seen before", () => keep(parser.facts(decodeText(bytes))));
+    bench("facts of a text seen before", () => keep(parser.analysis(decodeText(bytes))));
     bench("facts of a known shape with a new literal", () =>
-      keep(parser.facts(`SELECT abalance FROM pgbench_accounts WHERE aid = ${literal++}`)),
+      keep(parser.analysis(`SELECT abalance FROM pgbench_accounts WHERE aid = ${literal++}`)),
     );
-    bench("facts from the grammar", () => keep(afresh.facts(select)));
-    bench("route of a SELECT", () => keep(decideRoute(facts, select, "simple", session, view)));
+    bench("facts from the grammar", () => keep(uncached.analysis(select)));
+    bench("route of a SELECT", () => keep(decideRoute(info, select, "simple", session, view)));
   });
 }
 

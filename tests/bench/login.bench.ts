@@ -10,8 +10,8 @@
  */
 import { drainMicrotasks } from "bun:jsc";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { emptyAllCaches } from "./caches.ts";
-import { AnsweringConn, engineOf } from "./engine.ts";
+import { flushAllCaches } from "./caches.ts";
+import { engineOf, RespondingConn } from "./engine.ts";
 import { percentile } from "./table.ts";
 
 const engine = engineOf({ max_pool: "1", num_init_children: "32" });
@@ -34,18 +34,18 @@ const query = () =>
     sql: `SELECT abalance FROM pgbench_accounts WHERE aid = ${Math.floor(Math.random() * 1e6)}`,
   });
 
-type Step = { readonly answer: () => Uint8Array | undefined; hear(bytes: Uint8Array): void };
+type Step = { readonly response: () => Uint8Array | undefined; receive(bytes: Uint8Array): void };
 
 /** The steps that wait. The proxy would do each in a turn of its own. */
 const steps: Step[] = [];
-AnsweringConn.bring = (answer, hear) => void steps.push({ answer, hear });
+RespondingConn.bring = (response, receive) => void steps.push({ response, receive });
 
 /** The next step of the proxy, for which the other side has done its part. */
 function nextStep(): (() => void) | undefined {
   for (let step = steps.shift(); step !== undefined; step = steps.shift()) {
-    const { answer, hear } = step;
-    const bytes = answer();
-    if (bytes !== undefined) return () => hear(bytes);
+    const { response, receive } = step;
+    const bytes = response();
+    if (bytes !== undefined) return () => receive(bytes);
   }
   return undefined;
 }
@@ -53,13 +53,13 @@ function nextStep(): (() => void) | undefined {
 /** Logs in, asks once, and leaves. */
 function arrive(): void {
   let readies = 0;
-  const conn = new AnsweringConn((bytes) => {
+  const conn = new RespondingConn((bytes) => {
     if (bytes.at(-6) !== 0x5a) return undefined;
     readies++;
     return readies === 1 ? query() : goodbye;
   });
-  steps.push({ answer: () => startup, hear: () => engine.accept(conn) });
-  conn.hear(startup);
+  steps.push({ response: () => startup, receive: () => engine.accept(conn) });
+  conn.receive(startup);
 }
 
 const BATCH = 1000;
@@ -85,7 +85,7 @@ console.log(`first ${BATCH} clients: ${batches[0]?.toFixed(0)} µs each`);
 console.log(`after ${(total / 2) * BATCH}: ${undisturbed(warm).toFixed(1)} µs each`);
 
 // Emptying the caches takes so long that each log-in would ask the server whether its role has changed.
-engine.keptAccess.isKnownToBeCurrent = () => true;
+engine.accessValidator.isCachedAsCurrent = () => true;
 const names = ["accepted", "let in", "query sent", "answer sent", "reset sent", "reset done"];
 /** The microseconds of each step. */
 const cold: number[][] = names.map(() => []);
@@ -93,7 +93,7 @@ for (let count = 0; count < 60; count++) {
   arrive();
   let place = 0;
   for (let step = nextStep(); step !== undefined; step = nextStep()) {
-    emptyAllCaches();
+    flushAllCaches();
     const since = performance.now();
     step();
     drainMicrotasks();

@@ -3,7 +3,7 @@
  * thousand, and the time of GC and JIT threads counts.
  */
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { AnsweringConn, answerTo, engineOf } from "./engine.ts";
+import { engineOf, RespondingConn, responseTo } from "./engine.ts";
 import { percentile } from "./table.ts";
 
 const CLIENTS = 1000;
@@ -12,7 +12,7 @@ const QUERIES_OF_CLIENT = 1000;
 /** While this is set, connections drop what they are sent, and the bench gives pgpool the answers directly. */
 let isDirect = false;
 
-class BenchConn extends AnsweringConn {
+class BenchConn extends RespondingConn {
   override send(bytes: Uint8Array): boolean {
     return isDirect || super.send(bytes);
   }
@@ -31,8 +31,8 @@ const settled = () => new Promise((resolve) => setImmediate(resolve));
 /** A request, and the transaction status behind it. */
 export type Exchange = readonly [request: Uint8Array, status: "I" | "T"];
 
-function answerOf([request, status]: Exchange): Uint8Array {
-  return Buffer.concat([answerTo(request).subarray(0, -1), Buffer.from(status)]);
+function responseOf([request, status]: Exchange): Uint8Array {
+  return Buffer.concat([responseTo(request).subarray(0, -1), Buffer.from(status)]);
 }
 
 /** Returns the microseconds of processor time for a query. Each client sends `first`, and then the others in turn. */
@@ -41,24 +41,24 @@ export async function longRun(
   others: readonly Exchange[],
 ): Promise<number> {
   const requests = others.map(([request]) => request);
-  const server = new BenchConn(answerTo);
+  const server = new BenchConn(responseTo);
   const engine = engineOf({ max_pool: "1", num_init_children: "1" }, () => server);
-  const answers = others.map(answerOf);
+  const responses = others.map(responseOf);
   const before = process.cpuUsage();
   for (let count = 0; count < CLIENTS; count++) {
     const client = new BenchConn(() => undefined);
     engine.accept(client);
     for (const bytes of [startup, ...first]) {
-      client.hear(bytes);
+      client.receive(bytes);
       await settled();
     }
     isDirect = true;
     for (let query = 0; query < QUERIES_OF_CLIENT; query++) {
       client.handler.onData(requests[query % requests.length] as Uint8Array);
-      server.handler.onData(answers[query % answers.length] as Uint8Array);
+      server.handler.onData(responses[query % responses.length] as Uint8Array);
     }
     isDirect = false;
-    client.hear(goodbye);
+    client.receive(goodbye);
     await settled();
   }
   const { user, system } = process.cpuUsage(before);

@@ -18,7 +18,7 @@ import { mustRun, processTree } from "../cluster/harness/machine.ts";
 import { cpuClockOf, ticksPerSecond } from "./cpu_clock.ts";
 import { sampleOf, transactionsIn } from "./pgbench_log.ts";
 import type { Sample } from "./table.ts";
-import { type MeasuredTurn, Turns } from "./turns.ts";
+import { type MeasuredSlice, TimeSlices } from "./turns.ts";
 
 /**
  * The processor seconds of the tree below `pid` so far, with those of ended children as long as their
@@ -105,7 +105,7 @@ export type PgbenchOptions = {
   /** The processes whose time is measured with that of their children; undefined without a proxy. */
   readonly proxy: number | readonly number[] | undefined;
   /** The others that run in turns with it. */
-  readonly turns?: Turns | undefined;
+  readonly turns?: TimeSlices | undefined;
 };
 
 /** It is ended by a signal before. */
@@ -113,13 +113,13 @@ const FOREVER = "100000";
 
 /** Runs pgbench once. Throws when a client was aborted, as the rate would mean nothing. */
 export async function pgbench(program: string, options: PgbenchOptions): Promise<Sample> {
-  const { seconds, clients, turns = new Turns(1) } = options;
+  const { seconds, clients, turns = new TimeSlices(1) } = options;
   const threads = Math.min(2, clients);
   const dir = mkdtempSync(join(options.dir, "pgbench-"));
   const script = join(dir, "script.sql");
   if (options.script !== undefined) writeFileSync(script, options.script);
   const proxy = [options.proxy ?? []].flat();
-  let ran: readonly MeasuredTurn[] = [];
+  let ran: readonly MeasuredSlice[] = [];
   let userShare = Number.NaN;
   const output = await mustRun(
     [

@@ -6,7 +6,7 @@
 import { type Postgres, superuser } from "../cluster/harness/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";
 import type { CaseResult, Sample } from "./table.ts";
-import { Turns } from "./turns.ts";
+import { TimeSlices } from "./turns.ts";
 import { runUntilCompiled, warmUp } from "./warming.ts";
 
 export type PairedCase = Pick<PgbenchOptions, "mode" | "script" | "reconnect"> & {
@@ -47,7 +47,7 @@ export async function runPaired(options: {
       failures.set(name, String(error).slice(0, 300));
       rounds.delete(name);
     };
-    const run = (contender: PairedContender, turns?: Turns) => {
+    const run = (contender: PairedContender, turns?: TimeSlices) => {
       const clients = options.run.clients * (contender.workers ?? 1);
       return measure(contender, server, { ...options.run, ...what, clients, turns });
     };
@@ -64,7 +64,7 @@ export async function runPaired(options: {
       await options.beforeRound?.();
       const order = round % 2 === 0 ? contenders : [...contenders].reverse();
       const present = order.filter(({ name }) => !failures.has(name));
-      const turns = inTurns ? new Turns(present.length) : undefined;
+      const turns = inTurns ? new TimeSlices(present.length) : undefined;
       const runOne = async (contender: PairedContender) => {
         try {
           const sample = await run(contender, turns);

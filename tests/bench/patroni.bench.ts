@@ -100,7 +100,7 @@ async function change(cluster: PatroniCluster, event: Event): Promise<void> {
   if (event === "switchover") {
     const { members } = await cluster.view();
     const candidate = members.find(({ role }) => role === "sync_standby")?.name;
-    await leader.ask("POST", "/switchover", { leader: leader.name, candidate });
+    await leader.request("POST", "/switchover", { leader: leader.name, candidate });
   } else {
     await leader.kill();
     await cluster.untilHealthy(2);

@@ -1,6 +1,6 @@
 /** Computes the figures of a round from pgbench's log of transactions. All functions are pure. */
 import { percentile, type Sample } from "./table.ts";
-import type { MeasuredTurn } from "./turns.ts";
+import type { MeasuredSlice } from "./turns.ts";
 
 /** From when to when a transaction ran, in milliseconds since 1970. */
 export type Transaction = { readonly from: number; readonly to: number };
@@ -24,11 +24,11 @@ export function transactionsIn(log: string): Transaction[] {
  */
 export function sampleOf(
   transactions: readonly Transaction[],
-  turns: readonly MeasuredTurn[],
+  turns: readonly MeasuredSlice[],
 ): Sample & { readonly cpuUs: number } {
   const [began, ended] = [turns[0]?.from ?? 0, turns.at(-1)?.to ?? 0];
   const counted = transactions.filter(({ to }) => to >= began && to <= ended);
-  const sum = (of: (turn: MeasuredTurn) => number) => turns.reduce((all, one) => all + of(one), 0);
+  const sum = (of: (turn: MeasuredSlice) => number) => turns.reduce((all, one) => all + of(one), 0);
   // What was stopped in the middle says nothing about latency.
   const latenciesMs = counted
     .filter((one) => turns.some(({ from, to }) => one.from >= from && one.to <= to))

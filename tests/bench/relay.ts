@@ -17,10 +17,10 @@
 import { parseArgs } from "node:util";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import {
-  beginsWithTime,
-  TIME_ANSWER_SIZE,
-  timeIn,
-  withTimeQuestion,
+  decodeTimestamp,
+  startsWithTimestamp,
+  TIMESTAMP_RESPONSE_SIZE,
+  withTimestampRequest,
 } from "../../proxy/session/replication/time_question.ts";
 import { type Waiter, WaitQueue } from "../../proxy/transaction_pool/wait_queue.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
@@ -87,22 +87,22 @@ async function serveAlone(client: Conn, startup: Uint8Array): Promise<void> {
   const server = kept.conn;
   const { repeat } = args;
   /** By the type of the request's first message. */
-  const answers: (Uint8Array | undefined)[] = [];
+  const responses: (Uint8Array | undefined)[] = [];
   const pieces: Uint8Array[] = [];
-  let asked = 0;
+  let requested = 0;
   server.handler = handler((chunk) => {
     if (repeat) {
       pieces.push(chunk.slice());
-      if (isReady(chunk)) answers[asked] = Buffer.concat(pieces.splice(0));
+      if (isReady(chunk)) responses[requested] = Buffer.concat(pieces.splice(0));
     }
     if (!client.send(chunk)) server.pause();
   }, client);
   client.handler = {
     onData(chunk) {
-      asked = chunk[0] ?? 0;
-      const answer = answers[asked];
-      if (asked === TERMINATE) client.end(true);
-      else if (answer !== undefined) client.send(answer);
+      requested = chunk[0] ?? 0;
+      const response = responses[requested];
+      if (requested === TERMINATE) client.end(true);
+      else if (response !== undefined) client.send(response);
       else if (!server.send(chunk)) client.pause();
     },
     onDrain: () => server.resume(),
@@ -201,9 +201,9 @@ const idlePairs: (readonly [Kept, Kept])[] = [];
 /** The INSERT with the time in the place of its keyword. */
 function withTime(insert: Uint8Array, time: string): Uint8Array {
   const head = insert.subarray(0, insert.length - tail.length - keyword.length);
-  const made = Buffer.concat([head, Buffer.from(`'${time}'${tail}`)]);
-  made.writeInt32BE(made.length - 1, 1);
-  return made;
+  const created = Buffer.concat([head, Buffer.from(`'${time}'${tail}`)]);
+  created.writeInt32BE(created.length - 1, 1);
+  return created;
 }
 
 async function serveReplicating(client: Conn, startup: Uint8Array): Promise<void> {
@@ -211,23 +211,23 @@ async function serveReplicating(client: Conn, startup: Uint8Array): Promise<void
   let query: Uint8Array = refusal;
   let letter = "";
   let step = 0;
-  let due = 0;
+  let pending = 0;
   const askNext = (): boolean => {
     const servers = (orders[letter] ?? orderOfWrites)[step++];
     if (servers === undefined) return false;
-    due = servers.length;
-    const message = letter === "I" && step === 1 ? withTimeQuestion(query) : query;
+    pending = servers.length;
+    const message = letter === "I" && step === 1 ? withTimestampRequest(query) : query;
     for (const server of servers) pair[server]?.conn.send(message);
     return true;
   };
   for (const { conn } of pair) {
-    conn.handler = handler((answer) => {
-      if (!isReady(answer)) throw new Error("an answer has come in pieces");
-      if (beginsWithTime(answer)) {
-        query = withTime(query, timeIn(answer));
-        if (answer.length === TIME_ANSWER_SIZE) return;
+    conn.handler = handler((response) => {
+      if (!isReady(response)) throw new Error("an answer has come in pieces");
+      if (startsWithTimestamp(response)) {
+        query = withTime(query, decodeTimestamp(response));
+        if (response.length === TIMESTAMP_RESPONSE_SIZE) return;
       }
-      if (--due === 0 && !askNext()) client.send(answer);
+      if (--pending === 0 && !askNext()) client.send(response);
     });
   }
   client.handler = {

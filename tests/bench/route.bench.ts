@@ -10,13 +10,13 @@
 
 import { Buffer } from "node:buffer";
 import { nodeId } from "../../core/base/state.ts";
-import { shapeOf } from "../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../core/sql/syntax/shape.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { text } from "../../proxy/session/protocol/messages.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
-import { loadAfresh } from "../core/sql/afresh.ts";
+import { loadUncached } from "../core/sql/afresh.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { routed } from "../proxy/session/routed.ts";
 
@@ -24,7 +24,7 @@ const ROUNDS = 31;
 const PER_ROUND = 5000;
 
 const parser = await StatementParser.load();
-const afresh = await loadAfresh();
+const uncached = await loadUncached();
 const router = new SessionRouter({
   engine: {
     coarseNow: 0,
@@ -34,7 +34,7 @@ const router = new SessionRouter({
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: Date.now }),
     random: Math.random,
     writes: trackingOf(Date.now),
-    commonRequests: new CommonRequests(),
+    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   },
   user: "u",
@@ -59,18 +59,18 @@ let serial = 0;
 
 function routedBytes(bytes: Uint8Array): void {
   const sql = text(bytes, 0, bytes.length);
-  routed(router, sql, router.facts(sql));
+  routed(router, sql, router.analysis(sql));
 }
 
-type Way = (make: (n: number) => string) => () => void;
+type Variant = (make: (n: number) => string) => () => void;
 
 /** Each function prepares a round, and returns the function to measure. */
-const ways: { readonly [title: string]: Way } = {
+const variants: { readonly [title: string]: Variant } = {
   "prepared: facts are known": (make) => {
     const sql = make(1);
-    const facts = router.facts(sql);
+    const info = router.analysis(sql);
     return () => {
-      for (let i = 0; i < PER_ROUND; i++) routed(router, sql, facts);
+      for (let i = 0; i < PER_ROUND; i++) routed(router, sql, info);
     };
   },
   "the same text again": (make) => {
@@ -88,13 +88,13 @@ const ways: { readonly [title: string]: Way } = {
   "of that, its shape": (make) => {
     const all = Array.from({ length: PER_ROUND }, () => make(serial++));
     return () => {
-      for (const sql of all) shapeOf(sql);
+      for (const sql of all) normalizeQuery(sql);
     };
   },
   "a text of a new shape: parsed": (make) => {
     const all = Array.from({ length: PER_ROUND }, () => make(serial++));
     return () => {
-      for (const sql of all) afresh.facts(sql);
+      for (const sql of all) uncached.analysis(sql);
     };
   },
 };
@@ -113,7 +113,7 @@ console.log(
     .map((name) => name.padStart(16))
     .join("")}`,
 );
-for (const [title, prepare] of Object.entries(ways)) {
+for (const [title, prepare] of Object.entries(variants)) {
   const cells = Object.values(statements).map((make) => {
     const rounds = title.endsWith("parsed") ? 3 : ROUNDS;
     const costs = Array.from({ length: rounds }, () => costOf(prepare(make)));

@@ -7,15 +7,15 @@ import { bench, group, run } from "mitata";
 import { nodeId } from "../../core/base/state.ts";
 import { commandComplete, encodeBackend, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
+import { accessCodes } from "../../proxy/cache/catalog_access.ts";
 import { QueryCache } from "../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import type { ByteSink } from "../../proxy/session/protocol/due_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
-import { QuestionWaits } from "../../proxy/stats/question_waits.ts";
+import { InternalQueryWaits } from "../../proxy/stats/question_waits.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { type Exchange, longRun, medianOfLongRuns } from "./long_run.ts";
@@ -35,7 +35,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     coarseNow: 0,
     writes: trackingOf(() => 0),
-    commonRequests: new CommonRequests(),
+    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
     random: Math.random,
     state: clusterOf(Array.from({ length: nodes }, () => ({}))),
@@ -51,13 +51,13 @@ function sessionOf(nodes: number, cache?: QueryCache) {
   });
   router.session.loadBalanceNode = nodeId(nodes - 1);
   // The catalogs' answers are known, as after the first statements of a session.
-  router.catalog.catalogAccess.note(accessAnswers.all);
+  router.catalog.catalogAccess.record(accessCodes.all);
   for (const text of [`${sql}1`, `${sql}$1`]) {
-    const route = router.decide(parser.facts(text), text, "simple");
+    const route = router.decide(parser.analysis(text), text, "simple");
     if (route.kind === "ask")
-      router.questions.answered(
-        route.questions,
-        route.questions.map(() => "-"),
+      router.lookups.onResult(
+        route.lookups,
+        route.lookups.map(() => "-"),
       );
   }
   const session = new Session({
@@ -69,20 +69,20 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       },
       dropped() {},
       parameterStatus() {},
-      answer: () => {
+      executeCommand: () => {
         throw new Error("nothing is asked of pgpool");
       },
-      notes: {
+      recorder: {
         statement() {},
         unparsable() {},
-        waits: new QuestionWaits(() => 0),
+        waits: new InternalQueryWaits(() => 0),
         sent() {},
-        refused() {},
+        onError() {},
       },
       soon: queueMicrotask,
-      saidGoodbye() {},
+      checkShutdown() {},
       primaryNeeded() {},
-      disagreed: async () => false,
+      onMismatch: async () => false,
       primaryMoved() {},
     },
     router,
@@ -97,7 +97,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       serverIdOf: () => undefined,
       readConsistency: "eventual",
       majorOf: () => 15,
-      noteHit() {},
+      recordHit() {},
     },
   });
   linksOf.set(session, session.links);
@@ -105,11 +105,11 @@ function sessionOf(nodes: number, cache?: QueryCache) {
 }
 
 /** The answers to the first questions of the query cache. */
-function answerQuestions(session: Session): void {
+function respondToLookups(session: Session): void {
   session.fromClient(encodeFrontend({ kind: "Query", sql: `${sql}0` }));
   const nothing = '{"odd": false, "wild": null, "kin": null, "follows": null}';
   for (const values of [["UTF8 settings"], [nothing, ' ["pgbench_accounts"]']]) {
-    const told = [
+    const received = [
       encodeBackend({ kind: "ParseComplete" }),
       encodeBackend({ kind: "BindComplete" }),
       encodeBackend({ kind: "DataRow", values: values.map((value) => Buffer.from(value)) }),
@@ -118,9 +118,9 @@ function answerQuestions(session: Session): void {
       encodeBackend({ kind: "CloseComplete" }),
       readyForQuery("I"),
     ];
-    session.fromNode(session.primaryLink, Buffer.concat(told));
+    session.fromNode(session.primaryLink, Buffer.concat(received));
   }
-  answer(session, 1, simpleAnswer);
+  response(session, 1, simpleResponse);
 }
 
 const row = encodeBackend({ kind: "DataRow", values: [Buffer.from("12345")] });
@@ -138,13 +138,13 @@ const description = encodeBackend({
     },
   ],
 });
-const simpleAnswer = Buffer.concat([
+const simpleResponse = Buffer.concat([
   description,
   row,
   commandComplete("SELECT 1"),
   readyForQuery("I"),
 ]);
-const extendedAnswer = (parses: boolean) =>
+const extendedResponse = (parses: boolean) =>
   Buffer.concat([
     ...(parses ? [encodeBackend({ kind: "ParseComplete" })] : []),
     encodeBackend({ kind: "BindComplete" }),
@@ -172,7 +172,7 @@ const bindToSync = (statement: string) =>
 function cachingSession(): Session {
   const clock = performance.now.bind(performance);
   const session = sessionOf(1, new QueryCache({ params: cacheParams, clock }));
-  answerQuestions(session);
+  respondToLookups(session);
   return session;
 }
 
@@ -181,7 +181,7 @@ group("with the query cache", () => {
   let aid = 1;
   bench("misses, new constants", () => {
     session.fromClient(encodeFrontend({ kind: "Query", sql: sql + aid++ }));
-    answer(session, 1, simpleAnswer);
+    response(session, 1, simpleResponse);
   });
   bench("hits", () => {
     session.fromClient(encodeFrontend({ kind: "Query", sql: `${sql}0` }));
@@ -196,7 +196,7 @@ for (const nodes of [1, 2]) {
     const query = (text: string) => {
       simple.fromClient(encodeFrontend({ kind: "Query", sql: text }));
       if (!simple.busy) throw new Error("nothing was sent");
-      answer(simple, nodes, simpleAnswer);
+      response(simple, nodes, simpleResponse);
     };
     bench("simple, new constants", () => query(sql + aid++));
     bench("simple, same text", () => query(`${sql}1`));
@@ -210,7 +210,7 @@ for (const nodes of [1, 2]) {
     const message = Buffer.concat([parse, bindToSync("")]);
     bench("extended", () => {
       extended.fromClient(message.slice());
-      answer(extended, nodes, extendedAnswer(true));
+      response(extended, nodes, extendedResponse(true));
     });
     const prepared = sessionOf(nodes);
     prepared.fromClient(
@@ -219,7 +219,7 @@ for (const nodes of [1, 2]) {
         encodeFrontend({ kind: "Sync" }),
       ]),
     );
-    answer(
+    response(
       prepared,
       nodes,
       Buffer.concat([encodeBackend({ kind: "ParseComplete" }), readyForQuery("I")]),
@@ -227,12 +227,12 @@ for (const nodes of [1, 2]) {
     const bound = bindToSync("p");
     bench("prepared", () => {
       prepared.fromClient(bound.slice());
-      answer(prepared, nodes, extendedAnswer(false));
+      response(prepared, nodes, extendedResponse(false));
     });
   });
 }
 
-function answer(session: Session, nodes: number, bytes: Uint8Array): void {
+function response(session: Session, nodes: number, bytes: Uint8Array): void {
   // The links are kept, as by a client's connections. Asking the session for them would end its relaying.
   const link = linksOf.get(session)?.[nodes - 1];
   if (link === undefined) throw new Error("no link");
@@ -265,16 +265,16 @@ function printCosts(): void {
     description,
     readyForQuery("I"),
   ];
-  answer(prepared, 1, Buffer.concat(prepares));
+  response(prepared, 1, Buffer.concat(prepares));
   const queries = Array.from({ length: size }, (_, aid) =>
     encodeFrontend({ kind: "Query", sql: sql + aid }),
   );
   const unit = Buffer.concat([parse(""), bindToSync("")]);
   const bound = bindToSync("p");
   const cases = [
-    ["simple", plain, (index: number) => queries[index] as Uint8Array, simpleAnswer],
-    ["extended", plain, () => unit, extendedAnswer(true)],
-    ["prepared", prepared, () => bound, extendedAnswer(false)],
+    ["simple", plain, (index: number) => queries[index] as Uint8Array, simpleResponse],
+    ["extended", plain, () => unit, extendedResponse(true)],
+    ["prepared", prepared, () => bound, extendedResponse(false)],
   ] as const;
   for (const [name, session, messageAt, answered] of cases) {
     const costs: number[] = [];
@@ -282,7 +282,7 @@ function printCosts(): void {
       const before = process.cpuUsage();
       for (let index = 0; index < size; index++) {
         session.fromClient(messageAt(index));
-        answer(session, 1, answered);
+        response(session, 1, answered);
       }
       const { user, system } = process.cpuUsage(before);
       costs.push((user + system) / size);
@@ -349,7 +349,7 @@ function printExtraOfMisses(): void {
     const before = process.cpuUsage();
     for (const query of queries) {
       session.fromClient(query);
-      answer(session, 1, simpleAnswer);
+      response(session, 1, simpleResponse);
     }
     const { user, system } = process.cpuUsage(before);
     return (user + system) / size;

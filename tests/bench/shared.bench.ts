@@ -4,7 +4,7 @@
  */
 import { BACKEND } from "../../core/wire/codes.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { AnsweringConn, engineOf } from "./engine.ts";
+import { engineOf, RespondingConn } from "./engine.ts";
 import { percentile } from "./table.ts";
 
 const CLIENTS = 400;
@@ -73,7 +73,7 @@ function noteAnswer(): void {
 
 for (let client = 0; client < CLIENTS; client++) {
   let readies = 0;
-  const conn = new AnsweringConn((bytes) => {
+  const conn = new RespondingConn((bytes) => {
     if (bytes[0] === BACKEND.ErrorResponse) throw new Error(Buffer.from(bytes).toString());
     if (bytes.at(-6) !== READY_FOR_QUERY) return undefined;
     readies++;
@@ -81,5 +81,5 @@ for (let client = 0; client < CLIENTS; client++) {
     return readies === 1 ? first : others;
   });
   engine.accept(conn);
-  conn.hear(startup);
+  conn.receive(startup);
 }

@@ -2,11 +2,11 @@ import { expect, test } from "bun:test";
 import { spawn, spawnSync } from "node:child_process";
 import { fileURLToPath } from "node:url";
 import { eventually, isRunning } from "../cluster/harness/machine.ts";
-import { Turns } from "./turns.ts";
+import { TimeSlices } from "./turns.ts";
 
 test("a failing program does not block the others", async () => {
   const [early, late, sound] = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
-  const turns = new Turns(3);
+  const turns = new TimeSlices(3);
   const take = (program: typeof sound) => turns.take(program?.pid ?? 0, 200);
   early?.kill("SIGKILL");
   const others = [take(early), take(late)];
@@ -33,7 +33,7 @@ test("no suspended process remains if the benchmark ends early", async () => {
 
 test("CPU time counts only in a program's own time slices", async () => {
   const programs = [0, 1].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
-  const turns = new Turns(2, { turnMs: 20, pauseMs: 0 });
+  const turns = new TimeSlices(2, { turnMs: 20, pauseMs: 0 });
   // Each reading of this clock takes a second, whoever reads it.
   let seconds = 0;
   const taken = await Promise.all(
@@ -45,7 +45,7 @@ test("CPU time counts only in a program's own time slices", async () => {
 
 test("all programs get the same number of time slices, and none is shorter than its share", async () => {
   const programs = [0, 1, 2].map(() => spawn("sleep", ["60"], { stdio: "ignore" }));
-  const turns = new Turns(3, { turnMs: 5, pauseMs: 0 });
+  const turns = new TimeSlices(3, { turnMs: 5, pauseMs: 0 });
   const taken = await Promise.all(programs.map(({ pid = 0 }) => turns.take(pid, 100)));
   for (const program of programs) program.kill("SIGKILL");
   expect(taken.map(({ length }) => length)).toEqual([20, 20, 20]);

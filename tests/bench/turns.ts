@@ -12,7 +12,7 @@ export type Pace = {
 
 const usualPace: Pace = { turnMs: 100, pauseMs: 10 };
 
-export type MeasuredTurn = {
+export type MeasuredSlice = {
   /** From when to when the program ran, in milliseconds since 1970. */
   readonly from: number;
   readonly to: number;
@@ -25,11 +25,11 @@ type Member = {
   readonly pid: number;
   readonly cpuClock: () => number;
   readonly ms: number;
-  readonly turns: MeasuredTurn[];
-  readonly done: (turns: readonly MeasuredTurn[]) => void;
+  readonly turns: MeasuredSlice[];
+  readonly done: (turns: readonly MeasuredSlice[]) => void;
 };
 
-export class Turns {
+export class TimeSlices {
   readonly #members: Member[] = [];
   readonly #count: number;
   readonly #pace: Pace;
@@ -41,13 +41,13 @@ export class Turns {
   }
 
   /** Stops the process until its first turn. Resolves when all programs have run for so long; they are stopped then. */
-  take(pid: number, ms: number, cpuClock = () => Number.NaN): Promise<readonly MeasuredTurn[]> {
+  take(pid: number, ms: number, cpuClock = () => Number.NaN): Promise<readonly MeasuredSlice[]> {
     if (!(pid > 0)) throw new Error("the program has not started"); // the signals would go to the whole process group
     signal(pid, "SIGSTOP");
     // A stopped process does not notice that its servers end, so it would stay for ever.
     const kill = () => signal(pid, "SIGKILL");
     process.once("exit", kill);
-    return new Promise<readonly MeasuredTurn[]>((done) => {
+    return new Promise<readonly MeasuredSlice[]>((done) => {
       this.#members.push({ pid, cpuClock, ms, turns: [], done });
       if (this.#members.length === this.#count) void this.#run();
     }).finally(() => process.off("exit", kill));

@@ -10,7 +10,7 @@ import { parseArgs } from "node:util";
 import { EtcdMembers } from "../cluster/harness/etcd.ts";
 import {
   type ConfigValue,
-  canMakeNetworks,
+  canCreateNetworks,
   eventually,
   originalPgpool,
   ourBinary,
@@ -77,7 +77,7 @@ async function main(): Promise<number> {
     console.log(usage);
     return 0;
   }
-  if (ourBinary() === undefined || !canMakeNetworks()) {
+  if (ourBinary() === undefined || !canCreateNetworks()) {
     console.error("it needs dist/pgpool (npm run build), root, and the right to make namespaces");
     return 1;
   }
@@ -89,8 +89,8 @@ async function main(): Promise<number> {
       if (contender === undefined) continue;
       const outcome = await run(contender);
       const load = loadavg()[0]?.toFixed(1);
-      const said = `${contender.name}: ${JSON.stringify(outcome)}, the machine's load is ${load}`;
-      console.error(`${new Date().toISOString().slice(11, 19)} ${said}`);
+      const output = `${contender.name}: ${JSON.stringify(outcome)}, the machine's load is ${load}`;
+      console.error(`${new Date().toISOString().slice(11, 19)} ${output}`);
       outcomes.set(contender.name, [...(outcomes.get(contender.name) ?? []), outcome]);
     }
   }

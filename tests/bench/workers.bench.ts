@@ -6,13 +6,13 @@
  */
 import { parseArgs } from "node:util";
 import {
+  defaultChecks,
   freePort,
   mustRun,
   Pgbouncer,
   Pgpool,
   Postgres,
   Scope,
-  usualChecks,
 } from "../cluster/harness/harness.ts";
 import { memoryMb } from "./measure.ts";
 import { type PairedCase, type PairedContender, runPaired } from "./paired.ts";
@@ -36,7 +36,7 @@ const contenders: PairedContender[] = [];
 for (const workers of counts) {
   const pgpool = await Pgpool.create(scope, {
     backends: [server],
-    config: { ...usualChecks, workers, num_init_children: 64 },
+    config: { ...defaultChecks, workers, num_init_children: 64 },
   });
   await pgpool.untilServing();
   console.log(`workers = ${workers}: ${memoryMb(pgpool.pid).toFixed(0)} MB before the first round`);

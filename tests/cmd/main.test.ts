@@ -2,11 +2,11 @@ import { describe, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/cli/classic_names.ts";
-import { choose, main } from "../../cmd/main.ts";
+import { main, resolveProgram } from "../../cmd/main.ts";
 import { versionLine } from "../../core/base/version.ts";
 
 /** Everything a call says, and its exit code. */
-async function say(argv0: string, ...args: readonly string[]) {
+async function send(argv0: string, ...args: readonly string[]) {
   let out = "";
   let err = "";
   const exitCode = await main({
@@ -39,15 +39,15 @@ describe("choose()", () => {
     ["pgpool", [], "pgpool", []],
     ["pgpool-linux-x64", ["reload"], "pgpool-linux-x64", ["reload"]],
   ])("%s %p is %s", (argv0, args, program, rest) => {
-    const choice = choose(argv0, args);
+    const choice = resolveProgram(argv0, args);
     expect([choice.program, choice.args]).toEqual([program, rest]);
   });
 
   test("every classic name is a separate tool and a subcommand", () => {
-    const classic = choose("pgpool", []).run;
+    const classic = resolveProgram("pgpool", []).run;
     for (const name of classicNames) {
-      expect(choose(name, []).run).not.toBe(classic);
-      expect(choose(name, []).program).toBe(name);
+      expect(resolveProgram(name, []).run).not.toBe(classic);
+      expect(resolveProgram(name, []).program).toBe(name);
     }
   });
 });
@@ -60,19 +60,19 @@ describe("main()", () => {
     expect(versionLine).toMatch(/^pgpool-II version \d+\.\d+\.\d+ \([a-z]+\), pgpool /);
     expect(versionLine).toEndWith(` ${product}`);
     const text = `${versionLine}\n`;
-    expect(await say("pgpool", "--version")).toEqual({ out: "", err: text, exitCode: 0 });
-    expect(await say("pgpool", "-v")).toEqual({ out: "", err: text, exitCode: 0 });
-    expect(await say("pgpool", "version")).toEqual({ out: text, err: "", exitCode: 0 });
+    expect(await send("pgpool", "--version")).toEqual({ out: "", err: text, exitCode: 0 });
+    expect(await send("pgpool", "-v")).toEqual({ out: "", err: text, exitCode: 0 });
+    expect(await send("pgpool", "version")).toEqual({ out: text, err: "", exitCode: 0 });
   });
 
   test("--help describes both forms on stderr, help on stdout", async () => {
-    const { out, err, exitCode } = await say("pgpool", "--help");
+    const { out, err, exitCode } = await send("pgpool", "--help");
     expect([out, exitCode]).toEqual(["", 0]);
     expect(err).toContain("-D, --discard-status");
     expect(err).toContain("pgpool serve|md5|enc|setup|install");
-    expect(await say("pgpool", "help")).toEqual({ out: err, err: "", exitCode: 0 });
-    const serve = await say("pgpool", "help", "serve");
-    expect(serve).toEqual(await say("pgpool", "serve", "--help"));
+    expect(await send("pgpool", "help")).toEqual({ out: err, err: "", exitCode: 0 });
+    const serve = await send("pgpool", "help", "serve");
+    expect(serve).toEqual(await send("pgpool", "serve", "--help"));
     expect(serve.out).toStartWith("pgpool serve - ");
   });
 
@@ -82,9 +82,9 @@ describe("main()", () => {
     [["-f"], "pgpool: option requires an argument -- f\n"],
     [["-m", "quickly", "stop"], 'pgpool: unknown mode "quickly"\n'],
   ])("%p is rejected with the usage and exit code 1", async (args, message) => {
-    const { out, err, exitCode } = await say("pgpool", ...args);
+    const { out, err, exitCode } = await send("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);
-    expect(err).toBe(message + (await say("pgpool", "--help")).err);
+    expect(err).toBe(message + (await send("pgpool", "--help")).err);
   });
 
   const more = 'Try "pgpool --help" for more information.\n';
@@ -98,10 +98,10 @@ describe("main()", () => {
     [["improt"], 'Perhaps "pgpool import" is meant.\n'],
     [["watchdog", "inof"], 'Perhaps "pgpool watchdog info" is meant.\n'],
     [["pcp", "nodeinfo"], 'Perhaps "pgpool pcp node_info" is meant.\n'],
-  ])("%p reports the unknown command and the closest match", async (args, said) => {
-    const { out, err, exitCode } = await say("pgpool", ...args);
+  ])("%p reports the unknown command and the closest match", async (args, output) => {
+    const { out, err, exitCode } = await send("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);
-    expect(err).toContain(said);
+    expect(err).toContain(output);
     expect(err.split("\n").length).toBeLessThan(5);
   });
 
@@ -110,7 +110,7 @@ describe("main()", () => {
     ["pgpool", ["pcp", "node_info"], "pgpool pcp node_info"],
     ["pgpool", ["pcp", "node-info"], "pgpool pcp node_info"],
   ])("%s %p is the same tool under another name", async (argv0, args, name) => {
-    const { out, err, exitCode } = await say(argv0, ...args, "--help");
+    const { out, err, exitCode } = await send(argv0, ...args, "--help");
     expect([out, exitCode]).toEqual(["", 0]);
     expect(err).toStartWith(`${name} - `);
   });
@@ -120,10 +120,10 @@ describe("main()", () => {
       [["pcp"], 1],
       [["pcp", "--help"], 0],
     ] as const) {
-      const said = await say("pgpool", ...args);
-      expect([said.out, said.exitCode]).toEqual(["", exitCode]);
+      const output = await send("pgpool", ...args);
+      expect([output.out, output.exitCode]).toEqual(["", exitCode]);
       for (const name of ["attach_node", "watchdog_info", "status"]) {
-        expect(said.err).toContain(`  pgpool pcp ${name}\n`);
+        expect(output.err).toContain(`  pgpool pcp ${name}\n`);
       }
     }
   });
@@ -132,7 +132,7 @@ describe("main()", () => {
     ["pcp_fly", [], "pcp_fly"],
     ["pgpool", ["pcp", "fly"], "pcp_fly"],
   ])("%s %p is not a PCP utility", async (argv0, args, name) => {
-    expect(await say(argv0, ...args)).toEqual({
+    expect(await send(argv0, ...args)).toEqual({
       out: "",
       err: `${name} is a invalid PCP utility\n`,
       exitCode: 1,
@@ -141,6 +141,6 @@ describe("main()", () => {
 });
 
 test("import -d does not enable stack traces", async () => {
-  const { err } = await say("pgpool", "import", "-d", "/nowhere", "/nowhere/ini");
+  const { err } = await send("pgpool", "import", "-d", "/nowhere", "/nowhere/ini");
   expect(err).toBe('pgpool import: could not read "/nowhere/ini": No such file or directory\n');
 });

@@ -3,20 +3,20 @@ import { describe, expect, test } from "bun:test";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/cli/classic_names.ts";
-import { choose } from "../../cmd/main.ts";
+import { resolveProgram } from "../../cmd/main.ts";
 import { isPoolShowName } from "../../core/admin/answer.ts";
 import { parseHba } from "../../core/auth/hba.ts";
 import { loadConfig } from "../../core/config/load.ts";
-import { rowOf } from "../../core/config/parameters/params.ts";
+import { findParam } from "../../core/config/parameters/params.ts";
 import { pgpoolCommandOf } from "../../core/sql/syntax/pgpool_command.ts";
-import { type Found, pages, placeOf, root } from "./manual.ts";
+import { type Found, locationOf, pages, root } from "./manual.ts";
 
 const examples = pages.flatMap((page) => page.examples);
 const spans = pages.flatMap((page) => page.spans);
 
 /** What was found, with the place of each, for a list that ought to be empty. */
-const told = (found: readonly (readonly [Found, string])[]): readonly string[] =>
-  found.map(([at, complaint]) => `${placeOf(at)}: ${complaint}`);
+const received = (found: readonly (readonly [Found, string])[]): readonly string[] =>
+  found.map(([at, complaint]) => `${locationOf(at)}: ${complaint}`);
 
 describe("pgpool.conf", () => {
   /** What the program says of these lines at its start. */
@@ -40,13 +40,13 @@ describe("pgpool.conf", () => {
     const wrong = configurations.flatMap((example) =>
       complaintsOf(example.text).map((complaint) => [example, complaint] as const),
     );
-    expect(told(wrong)).toEqual([]);
+    expect(received(wrong)).toEqual([]);
   });
 
   test("settings in the text are right", () => {
     const settings = spans.filter(({ text }) => {
       const name = /^([a-z]\w*) = ./.exec(text)?.[1] ?? "";
-      return rowOf(name.replace(/(N|\d+)$/, "")) !== undefined;
+      return findParam(name.replace(/(N|\d+)$/, "")) !== undefined;
     });
     expect(settings.length).toBeGreaterThan(20);
     const cluster = "hostname0 = 'here'\nwd_port0 = 9000\n"; // for use_watchdog
@@ -54,7 +54,7 @@ describe("pgpool.conf", () => {
       const text = span.text.replace(/^(\w+)N /, "$10 ");
       return complaintsOf(cluster + text).map((complaint) => [span, complaint] as const);
     });
-    expect(told(wrong)).toEqual([]);
+    expect(received(wrong)).toEqual([]);
   });
 
   test("parameter tables list only existing parameters", () => {
@@ -72,8 +72,10 @@ describe("pgpool.conf", () => {
       }),
     );
     expect(names.length).toBeGreaterThan(200);
-    const unknown = names.filter(({ text }) => rowOf(text.replace(/(N|\d+)$/, "")) === undefined);
-    expect(told(unknown.map((name) => [name, name.text]))).toEqual([]);
+    const unknown = names.filter(
+      ({ text }) => findParam(text.replace(/(N|\d+)$/, "")) === undefined,
+    );
+    expect(received(unknown.map((name) => [name, name.text]))).toEqual([]);
   });
 });
 
@@ -90,7 +92,7 @@ test("pool_hba.conf lines load without warnings", () => {
       ({ message }) => [example, message] as const,
     );
   });
-  expect(told(wrong)).toEqual([]);
+  expect(received(wrong)).toEqual([]);
 });
 
 describe("commands", () => {
@@ -107,14 +109,14 @@ describe("commands", () => {
 
   /** What the program says of the options: with --help behind them it does nothing else. */
   async function complaintOf([program = "", ...args]: readonly string[]): Promise<string> {
-    let said = "";
-    const say = (text: string) => {
-      said += text;
+    let output = "";
+    const send = (text: string) => {
+      output += text;
     };
-    const choice = choose(program, args);
-    const call = { program: choice.program, out: say, err: say };
+    const choice = resolveProgram(program, args);
+    const call = { program: choice.program, out: send, err: send };
     await choice.run([...choice.args, "--help"], call);
-    return said.startsWith(`${choice.program} - `) ? "" : said;
+    return output.startsWith(`${choice.program} - `) ? "" : output;
   }
 
   test("use only supported options", async () => {
@@ -129,7 +131,7 @@ describe("commands", () => {
       const complaint = await complaintOf(command);
       if (complaint !== "") wrong.push([found, `${command.join(" ")}: ${complaint}`]);
     }
-    expect(told(wrong)).toEqual([]);
+    expect(received(wrong)).toEqual([]);
   });
 
   test("of npm are in package.json", () => {
@@ -140,7 +142,7 @@ describe("commands", () => {
       [...found.text.matchAll(/npm run ([\w:]+)/g)].map(([, name = ""]) => [found, name] as const),
     );
     expect(named.length).toBeGreaterThan(20);
-    expect(told(named.filter(([, name]) => scripts[name] === undefined))).toEqual([]);
+    expect(received(named.filter(([, name]) => scripts[name] === undefined))).toEqual([]);
   });
 });
 
@@ -160,7 +162,7 @@ test("pgpool statements are recognized", () => {
     const shown = /^SHOW (\w+)$/.exec(text)?.[1];
     return shown === undefined ? pgpoolCommandOf(text) === undefined : !isPoolShowName(shown);
   });
-  expect(told(wrong.map((statement) => [statement, statement.text]))).toEqual([]);
+  expect(received(wrong.map((statement) => [statement, statement.text]))).toEqual([]);
 });
 
 test("messages in the troubleshooting page are those of the program", () => {
@@ -177,7 +179,7 @@ test("messages in the troubleshooting page are those of the program", () => {
   const unknown = messages.filter(({ text }) =>
     text.split("…").some((part) => !sources.includes(part.trim())),
   );
-  expect(told(unknown.map((message) => [message, message.text]))).toEqual([]);
+  expect(received(unknown.map((message) => [message, message.text]))).toEqual([]);
 });
 
 function sourceIn(folder: string): string {

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { existsSync } from "node:fs";
 import { dirname, join, normalize } from "node:path";
-import { type Found, pages, placeOf, root } from "./manual.ts";
+import { type Found, locationOf, pages, root } from "./manual.ts";
 
 const byPath = new Map(pages.map((page) => [page.path, page]));
 const isOutside = ({ text }: Found): boolean => /^[a-z]+:/.test(text);
@@ -21,7 +21,7 @@ test("every link leads to a file that exists, and to a heading that it has", () 
       if (!existsSync(join(root, targetOf(link)))) return true;
       return anchor !== undefined && byPath.get(targetOf(link))?.anchors.has(anchor) !== true;
     });
-  expect(broken.map((link) => `${placeOf(link)}: ${link.text}`)).toEqual([]);
+  expect(broken.map((link) => `${locationOf(link)}: ${link.text}`)).toEqual([]);
 });
 
 test("every page can be reached from the README", () => {

@@ -7,15 +7,15 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
-import { isNotBuilt } from "../../core/config/not_built.ts";
-import type { NumberRow, Row, Unit } from "../../core/config/parameters/param.ts";
+import { isUnimplemented } from "../../core/config/not_built.ts";
+import type { NumberParam, ParamDef, Unit } from "../../core/config/parameters/param.ts";
 import { chapters, type ParamName } from "../../core/config/parameters/params.ts";
 import { defaultText } from "../../core/config/sample.ts";
 import { REASON_TEXTS } from "../../core/routing/reasons.ts";
 
-import { actions, readings, sessionsQuery } from "../../pcp/http/schema.ts";
-import { TRANSITIONS, type Row as TransitionRow } from "../../watchdog/election/transitions.ts";
-import { ENTRIES } from "../../watchdog/election/turn.ts";
+import { actions, getEndpoints, sessionsQuery } from "../../pcp/http/schema.ts";
+import { TRANSITIONS, type TransitionRow } from "../../watchdog/election/transitions.ts";
+import { ENTRY_ACTIONS } from "../../watchdog/election/turn.ts";
 import { MEMBER_TRANSITIONS } from "../../watchdog/etcd/step.ts";
 import type { StateName } from "../../watchdog/protocol/states.ts";
 
@@ -37,7 +37,7 @@ export const sections: readonly Section[] = [
 ];
 
 /** The current page, and the page with a new section. */
-export function renewed({ page, name, text }: Section): {
+export function regenerated({ page, name, text }: Section): {
   readonly is: string;
   readonly ought: string;
 } {
@@ -51,29 +51,31 @@ export function renewed({ page, name, text }: Section): {
 
 function parameters(): string {
   const tables = chapters.map(({ title, rows }) => {
-    const lines = Object.entries<Row>(rows).map(([name, row]) => parameter(name as ParamName, row));
+    const lines = Object.entries<ParamDef>(rows).map(([name, row]) =>
+      parameter(name as ParamName, row),
+    );
     return `## ${title}\n\n${table(["parameter", "default", "values", "changes at", ""], lines)}\n`;
   });
   return tables.join("\n");
 }
 
-function parameter(name: ParamName, row: Row): readonly string[] {
+function parameter(name: ParamName, row: ParamDef): readonly string[] {
   const numbered = row.perNode === undefined ? "" : `\`${name}N\``;
   const names = row.perNode === undefined || row.indexFree === true ? [`\`${name}\``] : [];
-  const remarks = [
+  const warnings = [
     ...(row.since?.startsWith("0.") ? ["Not in Pgpool-II."] : []),
-    ...(isNotBuilt(name) ? ["Has no effect yet."] : []),
+    ...(isUnimplemented(name) ? ["Has no effect yet."] : []),
   ];
   return [
     [...names, ...(numbered === "" ? [] : [numbered])].join(", "),
     defaultText(row) === "''" ? "" : `\`${defaultText(row)}\``,
     valuesOf(row),
     row.context,
-    [`${row.brief}.`, ...remarks].join(" "),
+    [`${row.brief}.`, ...warnings].join(" "),
   ];
 }
 
-function valuesOf(row: Row): string {
+function valuesOf(row: ParamDef): string {
   switch (row.type) {
     case "bool":
       return "on, off";
@@ -93,12 +95,12 @@ function valuesOf(row: Row): string {
 const quantityOf = (unit: Unit): string =>
   unit === "B" || unit === "kB" ? `size (${unit})` : `time (${unit})`;
 
-function rangeOf({ min, max, written }: NumberRow): string {
+function rangeOf({ min, max, written }: NumberParam): string {
   if (written === "octal") return "octal";
   return max === undefined ? `from ${min}` : `${min} to ${max}`;
 }
 
-function listOf(row: Extract<Row, { readonly type: "list" }>): string {
+function listOf(row: Extract<ParamDef, { readonly type: "list" }>): string {
   const items = row.values?.join(", ") ?? (row.regex === true ? "patterns" : "list");
   return `${items}, separated by \`${row.separator}\``;
 }
@@ -120,13 +122,16 @@ function reasons(): string {
 
 /** The entry actions of a state are effects of each transition to it. */
 function states(rows: readonly TransitionRow<StateName>[]): string {
-  const effects = ([state, , next, answer]: TransitionRow<StateName>) => {
-    const asked = next === "stays" || rows !== TRANSITIONS ? undefined : ENTRIES[next]?.asks;
+  const effects = ([state, , next, response]: TransitionRow<StateName>) => {
+    const requested =
+      next === "stays" || rows !== TRANSITIONS ? undefined : ENTRY_ACTIONS[next]?.request;
     return [
-      ...(answer === undefined ? [] : [`answers ${answer.toUpperCase()}`]),
+      ...(response === undefined ? [] : [`answers ${response.toUpperCase()}`]),
       ...(state === "LEADER" && next !== "stays" ? ["gives up the virtual address"] : []),
       ...(next === "LEADER" && rows !== TRANSITIONS ? ["brings up the virtual address"] : []),
-      ...(asked === undefined ? [] : [`says ${asked.message.replaceAll("_", " ").toUpperCase()}`]),
+      ...(requested === undefined
+        ? []
+        : [`says ${requested.message.replaceAll("_", " ").toUpperCase()}`]),
     ].join(", ");
   };
   const lines = rows.map((row) => [row[0], row[1], row[2], effects(row)]);
@@ -144,7 +149,7 @@ function api(): string {
     overview: { brief: "one screen: servers, clients, times, events", input: z.strictObject({}) },
     sessions: { brief: "clients, with what they run and where", input: sessionsQuery },
   };
-  const all = [...rows("GET", { ...screen, ...readings }), ...rows("POST", actions)];
+  const all = [...rows("GET", { ...screen, ...getEndpoints }), ...rows("POST", actions)];
   return table(["request", "with", ""], all);
 }
 
@@ -165,7 +170,7 @@ function table(head: readonly string[], rows: readonly (readonly string[])[]): s
 
 if (import.meta.main) {
   for (const section of sections) {
-    const { is, ought } = renewed(section);
+    const { is, ought } = regenerated(section);
     if (is !== ought) writeFileSync(join(root, section.page), ought);
   }
 }

@@ -38,7 +38,7 @@ export const pages: readonly Page[] = [
 ].map(readPage);
 
 /** "docs/tls.md, line 7", for the message of a test that fails. */
-export function placeOf({ page, line }: Found): string {
+export function locationOf({ page, line }: Found): string {
   return `${page}, line ${line}`;
 }
 
@@ -60,7 +60,7 @@ function readPage(path: string): Page {
       open = undefined;
     }
   }
-  if (open !== undefined) throw new Error(`${placeOf(open.at)}: the example has no end`);
+  if (open !== undefined) throw new Error(`${locationOf(open.at)}: the example has no end`);
   return {
     path,
     lineCount: all.length - 1,

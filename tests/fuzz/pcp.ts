@@ -3,7 +3,7 @@
 import { deepStrictEqual, ok } from "node:assert";
 import fc from "fast-check";
 import { PgpoolError } from "../../core/base/errors.ts";
-import { frameOf, replyCutter } from "../../core/pcp/frame.ts";
+import { frameOf, replySplitter } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord, decodeProcessRecord } from "../../core/pcp/records.ts";
 import {
   decodeReport,
@@ -16,7 +16,7 @@ import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import { pcpRequest, text } from "../core/pcp/messages.ts";
 import { login } from "../core/pcp/vectors.ts";
-import { type Peer, Stage, settled } from "../pcp/stage.ts";
+import { Fixture, type Peer, settled } from "../pcp/stage.ts";
 import { type Fuzzer, fuzzer, mutated } from "./fuzzer.ts";
 import { concat, cuts, pieces } from "./wire.ts";
 
@@ -40,19 +40,19 @@ const replies = fc.oneof(
 
 /** The result of a stream: the executed commands, the answers, and whether the connection is open. */
 async function outcome(chunks: readonly Uint8Array[]): Promise<readonly unknown[]> {
-  const stage = new Stage();
-  const peer: Peer = stage.connect();
+  const fixture = new Fixture();
+  const peer: Peer = fixture.connect();
   for (const chunk of chunks) await peer.sendBytes(chunk);
   await settled();
-  const heard = peer.heard();
+  const observed = peer.responses();
   // A client that is disconnected gets the reason, unless it has sent Terminate.
-  const last = heard.at(-1);
+  const last = observed.at(-1);
   ok(!(last?.startsWith("E FATAL") ?? false) || peer.ended);
-  ok(stage.deeds.length === 0 || heard.includes("r"));
+  ok(fixture.calls.length === 0 || observed.includes("r"));
   peer.handler.onClose();
-  deepStrictEqual(stage.timers.size, 0);
-  ok(!stage.logged.some((line) => line.includes("internal error")));
-  return [stage.deeds, heard, peer.ended];
+  deepStrictEqual(fixture.timers.size, 0);
+  ok(!fixture.logged.some((line) => line.includes("internal error")));
+  return [fixture.calls, observed, peer.ended];
 }
 
 /** The only error that a program may throw because of an answer. */
@@ -82,7 +82,7 @@ export const pcpFuzzers: readonly Fuzzer[] = [
     input: mutated(replies),
     check(stream) {
       mayRefuse(() => {
-        const cutter = replyCutter();
+        const cutter = replySplitter();
         const reader = new ReplyReader();
         cutter.push(stream);
         for (let piece = cutter.next(); piece !== undefined; piece = cutter.next()) {

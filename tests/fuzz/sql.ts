@@ -1,14 +1,14 @@
 /** Fuzzers of statement analysis: every input must yield a correct analysis. */
 
 import fc from "fast-check";
-import { shapeOf } from "../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../core/sql/syntax/shape.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { loadAfresh } from "../core/sql/afresh.ts";
+import { loadUncached } from "../core/sql/afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../core/sql/texts.ts";
 import { type Fuzzer, fuzzer } from "./fuzzer.ts";
 
 const parser = StatementParser.load();
-const afresh = loadAfresh();
+const uncached = loadUncached();
 
 const anyText = fc.oneof(
   fc.string({ unit: "binary", maxLength: 200 }),
@@ -23,8 +23,8 @@ export const sqlFuzzers: readonly Fuzzer[] = [
     runs: 20_000,
     input: anyText,
     check: async (sql) => {
-      const facts = (await parser).facts(sql);
-      if (!["primary", "either", "both"].includes(facts.destination)) throw new Error(sql);
+      const analysis = (await parser).analysis(sql);
+      if (!["primary", "either", "both"].includes(analysis.destination)) throw new Error(sql);
     },
   }),
   fuzzer({
@@ -33,10 +33,10 @@ export const sqlFuzzers: readonly Fuzzer[] = [
     runs: 20_000,
     input: fc.oneof(sqlWithConstants, sqlFromTokens),
     check: async (sql) => {
-      const shape = shapeOf(sql);
+      const shape = normalizeQuery(sql);
       if (!shape.shareable) return;
-      const { facts } = await afresh;
-      const [text, shaped] = [facts(sql), facts(shape.text)];
+      const { analysis } = await uncached;
+      const [text, shaped] = [analysis(sql), analysis(shape.text)];
       if (!Bun.deepEquals(text, shaped)) throw new Error(shape.text);
     },
   }),

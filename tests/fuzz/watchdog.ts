@@ -6,15 +6,15 @@ import { decodeHeartbeat, encodeHeartbeat } from "../../watchdog/protocol/heartb
 import {
   decodeIpcCommand,
   encodeIpcFrame,
-  ipcCutter,
   ipcFrameOf,
+  ipcFramer,
 } from "../../watchdog/protocol/ipc.ts";
 import {
   decodePacket,
   encodePacket,
   OversizedMessage,
   type Packet,
-  packetCutter,
+  packetFramer,
 } from "../../watchdog/protocol/wire.ts";
 import { ipcFrames } from "../watchdog/captures.ts";
 import { message } from "../watchdog/messages.ts";
@@ -27,7 +27,7 @@ const stream = fc
 
 /** All messages of a stream, up to an invalid length. */
 function taken(chunks: readonly Uint8Array[]): readonly (Packet | "refused")[] {
-  const cutter = packetCutter();
+  const cutter = packetFramer();
   const found: (Packet | "refused")[] = [];
   let pushed = 0;
   try {
@@ -90,14 +90,14 @@ export const watchdogFuzzers: readonly Fuzzer[] = [
     runs: 20_000,
     input: mutated(command),
     check(bytes) {
-      const cutter = ipcCutter();
+      const cutter = ipcFramer();
       cutter.push(bytes);
       try {
         for (let piece = cutter.next(); piece !== undefined; piece = cutter.next()) {
           const frame = ipcFrameOf(piece);
           const done = decodeIpcCommand(frame, { sharedKey: 0.5, authKey: "" });
           // No integer equals the shared key, so only messages that need no key may pass.
-          ok(done.kind === "refused" || "023v".includes(frame.letter), done.kind);
+          ok(done.kind === "refused" || "023v".includes(frame.type), done.kind);
         }
       } catch (error) {
         if (!(error instanceof OversizedMessage)) throw error;

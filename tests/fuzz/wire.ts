@@ -9,10 +9,10 @@ import { FrameDecoder, frameOf, StartupDecoder } from "../../core/wire/frame.ts"
 import { decodeFrontend, encodeFrontend, type FrontendPhase } from "../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../core/wire/text.ts";
 import {
-  answer,
   backendMessage,
   frameOfAnything,
   queryMessage,
+  response,
   startupRequest,
 } from "../core/wire/messages.ts";
 import { traceBackend, traceFrontend, traceStartup } from "../core/wire/trace.ts";
@@ -21,7 +21,7 @@ import { type Fuzzer, fuzzer, mutated } from "./fuzzer.ts";
 export const concat = (pieces: readonly Uint8Array[]) => Uint8Array.from(Buffer.concat(pieces));
 const fromClient = fc.oneof(
   queryMessage.map(encodeFrontend),
-  answer.map(([, message]) => encodeFrontend(message)),
+  response.map(([, message]) => encodeFrontend(message)),
 );
 const fromServer = backendMessage.map(encodeBackend);
 const phase = fc.constantFrom<FrontendPhase>("query", "password", "sasl_initial", "sasl", "gss");

@@ -5,7 +5,7 @@ import { messageOf } from "./conversation.ts";
 import { traceOf } from "./model/model_play.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { ModelStore } from "./model/model_sql.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
@@ -19,40 +19,40 @@ function alone(chunks: readonly string[]) {
   server.feed(bytesOf(`${opening} | Q SELECT 1/0`));
   server.run();
   for (const chunk of chunks) server.feed(bytesOf(chunk));
-  return { told: traceOf(server.run()), rows: store.rows };
+  return { received: traceOf(server.run()), rows: store.rows };
 }
 
 function inTransaction(nodes: number, shares: boolean) {
-  const stage = new Stage({ nodes, shares });
-  const say = (chunk: string) => {
-    stage.say(bytesOf(chunk));
-    stage.settle();
+  const fixture = new Fixture({ nodes, shares });
+  const send = (chunk: string) => {
+    fixture.send(bytesOf(chunk));
+    fixture.settle();
   };
-  say(opening);
-  return { stage, say };
+  send(opening);
+  return { fixture, send };
 }
 
-function lose({ nodes, session }: Stage): void {
-  const primary = nodes[0] as StageNode;
+function lose({ nodes, session }: Fixture): void {
+  const primary = nodes[0] as FixtureNode;
   primary.gone = true;
   session.nodeLost(primary.link, "lost");
 }
 
-function replacePrimary(stage: Stage): void {
-  const [, standby] = stage.nodes;
-  if (standby === undefined) stage.renew(0);
-  else stage.promote(standby);
-  stage.settle();
+function replacePrimary(fixture: Fixture): void {
+  const [, standby] = fixture.nodes;
+  if (standby === undefined) fixture.renew(0);
+  else fixture.promote(standby);
+  fixture.settle();
 }
 
 /** A session whose client has been told that its transaction is lost. */
 function afterLoss(nodes: number, shares: boolean) {
-  const { stage, say } = inTransaction(nodes, shares);
-  lose(stage);
-  say(`Q ${write}`);
-  const from = stage.seen.length;
-  const told = () => traceOf(messagesIn(stage.seen.subarray(from)));
-  return { stage, say, told };
+  const { fixture, send } = inTransaction(nodes, shares);
+  lose(fixture);
+  send(`Q ${write}`);
+  const from = fixture.seen.length;
+  const received = () => traceOf(messagesIn(fixture.seen.subarray(from)));
+  return { fixture, send, received };
 }
 
 describe.each([
@@ -72,59 +72,59 @@ describe.each([
     [[`${run("ROLLBACK")} | H`, `${run(write)} | H`, "S"]],
     [[`${run(write)} | ${run("ROLLBACK")} | S | ${run("ROLLBACK")} | ${run(write)} | S`]],
   ])("%j is answered as after any failed transaction", (chunks) => {
-    const { stage, say, told } = afterLoss(nodes, shares);
-    for (const chunk of chunks) say(chunk);
-    replacePrimary(stage);
+    const { fixture, send, received } = afterLoss(nodes, shares);
+    for (const chunk of chunks) send(chunk);
+    replacePrimary(fixture);
     const codes = (lines: readonly string[]) => lines.map((line) => line.replace(/ M ".*/, ""));
     const expected = alone(chunks);
-    expect(codes(told())).toEqual(codes(expected.told));
-    expect(stage.store.rows).toBe(expected.rows);
+    expect(codes(received())).toEqual(codes(expected.received));
+    expect(fixture.store.rows).toBe(expected.rows);
   });
 
   test("a request does not belong to the transaction that a lost COMMIT before it ends", () => {
-    const { stage, say } = inTransaction(nodes, shares);
-    stage.say(bytesOf('P "" COMMIT'));
-    lose(stage);
-    stage.say(bytesOf(`B "" "" | E "" | ${run(write)} | S | ${run(write)} | S`));
-    stage.settle();
-    replacePrimary(stage);
-    say("Q ROLLBACK");
-    expect(Buffer.from(stage.seen).toString()).not.toContain("25P02");
-    expect(stage.store.rows).toBe(1);
+    const { fixture, send } = inTransaction(nodes, shares);
+    fixture.send(bytesOf('P "" COMMIT'));
+    lose(fixture);
+    fixture.send(bytesOf(`B "" "" | E "" | ${run(write)} | S | ${run(write)} | S`));
+    fixture.settle();
+    replacePrimary(fixture);
+    send("Q ROLLBACK");
+    expect(Buffer.from(fixture.seen).toString()).not.toContain("25P02");
+    expect(fixture.store.rows).toBe(1);
   });
 
   describe.each(["before", "behind"])("the primary is lost %s the requests", (when) => {
-    function play(first: string) {
-      const { stage, say } = inTransaction(nodes, shares);
-      say('P "b" BEGIN | S');
-      if (when === "before") lose(stage);
-      stage.say(bytesOf(`${run("COMMIT")} | ${first} | S | ${run(write)} | S | Q ${write}`));
-      if (when === "behind") lose(stage);
-      stage.settle();
-      replacePrimary(stage);
-      say("Q ROLLBACK");
-      return stage;
+    function runScenario(first: string) {
+      const { fixture, send } = inTransaction(nodes, shares);
+      send('P "b" BEGIN | S');
+      if (when === "before") lose(fixture);
+      fixture.send(bytesOf(`${run("COMMIT")} | ${first} | S | ${run(write)} | S | Q ${write}`));
+      if (when === "behind") lose(fixture);
+      fixture.settle();
+      replacePrimary(fixture);
+      send("Q ROLLBACK");
+      return fixture;
     }
 
     test.each([run("BEGIN"), `B "" "b" | E "" | ${run(write)}`, "Q BEGIN"])(
       "no write is committed after %j, which the error of a COMMIT skips",
       (begin) => {
-        const stage = play(begin);
-        expect(stage.ended).toBeUndefined();
-        expect(stage.store.rows).toBe(0);
+        const fixture = runScenario(begin);
+        expect(fixture.ended).toBeUndefined();
+        expect(fixture.store.rows).toBe(0);
       },
     );
 
     test("a transaction that is skipped as a whole does not affect the next requests", () => {
-      const stage = play(["BEGIN", write, "ROLLBACK"].map(run).join(" | "));
-      expect(Buffer.from(stage.seen).toString()).not.toContain("25P02");
+      const fixture = runScenario(["BEGIN", write, "ROLLBACK"].map(run).join(" | "));
+      expect(Buffer.from(fixture.seen).toString()).not.toContain("25P02");
     });
   });
 
   test("a Sync after an answered ROLLBACK needs no primary", () => {
-    const { say, told } = afterLoss(nodes, shares);
+    const { send, received } = afterLoss(nodes, shares);
     const chunks = [`${run("ROLLBACK")} | H`, "S"];
-    for (const chunk of chunks) say(chunk);
-    expect(told()).toEqual(alone(chunks).told);
+    for (const chunk of chunks) send(chunk);
+    expect(received()).toEqual(alone(chunks).received);
   });
 });

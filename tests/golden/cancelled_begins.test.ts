@@ -5,13 +5,13 @@
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
-import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
-import { sharingOn } from "./lending.ts";
+import { enablePooling } from "./lending.ts";
 import { traceOf } from "./model/model_play.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { ModelStore } from "./model/model_sql.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
@@ -40,27 +40,27 @@ const afterwards = [
   ...['P "n" SELECT 1 | S', 'B "" "b" | E "" | S', "Q ROLLBACK"],
 ];
 
-function alone(before: readonly string[], said: string, after = 0): readonly string[] {
+function alone(before: readonly string[], output: string, after = 0): readonly string[] {
   const server = new ModelPostgres({ store: new ModelStore() });
   for (const line of before) server.feed(bytesOf(line));
   server.run();
   server.failAfter(after, cancelled);
-  for (const line of [said, ...afterwards]) server.feed(bytesOf(line));
+  for (const line of [output, ...afterwards]) server.feed(bytesOf(line));
   return traceOf(server.run());
 }
 
-function newStage(isSharing: boolean) {
+function newFixture(isSharing: boolean) {
   const statements = isSharing
-    ? sharingOn([new KeptStatements(), new KeptStatements()])
+    ? enablePooling([new StatementCache(), new StatementCache()])
     : undefined;
-  const stage = new Stage({ nodes: 2, shares: true, statements });
-  const say = (lines: readonly string[]) => {
+  const fixture = new Fixture({ nodes: 2, shares: true, statements });
+  const send = (lines: readonly string[]) => {
     for (const line of lines) {
-      stage.say(bytesOf(line));
-      stage.settle();
+      fixture.send(bytesOf(line));
+      fixture.settle();
     }
   };
-  return { stage, say };
+  return { fixture, send };
 }
 
 describe.each([
@@ -88,25 +88,25 @@ describe.each([
   `Q ${read} | Q ${read} | Q COMMIT`,
   `${run(read)} | S | ${run(read, "n")} | S | Q ${read}`,
   'B "" "r" | E "" | S',
-])("before %s", (said) => {
+])("before %s", (output) => {
   test.each(openings.map((opening) => [opening]))("%j", (opening) => {
-    const expected = alone([...first, ...opening], said);
+    const expected = alone([...first, ...opening], output);
     for (const isSharing of [true, false])
       for (const after of [0, 1, 2])
         for (const size of [undefined, 3]) {
-          const { stage, say } = newStage(isSharing);
-          say([...first, ...opening]);
-          const from = stage.seen.length;
-          stage.say(bytesOf(said));
-          stage.runTasks();
-          const node = stage.nodes.find(({ idle }) => !idle) as StageNode;
+          const { fixture, send } = newFixture(isSharing);
+          send([...first, ...opening]);
+          const from = fixture.seen.length;
+          fixture.send(bytesOf(output));
+          fixture.runTasks();
+          const node = fixture.nodes.find(({ idle }) => !idle) as FixtureNode;
           // BEGIN as a Query has only one answer before its ReadyForQuery.
           node.server.failAfter(node.link.queue.peek()?.kind === "Query" ? 0 : after, cancelled);
-          while (!node.idle) stage.hear(node, undefined, size);
-          stage.settle();
-          say(afterwards);
-          expect(stage.dropped).toEqual([]);
-          expect(traceOf(messagesIn(stage.seen.subarray(from)))).toEqual([...expected]);
+          while (!node.idle) fixture.receive(node, undefined, size);
+          fixture.settle();
+          send(afterwards);
+          expect(fixture.dropped).toEqual([]);
+          expect(traceOf(messagesIn(fixture.seen.subarray(from)))).toEqual([...expected]);
         }
   });
 });
@@ -116,40 +116,45 @@ test.each([
   `Q BEGIN | Q SAVEPOINT a | ${run(write)} | S`,
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | S | Q BEGIN | Q ${write} | Q ${read}`,
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | ${run("BEGIN")} | ${run(write)} | S`,
-])("the BEGIN of %s goes to the primary immediately, and may be cancelled like any message", (said) => {
-  for (const after of said.startsWith("Q") ? [0, 2, 4] : [0, 1, 2, 3, 5, 6, 7, 8]) {
-    const { stage, say } = newStage(true);
-    say(first);
-    const from = stage.seen.length;
-    stage.nodes[0]?.server.failAfter(after, cancelled);
-    say([said, ...afterwards]);
-    expect(stage.dropped).toEqual([]);
-    expect(traceOf(messagesIn(stage.seen.subarray(from)))).toEqual([...alone(first, said, after)]);
-  }
-});
+])(
+  "the BEGIN of %s goes to the primary immediately, and may be cancelled like any message",
+  (output) => {
+    for (const after of output.startsWith("Q") ? [0, 2, 4] : [0, 1, 2, 3, 5, 6, 7, 8]) {
+      const { fixture, send } = newFixture(true);
+      send(first);
+      const from = fixture.seen.length;
+      fixture.nodes[0]?.server.failAfter(after, cancelled);
+      send([output, ...afterwards]);
+      expect(fixture.dropped).toEqual([]);
+      expect(traceOf(messagesIn(fixture.seen.subarray(from)))).toEqual([
+        ...alone(first, output, after),
+      ]);
+    }
+  },
+);
 
 test("the connection is closed if the retried BEGIN is also cancelled", () => {
-  const { stage, say } = newStage(true);
-  say([...first, "Q BEGIN"]);
-  const [primary] = stage.nodes as [StageNode];
-  stage.say(bytesOf(`Q ${write}`));
+  const { fixture, send } = newFixture(true);
+  send([...first, "Q BEGIN"]);
+  const [primary] = fixture.nodes as [FixtureNode];
+  fixture.send(bytesOf(`Q ${write}`));
   primary.server.failAfter(0, cancelled);
-  stage.hear(primary);
+  fixture.receive(primary);
   primary.server.failAfter(4, cancelled);
-  stage.settle();
-  expect(stage.dropped).toEqual(["0: it could not begin the transaction"]);
-  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
+  fixture.settle();
+  expect(fixture.dropped).toEqual(["0: it could not begin the transaction"]);
+  expect(Buffer.from(fixture.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
 });
 
 test("a write waits for a BEGIN that was sent without a statement", () => {
-  const { stage, say } = newStage(true);
-  say([...first, "Q BEGIN"]);
-  const [primary] = stage.nodes as [StageNode];
-  stage.passTime();
+  const { fixture, send } = newFixture(true);
+  send([...first, "Q BEGIN"]);
+  const [primary] = fixture.nodes as [FixtureNode];
+  fixture.advanceTime();
   primary.server.failAfter(0, cancelled);
-  say([`Q ${write}`, "Q ROLLBACK"]);
-  const from = stage.seen.length;
-  say([`Q ${read}`]);
-  expect(traceOf(messagesIn(stage.seen.subarray(from)))).toContain("B\t11\tDataRow\t 1 1 '0'");
-  expect(stage.dropped).toEqual([]);
+  send([`Q ${write}`, "Q ROLLBACK"]);
+  const from = fixture.seen.length;
+  send([`Q ${read}`]);
+  expect(traceOf(messagesIn(fixture.seen.subarray(from)))).toContain("B\t11\tDataRow\t 1 1 '0'");
+  expect(fixture.dropped).toEqual([]);
 });

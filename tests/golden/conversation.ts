@@ -34,14 +34,14 @@ import { FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
 
 /** Runs one file and returns it as it should read. */
 export function perform(text: string): string {
   const shown: string[] = [];
-  let play = new Play();
+  let runScenario = new Play();
   for (const paragraph of text.trimEnd().split("\n\n")) {
     const lines = paragraph.split("\n");
     const orders = lines.filter((line) => line !== "" && !line.startsWith("  "));
@@ -49,9 +49,9 @@ export function perform(text: string): string {
     for (const order of orders) {
       record.push(order);
       if (order.startsWith("#")) continue;
-      if (order.startsWith("nodes ")) play = new Play(order.slice("nodes ".length));
-      else play.obey(order);
-      record.push(...play.takeRecord());
+      if (order.startsWith("nodes ")) runScenario = new Play(order.slice("nodes ".length));
+      else runScenario.execute(order);
+      record.push(...runScenario.takeRecord());
     }
     shown.push(record.join("\n"));
   }
@@ -59,7 +59,7 @@ export function perform(text: string): string {
 }
 
 class Play {
-  readonly #stage: Stage;
+  readonly #stage: Fixture;
   #record: string[] = [];
   readonly #decoders = new Map<string, FrameDecoder>();
   #dropped = 0;
@@ -69,7 +69,7 @@ class Play {
     const [count, ...settings] = setup.split(",").map((part) => part.trim());
     const pairs = settings.map((setting) => setting.split("=").map((word) => word.trim()));
     const { mode, connections, ...others } = Object.fromEntries(pairs);
-    this.#stage = new Stage({
+    this.#stage = new Fixture({
       nodes: Number(count),
       mode,
       shares: connections === "shared",
@@ -80,7 +80,7 @@ class Play {
     });
   }
 
-  obey(order: string): void {
+  execute(order: string): void {
     const [who = "", rest = ""] = split(order, " ");
     const [actor = "", size] = who.split("/");
     switch (actor) {
@@ -113,7 +113,7 @@ class Play {
     this.#dropped = dropped.length;
     if (ended !== undefined && !this.#ended) {
       this.#ended = true;
-      this.#record.push(`ended ${ended.kind}${ended.kind === "broken" ? `: ${ended.why}` : ""}`);
+      this.#record.push(`ended ${ended.kind}${ended.kind === "broken" ? `: ${ended.reason}` : ""}`);
     }
     return this.#record.splice(0).map((line) => `  ${line}`);
   }
@@ -130,10 +130,10 @@ class Play {
       session.cancelWaiting();
       this.#pauses();
     } else if (words === "leaves") {
-      session.end({ kind: "broken", why: "the client closed the connection" });
+      session.end({ kind: "broken", reason: "the client closed the connection" });
     } else {
       const bytes = concat(words.split(" | ").map(messageOf));
-      this.#stage.say(bytes, size);
+      this.#stage.send(bytes, size);
       this.#pauses();
     }
   }
@@ -146,22 +146,22 @@ class Play {
     const [verb = "", rest = ""] = split(what, " ");
     switch (verb) {
       case "":
-        this.#stage.hear(node, undefined, pieces);
+        this.#stage.receive(node, undefined, pieces);
         break;
       case "one":
-        this.#stage.hear(node, 1, pieces);
+        this.#stage.receive(node, 1, pieces);
         break;
       case "works":
         node.work();
         break;
       case "says":
-        node.put(saidBy(rest));
-        this.#stage.hear(node, 0, pieces);
+        node.put(outputOf(rest));
+        this.#stage.receive(node, 0, pieces);
         break;
       case "adds":
         // Arrives together with what the node says next.
         node.work();
-        node.put(saidBy(rest));
+        node.put(outputOf(rest));
         this.#stage.arrive(node);
         break;
       case "is":
@@ -186,7 +186,7 @@ class Play {
     this.#pauses();
   }
 
-  #isNow(node: StageNode, what: string): void {
+  #isNow(node: FixtureNode, what: string): void {
     const { session } = this.#stage;
     if (what === "gone") {
       node.gone = true;
@@ -196,7 +196,7 @@ class Play {
       node.server.sql.statements.clear();
     } else if (what === "detached") session.retire(node.link);
     else if (what === "back") this.#stage.renew(node.id);
-    else session.verdict(node.link, what === "alive");
+    else session.onShutdownChecked(node.link, what === "alive");
   }
 
   /** Who is not read from at the moment. */
@@ -207,7 +207,7 @@ class Play {
     if (paused.length > 0) this.#record.push(`paused ${paused.join(", ")}`);
   }
 
-  #nodeAt(id: string): StageNode {
+  #nodeAt(id: string): FixtureNode {
     const node = this.#stage.nodes[Number(id)];
     if (node === undefined) throw new Error(`there is no node ${id}`);
     return node;
@@ -219,7 +219,7 @@ class Play {
     let count = 0;
     for (const frame of decoder.push(bytes.slice())) {
       const line = trace(frame).slice(2).replaceAll("\t", " ");
-      this.#record.push(`${who}  ${line.replace(catalogQuestion, "$1 …")}`);
+      this.#record.push(`${who}  ${line.replace(catalogQuery, "$1 …")}`);
       count++;
     }
     if (count === 0) this.#record.push(`${who}  … ${bytes.length} bytes`);
@@ -227,9 +227,9 @@ class Play {
 }
 
 /** How the catalogs are asked is shown by the tests of proxy/cache. */
-const catalogQuestion = /^\d+ (Parse {2}"pgpool_ask") "SELECT .*/;
+const catalogQuery = /^\d+ (Parse {2}"pgpool_ask") "SELECT .*/;
 
-function saidBy(words: string): Uint8Array {
+function outputOf(words: string): Uint8Array {
   const [kind, rest = ""] = split(words, " ");
   const [name = "", value = ""] = split(rest, " ");
   switch (kind) {

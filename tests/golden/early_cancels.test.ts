@@ -11,49 +11,49 @@ describe.each(["streaming_replication", "native_replication"] as const)("%s", (m
     test.each([
       ["Q SHOW application_name", "Ei", "Ci"],
       ["Q BEGIN", "Ee", "Ee"],
-    ])("after %s", async (before, answer, ofNext) => {
+    ])("after %s", async (before, response, ofNext) => {
       const cluster = new Cluster(mode);
-      cluster.answer(before);
-      cluster.say(request);
+      cluster.respond(before);
+      cluster.send(request);
       const { promise, resolve } = Promise.withResolvers<void>();
-      cluster.stage.session.requests.noteCancel?.(promise);
+      cluster.fixture.session.requests.onCancel?.(promise);
       // The error waits for the cancel request, which could otherwise hit the next statement.
-      expect(cluster.answer()).toBe("");
+      expect(cluster.respond()).toBe("");
       resolve();
       await new Promise(setImmediate);
-      expect(cluster.answer()).toBe(answer);
-      expect(Buffer.from(cluster.stage.seen).includes("C57014")).toBe(true);
-      expect(cluster.answer(`Q ${insert(1)}`)).toBe(ofNext);
+      expect(cluster.respond()).toBe(response);
+      expect(Buffer.from(cluster.fixture.seen).includes("C57014")).toBe(true);
+      expect(cluster.respond(`Q ${insert(1)}`)).toBe(ofNext);
     });
   });
 });
 
 test("a Query after a COMMIT without a Sync does not report a failed transaction", async () => {
   const cluster = new Cluster("streaming_replication");
-  cluster.answer(`Q BEGIN | ${run("COMMIT")} | H`);
-  cluster.say(requests.Query);
+  cluster.respond(`Q BEGIN | ${run("COMMIT")} | H`);
+  cluster.send(requests.Query);
   const { promise, resolve } = Promise.withResolvers<void>();
-  cluster.stage.session.requests.noteCancel?.(promise);
-  expect(cluster.answer()).toBe("");
+  cluster.fixture.session.requests.onCancel?.(promise);
+  expect(cluster.respond()).toBe("");
   resolve();
   await new Promise(setImmediate);
-  expect(cluster.answer()).toEndWith("i");
+  expect(cluster.respond()).toEndWith("i");
 });
 
 test("in native replication a CALL is cancelled while pgpool reads its code", () => {
   const cluster = new Cluster();
-  cluster.say("Q CALL p()");
-  cluster.requests.noteCancel(undefined);
-  expect(cluster.answer()).toBe("Ei");
-  expect(Buffer.from(cluster.stage.seen).includes("C57014")).toBe(true);
+  cluster.send("Q CALL p()");
+  cluster.requests.onCancel(undefined);
+  expect(cluster.respond()).toBe("Ei");
+  expect(Buffer.from(cluster.fixture.seen).includes("C57014")).toBe(true);
 });
 
 test("in snapshot isolation a cancel request during the query for the snapshot fails the statement", () => {
   const cluster = new Cluster("snapshot_isolation");
-  cluster.answer("Q BEGIN");
-  cluster.say(requests.Query);
-  cluster.requests.noteCancel(undefined);
-  expect(cluster.answer()).toBe("Ee");
+  cluster.respond("Q BEGIN");
+  cluster.send(requests.Query);
+  cluster.requests.onCancel(undefined);
+  expect(cluster.respond()).toBe("Ee");
 });
 
 describe.each(Object.entries({ Query: `Q ${insert(1)}`, Execute: `${run(insert(1))} | S` }))(
@@ -62,17 +62,17 @@ describe.each(Object.entries({ Query: `Q ${insert(1)}`, Execute: `${run(insert(1
     test.each([
       ["Q SHOW application_name", "Ei"],
       ["Q BEGIN", "Ee"],
-    ])("after %s", (before, answer) => {
+    ])("after %s", (before, response) => {
       const cluster = new Cluster("snapshot_isolation");
       const { replication } = cluster.requests;
-      cluster.answer(before);
+      cluster.respond(before);
       const commit = replication.enter("commit");
-      expect(cluster.answer(request)).toBe("");
-      cluster.requests.noteCancel(undefined);
-      expect(cluster.answer()).toBe(answer);
+      expect(cluster.respond(request)).toBe("");
+      cluster.requests.onCancel(undefined);
+      expect(cluster.respond()).toBe(response);
       replication.leave(commit);
-      cluster.answer("Q ROLLBACK");
-      expect([cluster.answer(`Q ${insert(2)}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
+      cluster.respond("Q ROLLBACK");
+      expect([cluster.respond(`Q ${insert(2)}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
     });
   },
 );

@@ -5,7 +5,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { Cluster, cancelled, insert, run } from "./replicating_pair.ts";
-import type { StageNode } from "./stage.ts";
+import type { FixtureNode } from "./stage.ts";
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
   /** Parse, Bind and Execute of pgpool's BEGIN, and those of its query for the snapshot. */
@@ -14,22 +14,22 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   test.each([0, 1])("an internal Parse before a Query on node %d: the Query fails", (id) => {
     const cluster = new Cluster(mode);
     // The nodes need a statement of this name for the DEALLOCATE.
-    cluster.answer("P s SHOW pool_version | S");
+    cluster.respond("P s SHOW pool_version | S");
     const query = `Q ${insert(1)}; DEALLOCATE s`;
-    cluster.stage.nodes[id]?.server.failBehind(opening, cancelled);
-    expect(cluster.answer(query)).toEndWith("Ei");
-    expect(Buffer.from(cluster.stage.seen).toString()).toContain("57014");
+    cluster.fixture.nodes[id]?.server.failAfterResponse(opening, cancelled);
+    expect(cluster.respond(query)).toEndWith("Ei");
+    expect(Buffer.from(cluster.fixture.seen).toString()).toContain("57014");
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
-    expect([cluster.answer(query), cluster.rows]).toEqual(["CCi", [1, 1]]);
+    expect([cluster.respond(query), cluster.rows]).toEqual(["CCi", [1, 1]]);
   });
 
   test.each([0, 1])("an internal COMMIT on node %d: all nodes commit", (id) => {
     const cluster = new Cluster(mode);
     // The messages of the write come before Parse and Bind of the COMMIT.
-    cluster.stage.nodes[id]?.server.failBehind(opening + 5, cancelled);
-    expect(cluster.answer(`${run(insert(1))} | S`)).toBe("12Ci");
-    expect(cluster.stage.statements).toContain(`node ${id} has refused it`);
-    expect([cluster.answer(`${run(insert(1))} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
+    cluster.fixture.nodes[id]?.server.failAfterResponse(opening + 5, cancelled);
+    expect(cluster.respond(`${run(insert(1))} | S`)).toBe("12Ci");
+    expect(cluster.fixture.statements).toContain(`node ${id} has refused it`);
+    expect([cluster.respond(`${run(insert(1))} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
   });
 
   test.each([
@@ -37,11 +37,11 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     ["COMMIT", 1, "12Ci"],
     ["COMMIT AND CHAIN", 0, "12Ct"],
     ["COMMIT AND CHAIN", 1, "12Ct"],
-  ])("the client's %s on node %d: all nodes commit", (commit, id, answer) => {
+  ])("the client's %s on node %d: all nodes commit", (commit, id, response) => {
     const cluster = new Cluster(mode);
-    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
-    cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
-    expect([cluster.answer(`${run(commit)} | S`), cluster.rows]).toEqual([answer, [1, 1]]);
+    cluster.respond(`Q BEGIN | Q ${insert(1)}`);
+    cluster.fixture.nodes[id]?.server.failAfterResponse(2, cancelled);
+    expect([cluster.respond(`${run(commit)} | S`), cluster.rows]).toEqual([response, [1, 1]]);
   });
 
   test.each([
@@ -51,10 +51,10 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
   ])("%s: the transaction after it continues on all nodes", (end, rows) => {
     for (const ids of [[0], [1], [0, 1]]) {
       const cluster = new Cluster(mode);
-      cluster.answer(`Q BEGIN | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(1)}`);
-      for (const id of ids) cluster.stage.nodes[id]?.server.failAfter(1, cancelled);
-      expect([cluster.answer(`Q ${end}`), cluster.statuses]).toEqual(["Ct", "TT"]);
-      expect(cluster.answer(`Q ${insert(1)} | Q COMMIT`)).toBe("CtCi");
+      cluster.respond(`Q BEGIN | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(1)}`);
+      for (const id of ids) cluster.fixture.nodes[id]?.server.failAfter(1, cancelled);
+      expect([cluster.respond(`Q ${end}`), cluster.statuses]).toEqual(["Ct", "TT"]);
+      expect(cluster.respond(`Q ${insert(1)} | Q COMMIT`)).toBe("CtCi");
       expect(cluster.rows).toEqual([rows, rows]);
     }
   });
@@ -64,11 +64,11 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
       "%s commits on all nodes",
       (sql) => {
         const cluster = new Cluster(mode);
-        const { server } = cluster.stage.nodes[id] as StageNode;
+        const { server } = cluster.fixture.nodes[id] as FixtureNode;
         server.failAfter(1, cancelled);
-        expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
-        server.failBehind(2, cancelled);
-        expect([cluster.answer(`${run(sql)} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
+        expect([cluster.respond(`Q ${sql}`), cluster.rows]).toEqual(["Ci", [1, 1]]);
+        server.failAfterResponse(2, cancelled);
+        expect([cluster.respond(`${run(sql)} | S`), cluster.rows]).toEqual(["12Ci", [2, 2]]);
       },
     );
 
@@ -77,10 +77,10 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
       ["CREATE INDEX CONCURRENTLY ON t (n)", "Ci", 1],
       [`${insert(1)}; ${insert(1)}; COMMIT`, "CCNCi", 2],
       ["PREPARE q AS INSERT INTO t VALUES (1); LISTEN c", "CCi", 0],
-    ])("the query string %s commits on all nodes", (sql, answer, rows) => {
+    ])("the query string %s commits on all nodes", (sql, response, rows) => {
       const cluster = new Cluster(mode);
-      cluster.stage.nodes[id]?.server.failAfter(answer.match(/C/g)?.length ?? 0, cancelled);
-      expect([cluster.answer(`Q ${sql}`), cluster.rows]).toEqual([answer, [rows, rows]]);
+      cluster.fixture.nodes[id]?.server.failAfter(response.match(/C/g)?.length ?? 0, cancelled);
+      expect([cluster.respond(`Q ${sql}`), cluster.rows]).toEqual([response, [rows, rows]]);
     });
   });
 
@@ -98,10 +98,10 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
       3,
       "12CEi",
     ],
-  ])("%s: the other node does not run it", (_, line, at, answer) => {
+  ])("%s: the other node does not run it", (_, line, at, response) => {
     const cluster = new Cluster(mode);
     cluster.main.server.failAfter(at, cancelled);
-    expect([cluster.answer(line), cluster.rows[1]]).toEqual([answer, 0]);
+    expect([cluster.respond(line), cluster.rows[1]]).toEqual([response, 0]);
   });
 
   test.each([
@@ -110,17 +110,17 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     ["Q BEGIN", `Q ${insert(1)} | Q COMMIT`, "CtCi"],
   ])(
     "no node commits while a cancel request is in flight: %s, %s",
-    async (begin, line, answer) => {
+    async (begin, line, response) => {
       const cluster = new Cluster(mode);
-      cluster.answer(begin);
-      cluster.say(line);
+      cluster.respond(begin);
+      cluster.send(line);
       const sending = Promise.withResolvers<void>();
-      cluster.requests.noteCancel(sending.promise);
-      const early = cluster.answer();
+      cluster.requests.onCancel(sending.promise);
+      const early = cluster.respond();
       expect(cluster.rows).toEqual([0, 0]);
       sending.resolve();
       await sending.promise;
-      expect([early + cluster.answer(), cluster.rows]).toEqual([answer, [1, 1]]);
+      expect([early + cluster.respond(), cluster.rows]).toEqual([response, [1, 1]]);
     },
   );
 
@@ -129,16 +129,16 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     (rest) => {
       const cluster = new Cluster(mode);
       cluster.other.server.failAfter(0, cancelled);
-      expect(cluster.answer(`P s ${insert(1)} | ${rest}`)).toMatch(/^1.*Ei$/);
-      expect([cluster.answer('B "" s | E "" | S'), cluster.rows]).toEqual(["2Ci", [1, 1]]);
+      expect(cluster.respond(`P s ${insert(1)} | ${rest}`)).toMatch(/^1.*Ei$/);
+      expect([cluster.respond('B "" s | E "" | S'), cluster.rows]).toEqual(["2Ci", [1, 1]]);
     },
   );
 
   test.each([0, 1])("PREPARE TRANSACTION on node %d: it is prepared on all nodes", (id) => {
     const cluster = new Cluster(mode);
-    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
-    cluster.stage.nodes[id]?.server.failBehind(2, cancelled);
-    expect(cluster.answer(`${run("PREPARE TRANSACTION 'a'")} | S`)).toBe("12Ci");
-    expect([cluster.statuses, cluster.stage.ended]).toEqual(["II", undefined]);
+    cluster.respond(`Q BEGIN | Q ${insert(1)}`);
+    cluster.fixture.nodes[id]?.server.failAfterResponse(2, cancelled);
+    expect(cluster.respond(`${run("PREPARE TRANSACTION 'a'")} | S`)).toBe("12Ci");
+    expect([cluster.statuses, cluster.fixture.ended]).toEqual(["II", undefined]);
   });
 });

@@ -5,7 +5,7 @@
 import { expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Stage } from "./stage.ts";
+import { concat, Fixture } from "./stage.ts";
 
 const repeated = 100_000;
 
@@ -28,12 +28,12 @@ test.each<readonly [ClusteringMode, string]>([
 ])(
   "%s: %s, a hundred thousand times after an error",
   (mode, line) => {
-    const stage = new Stage({ nodes: 2, mode });
+    const fixture = new Fixture({ nodes: 2, mode });
     const answered = (bytes: Uint8Array) => {
-      const before = stage.seen.length;
-      stage.say(bytes);
-      stage.settle();
-      return typesOf(stage.seen.subarray(before));
+      const before = fixture.seen.length;
+      fixture.send(bytes);
+      fixture.settle();
+      return typesOf(fixture.seen.subarray(before));
     };
     expect(answered(concat(messages('P "" SELECT 1 | P "s" SELECT 1 | S')))).toBe("11Z");
     const many = concat(messages(line));
@@ -54,16 +54,16 @@ test.each([
   ["reads", 'P "" SELECT 1'],
   ["writes behind a BEGIN", 'P "" BEGIN | B "" "" | E "" | P "" INSERT INTO t VALUES (1)'],
 ])("the client is not read while the responses to very many %s are pending", (_, first) => {
-  const stage = new Stage({ nodes: 2, mode: "streaming_replication" });
+  const fixture = new Fixture({ nodes: 2, mode: "streaming_replication" });
   const thousand = concat(Array(1000).fill(concat(messages('B "" "" | E ""'))));
-  stage.say(concat(messages(first)));
-  stage.say(thousand);
-  stage.settle();
-  for (let count = 0; count < 8; count++) stage.say(thousand);
-  expect(stage.client.paused).toBe(false);
-  stage.say(thousand);
-  expect(stage.client.paused).toBe(true);
-  stage.settle();
-  expect(stage.client.paused).toBe(false);
-  expect(typesOf(stage.seen).replaceAll(/[^2]/g, "").length).toBeGreaterThanOrEqual(10_000);
+  fixture.send(concat(messages(first)));
+  fixture.send(thousand);
+  fixture.settle();
+  for (let count = 0; count < 8; count++) fixture.send(thousand);
+  expect(fixture.client.paused).toBe(false);
+  fixture.send(thousand);
+  expect(fixture.client.paused).toBe(true);
+  fixture.settle();
+  expect(fixture.client.paused).toBe(false);
+  expect(typesOf(fixture.seen).replaceAll(/[^2]/g, "").length).toBeGreaterThanOrEqual(10_000);
 });

@@ -8,9 +8,9 @@ import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { fieldOf } from "../../proxy/session/protocol/server_frames.ts";
 import { messageOf } from "./conversation.ts";
-import { alone } from "./model/model_play.ts";
+import { runDirect } from "./model/model_play.ts";
 import { insert, read } from "./replicating_pair.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const notice = (severity: string, code: string, message: string) =>
   encodeBackend({
@@ -54,56 +54,56 @@ function lettersOf(frames: readonly Uint8Array[]): string {
 
 /** Three nodes, of which node 2 reads. */
 class Trio {
-  readonly stage: Stage;
+  readonly fixture: Fixture;
   #told = 0;
 
   constructor(mode: ClusteringMode) {
-    this.stage = new Stage({ nodes: 3, mode, random: () => 0.9 });
+    this.fixture = new Fixture({ nodes: 3, mode, random: () => 0.9 });
   }
 
-  answer(line = ""): string {
-    const { stage } = this;
-    stage.say(concat(messagesOf(line)));
-    stage.settle();
-    const frames = framesOf(stage.seen.slice(this.#told));
-    this.#told = stage.seen.length;
+  response(line = ""): string {
+    const { fixture } = this;
+    fixture.send(concat(messagesOf(line)));
+    fixture.settle();
+    const frames = framesOf(fixture.seen.slice(this.#told));
+    this.#told = fixture.seen.length;
     return lettersOf(frames);
   }
 
   /** Lets `count` messages of the node arrive, and all that others can say first. Returns whether it has said so many. */
-  hear(node: StageNode, count: number): boolean {
-    const { stage } = this;
+  receive(node: FixtureNode, count: number): boolean {
+    const { fixture } = this;
     for (let left = count; left > 0; left--) {
       if (node.idle) this.hearOthers(node);
       node.work();
       const [first, ...rest] = framesOf(node.take());
       if (first === undefined) return false;
       for (const each of [first, ...rest]) node.put(each);
-      stage.arrive(node, first.length);
+      fixture.arrive(node, first.length);
     }
     return true;
   }
 
-  hearOthers(node: StageNode): void {
+  hearOthers(node: FixtureNode): void {
     node.sink.paused = true;
-    this.stage.settle();
+    this.fixture.settle();
     node.sink.paused = false;
   }
 
-  lose(node: StageNode, ending: Ending): void {
-    const { stage } = this;
+  lose(node: FixtureNode, ending: Ending): void {
+    const { fixture } = this;
     node.take();
     node.put(lastWords[ending]);
-    stage.arrive(node);
+    fixture.arrive(node);
     node.gone = true;
-    stage.session.nodeLost(node.link, "lost");
-    stage.settle();
-    stage.setStatus(node.id, "down");
-    stage.session.nodeLost(node.link, "detached");
+    fixture.session.nodeLost(node.link, "lost");
+    fixture.settle();
+    fixture.setStatus(node.id, "down");
+    fixture.session.nodeLost(node.link, "detached");
   }
 }
 
-/** `told` is the answer up to the message which says that the statement `s` was made or removed. */
+/** `received` is the answer up to the message which says that the statement `s` was made or removed. */
 type Case = readonly [before: string, work: string, told: string];
 
 const run = (sql: string, name = "s") => `P ${name} ${sql} | B "" ${name} | D P "" | E ""`;
@@ -156,11 +156,11 @@ const found = /^t(?:T|n)iCi12nCi$/;
 const missing = /^EiEi12nCi$/;
 
 /** Returns what is wrong after each loss. */
-function faultsOf(mode: ClusteringMode, [before, work, told]: Case): string[] {
+function faultsOf(mode: ClusteringMode, [before, work, received]: Case): string[] {
   // The catalogs are asked in the first transaction.
   const first = [`Q BEGIN | Q ${read} | Q ${write} | Q COMMIT`, before].filter(Boolean).join(" | ");
-  const skipped = alone(messagesOf(first)).said.length;
-  const whole = lettersOf(alone(messagesOf(`${first} | ${work}`)).said.slice(skipped));
+  const skipped = runDirect(messagesOf(first)).output.length;
+  const whole = lettersOf(runDirect(messagesOf(`${first} | ${work}`)).output.slice(skipped));
   const existed = / s /.test(before);
   const faults: string[] = [];
   const isRead = `${before} ${work}`.includes(read) && !work.includes(";");
@@ -168,20 +168,20 @@ function faultsOf(mode: ClusteringMode, [before, work, told]: Case): string[] {
     for (const id of isThorough ? [0, 1, 2] : [isRead ? 2 : 0]) {
       for (let count = 0; ; count++) {
         const trio = new Trio(mode);
-        const node = trio.stage.nodes[id] as StageNode;
-        trio.answer(first);
-        trio.stage.say(concat(messagesOf(work)));
-        if (!trio.hear(node, count)) break;
+        const node = trio.fixture.nodes[id] as FixtureNode;
+        trio.response(first);
+        trio.fixture.send(concat(messagesOf(work)));
+        if (!trio.receive(node, count)) break;
         if (count % 2 === 1) trio.hearOthers(node);
         trio.lose(node, ending);
-        const answer = trio.answer();
-        trio.answer("Q ROLLBACK");
-        const probed = trio.answer(probe);
-        const [good = "", rest] = answer.split("!");
-        const isWhole = rest === undefined ? answer === whole : whole.startsWith(good);
-        const exists = answer.startsWith(told) !== existed;
+        const response = trio.response();
+        trio.response("Q ROLLBACK");
+        const probed = trio.response(probe);
+        const [good = "", rest] = response.split("!");
+        const isWhole = rest === undefined ? response === whole : whole.startsWith(good);
+        const exists = response.startsWith(received) !== existed;
         if (isWhole && (exists ? found : missing).test(probed)) continue;
-        faults.push(`node ${id}, ${count} messages, ${ending}: ${answer} (${whole}), ${probed}`);
+        faults.push(`node ${id}, ${count} messages, ${ending}: ${response} (${whole}), ${probed}`);
       }
     }
   }
@@ -200,25 +200,25 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
 
 test("a failed transaction refuses the name of a statement that only the lost node had", () => {
   const trio = new Trio("native_replication");
-  const main = trio.stage.nodes[0] as StageNode;
-  trio.answer(`Q ${write} | Q BEGIN`);
-  trio.stage.say(concat(messagesOf(`${run(write)} | S`)));
-  trio.hear(main, 1);
+  const main = trio.fixture.nodes[0] as FixtureNode;
+  trio.response(`Q ${write} | Q BEGIN`);
+  trio.fixture.send(concat(messagesOf(`${run(write)} | S`)));
+  trio.receive(main, 1);
   trio.lose(main, "a duration and a crash");
-  trio.answer();
-  expect(trio.answer("P s ROLLBACK | S")).toBe("Ee");
+  trio.response();
+  expect(trio.response("P s ROLLBACK | S")).toBe("Ee");
 });
 
 test("a query string that is split waits for the commit before it, whose main node is lost", () => {
   const trio = new Trio("native_replication");
-  const main = trio.stage.nodes[0] as StageNode;
-  trio.answer(`Q BEGIN | Q ${write}`);
-  trio.stage.say(
+  const main = trio.fixture.nodes[0] as FixtureNode;
+  trio.response(`Q BEGIN | Q ${write}`);
+  trio.fixture.send(
     concat(messagesOf(`Q COMMIT | Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; ${write}`)),
   );
   trio.hearOthers(main);
   trio.lose(main, "a duration and a crash");
-  expect(trio.answer()).toBe("CiCCi");
+  expect(trio.response()).toBe("CiCCi");
 });
 
 const naming = "SET application_name = 'app'";
@@ -226,13 +226,15 @@ test.each([`${unnamed(naming)} | ${unnamed(read)} | S`, `Q ${naming}`])(
   "the client receives the parameter that the next main node has reported before the loss, in %s",
   (work) => {
     const trio = new Trio("native_replication");
-    const main = trio.stage.nodes[0] as StageNode;
-    trio.answer(`Q BEGIN | Q ${write} | Q ${read}`);
-    const told = trio.stage.seen.length;
-    trio.stage.say(concat(messagesOf(work)));
+    const main = trio.fixture.nodes[0] as FixtureNode;
+    trio.response(`Q BEGIN | Q ${write} | Q ${read}`);
+    const received = trio.fixture.seen.length;
+    trio.fixture.send(concat(messagesOf(work)));
     trio.hearOthers(main);
     trio.lose(main, "a duration and a crash");
-    expect(trio.answer()).toEndWith("Ct");
-    expect(Buffer.from(trio.stage.seen.slice(told)).toString()).toContain("application_name\0app");
+    expect(trio.response()).toEndWith("Ct");
+    expect(Buffer.from(trio.fixture.seen.slice(received)).toString()).toContain(
+      "application_name\0app",
+    );
   },
 );

@@ -1,7 +1,7 @@
 /** Names of internal statements behave like that of a prepared SHOW on a single server. */
 import { describe, expect, test } from "bun:test";
 import { FrameDecoder } from "../../core/wire/frame.ts";
-import { alone, traceOf } from "./model/model_play.ts";
+import { runDirect, traceOf } from "./model/model_play.ts";
 import {
   bind,
   closeOf,
@@ -13,7 +13,7 @@ import {
   type Script,
   sync,
 } from "./model/model_scripts.ts";
-import { concat, Stage } from "./stage.ts";
+import { concat, Fixture } from "./stage.ts";
 
 const read = "PREPARE a AS SELECT 7";
 const write = "PREPARE a AS INSERT INTO t VALUES (1)";
@@ -60,17 +60,19 @@ const clusters = [
 
 describe.each([...clusters])("with %j", (cluster) => {
   test.each([...cases])("%s", (_, script) => {
-    const expected = traceOf(alone([parse("a", "SHOW statement_timeout"), sync, ...script]).said);
-    const said = [parse("a", "SHOW pool_version"), sync, ...script];
-    for (const chunks of [said, [concat(said)]]) {
-      const stage = new Stage({ ...cluster, random: () => 0.9 });
+    const expected = traceOf(
+      runDirect([parse("a", "SHOW statement_timeout"), sync, ...script]).output,
+    );
+    const output = [parse("a", "SHOW pool_version"), sync, ...script];
+    for (const chunks of [output, [concat(output)]]) {
+      const fixture = new Fixture({ ...cluster, random: () => 0.9 });
       for (const chunk of chunks) {
-        stage.say(chunk.slice());
-        stage.settle();
+        fixture.send(chunk.slice());
+        fixture.settle();
       }
-      const told = [...new FrameDecoder({ bodySizeMax: 10_000 }).push(stage.seen)];
-      expect(traceOf(told.map(({ raw }) => raw))).toEqual(expected);
-      expect(stage.session.busy).toBe(false);
+      const received = [...new FrameDecoder({ bodySizeMax: 10_000 }).push(fixture.seen)];
+      expect(traceOf(received.map(({ raw }) => raw))).toEqual(expected);
+      expect(fixture.session.busy).toBe(false);
     }
   });
 });

@@ -5,11 +5,11 @@
  */
 import { describe, expect, test } from "bun:test";
 import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache.ts";
-import { KeptStatements } from "../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../proxy/session/statements/shared_statements.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
-import { sharingOn } from "./lending.ts";
-import { concat, Stage, type StageOptions } from "./stage.ts";
+import { enablePooling } from "./lending.ts";
+import { concat, Fixture, type FixtureOptions } from "./stage.ts";
 
 const texts: Record<string, string> = {
   read: "SELECT n FROM t",
@@ -48,18 +48,21 @@ function messagesOf(word: string): string[] {
 }
 
 /** The exchanges for what follows the last `|`, when the client repeats it. It waits for its answers at each `|`. */
-function exchangesOf(line: string, cluster: StageOptions) {
-  const kept = [new KeptStatements(), new KeptStatements()];
-  const stage = new Stage({ ...cluster, statements: cluster.shares ? sharingOn(kept) : undefined });
+function exchangesOf(line: string, cluster: FixtureOptions) {
+  const kept = [new StatementCache(), new StatementCache()];
+  const fixture = new Fixture({
+    ...cluster,
+    statements: cluster.shares ? enablePooling(kept) : undefined,
+  });
   const turns = `BEGIN; read; | ROLLBACK; | ${line} | ROLLBACK; | ${line}`.split(" | ");
   const counts = turns.map((turn) => {
-    stage.say(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
-    return stage.countExchanges();
+    fixture.send(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
+    return fixture.countRoundTrips();
   });
   return counts.at(-1);
 }
 
-const clusters: StageOptions[] = [
+const clusters: FixtureOptions[] = [
   { nodes: 1 },
   { nodes: 1, shares: true },
   { nodes: 2 },
@@ -179,12 +182,12 @@ test.each([
   expect(counts.join(" ")).toBe(exchanges);
 });
 
-const cached = (params: Partial<QueryCacheParams>): Partial<StageOptions> => ({
+const cached = (params: Partial<QueryCacheParams>): Partial<FixtureOptions> => ({
   cache: new QueryCache({ params: { ...cacheParams, ...params }, clock: () => 1000 }),
   readConsistency: params.read_consistency ?? "eventual",
 });
 
-describe.each<readonly [string, () => Partial<StageOptions>]>([
+describe.each<readonly [string, () => Partial<FixtureOptions>]>([
   ["the defaults", () => ({})],
   ["a node for each read", () => ({ settings: { statement_level_load_balance: "on" } })],
   ["the query cache", () => cached({})],
@@ -218,21 +221,21 @@ describe.each<readonly [string, () => Partial<StageOptions>]>([
 });
 
 test("a read after DISCARD ALL looks up no temporary table, until the client may have created another", () => {
-  const asked = (line: string) => {
+  const requested = (line: string) => {
     let count = 0;
     const onNode = (_: number, bytes: Uint8Array) => {
       if (Buffer.from(bytes).includes("pg_my_temp_schema")) count++;
     };
-    const stage = new Stage({ nodes: 2, onNode });
+    const fixture = new Fixture({ nodes: 2, onNode });
     for (const turn of `write; | write; | read; | ${line}`.split(" | ")) {
       count = 0;
-      stage.say(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
-      stage.settle();
+      fixture.send(concat(turn.split(" ").flatMap(messagesOf).map(messageOf)));
+      fixture.settle();
     }
     return count;
   };
   const lines = ["DISCARD; | read;", "DISCARD; write; | read;", "DISCARD; | write; | read;"];
-  expect([...lines, "BEGIN; | DISCARD; | ROLLBACK; | DISCARD; write; | read;"].map(asked)).toEqual([
-    0, 1, 1, 1,
-  ]);
+  expect(
+    [...lines, "BEGIN; | DISCARD; | ROLLBACK; | DISCARD; write; | read;"].map(requested),
+  ).toEqual([0, 1, 1, 1]);
 });

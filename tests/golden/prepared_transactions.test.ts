@@ -2,7 +2,7 @@
 import { describe, expect, spyOn, test } from "bun:test";
 import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
 import { bind, execute, parse, query, sync } from "./model/model_scripts.ts";
-import { concat, Stage } from "./stage.ts";
+import { concat, Fixture } from "./stage.ts";
 
 const alter = "ALTER TABLE t ALTER n TYPE bigint";
 const insert = "INSERT INTO t VALUES (1)";
@@ -25,21 +25,21 @@ describe.each([
 ])("in the %s protocol the relation cache", (_, requestOf) => {
   /** Whether the facts that are read between these statements and `end` are still cached after it. */
   function keepsFacts(before: readonly string[], end: string): boolean {
-    const stage = new Stage({ nodes: 2 });
-    for (const { server } of stage.nodes) {
+    const fixture = new Fixture({ nodes: 2 });
+    for (const { server } of fixture.nodes) {
       const feed = server.feed.bind(server);
       spyOn(server, "feed").mockImplementation((bytes) => feed(withoutSecondPhase(bytes)));
     }
     const run = (sql: string) => {
-      stage.say(requestOf(sql));
-      stage.settle();
+      fixture.send(requestOf(sql));
+      fixture.settle();
     };
     const isCached = () =>
-      stage.router.catalog.relation(qualifiedName(undefined, "t")) !== undefined;
+      fixture.router.catalog.relation(qualifiedName(undefined, "t")) !== undefined;
     for (const sql of [...before, "SELECT n FROM t"]) run(sql);
     expect(isCached()).toBe(true);
     run(end);
-    expect(Buffer.from(stage.seen).includes("SERROR")).toBe(false);
+    expect(Buffer.from(fixture.seen).includes("SERROR")).toBe(false);
     return isCached();
   }
 

@@ -3,7 +3,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { messageOf } from "./conversation.ts";
-import { concat, Stage } from "./stage.ts";
+import { concat, Fixture } from "./stage.ts";
 
 const write = "INSERT INTO t VALUES (1)";
 const read = "SELECT n FROM t";
@@ -15,24 +15,24 @@ const OTHERS_WRITE = "others write";
 /** Plays the turns, whose messages are separated by `|`. Returns the nodes that were sent a part of the last one. */
 function nodesOfLast(value: string, shares: boolean, turns: readonly string[]): number[] {
   let now = 10_000;
-  const asked = new Set<number>();
-  const stage = new Stage({
+  const requested = new Set<number>();
+  const fixture = new Fixture({
     nodes: 2,
     shares,
     settings: { disable_load_balance_on_write: value },
     clock: () => now,
     onNode: (node, bytes) => {
-      if (/SELECT n FROM t|EXECUTE r|last/.test(Buffer.from(bytes).toString())) asked.add(node);
+      if (/SELECT n FROM t|EXECUTE r|last/.test(Buffer.from(bytes).toString())) requested.add(node);
     },
   });
   for (const turn of turns) {
-    asked.clear();
+    requested.clear();
     if (turn === PAUSE) now += 1000;
-    else if (turn === OTHERS_WRITE) stage.writes.record("db", ["t"]);
-    else stage.say(concat(turn.split(" | ").map(messageOf)));
-    stage.settle();
+    else if (turn === OTHERS_WRITE) fixture.writes.record("db", ["t"]);
+    else fixture.send(concat(turn.split(" | ").map(messageOf)));
+    fixture.settle();
   }
-  return [...asked];
+  return [...requested];
 }
 
 const prepared = `Q PREPARE w AS ${write}`;

@@ -5,49 +5,49 @@ import { FrameDecoder } from "../../core/wire/frame.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
 import type { Settings } from "../proxy/routing/rules.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 export const run = (sql: string, name = '""') => `P ${name} ${sql} | B "" ${name} | E ""`;
 export const read = "SELECT n FROM t";
 export const insert = (value: number) => `INSERT INTO t VALUES (${value})`;
 export const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceling" });
-export const left = { kind: "broken", why: "the client closed the connection" } as const;
+export const clientClosed = { kind: "broken", reason: "the client closed the connection" } as const;
 
 /** Two nodes, of which node 1 reads. The catalogs have been asked. */
 export class Cluster {
-  readonly stage: Stage;
-  readonly main: StageNode;
-  readonly other: StageNode;
+  readonly fixture: Fixture;
+  readonly main: FixtureNode;
+  readonly other: FixtureNode;
   #told = 0;
 
   constructor(mode: ClusteringMode = "native_replication", settings: Settings = {}) {
-    this.stage = new Stage({ nodes: 2, mode, settings });
-    [this.main, this.other] = this.stage.nodes as [StageNode, StageNode];
-    this.answer(`Q BEGIN | Q ${read} | Q ${insert(0)} | Q ROLLBACK | Q ${insert(0)}`);
+    this.fixture = new Fixture({ nodes: 2, mode, settings });
+    [this.main, this.other] = this.fixture.nodes as [FixtureNode, FixtureNode];
+    this.respond(`Q BEGIN | Q ${read} | Q ${insert(0)} | Q ROLLBACK | Q ${insert(0)}`);
   }
 
   get requests(): ReplicatedRequests {
-    return this.stage.session.requests as ReplicatedRequests;
+    return this.fixture.session.requests as ReplicatedRequests;
   }
 
   /** The rows that each node has got since. */
   get rows(): readonly number[] {
-    return this.stage.stores.map(({ rows }) => rows - 1);
+    return this.fixture.stores.map(({ rows }) => rows - 1);
   }
 
   get statuses(): string {
-    return this.stage.nodes.map(({ server }) => server.sql.status).join("");
+    return this.fixture.nodes.map(({ server }) => server.sql.status).join("");
   }
 
-  say(line: string): void {
-    this.stage.say(concat(line.split(" | ").map(messageOf)));
+  send(line: string): void {
+    this.fixture.send(concat(line.split(" | ").map(messageOf)));
   }
 
   /** The types of the messages that the client gets, with the status of each ReadyForQuery in lower case. */
-  answer(line?: string): string {
-    if (line !== undefined) this.say(line);
-    this.stage.settle();
-    const { seen } = this.stage;
+  respond(line?: string): string {
+    if (line !== undefined) this.send(line);
+    this.fixture.settle();
+    const { seen } = this.fixture;
     const frames = new FrameDecoder({ bodySizeMax: 1 << 20 }).push(seen.slice(this.#told));
     this.#told = seen.length;
     const letterOf = (raw: Uint8Array) =>

@@ -2,7 +2,7 @@
 import { test } from "bun:test";
 import fc from "fast-check";
 import { messageOf } from "./conversation.ts";
-import { chance, checkInTurn, numRuns, seed, timeoutMs } from "./model/model_play.ts";
+import { checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model/model_play.ts";
 import { query } from "./model/model_scripts.ts";
 
 const insert = "INSERT INTO t VALUES (1)";
@@ -39,7 +39,7 @@ test(
     );
     const text = fc.array(statement, { minLength: 1, maxLength: 3 }).map((all) => all.join("; "));
     const texts = fc.array(fc.oneof(statement, text), { maxLength: 8 });
-    const draws = fc.array(chance, { minLength: 1, maxLength: 4 });
+    const draws = fc.array(randomFraction, { minLength: 1, maxLength: 4 });
     fc.assert(fc.property(fc.boolean(), texts, draws, check), {
       seed,
       numRuns,
@@ -73,7 +73,7 @@ test(
     );
     const text = fc.array(statement, { minLength: 1, maxLength: 4 }).map((all) => all.join("; "));
     const opening = ["Q BEGIN", 'P "" SELECT generate_series(1, 5) | B p "" | E p 2 | S'];
-    const draws = fc.array(chance, { minLength: 1, maxLength: 4 });
+    const draws = fc.array(randomFraction, { minLength: 1, maxLength: 4 });
     const property = fc.property(
       fc.boolean(),
       fc.array(text, { maxLength: 4 }),

@@ -58,25 +58,25 @@ export class SharedServer {
     if (next === undefined) return [];
     this.#store = next.store;
     const message = decodeFrontend(next.frame);
-    const setting = message.kind === "Parse" ? this.#inModelsWords(message.sql) : undefined;
+    const setting = message.kind === "Parse" ? this.#toModelSql(message.sql) : undefined;
     if (setting !== undefined) {
       this.#model.feed(parseOf("", this.#refuses() ? "SELECT FROM missing" : setting));
       return this.#model.run();
     }
     const isQuery = message.kind === "Query" && !this.#model.isSkipping;
-    const own = isQuery ? this.#answerOfOwn(message.sql) : undefined;
+    const own = isQuery ? this.#internalResponse(message.sql) : undefined;
     // An empty query has the other effects of any query: it drops the unnamed statement, and reports settings.
     this.#model.feed(own === undefined ? next.frame.raw : query(""));
-    const said = this.#model.run();
-    return own === undefined ? said : [...own, ...said.slice(1)];
+    const output = this.#model.run();
+    return own === undefined ? output : [...own, ...output.slice(1)];
   }
 
-  #inModelsWords(text: string): string | undefined {
+  #toModelSql(text: string): string | undefined {
     const [[, name, value] = []] = [...text.matchAll(setName), ...text.matchAll(setConfig)];
     return name && `SET ${name} = '${value ?? this.#defaults.get(name)}'`;
   }
 
-  #answerOfOwn(text: string): readonly Uint8Array[] | undefined {
+  #internalResponse(text: string): readonly Uint8Array[] | undefined {
     const { sql } = this.#model;
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
     // The database has no code. The first row is that of a setting for the query.
@@ -86,11 +86,11 @@ export class SharedServer {
       return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
     }
     const calls = [...text.matchAll(setName), ...text.matchAll(setConfig)];
-    const asksForRemains = text.includes("pg_listening_channels");
-    if (calls.length === 0 && !asksForRemains && text !== "RESET ALL") return undefined;
+    const queriesSessionState = text.includes("pg_listening_channels");
+    if (calls.length === 0 && !queriesSessionState && text !== "RESET ALL") return undefined;
     if (sql.status !== "I") throw new Error(`pgpool says within a transaction: ${text}`);
-    if (asksForRemains) {
-      const hex = Buffer.from(JSON.stringify(this.#remains())).toString("hex");
+    if (queriesSessionState) {
+      const hex = Buffer.from(JSON.stringify(this.#sessionState())).toString("hex");
       return [encodeBackend({ kind: "DataRow", values: [encodeText(hex)] }), done];
     }
     if (text === "RESET ALL") sql.settings = new Map(this.#defaults);
@@ -99,7 +99,7 @@ export class SharedServer {
     return [done];
   }
 
-  #remains() {
+  #sessionState() {
     const { settings, statements, isListening } = this.#model.sql;
     const set = [...settings].filter(([name, value]) => value !== this.#defaults.get(name));
     return {

@@ -12,13 +12,13 @@ import {
   nodeId,
   replicates,
 } from "../../core/base/state.ts";
-import { accessAnswers } from "../../proxy/cache/catalog_access.ts";
+import { accessCodes } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
 import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import type { CacheWorld } from "../../proxy/session/cache/session_cache.ts";
-import { CommonRequests } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
+import type { CacheDeps } from "../../proxy/session/cache/session_cache.ts";
+import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
 import type {
   ReplicationPorts,
   SessionEnd,
@@ -28,10 +28,10 @@ import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
 import type { ByteSink, NodeLink } from "../../proxy/session/protocol/due_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
-import { QuestionWaits } from "../../proxy/stats/question_waits.ts";
+import { InternalQueryWaits } from "../../proxy/stats/question_waits.ts";
 import { parameterStatus } from "../core/wire/messages.ts";
 import { clusterOf, configOf, rulesOf, type Settings, trackingOf } from "../proxy/routing/rules.ts";
-import { Lending } from "./lending.ts";
+import { MockLeases } from "./lending.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { ModelStore } from "./model/model_sql.ts";
 
@@ -44,7 +44,7 @@ function lend(chunk: Uint8Array, to: (chunk: Uint8Array) => void): void {
   chunk.fill(0xee);
 }
 
-export class StageSink implements ByteSink {
+export class FixtureSink implements ByteSink {
   readonly #onSend: (bytes: Uint8Array) => void;
   /** The peer reads slowly: each send says so. */
   full = false;
@@ -70,16 +70,16 @@ export class StageSink implements ByteSink {
   }
 }
 
-export class StageNode {
+export class FixtureNode {
   readonly id: number;
   readonly server: ModelPostgres;
-  readonly sink: StageSink;
+  readonly sink: FixtureSink;
   readonly link: NodeLink;
   /** Said by the server, not yet received by the session. */
   #wire: Uint8Array = new Uint8Array(0);
   gone = false;
 
-  constructor(id: number, server: ModelPostgres, sink: StageSink, link: NodeLink) {
+  constructor(id: number, server: ModelPostgres, sink: FixtureSink, link: NodeLink) {
     this.id = id;
     this.server = server;
     this.sink = sink;
@@ -90,7 +90,7 @@ export class StageNode {
     return this.server.pending === 0 && this.#wire.length === 0;
   }
 
-  get sayable(): number {
+  get sendable(): number {
     return this.#wire.length;
   }
 
@@ -111,7 +111,7 @@ export class StageNode {
   }
 }
 
-export type StageOptions = {
+export type FixtureOptions = {
   readonly nodes: number;
   readonly settings?: Settings;
   /** Default: streaming_replication. */
@@ -125,13 +125,13 @@ export type StageOptions = {
   readonly mindsQueries?: boolean;
   /** With the query cache. */
   readonly cache?: QueryCache | undefined;
-  readonly readConsistency?: CacheWorld["readConsistency"];
+  readonly readConsistency?: CacheDeps["readConsistency"];
   /** The process that serves the session on this node. */
-  readonly pidOf?: CacheWorld["pidOf"];
+  readonly pidOf?: CacheDeps["pidOf"];
   /** Which node's backend has this process id. */
   readonly nodeOfPid?: (pid: number) => NodeId | undefined;
   /** The requests that other sessions have sent. */
-  readonly commonRequests?: CommonRequests;
+  readonly commonRequests?: SharedFastPathCache;
   /** Prepared statements, where clients share connections. */
   readonly statements?: SessionPorts["statements"];
   /** The session has connections only while it needs them, as others use them, too. */
@@ -141,7 +141,7 @@ export type StageOptions = {
   readonly onClient?: (bytes: Uint8Array) => void;
 };
 
-function worldOf({ cache, readConsistency, pidOf }: StageOptions): CacheWorld | undefined {
+function depsOf({ cache, readConsistency, pidOf }: FixtureOptions): CacheDeps | undefined {
   return (
     cache && {
       cache,
@@ -151,17 +151,17 @@ function worldOf({ cache, readConsistency, pidOf }: StageOptions): CacheWorld | 
       serverIdOf: ({ id }) => `server ${id}`,
       pidOf: pidOf ?? (() => 0),
       majorOf: () => 15,
-      noteHit: () => {},
+      recordHit: () => {},
     }
   );
 }
 
-export class Stage {
+export class Fixture {
   readonly session: Session;
   readonly router: SessionRouter;
   readonly writes: RecentWrites;
-  readonly nodes: StageNode[];
-  readonly client: StageSink;
+  readonly nodes: FixtureNode[];
+  readonly client: FixtureSink;
   /** What they hold together, where the standbys have what the primary has. */
   get store(): ModelStore {
     return this.stores[0] as ModelStore;
@@ -177,10 +177,10 @@ export class Stage {
   readonly statements: string[] = [];
   readonly #tasks: (() => void)[] = [];
   readonly #timers: (() => void)[] = [];
-  readonly #onNode: StageOptions["onNode"];
+  readonly #onNode: FixtureOptions["onNode"];
   readonly parameters: string[] = [];
   /** Undefined when the session has its own connections. */
-  readonly lending: Lending | undefined;
+  readonly mockLeases: MockLeases | undefined;
   ended: SessionEnd | undefined;
   /** The session has said that it waits for a node that takes writes. */
   needsPrimary = false;
@@ -188,7 +188,7 @@ export class Stage {
   readonly judging: NodeLink[] = [];
   state: ClusterState;
 
-  constructor(options: StageOptions) {
+  constructor(options: FixtureOptions) {
     const { nodes, settings = {}, random = () => 0.5, mode = "streaming_replication" } = options;
     const store = new ModelStore(options.mindsQueries);
     const ours = replicates({ mode });
@@ -202,7 +202,7 @@ export class Stage {
     const { clock = () => 0 } = options;
     const relcache = new RelationCache({ sizeMax: 100, expireMs: 0, clock });
     this.writes = trackingOf(clock);
-    const stage = this;
+    const fixture = this;
     const engine = {
       parser,
       rules,
@@ -211,11 +211,11 @@ export class Stage {
         return clock();
       },
       writes: this.writes,
-      commonRequests: options.commonRequests ?? new CommonRequests(),
+      commonRequests: options.commonRequests ?? new SharedFastPathCache(),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),
       random,
       get state() {
-        return stage.state;
+        return fixture.state;
       },
     };
     const ids = weights.map((_, id) => nodeId(id));
@@ -228,29 +228,29 @@ export class Stage {
       reset: false,
     });
     // An earlier session has found that all users may read pg_proc.
-    this.router.catalog.catalogAccess.note(accessAnswers.all);
-    this.client = new StageSink((bytes) => {
+    this.router.catalog.catalogAccess.record(accessCodes.all);
+    this.client = new FixtureSink((bytes) => {
       this.#seen.push(bytes.slice());
       options.onClient?.(bytes);
     });
     this.#onNode = options.onNode;
     const servers = ids.map((id) => this.#serverOf(id));
     const sinks = servers.map((server, id) => this.#sinkOf(id, server));
-    if (options.shares === true) this.lending = new Lending(servers);
-    const seats = ids.map((id) => ({ id, sink: sinks[id] as StageSink }));
+    if (options.shares === true) this.mockLeases = new MockLeases(servers);
+    const seats = ids.map((id) => ({ id, sink: sinks[id] as FixtureSink }));
     const given = { ports: this.#ports(options), router: this.router, nodes: seats };
     const parameters = new Map([["application_name", parameterStatus("application_name", "")]]);
     this.session = new Session({
       ...given,
       primary: nodeId(0),
-      cache: worldOf(options),
+      cache: depsOf(options),
       replication: ours ? this.#replicationPorts(settings, nodes, mode) : undefined,
       parameters,
-      wholeSizeMax: options.wholeSizeMax,
+      bufferedSizeMax: options.wholeSizeMax,
     });
     this.nodes = ids.map((id) => {
       const link = this.session.links[id] as NodeLink;
-      return new StageNode(id, servers[id] as ModelPostgres, sinks[id] as StageSink, link);
+      return new FixtureNode(id, servers[id] as ModelPostgres, sinks[id] as FixtureSink, link);
     });
   }
 
@@ -260,8 +260,8 @@ export class Stage {
     return new ModelPostgres({ store, standby, processId: id + 1 });
   }
 
-  #sinkOf(id: number, server: ModelPostgres): StageSink {
-    return new StageSink((bytes) => {
+  #sinkOf(id: number, server: ModelPostgres): FixtureSink {
+    return new FixtureSink((bytes) => {
       server.feed(bytes);
       this.#onNode?.(id, bytes);
     });
@@ -273,9 +273,9 @@ export class Stage {
     this.state = { ...this.state, primary: nodeId(id), ongoing: undefined };
     const server = this.#serverOf(id);
     server.sql.readOnly = false;
-    this.lending?.renewed(id, server);
+    this.mockLeases?.renewed(id, server);
     const sink = this.#sinkOf(id, server);
-    this.nodes[id] = new StageNode(id, server, sink, this.session.adopt(nodeId(id), sink));
+    this.nodes[id] = new FixtureNode(id, server, sink, this.session.adopt(nodeId(id), sink));
     this.session.nodesChanged();
   }
 
@@ -285,7 +285,7 @@ export class Stage {
   }
 
   /** The client says this, in pieces of `size` bytes. */
-  say(bytes: Uint8Array, size = bytes.length): void {
+  send(bytes: Uint8Array, size = bytes.length): void {
     for (let at = 0; at < bytes.length; at += size) {
       // Not slice(), which copies nothing of a Buffer.
       const piece = new Uint8Array(bytes.subarray(at, at + size));
@@ -294,21 +294,21 @@ export class Stage {
   }
 
   /** A node works off `messages` messages and all of its words arrive, in pieces of `size` bytes. */
-  hear(node: StageNode, messages?: number, size?: number): void {
+  receive(node: FixtureNode, messages?: number, size?: number): void {
     node.work(messages);
-    while (node.sayable > 0) this.arrive(node, size);
+    while (node.sendable > 0) this.arrive(node, size);
   }
 
   /** Up to `size` bytes of what the node has said arrive. */
-  arrive(node: StageNode, size?: number): void {
+  arrive(node: FixtureNode, size?: number): void {
     const bytes = node.take(size);
     if (bytes.length === 0 || node.gone) return;
-    this.#tell(node.link, bytes);
+    this.#notify(node.link, bytes);
   }
 
-  #tell(link: NodeLink, bytes: Uint8Array): void {
+  #notify(link: NodeLink, bytes: Uint8Array): void {
     lend(bytes, (chunk) => this.session.fromNode(link, chunk));
-    this.lending?.heard(this.session);
+    this.mockLeases?.onReceived(this.session);
   }
 
   /** Every node works and is heard, unless it is paused, until nobody has anything to say. */
@@ -321,7 +321,7 @@ export class Stage {
       for (const node of this.nodes) {
         if (node.gone || node.idle || node.sink.paused) continue;
         busy = true;
-        this.hear(node);
+        this.receive(node);
       }
     }
   }
@@ -330,16 +330,16 @@ export class Stage {
    * As `settle`, with servers that are all equally far away. Returns how often something had to go
    * there and back, one after the other, before the client had all its answers.
    */
-  countExchanges(): number {
+  countRoundTrips(): number {
     let waited = 0;
     for (let exchanges = 1; ; exchanges++) {
       this.runTasks();
-      const asked = this.nodes.filter((node) => !node.gone && !node.idle);
-      if (asked.length === 0) return waited;
-      const told = this.#seen.length;
-      for (const node of asked) node.work();
-      for (const node of asked) while (node.sayable > 0) this.arrive(node);
-      if (this.#seen.length > told) waited = exchanges;
+      const requested = this.nodes.filter((node) => !node.gone && !node.idle);
+      if (requested.length === 0) return waited;
+      const received = this.#seen.length;
+      for (const node of requested) node.work();
+      for (const node of requested) while (node.sendable > 0) this.arrive(node);
+      if (this.#seen.length > received) waited = exchanges;
     }
   }
 
@@ -349,7 +349,7 @@ export class Stage {
   }
 
   /** All that the session has put off for some time becomes due. */
-  passTime(): void {
+  advanceTime(): void {
     for (let round = 0; this.#timers.length > 0; round++) {
       if (round > 1000) throw new Error("the session never stops setting timers");
       this.#timers.shift()?.();
@@ -376,7 +376,7 @@ export class Stage {
   }
 
   /** The control plane has made a node the primary; those that are gone are down. */
-  promote(node: StageNode): void {
+  promote(node: FixtureNode): void {
     const nodes = this.#seenNodes();
     this.state = { ...this.state, nodes, primary: nodeId(node.id), ongoing: undefined };
     node.server.sql.readOnly = false;
@@ -389,7 +389,7 @@ export class Stage {
     if (!full) this.session.clientDrained();
   }
 
-  nodeFull(node: StageNode, full: boolean): void {
+  nodeFull(node: FixtureNode, full: boolean): void {
     node.sink.full = full;
     if (!full) this.session.nodeDrained();
   }
@@ -406,23 +406,23 @@ export class Stage {
         this.judging.push(link);
         this.noted.push(`node ${link.id} is lost`);
       },
-      askApart: async () => new Error("the stage has no further connections"),
+      queryOnNewConnection: async () => new Error("the stage has no further connections"),
       enter: (use) => gate.enter(use),
       leave: (turn) => gate.leave(turn),
       chunks: { value: 0 },
     };
   }
 
-  #ports({ statements }: StageOptions): SessionPorts {
-    const stage = this;
+  #ports({ statements }: FixtureOptions): SessionPorts {
+    const fixture = this;
     return {
-      leases: this.lending?.leases((id, bytes) => {
+      leases: this.mockLeases?.leases((id, bytes) => {
         const link = this.session.links[id];
-        if (link !== undefined) this.#tell(link, new Uint8Array(bytes));
+        if (link !== undefined) this.#notify(link, new Uint8Array(bytes));
       }),
       statements,
       get client() {
-        return stage.client;
+        return fixture.client;
       },
       ended: (end) => {
         this.ended = end;
@@ -434,24 +434,24 @@ export class Stage {
         this.dropped.push(`${link.id}: ${why}`);
         const node = this.nodes[link.id];
         if (node !== undefined) node.gone = true;
-        this.lending?.lost(link.id);
+        this.mockLeases?.lost(link.id);
       },
       parameterStatus: (link, frame) => {
         this.parameters.push(`${link.id}: ${Buffer.from(frame.subarray(5)).toString("latin1")}`);
       },
-      answer: answerTo,
-      notes: {
+      executeCommand: responseTo,
+      recorder: {
         statement: (sql) => void this.statements.push(sql),
         unparsable: () => {},
-        waits: new QuestionWaits(() => 0),
+        waits: new InternalQueryWaits(() => 0),
         sent: ({ id }, label, sql, _, why) =>
           void this.statements.push(`node ${id}: ${label} ${sql} (${why})`),
-        refused: ({ id }) => void this.statements.push(`node ${id} has refused it`),
-        serverEnds: ({ id }) => void this.statements.push(`node ${id} has ended`),
+        onError: ({ id }) => void this.statements.push(`node ${id} has refused it`),
+        onFatal: ({ id }) => void this.statements.push(`node ${id} has ended`),
       },
       soon: (task) => this.#tasks.push(task),
       later: (task) => void this.#timers.push(task),
-      saidGoodbye: (link) => {
+      checkShutdown: (link) => {
         this.judging.push(link);
         this.noted.push(`node ${link.id} has said goodbye`);
       },
@@ -459,7 +459,7 @@ export class Stage {
         this.needsPrimary = true;
         this.noted.push("waits for a node that takes writes");
       },
-      disagreed: async (links, why) => {
+      onMismatch: async (links, why) => {
         this.noted.push(`nodes ${links.map(({ id }) => id)} disagree: ${why}`);
         return false;
       },
@@ -472,7 +472,7 @@ export class Stage {
 }
 
 /** A table of three rows, and of anything but that its text, as a tag. */
-const answerTo: SessionPorts["answer"] = (sql) =>
+const responseTo: SessionPorts["executeCommand"] = (sql) =>
   sql === "SHOW pool_version"
     ? { kind: "table", table: { columns: ["a", "b"], rows: ["1", "2", "3"].map((n) => [n, "x"]) } }
     : { kind: "done", tag: `ANSWER ${sql}`, config: configOf({}).config, notice: undefined };

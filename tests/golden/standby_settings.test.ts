@@ -9,7 +9,7 @@ import { numRuns, seed, timeoutMs } from "./model/model_play.ts";
 import { mixed, query, type Script } from "./model/model_scripts.ts";
 import { ModelError } from "./model/model_sql.ts";
 import { cancelled } from "./replicating_pair.ts";
-import { concat, Stage, type StageNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
 const set = "SET application_name = 'app'";
@@ -17,18 +17,18 @@ const failing = "INSERT INTO missing VALUES (1)";
 const refusal = errorResponse({ severity: "ERROR", code: "40001", message: "refused" });
 
 /** The answers are heard at each `null`. The primary alone refuses the statement behind `refusal`. */
-function play(steps: readonly (string | Uint8Array | null)[]) {
-  const stage = new Stage({ nodes: 2 });
-  const [primary, standby] = stage.nodes as [StageNode, StageNode];
+function runScenario(steps: readonly (string | Uint8Array | null)[]) {
+  const fixture = new Fixture({ nodes: 2 });
+  const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
   for (const step of [...steps, null, "Q ROLLBACK", null]) {
-    if (step === null) stage.settle();
-    else if (typeof step === "string") stage.say(concat(step.split(" | ").map(messageOf)));
+    if (step === null) fixture.settle();
+    else if (typeof step === "string") fixture.send(concat(step.split(" | ").map(messageOf)));
     else primary.server.failAfter(0, step);
   }
   const [here, there] = [primary, standby].map(({ server }) =>
     server.sql.settings.get("application_name"),
   );
-  return stage.dropped.length > 0 ? "dropped" : here === there ? "same" : "different";
+  return fixture.dropped.length > 0 ? "dropped" : here === there ? "same" : "different";
 }
 
 test.each([
@@ -68,7 +68,7 @@ test.each([
     ],
   ],
 ])("a write that fails undoes %s on the standby too", (_, steps) => {
-  expect(play(steps)).toBe("same");
+  expect(runScenario(steps)).toBe("same");
 });
 
 test.each([
@@ -80,23 +80,23 @@ test.each([
   ["Q BEGIN | Q ROLLBACK"],
 ])("a standby that gets only settings follows the primary in: SET | %s", (line) => {
   const settings = { prefer_lower_delay_standby: "on", delay_threshold: "1" };
-  const stage = new Stage({ nodes: 3, settings });
-  settles(stage, `${run(set)} | ${line}`.split(" | ").map(messageOf));
-  const [here, ...there] = stage.nodes.map(({ server, link }) => [
+  const fixture = new Fixture({ nodes: 3, settings });
+  settles(fixture, `${run(set)} | ${line}`.split(" | ").map(messageOf));
+  const [here, ...there] = fixture.nodes.map(({ server, link }) => [
     server.sql.settings.get("application_name"),
-    link.statusLetter,
+    link.statusCode,
   ]);
   expect<unknown>(there).toEqual([here, here]);
-  expect(stage.dropped).toEqual([]);
+  expect(fixture.dropped).toEqual([]);
 });
 
 test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () => {
   const steps = [`Q ${set}; SELECT 1`, `${run("RESET ALL")} | Q SELECT 1; ROLLBACK`, "Q SELECT 2"];
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   for (const step of steps) {
-    stage.say(concat(step.split(" | ").map(messageOf)));
-    if (step === steps.at(-1)) expect(stage.session.links[1]?.busy).toBe(false);
-    stage.settle();
+    fixture.send(concat(step.split(" | ").map(messageOf)));
+    if (step === steps.at(-1)) expect(fixture.session.links[1]?.busy).toBe(false);
+    fixture.settle();
   }
 });
 
@@ -117,31 +117,31 @@ test.each([
     "dropped",
   ],
 ])("the primary alone refuses %s", (_, steps, standby) => {
-  expect(play(steps)).toBe(standby);
+  expect(runScenario(steps)).toBe(standby);
 });
 
 test("reads stay on the primary after a SET in a segment whose transaction the standby has left", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   // The primary refuses the name and skips the COMMIT, which the standby runs.
   const commit = 'P s COMMIT | B "" s | E "" | S';
   const steps = [commit, "Q BEGIN", "Q INSERT INTO t VALUES (1)", commit];
   for (const step of [...steps, `${run("COMMIT")} | ${run(set)} | S`, "Q SHOW application_name"])
-    settles(stage, step.split(" | ").map(messageOf));
-  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+    settles(fixture, step.split(" | ").map(messageOf));
+  expect(Buffer.from(fixture.seen).toString("latin1")).toContain("appC");
 });
 
 test("no read finds a SET that a query string has made part of a transaction, which is rolled back", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   for (const step of [`${run(set)} | Q SELECT 1; BEGIN`, "Q ROLLBACK", "Q SHOW application_name"])
-    settles(stage, step.split(" | ").map(messageOf));
-  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/\0{4}C\0{3}.SHOW/s);
+    settles(fixture, step.split(" | ").map(messageOf));
+  expect(Buffer.from(fixture.seen).toString("latin1")).toMatch(/\0{4}C\0{3}.SHOW/s);
 });
 
 /** Returns false when an error has fallen on a ReadyForQuery, which no server refuses. */
-function settles(stage: Stage, script: Script): boolean {
+function settles(fixture: Fixture, script: Script): boolean {
   try {
-    stage.say(concat(script));
-    stage.settle();
+    fixture.send(concat(script));
+    fixture.settle();
     return true;
   } catch (error) {
     if (error instanceof ModelError) return false;
@@ -158,24 +158,24 @@ test(
       cancel: fc.option(fc.tuple(fc.nat(1), fc.nat(12)), { freq: 2 }),
     });
     const property = fc.property(fc.array(turn, { minLength: 1, maxLength: 4 }), (turns) => {
-      const stage = new Stage({ nodes: 2 });
-      const [primary, standby] = stage.nodes as [StageNode, StageNode];
+      const fixture = new Fixture({ nodes: 2 });
+      const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
       for (const { script, cancel } of turns) {
-        if (cancel !== null) stage.nodes[cancel[0]]?.server.failAfter(cancel[1], cancelled);
+        if (cancel !== null) fixture.nodes[cancel[0]]?.server.failAfter(cancel[1], cancelled);
         // PostgreSQL does not look for a cancel request while it describes.
         fc.pre(
           settles(
-            stage,
+            fixture,
             script.filter(([type]) => type !== FRONTEND.Describe),
           ),
         );
-        expect(stage.session.busy).toBe(false);
+        expect(fixture.session.busy).toBe(false);
       }
-      for (const { server } of stage.nodes) server.forgetLosses();
-      settles(stage, [query("ROLLBACK")]);
-      const { nodesWithoutSettings } = stage.session.router.session;
-      if (stage.dropped.length > 0 || nodesWithoutSettings.has(standby.link.id)) return;
-      const stateOf = ({ server: { sql } }: StageNode) => [sql.status, sql.settings];
+      for (const { server } of fixture.nodes) server.clearLosses();
+      settles(fixture, [query("ROLLBACK")]);
+      const { nodesWithoutSettings } = fixture.session.router.session;
+      if (fixture.dropped.length > 0 || nodesWithoutSettings.has(standby.link.id)) return;
+      const stateOf = ({ server: { sql } }: FixtureNode) => [sql.status, sql.settings];
       expect(stateOf(standby)).toEqual(stateOf(primary));
     });
     fc.assert(property, { seed, numRuns });
@@ -184,13 +184,13 @@ test(
 );
 
 test("a cancel request that ends an internal query within a segment fails that segment", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   // The primary gets such a query, as the standby has read in front of the SET.
   const script = `${run("SELECT 1")} | ${run(set)} | ${run("INSERT INTO t VALUES (1)")} | S`;
-  stage.nodes[0]?.server.failAfter(4, cancelled);
-  settles(stage, script.split(" | ").map(messageOf));
-  expect(stage.session.busy).toBe(false);
-  expect(Buffer.from(stage.seen).toString("latin1")).toMatch(/C57014\0[^Z]*Z\0\0\0.I$/s);
+  fixture.nodes[0]?.server.failAfter(4, cancelled);
+  settles(fixture, script.split(" | ").map(messageOf));
+  expect(fixture.session.busy).toBe(false);
+  expect(Buffer.from(fixture.seen).toString("latin1")).toMatch(/C57014\0[^Z]*Z\0\0\0.I$/s);
 });
 
 test.each([
@@ -200,25 +200,25 @@ test.each([
   "a cancel request that ends %s in an open segment ends the Query that waits",
   (_, open, waiting) => {
     for (const after of [0, 1, 2]) {
-      const stage = new Stage({ nodes: 2 });
-      settles(stage, open.split(" | ").map(messageOf));
-      const from = stage.seen.length;
-      stage.nodes[0]?.server.failAfter(after, cancelled);
-      settles(stage, [messageOf(waiting), query("SELECT 2")]);
-      const told = messagesIn(stage.seen.subarray(from)).map(([type = 0]) =>
+      const fixture = new Fixture({ nodes: 2 });
+      settles(fixture, open.split(" | ").map(messageOf));
+      const from = fixture.seen.length;
+      fixture.nodes[0]?.server.failAfter(after, cancelled);
+      settles(fixture, [messageOf(waiting), query("SELECT 2")]);
+      const received = messagesIn(fixture.seen.subarray(from)).map(([type = 0]) =>
         String.fromCharCode(type),
       );
-      expect([told.join(""), stage.dropped]).toEqual(["EZTDCZ", []]);
+      expect([received.join(""), fixture.dropped]).toEqual(["EZTDCZ", []]);
     }
   },
 );
 
 test("reads stay on the primary after a SET in a query string that is too long to be parsed", () => {
-  const stage = new Stage({ nodes: 2, wholeSizeMax: 32 });
+  const fixture = new Fixture({ nodes: 2, wholeSizeMax: 32 });
   const long = messageOf(`Q ${set}; SELECT 1; SELECT 2`);
-  for (const piece of [long.slice(0, -1), long.slice(-1)]) stage.say(piece);
-  settles(stage, [messageOf("Q SHOW application_name")]);
-  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+  for (const piece of [long.slice(0, -1), long.slice(-1)]) fixture.send(piece);
+  settles(fixture, [messageOf("Q SHOW application_name")]);
+  expect(Buffer.from(fixture.seen).toString("latin1")).toContain("appC");
 });
 
 const returning = "P s SELECT nextval('s') | S";
@@ -232,13 +232,13 @@ test.each([
     [returning, "Q BEGIN", `Q ${set}`, null, refusal, `D S s | ${run("COMMIT")} | S`],
   ],
 ])("the standby does not keep %s when the primary refuses a Describe", (_, steps) => {
-  expect(play(steps)).toBe("same");
+  expect(runScenario(steps)).toBe("same");
 });
 
 test("a standby is excluded if it ran a DISCARD ALL that the primary skipped after a cancel request", () => {
   const parsed = 'P "" SELECT 1 | P d DISCARD ALL | B "" d | H';
   // The request ends the query that shows the primary that the standby has looked at data.
-  expect(play([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
+  expect(runScenario([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
 });
 
 test.each([
@@ -248,53 +248,55 @@ test.each([
     ["Q BEGIN", `Q ${set}; SAVEPOINT a; SELECT 1/0`, "Q ROLLBACK TO a", "Q COMMIT"],
   ],
 ])("reads find a SET that a failing query string %s", (_, steps) => {
-  const stage = new Stage({ nodes: 2 });
-  for (const step of [...steps, "Q SHOW application_name"]) settles(stage, [messageOf(step)]);
-  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+  const fixture = new Fixture({ nodes: 2 });
+  for (const step of [...steps, "Q SHOW application_name"]) settles(fixture, [messageOf(step)]);
+  expect(Buffer.from(fixture.seen).toString("latin1")).toContain("appC");
 });
 
 test("reads stay on the primary with its setting when a segment fails after its RESET ALL", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   for (const step of [
     `Q ${set}; SELECT 1`,
     `${run("RESET ALL")} | ${run("SELECT 1/0")} | S`,
     "Q SHOW application_name",
   ])
-    settles(stage, step.split(" | ").map(messageOf));
-  expect(Buffer.from(stage.seen).toString("latin1")).toContain("appC");
+    settles(fixture, step.split(" | ").map(messageOf));
+  expect(Buffer.from(fixture.seen).toString("latin1")).toContain("appC");
 });
 
 test("reads are balanced again after a RESET ALL among other statements of a segment", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   for (const step of [`Q ${set}; SELECT 1`, `${run("RESET ALL")} | ${run("CLOSE ALL")} | S`])
-    settles(stage, step.split(" | ").map(messageOf));
-  expect(stage.session.router.session.setOnPrimary).toBe("nothing");
+    settles(fixture, step.split(" | ").map(messageOf));
+  expect(fixture.session.router.session.setOnPrimary).toBe("nothing");
 });
 
 /** The standby has read in the transaction, and the primary has a segment open whose setting it has not reported yet. */
-function behindUnreportedSetting() {
-  const stage = new Stage({ nodes: 2 });
-  for (const said of ["Q BEGIN", "Q SELECT 1", `${run("SET application_name = 'one'")} | H`])
-    settles(stage, said.split(" | ").map(messageOf));
-  const typesOfAnswers = () => {
-    const from = stage.seen.length;
-    settles(stage, ["BEGIN", "ROLLBACK", "SELECT 2"].map(query));
-    return String.fromCharCode(...messagesIn(stage.seen.subarray(from)).map(([type = 0]) => type));
+function afterUnreportedSetting() {
+  const fixture = new Fixture({ nodes: 2 });
+  for (const output of ["Q BEGIN", "Q SELECT 1", `${run("SET application_name = 'one'")} | H`])
+    settles(fixture, output.split(" | ").map(messageOf));
+  const responseTypes = () => {
+    const from = fixture.seen.length;
+    settles(fixture, ["BEGIN", "ROLLBACK", "SELECT 2"].map(query));
+    return String.fromCharCode(
+      ...messagesIn(fixture.seen.subarray(from)).map(([type = 0]) => type),
+    );
   };
-  return { stage, typesOfAnswers };
+  return { fixture, responseTypes };
 }
 
 test("the query that shows a read does not make the primary report a setting of the open segment early", () => {
-  expect(behindUnreportedSetting().typesOfAnswers()).toBe("NCSZCSZTDCZ");
+  expect(afterUnreportedSetting().responseTypes()).toBe("NCSZCSZTDCZ");
 });
 
 test.each([0, 1, 2])(
   "a cancel request that ends message %d of that query ends the Query that waits",
   (after) => {
-    const { stage, typesOfAnswers } = behindUnreportedSetting();
-    stage.nodes[0]?.server.failAfter(after, cancelled);
-    expect([typesOfAnswers().replaceAll("S", ""), stage.dropped]).toEqual(["EZCZTDCZ", []]);
-    expect(Buffer.from(stage.seen).toString("latin1")).toContain("C57014");
+    const { fixture, responseTypes } = afterUnreportedSetting();
+    fixture.nodes[0]?.server.failAfter(after, cancelled);
+    expect([responseTypes().replaceAll("S", ""), fixture.dropped]).toEqual(["EZCZTDCZ", []]);
+    expect(Buffer.from(fixture.seen).toString("latin1")).toContain("C57014");
   },
 );
 
@@ -308,22 +310,22 @@ test.each([
   "after %s, a Query %j in the open segment of a SET ends the transaction on the standby too",
   (begin, text, end) => {
     const steps = [begin, run(set), `Q ${text}`, "Q SELECT 1", `Q ${end}`];
-    const stage = new Stage({ nodes: 2 });
-    for (const said of steps) settles(stage, said.split(" | ").map(messageOf));
-    expect(Buffer.from(stage.seen).toString("latin1")).not.toContain("SERROR");
-    expect(play(steps.flatMap((step) => [step, null]))).toBe("same");
+    const fixture = new Fixture({ nodes: 2 });
+    for (const output of steps) settles(fixture, output.split(" | ").map(messageOf));
+    expect(Buffer.from(fixture.seen).toString("latin1")).not.toContain("SERROR");
+    expect(runScenario(steps.flatMap((step) => [step, null]))).toBe("same");
   },
 );
 
 /** The primary is lost after these requests, and node 2 is promoted, from which the session has not read. */
-function afterFailover(...requests: readonly string[]): Stage {
-  const stage = new Stage({ nodes: 3, random: () => 0 });
-  for (const request of requests) settles(stage, request.split(" | ").map(messageOf));
-  const [primary, , next] = stage.nodes as [StageNode, StageNode, StageNode];
+function afterFailover(...requests: readonly string[]): Fixture {
+  const fixture = new Fixture({ nodes: 3, random: () => 0 });
+  for (const request of requests) settles(fixture, request.split(" | ").map(messageOf));
+  const [primary, , next] = fixture.nodes as [FixtureNode, FixtureNode, FixtureNode];
   primary.gone = true;
-  stage.session.nodeLost(primary.link, "lost");
-  stage.promote(next);
-  return stage;
+  fixture.session.nodeLost(primary.link, "lost");
+  fixture.promote(next);
+  return fixture;
 }
 
 test.each([
@@ -337,21 +339,21 @@ test.each([
 });
 
 test("a new connection that has got the settings is reset for the next client, even if no statement follows", () => {
-  const stage = afterFailover(`Q ${set}`);
-  expect(stage.session.settingStatements).toEqual([set]);
-  stage.renew(2);
-  expect(stage.session.primaryLink).toMatchObject({ id: 2, touched: true });
+  const fixture = afterFailover(`Q ${set}`);
+  expect(fixture.session.settingStatements).toEqual([set]);
+  fixture.renew(2);
+  expect(fixture.session.primaryLink).toMatchObject({ id: 2, dirty: true });
 });
 
 /** The node that gets a read after these requests. The session has begun with node 1 for its reads. */
 function readerAfter(...steps: readonly string[]): number {
-  const stage = new Stage({ nodes: 3, random: () => 0 });
+  const fixture = new Fixture({ nodes: 3, random: () => 0 });
   for (const step of steps) {
-    if (step === "loss") stage.session.nodeLost((stage.nodes[1] as StageNode).link, "lost");
-    else settles(stage, [query(step)]);
+    if (step === "loss") fixture.session.nodeLost((fixture.nodes[1] as FixtureNode).link, "lost");
+    else settles(fixture, [query(step)]);
   }
-  stage.say(query("SELECT 1"));
-  return stage.session.links.findIndex((link) => link?.busy);
+  fixture.send(query("SELECT 1"));
+  return fixture.session.links.findIndex((link) => link?.busy);
 }
 
 test.each([
@@ -366,33 +368,33 @@ test.each([
 });
 
 test("a session keeps its standby as the next primary after a DO block that only seems to set something", () => {
-  const stage = new Stage({ nodes: 2 });
-  const [primary, standby] = stage.nodes as [StageNode, StageNode];
+  const fixture = new Fixture({ nodes: 2 });
+  const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
   for (const sql of [set, "DO $$BEGIN PERFORM set_config('app.n', '1', true); END$$"])
-    settles(stage, [query(sql)]);
-  stage.session.nodeLost(primary.link, "lost");
-  stage.promote(standby);
-  expect(stage.session.primaryLink).toBe(standby.link);
+    settles(fixture, [query(sql)]);
+  fixture.session.nodeLost(primary.link, "lost");
+  fixture.promote(standby);
+  expect(fixture.session.primaryLink).toBe(standby.link);
 });
 
 test("a session waiting for an advisory lock survives the loss of its primary", () => {
-  const stage = new Stage({ nodes: 2 });
-  const [primary, standby] = stage.nodes as [StageNode, StageNode];
-  stage.say(query("/* on the primary */ SELECT pg_advisory_lock(1)"));
+  const fixture = new Fixture({ nodes: 2 });
+  const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
+  fixture.send(query("/* on the primary */ SELECT pg_advisory_lock(1)"));
   primary.gone = true;
-  stage.session.nodeLost(primary.link, "lost");
-  stage.settle();
-  stage.promote(standby);
-  expect(stage.session.leftNothing).toBe(true);
-  expect(stage.session.primaryLink).toBe(standby.link);
+  fixture.session.nodeLost(primary.link, "lost");
+  fixture.settle();
+  fixture.promote(standby);
+  expect(fixture.session.hasNoState).toBe(true);
+  expect(fixture.session.primaryLink).toBe(standby.link);
 });
 
 test("a session whose settings are unknown does not continue writing to a former primary that still runs", () => {
-  const stage = new Stage({ nodes: 3, random: () => 0 });
+  const fixture = new Fixture({ nodes: 3, random: () => 0 });
   for (const sql of ["BEGIN", set, "SAVEPOINT a", failing, "ROLLBACK"])
-    settles(stage, [query(sql)]);
-  stage.promote(stage.nodes[2] as StageNode);
-  stage.say(query("INSERT INTO t VALUES (1)"));
-  expect(stage.session.links[0]?.busy).toBe(false);
-  expect(stage.needsPrimary).toBe(true);
+    settles(fixture, [query(sql)]);
+  fixture.promote(fixture.nodes[2] as FixtureNode);
+  fixture.send(query("INSERT INTO t VALUES (1)"));
+  expect(fixture.session.links[0]?.busy).toBe(false);
+  expect(fixture.needsPrimary).toBe(true);
 });

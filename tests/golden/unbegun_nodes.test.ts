@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { check, checkInTurn } from "./model/model_play.ts";
 import { parse, query, runs, type Script, sync } from "./model/model_scripts.ts";
-import { Stage, type StageNode } from "./stage.ts";
+import { Fixture, type FixtureNode } from "./stage.ts";
 
 const extended = (sql: string): Script => [parse("", sql), ...runs("")];
 
@@ -52,28 +52,30 @@ test("the standby stays when a BEGIN follows a COMMIT that the primary has skipp
 });
 
 test("a BEGIN that waits for the next primary is not decoded repeatedly", () => {
-  const stage = new Stage({ nodes: 2, shares: true });
-  const [primary] = stage.nodes as [StageNode];
+  const fixture = new Fixture({ nodes: 2, shares: true });
+  const [primary] = fixture.nodes as [FixtureNode];
   primary.gone = true;
-  stage.session.nodeLost(primary.link, "closed");
-  stage.say(query("BEGIN"));
-  stage.passTime();
-  expect(stage.noted).toEqual(["waits for a node that takes writes"]);
+  fixture.session.nodeLost(primary.link, "closed");
+  fixture.send(query("BEGIN"));
+  fixture.advanceTime();
+  expect(fixture.noted).toEqual(["waits for a node that takes writes"]);
 });
 
 test("a first read that waits for a connection to a standby goes elsewhere when that is lost", () => {
-  const stage = new Stage({ nodes: 2, shares: true });
-  const standby = stage.nodes[1] as StageNode;
+  const fixture = new Fixture({ nodes: 2, shares: true });
+  const standby = fixture.nodes[1] as FixtureNode;
   const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
   for (const sql of [begin, "SELECT 1", "COMMIT", begin]) {
-    stage.say(query(sql));
-    stage.settle();
+    fixture.send(query(sql));
+    fixture.settle();
   }
-  stage.lending?.setFull(true, stage.session);
-  stage.say(query("SELECT 2"));
+  fixture.mockLeases?.setFull(true, fixture.session);
+  fixture.send(query("SELECT 2"));
   standby.gone = true;
-  stage.session.nodeLost(standby.link, "closed");
-  stage.lending?.setFull(false, stage.session);
-  stage.settle();
-  expect(Buffer.from(stage.seen).toString("latin1")).toEndWith("2C\0\0\0\rSELECT 1\0Z\0\0\0\x05T");
+  fixture.session.nodeLost(standby.link, "closed");
+  fixture.mockLeases?.setFull(false, fixture.session);
+  fixture.settle();
+  expect(Buffer.from(fixture.seen).toString("latin1")).toEndWith(
+    "2C\0\0\0\rSELECT 1\0Z\0\0\0\x05T",
+  );
 });

@@ -7,10 +7,10 @@ import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { BackendRefused, loginToBackend } from "../../core/auth/client.ts";
 import {
-  type AuthActor,
+  type AuthIo,
   type BackendSecret,
-  type PasswordDemand,
-  runDialogue,
+  type PasswordAuthMethod,
+  runExchange,
 } from "../../core/auth/dialogue.ts";
 import { saslprep } from "../../core/auth/saslprep.ts";
 import {
@@ -84,7 +84,7 @@ class FrameSource {
 
 const chunksOf = (socket: Socket): AsyncIterator<Uint8Array> => socket[Symbol.asyncIterator]();
 
-function actorOver(socket: Socket, frames: FrameSource, secret?: BackendSecret): AuthActor {
+function actorOver(socket: Socket, frames: FrameSource, secret?: BackendSecret): AuthIo {
   return {
     send: (bytes) => {
       socket.write(bytes);
@@ -109,7 +109,7 @@ async function logIn(server: Postgres, user: string, secret: BackendSecret) {
     socket.write(encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters }));
     const nonce = crypto.getRandomValues(new Uint8Array(18)).toBase64();
     const dialogue = loginToBackend({ user, scramNonce: nonce });
-    return await runDialogue(
+    return await runExchange(
       dialogue,
       actorOver(socket, new FrameSource(chunksOf(socket)), secret),
     );
@@ -152,7 +152,7 @@ for (const install of await everyPostgres()) {
       for (const [at, [title, password]] of passwords.entries()) {
         if (at === 0) continue; // user0 is asked for clear text
         const login = await logIn(server, userOf(at), clear(password));
-        expect({ title, demand: login.demand }).toEqual({ title, demand: "scram-sha-256" });
+        expect({ title, demand: login.authMethod }).toEqual({ title, demand: "scram-sha-256" });
         const refused = logIn(server, userOf(at), clear(`${password}x`));
         await expect(refused).rejects.toThrow(BackendRefused);
       }
@@ -175,13 +175,13 @@ for (const install of await everyPostgres()) {
       }
     });
 
-    const others: [PasswordDemand, string, string][] = [
+    const others: [PasswordAuthMethod, string, string][] = [
       ["md5", "hashed", "pässwörd"],
       ["password", "user0", "secret"],
     ];
     for (const [demand, user, password] of others) {
       postgresTest(`${demand} accepts only the correct password`, async () => {
-        expect((await logIn(server, user, clear(password))).demand).toBe(demand);
+        expect((await logIn(server, user, clear(password))).authMethod).toBe(demand);
         await expect(logIn(server, user, clear("wrong"))).rejects.toThrow(BackendRefused);
       });
     }
@@ -189,11 +189,11 @@ for (const install of await everyPostgres()) {
 }
 
 describe("psql logging in to us", () => {
-  const methods: readonly PasswordDemand[] = ["password", "md5", "scram-sha-256"];
+  const methods: readonly PasswordAuthMethod[] = ["password", "md5", "scram-sha-256"];
 
   /** A server that authenticates one client and says no more than that it is ready. */
   async function serveOnce(
-    method: PasswordDemand,
+    method: PasswordAuthMethod,
     password: string,
     body: (port: number) => Promise<void>,
   ): Promise<ClientProof | PgpoolError> {
@@ -210,7 +210,7 @@ describe("psql logging in to us", () => {
     }
   }
 
-  async function authenticate(socket: Socket, method: PasswordDemand, password: string) {
+  async function authenticate(socket: Socket, method: PasswordAuthMethod, password: string) {
     const startup = new StartupDecoder();
     const chunks = chunksOf(socket);
     let packet: StartupPacket | undefined;
@@ -230,7 +230,7 @@ describe("psql logging in to us", () => {
     };
     try {
       const actor = actorOver(socket, new FrameSource(chunks, startup.rest()));
-      const proof = await runDialogue(authenticateClient(method, login, undefined), actor);
+      const proof = await runExchange(authenticateClient(method, login, undefined), actor);
       socket.write(authenticationOk());
       socket.write(backendKeyData(1, new Uint8Array(4)));
       socket.write(readyForQuery("I"));

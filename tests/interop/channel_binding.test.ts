@@ -6,6 +6,7 @@ import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { join } from "node:path";
 import pg from "pg";
 import {
+  defaultChecks,
   everyPostgres,
   findPython,
   mustRun,
@@ -15,7 +16,6 @@ import {
   Scope,
   serverCertificate,
   testNeeding,
-  usualChecks,
 } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 
@@ -27,9 +27,9 @@ type Driver = (pgpool: Pgpool, passwords: readonly string[]) => Promise<readonly
 const oneByOne =
   (attempt: (pgpool: Pgpool, password: string) => Promise<string>): Driver =>
   async (pgpool, passwords) => {
-    const said: string[] = [];
-    for (const password of passwords) said.push(await attempt(pgpool, password));
-    return said;
+    const output: string[] = [];
+    for (const password of passwords) output.push(await attempt(pgpool, password));
+    return output;
   };
 
 const libpqEnv = (pgpool: Pgpool, password: string): Record<string, string> => ({
@@ -107,7 +107,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
 
   beforeAll(async () => {
     scope = new Scope();
-    scope.giveToOwner(scope.dir);
+    scope.chownToOwner(scope.dir);
     const { cert, key } = await serverCertificate(scope);
     const server = await Postgres.create(scope, {
       install,
@@ -119,7 +119,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     for (const pool_mode of ["session", "transaction"]) {
       const tls = { ssl: true, ssl_cert: cert, ssl_key: key };
       const config = {
-        ...usualChecks,
+        ...defaultChecks,
         ...tls,
         pool_mode,
         auth_user: "checker",

@@ -9,9 +9,9 @@ import fc from "fast-check";
 import { configSource } from "../../cmd/cli/load_config.ts";
 import { ConfigError } from "../../core/base/errors.ts";
 import { loadConfig } from "../../core/config/load.ts";
-import type { Row } from "../../core/config/parameters/param.ts";
+import type { ParamDef } from "../../core/config/parameters/param.ts";
 import { paramNames, params } from "../../core/config/parameters/params.ts";
-import { meaningOf } from "../../core/config/value.ts";
+import { tryParseBool } from "../../core/config/value.ts";
 import { findProgram, runCommand, Scope, testNeeding } from "../cluster/harness/harness.ts";
 
 const pgpoolTest = await testNeeding("pgpool2");
@@ -40,8 +40,8 @@ async function theirs(file: string): Promise<string> {
     .map((line) => line.replace(/^.*?pid \d+: /, ""))
     .filter((line) => /^(FATAL|DETAIL|HINT): /.test(line));
   const fatal = lines.findIndex((line) => line.startsWith("FATAL"));
-  const said = fatal < 0 ? [] : lines.slice(fatal);
-  return said[0] === "FATAL:  could not read pid file" ? "" : said.join("\n");
+  const output = fatal < 0 ? [] : lines.slice(fatal);
+  return output[0] === "FATAL:  could not read pid file" ? "" : output.join("\n");
 }
 
 function ours(file: string): string {
@@ -56,7 +56,7 @@ function ours(file: string): string {
   }
 }
 
-async function sameAnswer(text: string): Promise<void> {
+async function sameResponse(text: string): Promise<void> {
   const file = join(dir, "pgpool.conf");
   // A comment without an end of line is a syntax error to the real one.
   writeFileSync(file, `pid_file_name = '${dir}/none.pid'\n${text}\n`);
@@ -75,13 +75,13 @@ const KEPT_AWAY: readonly string[] = [
 
 /** Known to 4.3, the release that distributions carry beside us. */
 function knownTo43(name: (typeof paramNames)[number]): boolean {
-  const { since }: Row = params[name];
+  const { since }: ParamDef = params[name];
   return since === undefined || /^4\.[23](\.|$)/.test(since);
 }
 
 const name = fc.constantFrom(
   ...paramNames.filter(knownTo43).flatMap((base) => {
-    const row: Row = params[base];
+    const row: ParamDef = params[base];
     const indexed = row.perNode === undefined ? [] : [`${base}0`, `${base}1`, `${base}x`];
     return KEPT_AWAY.includes(base) ? indexed : [base, ...indexed];
   }),
@@ -104,9 +104,9 @@ const setting = fc
 
 /** Pgpool-II takes every word for on, a word or half a number for a real, and any list of redirects. */
 function isAcceptedByThemAlone(name: string, text: string): boolean {
-  const row = params[name.replace(/[0-9x]$/, "") as keyof typeof params] as Row | undefined;
+  const row = params[name.replace(/[0-9x]$/, "") as keyof typeof params] as ParamDef | undefined;
   if (name.endsWith("redirect_preference_list")) return true;
-  if (row?.type === "bool") return meaningOf(text) === undefined;
+  if (row?.type === "bool") return tryParseBool(text) === undefined;
   return row?.type === "real" && Number.isNaN(Number(text || "none"));
 }
 
@@ -128,7 +128,7 @@ describe("a configuration file", () => {
   pgpoolTest(
     "with any parameter value is validated as by Pgpool-II",
     async () => {
-      await fc.assert(fc.asyncProperty(setting, sameAnswer), { seed, numRuns: 300 });
+      await fc.assert(fc.asyncProperty(setting, sameResponse), { seed, numRuns: 300 });
     },
     60_000,
   );
@@ -136,7 +136,7 @@ describe("a configuration file", () => {
   pgpoolTest(
     "yields the same value in any syntax variant",
     async () => {
-      await fc.assert(fc.asyncProperty(lines, sameAnswer), { seed, numRuns: 200 });
+      await fc.assert(fc.asyncProperty(lines, sameResponse), { seed, numRuns: 200 });
     },
     60_000,
   );

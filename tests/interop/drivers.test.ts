@@ -32,15 +32,15 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
 
   /** The two transcripts must be alike, and long enough to have been about something. */
   async function compare(run: (route: Route) => Promise<readonly string[]>): Promise<void> {
-    const afresh = async (route: Route) => {
+    const uncached = async (route: Route) => {
       await topology.primary.sql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
       return run(route);
     };
-    const expected = await afresh(topology.direct);
+    const expected = await uncached(topology.direct);
     expect(expected.length).toBeGreaterThan(20);
     expect(expected.filter((line) => line.includes("unexpected"))).toEqual([]);
     for (const route of topology.proxied) {
-      expect([route.name, ...(await afresh(route))]).toEqual([route.name, ...expected]);
+      expect([route.name, ...(await uncached(route))]).toEqual([route.name, ...expected]);
     }
   }
 

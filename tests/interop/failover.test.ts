@@ -9,7 +9,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { checked, telling } from "../cluster/harness/failover_stage.ts";
+import { healthCheckConfig, withDiagnostics } from "../cluster/harness/failover_stage.ts";
 import { findPython, Scope, testNeeding } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { type Route, routeEnv, startRoute, startServers } from "./topology.ts";
@@ -62,7 +62,7 @@ driversTest(
     ]);
     await primary.sql(schema);
     const route = (name: string, weights: readonly number[], pool_mode: string) =>
-      startRoute(scope, name, [primary, standby], weights, { ...checked(2), pool_mode });
+      startRoute(scope, name, [primary, standby], weights, { ...healthCheckConfig(2), pool_mode });
     const proxied = await Promise.all([
       route("reading from the primary", [1, 0], "session"),
       route("reading from the standby", [0, 1], "session"),
@@ -88,7 +88,7 @@ driversTest(
     const expectAll = (expected: readonly string[]) =>
       Promise.all(
         clients.map(({ name, pgpool, work }) =>
-          telling([pgpool], async () =>
+          withDiagnostics([pgpool], async () =>
             expect([name, ...(await work())]).toEqual([name, ...expected]),
           ),
         ),

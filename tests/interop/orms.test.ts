@@ -20,7 +20,7 @@ const { ROUNDS = "20" } = process.env;
 const deadlineMs = 60_000 + 1000 * Number(ROUNDS);
 const sqlalchemyTest = await testNeeding("sqlalchemy");
 
-const ways = ["session", "global"].flatMap((level) =>
+const variants = ["session", "global"].flatMap((level) =>
   ["session", "transaction"].map((mode) => ({ level, mode, database: `${level}_${mode}` })),
 );
 
@@ -29,10 +29,10 @@ const pgpools: Pgpool[] = [];
 
 beforeAll(async () => {
   scope = new Scope();
-  const databases = ["test", ...ways.map(({ database }) => database)];
+  const databases = ["test", ...variants.map(({ database }) => database)];
   const primary = await Postgres.create(scope, { databases });
   const standby = await primary.createStandby({ recovery_min_apply_delay: "30ms" });
-  for (const { level, mode } of ways) {
+  for (const { level, mode } of variants) {
     const config = { read_consistency: level, pool_mode: mode, backend_weight0: 0 };
     const pgpool = await Pgpool.create(scope, { backends: [primary, standby], config });
     pgpools.push(pgpool);
@@ -43,7 +43,7 @@ afterAll(() => scope.close());
 
 /** Through each pgpool, in a database of its own. */
 async function runEverywhere(...argv: [string, ...string[]]): Promise<void> {
-  const running = ways.map(({ database }, i) => {
+  const running = variants.map(({ database }, i) => {
     const env = { ...process.env, ...pgpools[i]?.env, PGDATABASE: database, ROUNDS };
     return mustRun(argv, { env: env as Record<string, string>, deadlineMs });
   });

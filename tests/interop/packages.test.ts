@@ -44,7 +44,7 @@ async function expectWhole(bin: string): Promise<void> {
   const server = await Postgres.create(scope);
   const pgpool = await Pgpool.create(scope, { program, backends: [server], env: bare });
   await pgpool.untilServing();
-  expect(await pgpool.sql("SELECT 42 AS answer")).toEqual([{ answer: "42" }]);
+  expect(await pgpool.sql("SELECT 42 AS answer")).toEqual([{ response: "42" }]);
   expect(await pgpool.stop()).toBe("exit 0");
   const run = (name: string, word: string): Promise<CommandResult> =>
     runCommand([join(bin, name), word], { env: bare });
@@ -121,12 +121,15 @@ debianTest(
   "the Debian package and the release tarball hold a whole installation",
   async () => {
     await using scope = new Scope();
-    const made = await mustRun([process.execPath, join(repositoryRoot, "cmd/setup/package.ts")], {
-      // The fastest level of compression takes a fraction of the time, and makes the same format.
-      env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
-      deadlineMs: 60_000,
-    });
-    const [tarball = "", deb = ""] = made.trim().split("\n");
+    const created = await mustRun(
+      [process.execPath, join(repositoryRoot, "cmd/setup/package.ts")],
+      {
+        // The fastest level of compression takes a fraction of the time, and makes the same format.
+        env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
+        deadlineMs: 60_000,
+      },
+    );
+    const [tarball = "", deb = ""] = created.trim().split("\n");
     const machine = scope.makeDir("machine");
     const database = join(machine, "var/lib/dpkg");
     mkdirSync(database, { recursive: true });

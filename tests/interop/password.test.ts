@@ -6,7 +6,7 @@
 import { afterAll, beforeAll, beforeEach, describe, expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { openStoredPassword, parseStoredPassword } from "../../core/auth/password.ts";
+import { decryptStoredPassword, parseStoredPassword } from "../../core/auth/password.ts";
 import { derivePoolKey, keyTextOfFile } from "../../core/auth/pool_key.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import {
@@ -138,7 +138,7 @@ toolTest(
     const key = derivePoolKey(keyTextOfFile(readFileSync(join(dir, "key"))) ?? new Uint8Array(0));
     for (const [at, password] of passwords.entries()) {
       const stored = lookupPassword(file, users[at] ?? "") ?? parseStoredPassword("");
-      expect(openStoredPassword(stored, key)).toEqual({
+      expect(decryptStoredPassword(stored, key)).toEqual({
         kind: "clear",
         password: encodeText(password),
       });

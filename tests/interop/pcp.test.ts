@@ -155,25 +155,22 @@ for (const server of servers) {
       });
     }
 
-    pcpTest(
-      "reports its processes to both tools, and newer fields to ours",
-      async () => {
-        for (const args of [[], ["-a"]]) {
-          const call: Call = ["pcp_proc_info", ...args];
-          await eventually(
-            async () => [
-              (await run(tools[0], server, call)).stdout.split("\n"),
-              (await run(tools[1], server, call)).stdout.split("\n"),
-            ],
-            ([theirs = [], ours = []]) =>
-              theirs.length === ours.length &&
-              theirs.length > 2 &&
-              ours.every((line, at) => line.startsWith(theirs[at] ?? "\n")),
-            { what: "the same processes" },
-          );
-        }
-      },
-    );
+    pcpTest("reports its processes to both tools, and newer fields to ours", async () => {
+      for (const args of [[], ["-a"]]) {
+        const call: Call = ["pcp_proc_info", ...args];
+        await eventually(
+          async () => [
+            (await run(tools[0], server, call)).stdout.split("\n"),
+            (await run(tools[1], server, call)).stdout.split("\n"),
+          ],
+          ([theirs = [], ours = []]) =>
+            theirs.length === ours.length &&
+            theirs.length > 2 &&
+            ours.every((line, at) => line.startsWith(theirs[at] ?? "\n")),
+          { what: "the same processes" },
+        );
+      }
+    });
 
     pcpTest("is reached through its Unix socket", async () => {
       for (const by of tools) {

@@ -52,7 +52,10 @@ for (const mode of ["simple", "extended", "prepared"]) {
   pgbenchTest(`runs SELECTs ${mode} on the standby`, async () => {
     const readThere = async () => {
       // After one slow log-in all others skip the standby for a second or more.
-      await balanced().pgpool.sessionWhole({ user: superuser, database: "test" }, async () => {});
+      await balanced().pgpool.sessionAllNodes(
+        { user: superuser, database: "test" },
+        async () => {},
+      );
       const before = await selects();
       const output = await pgbench(balanced(), "-S", "-n", "-M", mode, "-c", "8", "-t", "50");
       expect(output).toContain("actually processed: 400/400");

@@ -62,10 +62,10 @@ setupTest(
 
     const script = findProgram("pgpool_setup") ?? "";
     const ports = ["-p", String(port), "-pg", String(port + 2)];
-    const made = await run("bash", script, "-m", "s", "-n", "3", ...ports);
-    expect(made.code).toBe(0);
-    expect(made.stdout.match(/pcp_recovery_node -- Command Successful/g)).toHaveLength(2);
-    expect(made.stdout).toContain("pgpool-II setting for streaming replication mode is done.");
+    const created = await run("bash", script, "-m", "s", "-n", "3", ...ports);
+    expect(created.code).toBe(0);
+    expect(created.stdout.match(/pcp_recovery_node -- Command Successful/g)).toHaveLength(2);
+    expect(created.stdout).toContain("pgpool-II setting for streaming replication mode is done.");
 
     // its one second is little for servers that share a busy machine
     const patience = [0, 1, 2].map((id) => `connect_timeout${id} = 10000\n`).join("");

@@ -23,7 +23,7 @@ export async function postgresJs(
     max: 1,
     fetch_types: true,
     connection: { application_name: "postgres_js" },
-    onnotice: ({ severity, message }) => transcript.say("notice", [severity, message]),
+    onnotice: ({ severity, message }) => transcript.record("notice", [severity, message]),
   });
   try {
     for (const part of [
@@ -46,19 +46,19 @@ export async function postgresJs(
 }
 
 const types: Part = async (sql, transcript) => {
-  transcript.say(
+  transcript.record(
     "types",
     await sql`SELECT 1 AS i, 9007199254740993::int8 AS big, 1.50::numeric AS n, NULL AS nothing,
       ${"é€😀"}::text AS t, ${[1, 2, 3]}::int[] AS a, ${sql.json({ k: [1] })}::jsonb AS j,
       ${Buffer.from([0, 255])}::bytea AS raw, ${new Date(0)}::timestamptz AS at`,
   );
   const described = await sql`SELECT * FROM pg_am WHERE oid = ${0}`.describe();
-  transcript.say("describe", [
+  transcript.record("describe", [
     described.types,
     described.columns.map(({ name, type }) => [name, type]),
   ]);
-  transcript.say("simple", await sql.unsafe("SELECT 1 AS a; SELECT 2 AS b").simple());
-  transcript.say("values", await sql`SELECT g, g * g FROM generate_series(1, 3) g`.values());
+  transcript.record("simple", await sql.unsafe("SELECT 1 AS a; SELECT 2 AS b").simple());
+  transcript.record("values", await sql`SELECT g, g * g FROM generate_series(1, 3) g`.values());
 };
 
 const errors: Part = async (sql, transcript) => {
@@ -66,7 +66,7 @@ const errors: Part = async (sql, transcript) => {
   await transcript.fails("division", () => sql`SELECT 1 / ${0}::int`);
   await transcript.fails("table", () => sql`SELECT * FROM no_such_table`);
   await sql`DO $$ BEGIN RAISE NOTICE 'by the way'; END $$`;
-  transcript.say("alive", await sql`SELECT 'still here' AS x`);
+  transcript.record("alive", await sql`SELECT 'still here' AS x`);
 };
 
 const transactions: Part = async (sql, transcript) => {
@@ -84,14 +84,14 @@ const transactions: Part = async (sql, transcript) => {
     await transcript.fails("savepoint", () => inner);
     return tx`SELECT * FROM postgres_js ORDER BY id`;
   });
-  transcript.say("committed", committed);
+  transcript.record("committed", committed);
   const rolledBack = sql.begin(async (tx) => {
     await tx`DELETE FROM postgres_js`;
     throw new Error("changed my mind");
   });
   await transcript.fails("rolled back", () => rolledBack);
-  transcript.say("after", await sql`SELECT * FROM postgres_js ORDER BY id`);
-  transcript.say(
+  transcript.record("after", await sql`SELECT * FROM postgres_js ORDER BY id`);
+  transcript.record(
     "read only",
     await sql.begin("READ ONLY", (tx) => [tx`SELECT count(*) FROM postgres_js`]),
   );
@@ -112,10 +112,10 @@ const pipelines: Part = async (sql, transcript) => {
     ...Array.from({ length: 100 }, (_, i) => sql`SELECT ${i}::int * 2 AS twice`),
     sql`SELECT v FROM postgres_js WHERE id = ${50}`,
   ]);
-  const told = results.map((result) =>
+  const received = results.map((result) =>
     result.status === "fulfilled" ? result.value : (result.reason as postgres.PostgresError).code,
   );
-  transcript.say("pipeline", told);
+  transcript.record("pipeline", received);
 };
 
 const cursors: Part = async (sql, transcript) => {
@@ -125,12 +125,12 @@ const cursors: Part = async (sql, transcript) => {
   )) {
     sums.push(rows.reduce((sum, { i }) => sum + i, 0));
   }
-  transcript.say("cursor", sums);
+  transcript.record("cursor", sums);
   await sql`SELECT i FROM generate_series(1, 1000) i`.cursor(10, (rows) => {
-    transcript.say("left early", rows.length);
+    transcript.record("left early", rows.length);
     return sql.CLOSE;
   });
-  transcript.say("alive after it", await sql`SELECT 1 AS one`);
+  transcript.record("alive after it", await sql`SELECT 1 AS one`);
 };
 
 const copy: Part = async (sql, transcript) => {
@@ -139,16 +139,16 @@ const copy: Part = async (sql, transcript) => {
   // Only a few kilobytes, as 3.4.9 does not continue to read after a larger answer than a stream's buffer.
   const out =
     await sql`COPY (SELECT * FROM postgres_js ORDER BY id LIMIT 300) TO STDOUT`.readable();
-  transcript.say("copy", await readText(out));
-  transcript.say("copied", await sql`SELECT count(*) FROM postgres_js`);
+  transcript.record("copy", await readText(out));
+  transcript.record("copied", await sql`SELECT count(*) FROM postgres_js`);
 };
 
 const large: Part = async (sql, transcript) => {
   const text = "0123456789".repeat(300_000);
-  transcript.say("three megabytes", await sql`SELECT ${text}::text AS echo`);
+  transcript.record("three megabytes", await sql`SELECT ${text}::text AS echo`);
   const rows =
     await sql`SELECT i, repeat(chr(65 + i % 26), 500) AS s FROM generate_series(1, 20000) i`;
-  transcript.say("twenty thousand rows", [rows.count, JSON.stringify(rows)]);
+  transcript.record("twenty thousand rows", [rows.count, JSON.stringify(rows)]);
 };
 
 const cancel =
@@ -161,16 +161,16 @@ const cancel =
     await untilAsleep();
     sleeping.cancel();
     await failing;
-    transcript.say("alive after it", await sql`SELECT 1 AS one`);
+    transcript.record("alive after it", await sql`SELECT 1 AS one`);
   };
 
 const listen: Part = async (sql, transcript) => {
   let tell: (payload: string) => void = () => undefined;
-  const heard = new Promise<string>((resolve) => {
+  const observed = new Promise<string>((resolve) => {
     tell = resolve;
   });
   const { unlisten } = await sql.listen("news", (payload) => tell(payload));
   await sql.notify("news", "extra, extra");
-  transcript.say("notification", await heard);
+  transcript.record("notification", await observed);
   await unlisten();
 };

@@ -9,15 +9,15 @@ import { findPostgres } from "../cluster/harness/postgres.ts";
 import {
   type Comparison,
   compareRuns,
+  type Deployment,
   fastPart,
   type PipelineRun,
-  type Place,
   readAccepted,
   readSchedule,
   runPipelines,
   runSuite,
   type SuiteRun,
-  startPlace,
+  startDeployment,
 } from "./regress_run.ts";
 import { type RegressSuite, regressSuite, Unavailable } from "./regress_source.ts";
 
@@ -40,11 +40,11 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
   let direct: Awaited<ReturnType<typeof runAll>>;
   beforeAll(async () => {
     scope = new Scope();
-    direct = await runAll(await startPlace(scope, "direct"));
+    direct = await runAll(await startDeployment(scope, "direct"));
   }, deadlineMs);
   afterAll(() => scope.close());
 
-  async function runAll(place: Place): Promise<{ run: SuiteRun; pipelines: PipelineRun[] }> {
+  async function runAll(place: Deployment): Promise<{ run: SuiteRun; pipelines: PipelineRun[] }> {
     if (typeof suite === "string") throw new Error(suite);
     const run = await runSuite(scope, suite, place, fastPart(readSchedule(suite)));
     return { run, pipelines: await runPipelines(scope, suite, place) };
@@ -64,7 +64,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
     test(
       `give the same results in ${way} mode`,
       async () => {
-        const { run, pipelines } = await runAll(await startPlace(scope, way));
+        const { run, pipelines } = await runAll(await startDeployment(scope, way));
         const found = await compareRuns(scope, way, direct.run, run);
         const different = found.filter(({ kind }) => kind === "different");
         expect(different.map(({ diff }) => diff).join("\n")).toBe("");

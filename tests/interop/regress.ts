@@ -10,15 +10,15 @@ import { findPostgres } from "../cluster/harness/postgres.ts";
 import {
   type Comparison,
   compareRuns,
+  type Deployment,
   fastPart,
   type PipelineRun,
-  type Place,
   readSchedule,
   runPipelines,
   runSuite,
   type SuiteRun,
-  startPlace,
-  type Way,
+  startDeployment,
+  type Variant,
 } from "./regress_run.ts";
 import { type RegressSuite, regressSuite, Unavailable } from "./regress_source.ts";
 
@@ -39,8 +39,8 @@ async function main(): Promise<number> {
     options: { all: { type: "boolean" }, help: { type: "boolean" }, keep: { type: "string" } },
     allowPositionals: true,
   });
-  const ways = positionals.length > 0 ? positionals.filter(isProxied) : proxied;
-  if (values.help || ways.length < positionals.length) {
+  const variants = positionals.length > 0 ? positionals.filter(isProxied) : proxied;
+  if (values.help || variants.length < positionals.length) {
     console.log(usage);
     return values.help ? 0 : 2;
   }
@@ -51,24 +51,24 @@ async function main(): Promise<number> {
   console.log(`PostgreSQL's tests, of source package ${suite.version}`);
   const direct = await walk("direct", suite, groups, values.keep);
   let different = 0;
-  for (const way of ways) {
+  for (const way of variants) {
     const done = await walk(way, suite, groups, values.keep);
     different += await compare(way, direct, done, values.keep);
   }
   return different > 0 ? 1 : 0;
 }
 
-const proxied: readonly Way[] = ["raw", "streaming", "native"];
-const isProxied = (word: string): word is Way => proxied.some((way) => way === word);
+const proxied: readonly Variant[] = ["raw", "streaming", "native"];
+const isProxied = (word: string): word is Variant => proxied.some((way) => way === word);
 
 async function walk(
-  way: Way,
+  way: Variant,
   suite: RegressSuite,
   groups: readonly (readonly string[])[],
   keep: string | undefined,
 ): Promise<Done> {
   await using scope = new Scope();
-  const place = await startPlace(scope, way);
+  const place = await startDeployment(scope, way);
   const start = performance.now();
   const run = await runSuite(scope, suite, place, groups);
   const pipelines = await runPipelines(scope, suite, place);
@@ -81,7 +81,7 @@ async function walk(
   return { run, pipelines };
 }
 
-function keepLogs(folder: string, { way, primary, pgpool }: Place, run: SuiteRun): void {
+function keepLogs(folder: string, { way, primary, pgpool }: Deployment, run: SuiteRun): void {
   writeFileSync(join(folder, `${way}.pg_regress.log`), run.log);
   writeFileSync(join(folder, `${way}.postgres.log`), primary.log());
   if (pgpool !== undefined) writeFileSync(join(folder, `${way}.pgpool.log`), pgpool.log());
@@ -89,7 +89,7 @@ function keepLogs(folder: string, { way, primary, pgpool }: Place, run: SuiteRun
 
 /** Prints the differences. Returns the number of tests with unexpected ones. */
 async function compare(
-  way: Way,
+  way: Variant,
   direct: Done,
   done: Done,
   keep: string | undefined,
@@ -111,7 +111,8 @@ async function compare(
     const straight = direct.pipelines[i];
     return code !== straight?.code || trace !== straight.trace;
   });
-  for (const { test, said } of pipelines) console.log(`  libpq_pipeline ${test} differs\n${said}`);
+  for (const { test, output } of pipelines)
+    console.log(`  libpq_pipeline ${test} differs\n${output}`);
   return of("different").length + pipelines.length;
 }
 

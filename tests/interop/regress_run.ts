@@ -6,7 +6,7 @@
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { eventually, mustRun, runCommand, type Scope, tail } from "../cluster/harness/machine.ts";
-import { Pgpool, usualChecks } from "../cluster/harness/pgpool.ts";
+import { defaultChecks, Pgpool } from "../cluster/harness/pgpool.ts";
 import { Postgres, superuser } from "../cluster/harness/postgres.ts";
 import type { RegressSuite } from "./regress_source.ts";
 
@@ -14,10 +14,10 @@ import type { RegressSuite } from "./regress_source.ts";
  * `streaming`: a primary and a standby, which gets all reads that it can answer. `native`: two servers in
  * native replication.
  */
-export type Way = "direct" | "raw" | "streaming" | "native";
+export type Variant = "direct" | "raw" | "streaming" | "native";
 
-export type Place = {
-  readonly way: Way;
+export type Deployment = {
+  readonly way: Variant;
   readonly primary: Postgres;
   /** The servers on which a database must be created separately. */
   readonly separate: readonly Postgres[];
@@ -27,7 +27,7 @@ export type Place = {
 };
 
 /** Creates a new cluster for each run, as the tests leave roles and settings. */
-export async function startPlace(scope: Scope, way: Way): Promise<Place> {
+export async function startDeployment(scope: Scope, way: Variant): Promise<Deployment> {
   const settings = {
     max_prepared_transactions: 2,
     wal_level: way === "streaming" ? "replica" : "minimal",
@@ -52,7 +52,7 @@ export async function startPlace(scope: Scope, way: Way): Promise<Place> {
       weight: i === nodes.length - 1 ? 1 : 0,
     })),
     config: {
-      ...usualChecks,
+      ...defaultChecks,
       backend_clustering_mode: modes[way],
       num_init_children: 64,
     },
@@ -120,7 +120,7 @@ export function fastPart(groups: readonly (readonly string[])[]): string[][] {
 export async function runSuite(
   scope: Scope,
   suite: RegressSuite,
-  place: Place,
+  place: Deployment,
   [first = [], ...others]: readonly (readonly string[])[],
 ): Promise<SuiteRun> {
   for (const server of place.separate) await makeDatabase(server);
@@ -144,7 +144,7 @@ export async function runSuite(
 async function runGroups(
   scope: Scope,
   suite: RegressSuite,
-  place: Place,
+  place: Deployment,
   folder: string,
   groups: readonly (readonly string[])[],
 ): Promise<SuiteRun> {
@@ -226,7 +226,7 @@ export type Comparison = {
 
 /** A test whose output may differ, the lines in which it may, and the reason. */
 export type Accepted = {
-  readonly way: Way;
+  readonly way: Variant;
   readonly test: string;
   readonly reason: string;
   readonly lines: readonly string[];
@@ -248,7 +248,7 @@ export function readAccepted(): readonly Accepted[] {
  */
 export async function compareRuns(
   scope: Scope,
-  way: Way,
+  way: Variant,
   direct: SuiteRun,
   proxied: SuiteRun,
 ): Promise<Comparison[]> {
@@ -298,14 +298,14 @@ export type PipelineRun = {
   readonly trace: string;
   readonly expectedTrace: string;
   /** The output of a failed test. Otherwise it is long, and depends on timing. */
-  readonly said: string;
+  readonly output: string;
 };
 
 /** All tests of the program, with the arguments that its own test script uses. */
 export async function runPipelines(
   scope: Scope,
   suite: RegressSuite,
-  place: Place,
+  place: Deployment,
 ): Promise<PipelineRun[]> {
   const program = join(suite.pipeline, "libpq_pipeline");
   const names = (await mustRun([program, "tests"])).trim().split(/\s+/);
@@ -319,9 +319,9 @@ export async function runPipelines(
     const path = join(scope.dir, `${place.way}-${file}`);
     const options = expects ? ["-t", path] : [];
     // A trace with a million lines is quick to write to a file, and slow to read from a pipe.
-    const said = join(scope.dir, `${place.way}-${test}.said`);
+    const output = join(scope.dir, `${place.way}-${test}.said`);
     const argv = [program, "-r", "700", ...options, test, target];
-    const { code } = await runCommand(["sh", "-c", 'exec "$@" > "$0" 2>&1', said, ...argv], {
+    const { code } = await runCommand(["sh", "-c", 'exec "$@" > "$0" 2>&1', output, ...argv], {
       deadlineMs: 240_000, // uniqviol sends until it would have to wait, which may take long
     });
     runs.push({
@@ -329,9 +329,9 @@ export async function runPipelines(
       code,
       trace: existsSync(path) ? readFileSync(path, "utf8") : "",
       expectedTrace: expects ? readFileSync(join(traces, file), "utf8") : "",
-      said: code === 0 ? "" : tail(readFileSync(said, "utf8")),
+      output: code === 0 ? "" : tail(readFileSync(output, "utf8")),
     });
-    rmSync(said);
+    rmSync(output);
   }
   return runs;
 }

@@ -110,7 +110,7 @@ async function fetchSource(draft: string, wanted: Wanted): Promise<string> {
   const isFirst = (version: string) => (version === wanted.installed ? 0 : 1);
   // A security mirror may list a source package that it does not have.
   const inOrder = versions.sort((a, b) => isFirst(a) - isFirst(b) || b.localeCompare(a));
-  let said = "no version is known";
+  let output = "no version is known";
   for (const version of inOrder) {
     const result = await runCommand(
       [...apt("apt-get"), "source", "--download-only", `${wanted.name}=${version}`],
@@ -120,9 +120,9 @@ async function fetchSource(draft: string, wanted: Wanted): Promise<string> {
       await unpack(draft, download);
       return version;
     }
-    said = result.stderr.trim();
+    output = result.stderr.trim();
   }
-  throw new Unavailable(`the source package ${wanted.name} (${said})`);
+  throw new Unavailable(`the source package ${wanted.name} (${output})`);
 }
 
 async function unpack(draft: string, download: string): Promise<void> {

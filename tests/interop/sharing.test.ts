@@ -6,7 +6,13 @@
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
-import { findPython, mustRun, patient, Scope, testNeeding } from "../cluster/harness/harness.ts";
+import {
+  findPython,
+  mustRun,
+  Scope,
+  scaledTimeout,
+  testNeeding,
+} from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { nodePostgres } from "./sharing/node_postgres.ts";
 import { postgresJs } from "./sharing/postgres_js.ts";
@@ -48,12 +54,12 @@ async function lines(
   port: number,
 ): Promise<readonly string[]> {
   const env = { ...routeEnv({ name: "", port }), PYTHONDONTWRITEBYTECODE: "1" };
-  const output = await mustRun(command, { env, deadlineMs: patient(120_000) });
+  const output = await mustRun(command, { env, deadlineMs: scaledTimeout(120_000) });
   return output.trim().split("\n");
 }
 
 const always = (title: string, body: () => Promise<void>, timeoutMs: number) =>
-  test(title, body, patient(timeoutMs));
+  test(title, body, scaledTimeout(timeoutMs));
 
 const drivers = [
   ["node-postgres", (port) => nodePostgres(port, clients), always],
@@ -79,13 +85,13 @@ for (const [name, driver, driverTest] of drivers) {
         default_pool_size: connections,
       });
       const visits = "client int, n int, note text, PRIMARY KEY (client, n)";
-      const toldBy = async ({ port }: Pick<Route, "port">) => {
+      const receivedFrom = async ({ port }: Pick<Route, "port">) => {
         await primary.sql(`DROP TABLE IF EXISTS visits; CREATE TABLE visits (${visits})`);
         return await driver(port);
       };
-      const expected = await toldBy(primary);
+      const expected = await receivedFrom(primary);
       expect(expected.length).toBeGreaterThan(clients * 10);
-      expect(await toldBy(shared)).toEqual(expected as string[]);
+      expect(await receivedFrom(shared)).toEqual(expected as string[]);
 
       const pools = await shared.pgpool.show("pool_server_pools");
       const used = pools.filter(({ database }) => database === "test");

@@ -4,6 +4,7 @@
  * SELECT, and must be the same through pgpool as from the primary.
  */
 import {
+  defaultChecks,
   eventually,
   Pgpool,
   type PgpoolOptions,
@@ -11,7 +12,6 @@ import {
   type PostgresInstall,
   type Scope,
   superuser,
-  usualChecks,
 } from "../cluster/harness/harness.ts";
 
 export type Topology = {
@@ -87,7 +87,7 @@ export async function startRoute(
 ): Promise<Topology["proxied"][number]> {
   const pgpool = await Pgpool.create(scope, {
     backends: nodes.map(({ host, port }, i) => ({ host, port, weight: weights[i] ?? 0 })),
-    config: { ...usualChecks, num_init_children: 16, ...config },
+    config: { ...defaultChecks, num_init_children: 16, ...config },
   });
   await pgpool.untilServing();
   await eventually(

@@ -7,21 +7,21 @@ export class Transcript {
    * Records any values. Bytes, dates and big numbers are written so that different values have different
    * texts.
    */
-  say(step: string, value: unknown): void {
+  record(step: string, value: unknown): void {
     this.lines.push(`${step}: ${JSON.stringify(value, plain)}`);
   }
 
   /** Runs a function that must fail, and records the error. */
   async fails(step: string, work: () => Promise<unknown>): Promise<void> {
     try {
-      this.say(step, { unexpected: await work() });
+      this.record(step, { unexpected: await work() });
     } catch (error) {
       const { code, message, severity } = error as {
         code?: string;
         message?: string;
         severity?: string;
       };
-      this.say(step, { code, message, severity });
+      this.record(step, { code, message, severity });
     }
   }
 }

@@ -66,7 +66,7 @@ for (const [title, most, single, firstEnds, secondEnds] of plays) {
         await untilSeen("up up");
       };
 
-      await cluster.telling(async () => {
+      await cluster.withDiagnostics(async () => {
         await cluster.start([0, 1]);
         const first = await cluster.untilAgreed([0, 1]);
         const second = cluster.node(1 - first.id);

@@ -38,7 +38,7 @@ beforeAll(async () => {
       backends: [{ host: "127.0.0.1", port: await freePort() }],
       config: { wd_authkey: AUTH_KEY, health_check_period: 0 },
     });
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start([0, 1]); // and the third is never seen
       await cluster.untilAgreed([0, 1]);
     });
@@ -48,10 +48,10 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-type Said = Pick<CommandResult, "code" | "stdout" | "stderr">;
+type Output = Pick<CommandResult, "code" | "stdout" | "stderr">;
 
 /** Without process ids, and without the reasons that only we give. */
-async function say(program: string, args: readonly string[]): Promise<Said> {
+async function send(program: string, args: readonly string[]): Promise<Output> {
   const { code, stdout, stderr } = await runCommand([program, ...args]);
   const plain = stderr
     .replace(/pid \d+:/g, "pid N:")
@@ -122,18 +122,15 @@ const calls: readonly (readonly [Place, readonly string[]])[] = [
 for (const server of servers) {
   describe(server, () => {
     for (const [place, args] of calls) {
-      cliTest(
-        `\`wd_cli ${args.join(" ")}\` (location: ${place}) matches Pgpool-II`,
-        async () => {
-          const words = placed(server, place, ...args);
-          // A node may be lost or found between the two.
-          await eventually(
-            async () => [await say(ours, words), await say(theirs(), words)] as const,
-            ([own, original]) => Bun.deepEquals(own, original),
-            { what: "the same words" },
-          );
-        },
-      );
+      cliTest(`\`wd_cli ${args.join(" ")}\` (location: ${place}) matches Pgpool-II`, async () => {
+        const words = placed(server, place, ...args);
+        // A node may be lost or found between the two.
+        await eventually(
+          async () => [await send(ours, words), await send(theirs(), words)] as const,
+          ([own, original]) => Bun.deepEquals(own, original),
+          { what: "the same words" },
+        );
+      });
     }
 
     for (const [whose, program] of [
@@ -145,7 +142,7 @@ for (const server of servers) {
         const lost = () => pgpool.log().match(/remote node "[^"]+" is lost/g)?.length ?? 0;
         const before = lost();
         const inform = (status: string) =>
-          say(program(), placed(server, "file", "-I", status, "-n", "1"));
+          send(program(), placed(server, "file", "-I", status, "-n", "1"));
         expect((await inform("DEAD")).code).toBe(0);
         // It comes back by itself, and perhaps before anybody looks.
         await eventually(lost, (count) => count > before, { deadlineMs: 20_000 });
@@ -161,9 +158,9 @@ for (const server of servers) {
         const place = ["-s", pgpool.dir, "-p", String(wdPort), "-k", AUTH_KEY];
         await eventually(
           async () => {
-            const said = await say(ours, ["-i", "-n", "0", ...place]);
-            expect(said).toMatchObject({ code: 0, stderr: "" });
-            return [said, await say(theirs(), placed(server, "file", "-i", "-n", "0"))] as const;
+            const output = await send(ours, ["-i", "-n", "0", ...place]);
+            expect(output).toMatchObject({ code: 0, stderr: "" });
+            return [output, await send(theirs(), placed(server, "file", "-i", "-n", "0"))] as const;
           },
           ([own, original]) => own.stdout === original.stdout,
           { what: "the same words" },
@@ -177,7 +174,7 @@ for (const server of servers) {
         runCommand([binary, "watchdog", ...placed(server, "file", ...words)]);
       const { stdout, stderr, code } = await eventually(
         () => run("info", "--json"),
-        ({ stdout: told }) => JSON.parse(told).quorum_status === 1,
+        ({ stdout: received }) => JSON.parse(received).quorum_status === 1,
         { what: "node 0 to know of the quorum" },
       );
       expect([stderr, code]).toEqual(["", 0]);
@@ -196,7 +193,7 @@ for (const server of servers) {
 }
 
 cliTest("reporting a dead node requires naming it", async () => {
-  const said = await say(ours, ["-I", "DEAD", "-p", "20000"]);
-  expect(said.code).toBe(1);
-  expect(said.stderr).toContain("Missing node search criteria");
+  const output = await send(ours, ["-I", "DEAD", "-p", "20000"]);
+  expect(output.code).toBe(1);
+  expect(output.stderr).toContain("Missing node search criteria");
 });

@@ -10,7 +10,7 @@ import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 import { AT, cluster } from "../core/admin/views.ts";
-import { type Deed, type Peer, Stage } from "./stage.ts";
+import { Fixture, type Peer, type ServiceCall } from "./stage.ts";
 
 const node = (kind: "attach_node" | "recovery_node", argument: string) => ({ kind, argument });
 const detach = (argument: string, gracefully = false) =>
@@ -26,17 +26,22 @@ type Given = {
 };
 
 /** Node 0 is the primary; `status` is of node 1. */
-function stageOf({ mode = "streaming_replication", status = "up", busy, cached }: Given): Stage {
+function fixtureOf({
+  mode = "streaming_replication",
+  status = "up",
+  busy,
+  cached,
+}: Given): Fixture {
   const nodes = cluster.nodes.map((one) => (one.id === nodeId(1) ? { ...one, status } : one));
-  return new Stage({
+  return new Fixture({
     view: { cluster: { ...cluster, mode, nodes } },
     config: { memory_cache_enabled: cached ?? false },
-    services: { busyWith: () => busy },
+    services: { busyReason: () => busy },
   });
 }
 
 const id = (n: number) => nodeId(n);
-const deeds: [PcpRequest, Given, Deed, string][] = [
+const deeds: [PcpRequest, Given, ServiceCall, string][] = [
   [node("attach_node", "1"), { status: "down" }, ["attach", id(1)], "c"],
   [node("attach_node", "1"), {}, ["attach", id(1)], "c"],
   [detach("1"), {}, ["detach", id(1)], "d"],
@@ -60,18 +65,18 @@ const deeds: [PcpRequest, Given, Deed, string][] = [
 ];
 
 test.each(deeds)("%j with %j is executed: %j", async (request, given, deed, letter) => {
-  const stage = stageOf(given);
-  const peer = await stage.logIn();
-  await peer.say(request);
-  expect(peer.heard()).toEqual([letter]);
-  expect(stage.deeds.map((done) => done.slice(0, deed.length))).toEqual([[...deed]]);
+  const fixture = fixtureOf(given);
+  const peer = await fixture.logIn();
+  await peer.sendRequest(request);
+  expect(peer.responses()).toEqual([letter]);
+  expect(fixture.calls.map((done) => done.slice(0, deed.length))).toEqual([[...deed]]);
 });
 
 test("options reach the services", async () => {
-  const stage = stageOf({});
-  const peer = await stage.logIn();
-  await peer.say(detach("1", true), promote("1", true, false), promote("1", false, true));
-  expect(stage.deeds.map(([, , options]) => options)).toMatchObject([
+  const fixture = fixtureOf({});
+  const peer = await fixture.logIn();
+  await peer.sendRequest(detach("1", true), promote("1", true, false), promote("1", false, true));
+  expect(fixture.calls.map(([, , options]) => options)).toMatchObject([
     { gracefully: true },
     { gracefully: false, switchover: true },
     { gracefully: true, switchover: false },
@@ -153,13 +158,13 @@ const refusals: [PcpRequest, Given, string][] = [
   ],
 ];
 
-test.each(refusals)("%j with %j is rejected: %s", async (request, given, said) => {
-  const stage = stageOf(given);
-  const peer = await stage.logIn();
-  await peer.say(request);
-  expect(peer.heard()).toEqual([`E ${said}`]);
-  expect(stage.deeds).toEqual([]);
-  expect(peer.ended).toBe(said.startsWith("FATAL"));
+test.each(refusals)("%j with %j is rejected: %s", async (request, given, output) => {
+  const fixture = fixtureOf(given);
+  const peer = await fixture.logIn();
+  await peer.sendRequest(request);
+  expect(peer.responses()).toEqual([`E ${output}`]);
+  expect(fixture.calls).toEqual([]);
+  expect(peer.ended).toBe(output.startsWith("FATAL"));
 });
 
 test("a service error is reported, and the connection stays open", async () => {
@@ -169,9 +174,9 @@ test("a service error is reported, and the connection stays open", async () => {
   const reload = async () => {
     throw new ConfigError("reload failed");
   };
-  const peer = await new Stage({ services: { detachNode: refuse, reload } }).logIn();
-  await peer.say(detach("200"), { kind: "reload", scope: "local" }, { kind: "node_count" });
-  expect(peer.heard()).toEqual([
+  const peer = await new Fixture({ services: { detachNode: refuse, reload } }).logIn();
+  await peer.sendRequest(detach("200"), { kind: "reload", scope: "local" }, { kind: "node_count" });
+  expect(peer.responses()).toEqual([
     "E ERROR | clients did not leave in time | one is left",
     "E ERROR | reload failed",
     "l",
@@ -183,16 +188,16 @@ test("any FATAL error closes the connection", async () => {
   const recoverNode = async () => {
     throw new RecoveryFailed(message, undefined, "FATAL");
   };
-  const peer = await new Stage({ services: { recoverNode } }).logIn();
-  await peer.say(node("recovery_node", "1"), { kind: "node_count" });
-  expect(peer.heard()).toEqual([`E FATAL | ${message}`]);
+  const peer = await new Fixture({ services: { recoverNode } }).logIn();
+  await peer.sendRequest(node("recovery_node", "1"), { kind: "node_count" });
+  expect(peer.responses()).toEqual([`E FATAL | ${message}`]);
   expect(peer.ended).toBe(true);
 });
 
 describe("information requests", () => {
-  async function ask(stage: Stage, request: PcpRequest): Promise<PcpReply | undefined> {
-    const peer: Peer = await stage.logIn();
-    await peer.say(request);
+  async function ask(fixture: Fixture, request: PcpRequest): Promise<PcpReply | undefined> {
+    const peer: Peer = await fixture.logIn();
+    await peer.sendRequest(request);
     const reader = new ReplyReader();
     let reply: PcpReply | undefined;
     for (const frame of peer.received()) reply = reader.add(frame);
@@ -204,8 +209,8 @@ describe("information requests", () => {
       ["4.3", 14],
       ["4.4", 13],
     ] as const) {
-      const stage = new Stage({ config: { pcp_node_info_layout: layout } });
-      const reply = await ask(stage, { kind: "node_info", argument: "-1" });
+      const fixture = new Fixture({ config: { pcp_node_info_layout: layout } });
+      const reply = await ask(fixture, { kind: "node_info", argument: "-1" });
       expect(reply?.records.map((record) => record.length)).toEqual([size, size]);
       expect(reply?.records.map(decodeNodeRecord)).toMatchObject([
         { port: 25_001, status: 2, weight: 0.25, role: 2, pgStatus: "up", delay: 0 },
@@ -215,29 +220,29 @@ describe("information requests", () => {
   });
 
   test("one node", async () => {
-    const reply = await ask(new Stage(), { kind: "node_info", argument: "1" });
+    const reply = await ask(new Fixture(), { kind: "node_info", argument: "1" });
     expect(reply?.records.map(decodeNodeRecord)).toMatchObject([{ port: 25_002 }]);
   });
 
   test("every slot of every process, or of one", async () => {
-    const all = await ask(new Stage(), { kind: "process_info", argument: "0" });
+    const all = await ask(new Fixture(), { kind: "process_info", argument: "0" });
     expect(all?.records.length).toBe(2 * 2 * 2);
-    const one = await ask(new Stage(), { kind: "process_info", argument: "500" });
+    const one = await ask(new Fixture(), { kind: "process_info", argument: "500" });
     expect(one?.records.length).toBe(4);
     expect(one?.records.every((record) => record.length === 21 && record[0] === "500")).toBe(true);
     expect(one?.records[3]?.at(-1)).toBe("SELECT 1");
   });
 
   test("processes by number, counts, health checks", async () => {
-    const list = await ask(new Stage(), { kind: "process_list" });
+    const list = await ask(new Fixture(), { kind: "process_list" });
     expect(list?.texts).toEqual(["2", "500", "501"]);
-    const health = await ask(new Stage(), { kind: "health_check_stats", argument: "1" });
+    const health = await ask(new Fixture(), { kind: "health_check_stats", argument: "1" });
     expect(health?.texts.length).toBe(20);
     expect(health?.texts.slice(0, 5)).toEqual(["1", "127.0.0.1", "25002", "up", "standby"]);
   });
 
   test("settings, and no secret among them", async () => {
-    const reply = await ask(new Stage(), { kind: "pool_status" });
+    const reply = await ask(new Fixture(), { kind: "pool_status" });
     expect(reply?.records.length).toBeGreaterThan(150);
     expect(reply?.records.every((record) => record.length === 3)).toBe(true);
     expect(JSON.stringify(reply?.records)).not.toContain("secret");
@@ -248,21 +253,23 @@ describe("information requests", () => {
       { at: AT, node: nodeId(1), text: "node 1 is down, was up" },
       { at: AT + 1999, node: undefined, text: "no primary" },
     ];
-    const reply = await ask(new Stage({ services: { events: () => events } }), { kind: "status" });
+    const reply = await ask(new Fixture({ services: { events: () => events } }), {
+      kind: "status",
+    });
     const at = AT / 1000;
     const own = [productVersion, String(at), "streaming_replication"];
-    const told = [String(at), "1", "node 1 is down, was up", String(at + 1), "", "no primary"];
-    expect(reply?.texts).toEqual([...own, ...told]);
+    const received = [String(at), "1", "node 1 is down, was up", String(at + 1), "", "no primary"];
+    expect(reply?.texts).toEqual([...own, ...received]);
   });
 
   test("watchdog, by number", async () => {
-    const reply = await ask(new Stage(), { kind: "watchdog_info", argument: "-1" });
+    const reply = await ask(new Fixture(), { kind: "watchdog_info", argument: "-1" });
     expect(reply?.texts).toEqual(['{"id":-1}']);
   });
 
   test("the end of recovery is accepted and not answered", async () => {
-    const peer = await new Stage().logIn();
-    await peer.say({ kind: "stop_recovery" }, { kind: "node_count" });
-    expect(peer.heard()).toEqual(["l"]);
+    const peer = await new Fixture().logIn();
+    await peer.sendRequest({ kind: "stop_recovery" }, { kind: "node_count" });
+    expect(peer.responses()).toEqual(["l"]);
   });
 });

@@ -4,13 +4,13 @@ import type { AdminView } from "../../core/admin/view.ts";
 import type { Log, LogFields, LogSeverity } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { pcpResponse } from "../../core/pcp/auth.ts";
-import { frameOf, type PcpFrame, replyCutter } from "../../core/pcp/frame.ts";
+import { frameOf, type PcpFrame, replySplitter } from "../../core/pcp/frame.ts";
 import { decodeReport, type PcpReport } from "../../core/pcp/reply.ts";
 import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { PcpServer } from "../../pcp/server.ts";
 import type { PcpConn, PcpConnHandler, PcpServices } from "../../pcp/services.ts";
-import type { PcpWorld } from "../../pcp/session.ts";
+import type { PcpDeps } from "../../pcp/session.ts";
 import { cluster, view } from "../core/admin/views.ts";
 import { login } from "../core/pcp/vectors.ts";
 
@@ -20,7 +20,7 @@ const deaf: PcpConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 export class Peer implements PcpConn {
   readonly peer = { kind: "unix" } as const;
   handler: PcpConnHandler = deaf;
-  readonly #cutter = replyCutter();
+  readonly #cutter = replySplitter();
   paused = false;
   ended = false;
   destroyed = false;
@@ -57,14 +57,14 @@ export class Peer implements PcpConn {
   }
 
   /** Returns the types of the received messages, and the texts of errors. */
-  heard(): string[] {
+  responses(): string[] {
     return this.received().map((frame) => {
-      if (frame.letter !== "E" && frame.letter !== "N") return frame.letter;
-      return `${frame.letter} ${spoken(decodeReport(frame))}`;
+      if (frame.typeCode !== "E" && frame.typeCode !== "N") return frame.typeCode;
+      return `${frame.typeCode} ${spoken(decodeReport(frame))}`;
     });
   }
 
-  async say(...requests: readonly PcpRequest[]): Promise<void> {
+  async sendRequest(...requests: readonly PcpRequest[]): Promise<void> {
     await this.sendBytes(Buffer.concat(requests.map(encodeRequest)));
   }
 
@@ -74,10 +74,10 @@ export class Peer implements PcpConn {
   }
 
   async logIn(user: string = login.user, hash: string = login.hash): Promise<void> {
-    await this.say({ kind: "salt" });
+    await this.sendRequest({ kind: "salt" });
     const salt = this.received().at(-1)?.body ?? new Uint8Array(4);
     const response = pcpResponse(hash, user, salt);
-    await this.say({ kind: "authenticate", user, response });
+    await this.sendRequest({ kind: "authenticate", user, response });
   }
 }
 
@@ -89,11 +89,11 @@ export async function settled(): Promise<void> {
   for (let turn = 0; turn < 50; turn++) await Promise.resolve();
 }
 
-export type Deed = readonly [name: string, ...args: readonly unknown[]];
+export type ServiceCall = readonly [name: string, ...args: readonly unknown[]];
 
 /** A server that records its commands. */
-export class Stage {
-  readonly deeds: Deed[] = [];
+export class Fixture {
+  readonly calls: ServiceCall[] = [];
   readonly logged: string[] = [];
   readonly timers = new Set<{ readonly delayMs: number; readonly callback: () => void }>();
   /** The number of delays after wrong passwords. */
@@ -106,14 +106,14 @@ export class Stage {
       readonly services?: Partial<PcpServices>;
       readonly view?: Partial<AdminView>;
       readonly config?: Partial<Config>;
-      readonly world?: Partial<PcpWorld>;
+      readonly deps?: Partial<PcpDeps>;
     } = {},
   ) {
     const config = { ...view.config, ...changes.config };
     const note =
       (name: string) =>
       async (...args: readonly unknown[]): Promise<void> => {
-        this.deeds.push([name, ...args]);
+        this.calls.push([name, ...args]);
       };
     this.services = {
       refresh: async () => {},
@@ -121,35 +121,35 @@ export class Stage {
       changes: () => ({ lostNodes: 0, primaries: 0 }),
       events: () => [],
       probe: async () => ({ pgStatus: "up", serverRole: "standby" }),
-      busyWith: () => undefined,
+      busyReason: () => undefined,
       attachNode: note("attach"),
       detachNode: note("detach"),
       promoteNode: note("promote"),
       recoverNode: note("recover"),
       onDatabase: note("database"),
-      killClient: async (pid) => void this.deeds.push(["kill client", pid]),
-      consoleFacts: async () => ({ now: 0, memory: [], hosts: [] }),
-      stop: (mode, scope) => void this.deeds.push(["stop", mode, scope]),
+      killClient: async (pid) => void this.calls.push(["kill client", pid]),
+      consoleInfo: async () => ({ now: 0, memory: [], hosts: [] }),
+      stop: (mode, scope) => void this.calls.push(["stop", mode, scope]),
       reload: note("reload"),
       rotateLog: note("rotate"),
       invalidateCache: note("invalidate"),
       watchdogInfo: async (id) => JSON.stringify({ id }),
       ...changes.services,
     };
-    const world: PcpWorld = {
+    const deps: PcpDeps = {
       services: this.services,
       passwords: async () => encodeText(`${login.user}:${login.hash}\n`),
-      pause: async () => void this.pauses++,
+      authFailureDelay: async () => void this.pauses++,
       salt: () => login.salt,
-      after: (delayMs, callback) => {
+      setTimer: (delayMs, callback) => {
         const timer = { delayMs, callback };
         this.timers.add(timer);
         return () => this.timers.delete(timer);
       },
-      loginLimitMs: () => 60_000,
-      ...changes.world,
+      loginTimeoutMs: () => 60_000,
+      ...changes.deps,
     };
-    this.server = new PcpServer(world, { log: this.#log(), logsSessions: () => true });
+    this.server = new PcpServer(deps, { log: this.#log(), logsSessions: () => true });
   }
 
   connect(): Peer {

@@ -5,7 +5,7 @@
 import { heapStats } from "bun:jsc";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import { AnsweringConn, answerTo, engineOf } from "../bench/engine.ts";
+import { engineOf, RespondingConn, responseTo } from "../bench/engine.ts";
 
 const COUNTED = 20_000;
 const select = "SELECT abalance FROM pgbench_accounts WHERE aid = ";
@@ -41,7 +41,7 @@ const works = {
 };
 
 /** Answers by itself until `isSilent`, and then only counts. */
-class CountingConn extends AnsweringConn {
+class CountingConn extends RespondingConn {
   isSilent = false;
   sent = 0;
   override send(bytes: Uint8Array): boolean {
@@ -59,37 +59,37 @@ async function count(
   texts: readonly string[],
 ): Promise<number> {
   let status = "I";
-  const answerOf = (request: Uint8Array) => {
-    const answer = Buffer.from(answerTo(request));
-    if (answer.at(-6) === BACKEND.ReadyForQuery) answer.write(status, answer.length - 1);
-    return answer;
+  const responseOf = (request: Uint8Array) => {
+    const response = Buffer.from(responseTo(request));
+    if (response.at(-6) === BACKEND.ReadyForQuery) response.write(status, response.length - 1);
+    return response;
   };
-  const server = new CountingConn(answerOf);
+  const server = new CountingConn(responseOf);
   const client = new CountingConn(() => undefined);
   engineOf({ pool_mode: poolMode, default_pool_size: "1" }, () => server).accept(client);
-  const say = async (bytes: Uint8Array) => {
-    client.hear(bytes);
+  const send = async (bytes: Uint8Array) => {
+    client.receive(bytes);
     await settled();
   };
   const parameters = new Map([["user", "ann"]]);
-  await say(encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters }));
+  await send(encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters }));
   for (const text of texts)
-    await say(Buffer.concat([parse(text, text), encodeFrontend({ kind: "Sync" })]));
+    await send(Buffer.concat([parse(text, text), encodeFrontend({ kind: "Sync" })]));
   const requests: Uint8Array[] = [];
-  const answers: Uint8Array[] = [];
+  const responses: Uint8Array[] = [];
   for (let at = 0; at < 100; at++) {
     const request = Buffer.concat(requestOf(texts[at % texts.length] as string, `${1000 + at}`));
     status = texts[0] === "BEGIN" && (at + 1) % texts.length > 0 ? "T" : "I";
-    await say(request);
+    await send(request);
     requests.push(request);
-    answers.push(answerOf(request));
+    responses.push(responseOf(request));
   }
   client.isSilent = server.isSilent = true;
   client.sent = server.sent = 0;
   const before = objects();
   for (let at = 0; at < COUNTED; at++) {
     client.handler.onData(requests[at % requests.length] as Uint8Array);
-    server.handler.onData(answers[at % answers.length] as Uint8Array);
+    server.handler.onData(responses[at % responses.length] as Uint8Array);
   }
   const allocated = objects() - before;
   if (client.sent !== COUNTED || server.sent !== COUNTED)

@@ -31,7 +31,7 @@ export class MemoryConn implements Conn {
     return true;
   }
   /** The peer sends this. */
-  hear(bytes: Uint8Array): void {
+  receive(bytes: Uint8Array): void {
     queueMicrotask(() => {
       if (!this.closed) this.handler.onData(bytes);
     });
@@ -52,7 +52,7 @@ export class MemoryConn implements Conn {
   }
 }
 
-export const letIn = Buffer.concat([
+export const loginResponse = Buffer.concat([
   authenticationOk(),
   backendKeyData(1, new Uint8Array(4)),
   readyForQuery("I"),
@@ -74,19 +74,19 @@ export class EngineClient {
   constructor(engine: Engine) {
     this.#conn = new MemoryConn((bytes) => this.#frames.push(...this.#decoder.push(bytes)));
     engine.accept(this.#conn);
-    this.#conn.hear(startup);
+    this.#conn.receive(startup);
   }
 
   get closed(): boolean {
     return this.#conn.closed;
   }
 
-  say(message: Uint8Array): void {
-    this.#conn.hear(message);
+  send(message: Uint8Array): void {
+    this.#conn.receive(message);
   }
 
   /** Resolves to all messages up to ReadyForQuery or the end of the connection. */
-  async answer(): Promise<readonly Frame[]> {
+  async response(): Promise<readonly Frame[]> {
     const isOver = () => this.closed || this.#frames.some(({ type }) => type === 0x5a);
     for (let turn = 0; !isOver(); turn++) {
       if (turn > 1000) throw new Error("no answer");
@@ -106,27 +106,27 @@ export class EngineClient {
   }
 
   query(sql: string): Promise<readonly Frame[]> {
-    this.say(encodeFrontend({ kind: "Query", sql }));
-    return this.answer();
+    this.send(encodeFrontend({ kind: "Query", sql }));
+    return this.response();
   }
 }
 
-export type EngineStage = {
+export type EngineFixture = {
   readonly engine: Engine;
   /** The log messages. */
   readonly logged: string[];
   /** The nodes whose failures were reported to the control plane. */
   readonly accused: number[];
   /** Logs in. */
-  enter(): Promise<EngineClient>;
+  connect(): Promise<EngineClient>;
 };
 
 /** One server, and a pgpool with these settings before it. `tls`: encrypts the connection between them. */
-export function engineStage(
+export function engineFixture(
   settings: Settings = {},
   tls = false,
   among?: EngineOptions["among"],
-): EngineStage {
+): EngineFixture {
   const { config } = configOf(settings, 1);
   const logged: string[] = [];
   const accused: number[] = [];
@@ -135,18 +135,18 @@ export function engineStage(
     let server: SharedServer | undefined;
     return new MemoryConn((bytes, conn) => {
       if (bytes.length === sslRequest.length) {
-        conn.hear(Buffer.from("S"));
+        conn.receive(Buffer.from("S"));
         return;
       }
       if (server === undefined) {
         server = new SharedServer(false);
-        conn.hear(letIn);
+        conn.receive(loginResponse);
         return;
       }
       server.feed(bytes, store);
-      const said: Uint8Array[] = [];
-      while (server.hasWork) said.push(...server.work());
-      if (said.length > 0) conn.hear(Buffer.concat(said));
+      const output: Uint8Array[] = [];
+      while (server.hasWork) output.push(...server.work());
+      if (output.length > 0) conn.receive(Buffer.concat(output));
     });
   };
   const log = createLog(
@@ -168,9 +168,9 @@ export function engineStage(
     engine,
     logged,
     accused,
-    async enter() {
+    async connect() {
       const client = new EngineClient(engine);
-      await client.answer();
+      await client.response();
       return client;
     },
   };

@@ -2,7 +2,7 @@
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { adminAnswer, adminView } from "../../proxy/engine/admin.ts";
+import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { Engine, type EngineOptions } from "../../proxy/engine/engine.ts";
 import type { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnectTarget } from "../../proxy/transport/conn.ts";
@@ -43,7 +43,7 @@ export function memoryEngine(options: {
     state: clusterOf(Array(options.nodes ?? 1).fill({})),
     parser: options.parser,
     login,
-    backendWorld: {
+    backendDeps: {
       transport: {
         name: "node",
         listen: () => Promise.reject(new Error("nobody listens")),
@@ -63,7 +63,7 @@ export function memoryEngine(options: {
         throw new Error("nobody is ill");
       },
     },
-    answer: (client, facts) => adminAnswer(adminView(engine, client), client, facts, () => true),
+    answer: (client, info) => adminResponse(adminView(engine, client), client, info, () => true),
     log,
     clock: options.clock,
     steadyClock: options.steadyClock,

@@ -3,11 +3,11 @@ import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { nodeId } from "../../core/base/state.ts";
 import { authenticationOk, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Backend, BackendWorld } from "../../proxy/backend/backend.ts";
+import type { Backend, BackendDeps } from "../../proxy/backend/backend.ts";
 import { openBackend } from "../../proxy/backend/backend_login.ts";
 import type { Conn, ConnHandler, Transport } from "../../proxy/transport/conn.ts";
 
-/** Answers each `send` with the next one of `answers`. */
+/** Answers each `send` with the next one of `responses`. */
 export class ServerConn implements Conn {
   readonly peer = { kind: "unix" } as const;
   readonly tls = undefined;
@@ -16,8 +16,8 @@ export class ServerConn implements Conn {
   destroyed = false;
   readonly #answers: (() => void)[];
 
-  constructor(answers: readonly ((conn: ServerConn) => void)[]) {
-    this.#answers = answers.map((answer) => () => answer(this));
+  constructor(responses: readonly ((conn: ServerConn) => void)[]) {
+    this.#answers = responses.map((response) => () => response(this));
   }
 
   send(_bytes?: Uint8Array): boolean {
@@ -39,15 +39,15 @@ export class ServerConn implements Conn {
   }
 }
 
-export const letIn = Buffer.concat([authenticationOk(), readyForQuery("I")]);
-export const says = (bytes: Uint8Array) => (conn: ServerConn) => conn.handler.onData(bytes);
-export const saysAndLeaves = (bytes: Uint8Array) => (conn: ServerConn) => {
+export const acceptLogin = Buffer.concat([authenticationOk(), readyForQuery("I")]);
+export const receive = (bytes: Uint8Array) => (conn: ServerConn) => conn.handler.onData(bytes);
+export const receiveAndClose = (bytes: Uint8Array) => (conn: ServerConn) => {
   conn.handler.onData(bytes);
   conn.handler.onClose();
 };
 
 /** The messages on this connection only. */
-export function worldOf(conn: ServerConn): BackendWorld {
+export function depsOf(conn: ServerConn): BackendDeps {
   const transport: Transport = {
     name: "node",
     listen: () => Promise.reject(new Error("nobody listens")),
@@ -65,7 +65,7 @@ export function open(conn: ServerConn, signal?: AbortSignal): Promise<Backend> {
     parameters: new Map([["user", "alice"]]),
   });
   return openBackend(
-    worldOf(conn),
+    depsOf(conn),
     { id: nodeId(0), hostname: "", port: 5432, connectTimeoutMs: 0 },
     { startup, user: "alice", secretFor: () => Promise.reject(new Error("nobody asks")) },
     signal,

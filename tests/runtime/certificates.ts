@@ -25,7 +25,7 @@ export type Certificates = {
   readonly passphrase: string;
 };
 
-export function makeCertificates(directory: string): Certificates {
+export function createCertificates(directory: string): Certificates {
   const openssl = (...args: string[]) =>
     execFileSync("openssl", args, { cwd: directory, stdio: ["ignore", "pipe", "ignore"] });
   const read = (name: string) => readFileSync(join(directory, name), "utf8");
@@ -41,7 +41,7 @@ export function makeCertificates(directory: string): Certificates {
       "-out",
       `${name}.key`,
     );
-  const authority = (name: string) => {
+  const ca = (name: string) => {
     newKey(name);
     openssl(
       "req",
@@ -81,8 +81,8 @@ export function makeCertificates(directory: string): Certificates {
     );
   };
 
-  authority("ca");
-  authority("other");
+  ca("ca");
+  ca("other");
   issue("server", "localhost", "ca", "subjectAltName=DNS:localhost,DNS:good.example");
   issue("alice", "alice", "ca");
   issue("revoked", "alice", "ca");
@@ -160,7 +160,7 @@ function revoke(directory: string, openssl: Openssl): void {
     join(directory, "ca.cnf"),
     "[ca]\ndefault_ca=d\n[d]\ndatabase=index.txt\ndefault_md=sha256\ndefault_crl_days=2\n",
   );
-  const authority = ["-config", "ca.cnf", "-keyfile", "ca.key", "-cert", "ca.crt"];
-  openssl("ca", ...authority, "-revoke", "revoked.crt");
-  openssl("ca", ...authority, "-gencrl", "-out", "ca.crl");
+  const ca = ["-config", "ca.cnf", "-keyfile", "ca.key", "-cert", "ca.crt"];
+  openssl("ca", ...ca, "-revoke", "revoked.crt");
+  openssl("ca", ...ca, "-gencrl", "-out", "ca.crl");
 }

@@ -8,12 +8,12 @@ import { spawn } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { type Certificates, makeCertificates } from "./certificates.ts";
+import { type Certificates, createCertificates } from "./certificates.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "client-certificate-"));
 let certificates: Certificates;
 beforeAll(() => {
-  certificates = makeCertificates(directory);
+  certificates = createCertificates(directory);
 });
 afterAll(() => rmSync(directory, { recursive: true, force: true }));
 
@@ -22,15 +22,15 @@ async function greeting(port: number, own?: "alice" | "stranger"): Promise<strin
   const files = own === undefined ? [] : ["-cert", `${own}.crt`, "-key", `${own}.key`];
   const args = ["s_client", "-connect", `127.0.0.1:${port}`, "-quiet", ...files];
   const client = spawn("openssl", args, { cwd: directory });
-  const said: Buffer[] = [];
+  const output: Buffer[] = [];
   for (const stream of [client.stdout, client.stderr]) {
-    stream.on("data", (chunk: Buffer) => void said.push(chunk));
+    stream.on("data", (chunk: Buffer) => void output.push(chunk));
   }
   await new Promise((resolve) => client.once("close", resolve));
-  return /welcome|alert number \d+|unexpected eof/.exec(Buffer.concat(said).toString())?.[0];
+  return /welcome|alert number \d+|unexpected eof/.exec(Buffer.concat(output).toString())?.[0];
 }
 
-async function answers(rejectUnauthorized: boolean) {
+async function responses(rejectUnauthorized: boolean) {
   const { server, ca } = certificates;
   const listener = Bun.listen({
     hostname: "127.0.0.1",
@@ -53,11 +53,11 @@ async function answers(rejectUnauthorized: boolean) {
 }
 
 test("an untrusted certificate is not rejected during the handshake", async () => {
-  expect(await answers(false)).toEqual(["welcome", "welcome", "welcome"]);
+  expect(await responses(false)).toEqual(["welcome", "welcome", "welcome"]);
 });
 
 test("requiring certificates rejects a missing one and sends no alert for an untrusted one", async () => {
-  const [none, alice, stranger] = await answers(true);
+  const [none, alice, stranger] = await responses(true);
   expect(none).toStartWith("alert number ");
   expect(alice).toBe("welcome");
   expect(stranger).toBe("unexpected eof");

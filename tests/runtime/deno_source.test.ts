@@ -12,10 +12,10 @@ test.skipIf(!existsSync(deno))(
   async () => {
     const code = `await import(${JSON.stringify(at("cmd/server/serve.ts"))}); console.log("loaded");`;
     const child = Bun.spawn([deno, "eval", "--config", at("deno.json"), code], { stderr: "pipe" });
-    const [said, complaint] = await Promise.all([
+    const [output, complaint] = await Promise.all([
       new Response(child.stdout).text(),
       new Response(child.stderr).text(),
     ]);
-    expect({ said, complaint }).toEqual({ said: "loaded\n", complaint: "" });
+    expect({ output, complaint }).toEqual({ output: "loaded\n", complaint: "" });
   },
 );

@@ -30,9 +30,9 @@ test.each(subjects)("%s", (subject) => {
         ...["req", "-x509", "-config", "conf", "-utf8", "-subj", subject, "-out", "cert"],
         ...["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "key"],
       );
-      const said = openssl("x509", "-in", "cert", "-noout", "-subject", "-nameopt", "RFC2253");
+      const output = openssl("x509", "-in", "cert", "-noout", "-subject", "-nameopt", "RFC2253");
       const { raw } = new X509Certificate(readFileSync(join(dir, "cert")));
-      expect(`subject=${subjectDistinguishedName(raw)}\n`).toBe(said.toString());
+      expect(`subject=${subjectDistinguishedName(raw)}\n`).toBe(output.toString());
     }
   } finally {
     rmSync(dir, { recursive: true });

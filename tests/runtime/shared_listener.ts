@@ -8,7 +8,7 @@ const F_DUPFD = 0;
 let shared: number | undefined;
 const inherited = {
   mayAccept: Promise.resolve(),
-  areTheirs: false,
+  areShared: false,
   has: () => shared !== undefined,
   take: () => shared && libc().fcntl(shared, F_DUPFD, 0),
 };

@@ -10,7 +10,7 @@ import {
   type TlsConfig,
   type TlsExtras,
 } from "../../proxy/transport/tls.ts";
-import { type Certificates, makeCertificates } from "./certificates.ts";
+import { type Certificates, createCertificates } from "./certificates.ts";
 
 let directory = "";
 let certificates: Certificates;
@@ -18,7 +18,7 @@ let files: Record<string, string> = {};
 
 beforeAll(() => {
   directory = mkdtempSync(join(tmpdir(), "tls-"));
-  certificates = makeCertificates(directory);
+  certificates = createCertificates(directory);
   files = {
     key: certificates.server.key,
     cert: certificates.server.cert,

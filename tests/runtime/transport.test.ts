@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 import { bunTransport } from "../../proxy/transport/bun.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
-import { type Certificates, makeCertificates } from "./certificates.ts";
+import { type Certificates, createCertificates } from "./certificates.ts";
 import { checks } from "./transport_checks.ts";
 
 let root = "";
@@ -16,7 +16,7 @@ let certificates: Certificates;
 
 beforeAll(() => {
   root = mkdtempSync(join(tmpdir(), "transport-"));
-  certificates = makeCertificates(root);
+  certificates = createCertificates(root);
 });
 afterAll(() => rmSync(root, { recursive: true, force: true }));
 

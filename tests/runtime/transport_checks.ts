@@ -17,7 +17,7 @@ import type {
 } from "../../proxy/transport/conn.ts";
 import type { Certificates } from "./certificates.ts";
 
-export type World = {
+export type Deps = {
   readonly transport: Transport;
   readonly certificates: Certificates;
   /** An empty directory for this check. */
@@ -28,7 +28,7 @@ export type Check = {
   readonly title: string;
   /** The reason why Deno cannot pass this check: a limit of its `node:` modules. */
   readonly denoLacks?: string;
-  readonly run: (world: World) => Promise<void>;
+  readonly run: (deps: Deps) => Promise<void>;
 };
 
 const deadlineMs = 30_000;
@@ -82,7 +82,7 @@ type Two = {
   readonly client: Conn;
   readonly server: Conn;
   readonly port: number;
-  readonly heardByClient: Recorder;
+  readonly clientReceived: Recorder;
   readonly heardByServer: Recorder;
 };
 
@@ -95,12 +95,12 @@ async function withPair(transport: Transport, use: (two: Two) => Promise<void>):
   );
   const port = portOf(listener);
   const client = await transport.connect({ kind: "tcp", host: "127.0.0.1", port }, patience);
-  const heardByClient = listened(client);
+  const clientReceived = listened(client);
   await until(() => accepted.length === 1, "the accepted connection");
   const [first] = accepted;
   if (first === undefined) throw new Error("nothing accepted");
   try {
-    await use({ client, server: first.conn, port, heardByClient, heardByServer: first.recorder });
+    await use({ client, server: first.conn, port, clientReceived, heardByServer: first.recorder });
   } finally {
     client.destroy();
     first.conn.destroy();
@@ -220,7 +220,7 @@ const sockets: readonly Check[] = [
         assert.equal(two.client.send(bytes("ping")), true);
         await two.heardByServer.says("ping");
         two.server.send(bytes("pong"));
-        await two.heardByClient.says("pong");
+        await two.clientReceived.says("pong");
         assert.deepEqual(two.client.peer, { kind: "tcp", host: "127.0.0.1", port: two.port });
         assert.equal(two.server.peer.kind === "tcp" && two.server.peer.host, "127.0.0.1");
         assert.equal(two.client.buffered, 0);
@@ -265,7 +265,7 @@ const sockets: readonly Check[] = [
         two.client.send(bytes("two "));
         // The other direction still works, and shows the time while this one waits.
         two.server.send(bytes("tick"));
-        await two.heardByClient.says("tick");
+        await two.clientReceived.says("tick");
         assert.equal(two.heardByServer.size, 0);
         two.server.resume();
         two.server.resume();
@@ -286,9 +286,9 @@ const sockets: readonly Check[] = [
         two.server.resume();
         assert.equal(await two.heardByServer.closed(), undefined);
         assert.equal(two.heardByServer.size, 200_000);
-        assert.equal(await two.heardByClient.closed(), undefined);
+        assert.equal(await two.clientReceived.closed(), undefined);
         assert.equal(two.heardByServer.closes.length, 1);
-        assert.equal(two.heardByClient.closes.length, 1);
+        assert.equal(two.clientReceived.closes.length, 1);
       }),
   },
   {
@@ -297,9 +297,9 @@ const sockets: readonly Check[] = [
       for (let round = 0; round < 30; round++) {
         await rawPeer(async (port, accepted) => {
           const conn = await transport.connect({ kind: "tcp", host: "127.0.0.1", port }, patience);
-          const heard = listened(conn);
+          const observed = listened(conn);
           let chunks = 0;
-          heard.onData = () => {
+          observed.onData = () => {
             chunks++;
             conn.pause();
           };
@@ -312,7 +312,7 @@ const sockets: readonly Check[] = [
           await until(() => {
             conn.send(block(round, 50_000)); // unread bytes are answered with a reset
             if (++sent % 5 === 0) conn.resume();
-            return heard.closes.length > 0;
+            return observed.closes.length > 0;
           }, `onClose in round ${round}`);
         });
       }
@@ -343,8 +343,8 @@ const sockets: readonly Check[] = [
           await two.heardByServer.says("goodbye");
           two.server.send(block(1, size));
           two.server.end(true);
-          assert.equal(await two.heardByClient.closed(), undefined);
-          assert.equal(two.heardByClient.size, size);
+          assert.equal(await two.clientReceived.closed(), undefined);
+          assert.equal(two.clientReceived.size, size);
           assert.equal(await two.heardByServer.closed(), undefined);
         });
       }
@@ -358,8 +358,8 @@ const sockets: readonly Check[] = [
         two.client.send(block(1, 300_000));
         two.server.send(bytes("FATAL"));
         two.server.end();
-        await two.heardByClient.says("FATAL");
-        assert.equal(await two.heardByClient.closed(), undefined);
+        await two.clientReceived.says("FATAL");
+        assert.equal(await two.clientReceived.closed(), undefined);
       }),
   },
   {
@@ -367,12 +367,12 @@ const sockets: readonly Check[] = [
     run: ({ transport }) =>
       rawPeer(async (port, accepted) => {
         const conn = await transport.connect({ kind: "tcp", host: "127.0.0.1", port }, patience);
-        const heard = listened(conn);
+        const observed = listened(conn);
         await accepted;
         conn.send(bytes("bye"));
         conn.end();
-        await heard.closed();
-        assert.equal(heard.closes.length, 1);
+        await observed.closed();
+        assert.equal(observed.closes.length, 1);
       }),
   },
   {
@@ -381,7 +381,7 @@ const sockets: readonly Check[] = [
     run: ({ transport }) =>
       rawPeer(async (port, accepted) => {
         const conn = await transport.connect({ kind: "tcp", host: "127.0.0.1", port }, patience);
-        const heard = listened(conn);
+        const observed = listened(conn);
         const peer = await accepted;
         let got = 0;
         let total = 0;
@@ -390,7 +390,7 @@ const sockets: readonly Check[] = [
         peer.on("data", (chunk) => {
           got += chunk.length;
         });
-        assert.equal(await heard.closed(), undefined);
+        assert.equal(await observed.closed(), undefined);
         await until(() => got === total, "all bytes after the half-close");
       }),
   },
@@ -399,15 +399,15 @@ const sockets: readonly Check[] = [
     run: ({ transport }) =>
       rawPeer(async (port, accepted) => {
         const conn = await transport.connect({ kind: "tcp", host: "127.0.0.1", port }, patience);
-        const heard = listened(conn);
+        const observed = listened(conn);
         (await accepted).resetAndDestroy();
-        assert.equal(codeOf(await heard.closed()), "ECONNRESET");
+        assert.equal(codeOf(await observed.closed()), "ECONNRESET");
         conn.send(bytes("into the void"));
         conn.pause();
         conn.resume();
         conn.end();
         conn.destroy();
-        assert.equal(heard.closes.length, 1);
+        assert.equal(observed.closes.length, 1);
         assert.equal(conn.buffered, 0);
       }),
   },
@@ -421,13 +421,13 @@ const sockets: readonly Check[] = [
         assert.ok(two.client.buffered > 0);
         two.client.destroy();
         two.client.destroy();
-        assert.equal(two.heardByClient.closes.length, 0, "not from inside destroy");
-        assert.equal(await two.heardByClient.closed(), undefined);
+        assert.equal(two.clientReceived.closes.length, 0, "not from inside destroy");
+        assert.equal(await two.clientReceived.closed(), undefined);
         assert.equal(two.client.buffered, 0);
         two.server.destroy();
         await two.heardByServer.closed();
         assert.deepEqual(
-          [two.heardByClient.closes.length, two.heardByServer.closes.length],
+          [two.clientReceived.closes.length, two.heardByServer.closes.length],
           [1, 1],
         );
       }),
@@ -444,7 +444,7 @@ const sockets: readonly Check[] = [
         two.client.send(bytes("x"));
         assert.equal((await broken.closed())?.message, "a bug");
         assert.equal(broken.closes.length, 1);
-        await two.heardByClient.closed();
+        await two.clientReceived.closed();
       }),
   },
   {
@@ -517,13 +517,13 @@ const sockets: readonly Check[] = [
       const port = portOf(listener);
       const talk = async (): Promise<string> => {
         const socket = connect(port, "127.0.0.1");
-        const heard = new Promise<string>((resolve) => {
+        const observed = new Promise<string>((resolve) => {
           socket.once("data", (data) => resolve(data.toString("latin1")));
           socket.once("close", () => resolve("closed"));
           socket.on("error", () => {});
         });
         socket.write("hello");
-        const text = await heard;
+        const text = await observed;
         socket.end("X"); // sends Terminate and closes at once, as PostgreSQL's clients do
         return text;
       };
@@ -557,16 +557,16 @@ const sockets: readonly Check[] = [
       );
       const target = { kind: "tcp", host: "127.0.0.1", port: portOf(listener) } as const;
       for (let round = 0; round < 5; round++) {
-        const talk = async (way: number) => {
+        const talk = async (variant: number) => {
           const conn = await transport.connect(target, patience);
-          const heard = listened(conn);
+          const observed = listened(conn);
           conn.send(bytes("hello"));
-          await heard.says("hello");
-          if (way % 2 === 0) conn.end();
+          await observed.says("hello");
+          if (variant % 2 === 0) conn.end();
           else conn.destroy();
-          await heard.closed();
+          await observed.closed();
         };
-        await Promise.all(Array.from({ length: 100 }, (_, way) => talk(way)));
+        await Promise.all(Array.from({ length: 100 }, (_, variant) => talk(variant)));
       }
       await until(() => closedByServer === 500, "500 closes at the server");
       await listener.close();
@@ -625,11 +625,11 @@ const addresses: readonly Check[] = [
     title: "a name is resolved, and its second address is tried when the first refuses",
     run: async ({ transport }) => {
       for (const host of ["127.0.0.1", "::1"]) {
-        const heard: Recorder[] = [];
+        const observed: Recorder[] = [];
         const listener = await transport.listen(
           { kind: "tcp", host, port: 0, backlog: 4 },
           (conn) => {
-            heard.push(listened(conn));
+            observed.push(listened(conn));
           },
         );
         const target = { kind: "tcp", host: "localhost", port: portOf(listener) } as const;
@@ -716,7 +716,7 @@ const addresses: readonly Check[] = [
         );
         const target = { kind: "tcp", host: "127.0.0.1", port: portOf(listener) } as const;
         const conn = await transport.connect(target, patience);
-        const heard = listened(conn);
+        const observed = listened(conn);
         await until(() => inside.length === 1, "the accepted connection");
         await listener.close();
         assert.equal(
@@ -724,7 +724,7 @@ const addresses: readonly Check[] = [
           "ECONNREFUSED",
         );
         conn.send(bytes("still here"));
-        await heard.says("still here");
+        await observed.says("still here");
         conn.destroy();
         two.client.send(bytes("x"));
       }),
@@ -733,18 +733,18 @@ const addresses: readonly Check[] = [
     title: "a Unix socket has the mode asked, carries bytes, and its file goes with the listener",
     run: async ({ transport, directory }) => {
       const path = join(directory, ".s.PGSQL.9999");
-      const heard: Recorder[] = [];
+      const observed: Recorder[] = [];
       const kinds: string[] = [];
       const listener = await transport.listen({ kind: "unix", path, mode: 0o770 }, (conn) => {
         kinds.push(conn.peer.kind);
-        heard.push(listened(conn));
+        observed.push(listened(conn));
       });
       assert.equal(statSync(path).mode & 0o777, 0o770);
       assert.equal(listener.port, undefined);
       const conn = await transport.connect({ kind: "unix", path }, patience);
       conn.handler = new Recorder();
       conn.send(bytes("local"));
-      await until(() => heard[0]?.text === "local", "the bytes");
+      await until(() => observed[0]?.text === "local", "the bytes");
       assert.deepEqual([conn.peer.kind, ...kinds], ["unix", "unix"]);
       const second = await transport
         .listen({ kind: "unix", path, mode: 0o777 }, () => {})
@@ -753,7 +753,7 @@ const addresses: readonly Check[] = [
       await listener.close();
       assert.equal(existsSync(path), false);
       conn.send(bytes(" bytes"));
-      await until(() => heard[0]?.text === "local bytes", "bytes after close");
+      await until(() => observed[0]?.text === "local bytes", "bytes after close");
       conn.destroy();
     },
   },
@@ -805,8 +805,8 @@ async function passToLateReader(from: Two, to: Two): Promise<void> {
   from.client.send(sent);
   await until(() => passed === sent.length, "all chunks to be passed on");
   to.client.resume();
-  await until(() => to.heardByClient.size === sent.length, "all bytes");
-  assert.ok(Buffer.concat(to.heardByClient.chunks).equals(sent), "the bytes are those sent");
+  await until(() => to.clientReceived.size === sent.length, "all bytes");
+  assert.ok(Buffer.concat(to.clientReceived.chunks).equals(sent), "the bytes are those sent");
 }
 
 const securedChecks: readonly Check[] = [
@@ -827,7 +827,7 @@ const securedChecks: readonly Check[] = [
       withPair(transport, async (two) => {
         // As after SSLRequest: the answer is not encrypted, on the same connection.
         two.server.send(bytes("S"));
-        await two.heardByClient.says("S");
+        await two.clientReceived.says("S");
         const results = await secure(two, serverTls(certificates), { ca: certificates.ca });
         assert.deepEqual(results.map(reasonOf), ["fulfilled", "fulfilled"]);
         assert.match(two.server.tls?.version ?? "", /^TLSv1\.[23]$/);
@@ -840,16 +840,16 @@ const securedChecks: readonly Check[] = [
         two.server.pause();
         two.client.send(bytes(" more"));
         two.server.send(bytes("tick"));
-        await two.heardByClient.says("tick");
+        await two.clientReceived.says("tick");
         assert.equal(two.heardByServer.text, "secret");
         two.server.resume();
         two.server.resume();
         await two.heardByServer.says("secret more");
         assert.equal(two.heardByServer.text, "secret more");
-        assert.equal(two.heardByClient.text, "Stick");
+        assert.equal(two.clientReceived.text, "Stick");
         two.client.end();
         assert.equal(await two.heardByServer.closed(), undefined);
-        assert.equal(await two.heardByClient.closed(), undefined);
+        assert.equal(await two.clientReceived.closed(), undefined);
       }),
   },
   {
@@ -868,7 +868,7 @@ const securedChecks: readonly Check[] = [
         await secure(two, serverTls(certificates), {});
         two.client.send(bytes("early"));
         two.server.send(bytes("tick"));
-        await two.heardByClient.says("tick");
+        await two.clientReceived.says("tick");
         assert.equal(two.heardByServer.size, 0);
         two.server.resume();
         await two.heardByServer.says("early");
@@ -899,10 +899,10 @@ const securedChecks: readonly Check[] = [
           two.server.startServerTls(serverTls(certificates)),
         ]);
         assert.match(reasonOf(client), /^TLS handshake failed: ./);
-        assert.ok((await two.heardByClient.closed()) instanceof Error);
+        assert.ok((await two.clientReceived.closed()) instanceof Error);
         await two.heardByServer.closed();
         assert.equal(two.client.tls, undefined);
-        assert.equal(two.heardByClient.closes.length, 1);
+        assert.equal(two.clientReceived.closes.length, 1);
       }),
   },
   {
@@ -980,15 +980,18 @@ const securedChecks: readonly Check[] = [
       "a client whose certificate is refused is told so, encrypted, before the connection ends",
     run: ({ transport, certificates }) =>
       withPair(transport, async (two) => {
-        const farewell = (failure: Error) => bytes(`refused: ${failure.message.length > 0}`);
-        const terms = serverTls(certificates, { ca: certificates.ca, farewell });
+        const shutdownError = (failure: Error) => bytes(`refused: ${failure.message.length > 0}`);
+        const terms = serverTls(certificates, {
+          ca: certificates.ca,
+          rejectionMessage: shutdownError,
+        });
         const [, served] = await secure(two, terms, certificates.stranger);
         assert.equal(served?.status, "rejected");
         assert.ok((await two.heardByServer.closed()) instanceof Error);
         two.server.destroy(); // as its owner may do, who thinks that it is closed
         two.client.send(bytes("start-up packet"));
-        await two.heardByClient.says("refused: true");
-        await two.heardByClient.closed();
+        await two.clientReceived.says("refused: true");
+        await two.clientReceived.closed();
       }),
   },
   {
@@ -1057,7 +1060,7 @@ const securedChecks: readonly Check[] = [
           {},
         );
         assert.equal(served?.status, "rejected");
-        await two.heardByClient.closed();
+        await two.clientReceived.closed();
       });
     },
   },
@@ -1087,7 +1090,7 @@ const securedChecks: readonly Check[] = [
         two.client.send(bytes("Q\0\0\0\x0dselect 1;\0 and so on"));
         assert.match((await handshake).message, /^TLS handshake failed: ./);
         await two.heardByServer.closed();
-        await two.heardByClient.closed();
+        await two.clientReceived.closed();
         assert.equal(two.heardByServer.closes.length, 1);
         assert.equal(two.heardByServer.size, 0);
       }),
@@ -1095,19 +1098,19 @@ const securedChecks: readonly Check[] = [
   {
     title: "a server that answers the handshake with something else is refused, verified or not",
     run: async ({ transport, certificates }) => {
-      const answers = [
+      const responses = [
         bytes("HTTP/1.1 400 Bad Request\r\n\r\n"),
         Uint8Array.of(0x15, 3, 3, 0, 2, 2, 40), // alert: handshake_failure
         Uint8Array.of(),
       ];
-      for (const answer of answers) {
+      for (const response of responses) {
         for (const options of [{}, { ca: certificates.ca }]) {
           await withPair(transport, async (two) => {
             const handshake = two.client.startClientTls(options).catch((error) => error);
-            two.server.send(answer);
+            two.server.send(response);
             two.server.end();
             assert.match(String(await handshake), /TLS handshake failed: ./);
-            await two.heardByClient.closed();
+            await two.clientReceived.closed();
             assert.equal(two.client.tls, undefined);
           });
         }
@@ -1173,7 +1176,7 @@ async function directTls(
   alpn: string | undefined,
 ): Promise<string> {
   const { spawn } = await import("node:child_process");
-  const heard = new Recorder();
+  const observed = new Recorder();
   let outcome: string | undefined;
   const listener = await transport.listen(
     { kind: "tcp", host: "127.0.0.1", port: 0, backlog: 4 },
@@ -1181,11 +1184,11 @@ async function directTls(
       conn.handler = {
         onData(chunk) {
           assert.equal(chunk[0], 0x16);
-          conn.handler = heard;
+          conn.handler = observed;
           conn.startServerTls(serverTls(certificates), chunk).then(
             async () => {
-              await heard.says("hello").catch(() => {});
-              outcome = `alpn ${conn.tls?.alpn}, heard ${heard.text}`;
+              await observed.says("hello").catch(() => {});
+              outcome = `alpn ${conn.tls?.alpn}, heard ${observed.text}`;
             },
             (error) => {
               outcome = error.message;

@@ -7,14 +7,14 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 import { nodeTransport } from "../../proxy/transport/node.ts";
-import { makeCertificates } from "./certificates.ts";
+import { createCertificates } from "./certificates.ts";
 import { checks } from "./transport_checks.ts";
 
 const root = mkdtempSync(join(tmpdir(), "transport-"));
 const only = process.argv[2];
 let failed = 0;
 try {
-  const certificates = makeCertificates(root);
+  const certificates = createCertificates(root);
   for (const check of checks) {
     if (only !== undefined && !check.title.includes(only)) continue;
     if (check.denoLacks !== undefined) {

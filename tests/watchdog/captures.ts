@@ -17,7 +17,7 @@ export type CapturedPacket = {
 export type CapturedIpc = {
   readonly line: string;
   readonly direction: ">" | "<";
-  readonly letter: string;
+  readonly type: string;
   readonly body: Uint8Array;
 };
 
@@ -37,7 +37,7 @@ export const ipcFrames: readonly CapturedIpc[] = lines.flatMap((line) => {
   const match = /^ipc ([<>]) (\S) ?(.*)$/.exec(line);
   if (match === null) return [];
   const [, direction, letter = "", body = ""] = match;
-  return [{ line, direction: direction === ">" ? ">" : "<", letter, body: bodyOf(body) }];
+  return [{ line, direction: direction === ">" ? ">" : "<", type: letter, body: bodyOf(body) }];
 });
 
 export const heartbeats: readonly CapturedHeartbeat[] = lines.flatMap((line) => {

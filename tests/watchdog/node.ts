@@ -97,7 +97,7 @@ export function nodeIn({
   };
 }
 
-export class Played {
+export class TestNode {
   node: Watchdog;
   now = START;
   readonly rules: WatchdogRules;
@@ -183,16 +183,16 @@ function messageWord(
 }
 
 function answerWord(
-  answer: Extract<WatchdogEffect, { readonly kind: "answer" }>["answer"],
+  response: Extract<WatchdogEffect, { readonly kind: "answer" }>["answer"],
 ): string {
-  switch (answer.kind) {
+  switch (response.kind) {
     case "failover_result":
-      return answer.result;
+      return response.result;
     case "variable":
-      return String(answer.value);
+      return String(response.value);
     case "follow_lock":
-      return answer.granted ? "granted" : "not granted";
+      return response.granted ? "granted" : "not granted";
     default:
-      return answer.kind;
+      return response.kind;
   }
 }

@@ -6,7 +6,7 @@
 import { type BackendStatus, REQUEST_FLAGS } from "../protocol/bodies.ts";
 import type { BackendView } from "./node.ts";
 
-export type OwnBackends = {
+export type LocalBackends = {
   /** By node id, as in BackendStatus. A backend in quarantine has the status 3. */
   readonly statuses: readonly number[];
   readonly quarantined: readonly number[];
@@ -26,30 +26,30 @@ const DOWN = 3;
 
 /** `isStreaming`: whether the mode is streaming replication, which has a primary. */
 export function syncBackends(
-  own: OwnBackends,
+  local: LocalBackends,
   leader: Omit<BackendStatus, "nodeName">,
   isStreaming: boolean,
 ): BackendSync {
-  const statuses = own.statuses.map((mine, id) => {
-    const told = leader.statuses[id] ?? mine;
-    if (told === 0) return "unused";
-    return told === DOWN ? "down" : "waiting";
+  const statuses = local.statuses.map((localStatus, id) => {
+    const reported = leader.statuses[id] ?? localStatus;
+    if (reported === 0) return "unused";
+    return reported === DOWN ? "down" : "waiting";
   });
-  const primary = primaryAfter(own, leader);
-  const wasDown = (id: number) => own.statuses[id] === DOWN;
+  const primary = primaryAfter(local, leader);
+  const wasDown = (id: number) => local.statuses[id] === DOWN;
   const wentDown = statuses.some((status, id) => status === "down" && !wasDown(id));
   const cameUp = statuses.some((status, id) => status === "waiting" && wasDown(id));
-  const isChanged = wentDown || cameUp || primary !== own.primary;
+  const isChanged = wentDown || cameUp || primary !== local.primary;
   if (!isChanged) return { statuses, primary, sessions: "none" };
-  const needsAll = !isStreaming || primary !== own.primary;
+  const needsAll = !isStreaming || primary !== local.primary;
   const sessions = needsAll ? "all" : wentDown ? "of_backends_gone_down" : "none";
   return { statuses, primary, sessions };
 }
 
 /** If the leader knows no primary, a live local primary is retained. */
-function primaryAfter(own: OwnBackends, leader: Pick<BackendStatus, "primary">): number {
-  const isLive = own.primary >= 0 && own.statuses[own.primary] !== DOWN;
-  return leader.primary < 0 && isLive ? own.primary : leader.primary;
+function primaryAfter(local: LocalBackends, leader: Pick<BackendStatus, "primary">): number {
+  const isLive = local.primary >= 0 && local.statuses[local.primary] !== DOWN;
+  return leader.primary < 0 && isLive ? local.primary : leader.primary;
 }
 
 /** Whether the failover of a primary has begun between these two views. */

@@ -6,13 +6,13 @@
 import { type FailoverFunction, type FailoverResult, REQUEST_FLAGS } from "../protocol/bodies.ts";
 import type { QuorumStatus } from "../protocol/states.ts";
 
-export type Question = {
+export type Proposal = {
   readonly name: FailoverFunction;
   readonly nodes: readonly number[];
   readonly flags: number;
 };
 
-export type VoteObject = Question & {
+export type VoteRecord = Proposal & {
   /**
    * pgpool node ids in the order of their votes. An id is repeated only with
    * allow_multiple_failover_requests_from_node.
@@ -31,63 +31,63 @@ export type ConsensusRules = {
 };
 
 /** Three proposals per possible backend. Beyond that, the oldest is evicted. */
-const QUESTIONS_MAX = 3 * 128;
+const PROPOSALS_MAX = 3 * 128;
 
-export type Verdict = {
+export type VoteResult = {
   readonly result: Extract<
     FailoverResult,
     "PROCEED" | "NO_QUORUM" | "BUILDING_CONSENSUS" | "CONSENSUS_MAY_FAIL"
   >;
   /** The flags of the first vote, when there is a consensus. */
   readonly flags: number;
-  readonly votes: readonly VoteObject[];
+  readonly votes: readonly VoteRecord[];
 };
 
 /** The leader's decision on a node's request, and the remaining votes. */
-export function judge(
+export function countVote(
   rules: ConsensusRules,
-  votes: readonly VoteObject[],
-  question: Question,
+  votes: readonly VoteRecord[],
+  proposal: Proposal,
   voter: number,
   now: number,
-): Verdict {
-  const { flags } = question;
+): VoteResult {
+  const { flags } = proposal;
   if (!rules.failoverWhenQuorumExists) return { result: "PROCEED", flags, votes };
   if ((flags & REQUEST_FLAGS.confirmed) !== 0) return { result: "PROCEED", flags, votes };
   if (rules.quorum < 0) return { result: "NO_QUORUM", flags, votes };
   if (!rules.failoverRequireConsensus) return { result: "PROCEED", flags, votes };
 
-  const before = votes.find((vote) => isSameQuestion(vote, question));
+  const before = votes.find((vote) => isSameProposal(vote, proposal));
   const others = votes.filter((vote) => vote !== before);
   const voters = before?.voters ?? [];
   const isRepeated = voters.includes(voter);
   const counted = isRepeated && !rules.allowMultipleRequests ? voters : [...voters, voter];
-  const object: VoteObject = before
+  const record: VoteRecord = before
     ? { ...before, voters: counted }
-    : { ...question, voters: counted, since: now };
+    : { ...proposal, voters: counted, since: now };
   if (counted.length >= rules.votesNeeded) {
-    return { result: "PROCEED", flags: object.flags, votes: others };
+    return { result: "PROCEED", flags: record.flags, votes: others };
   }
   return {
     result:
       isRepeated && !rules.allowMultipleRequests ? "CONSENSUS_MAY_FAIL" : "BUILDING_CONSENSUS",
     flags,
-    votes: [...others, object].slice(-QUESTIONS_MAX),
+    votes: [...others, record].slice(-PROPOSALS_MAX),
   };
 }
 
-function isSameQuestion(a: Question, b: Question): boolean {
-  const sorted = ({ nodes }: Question) => [...new Set(nodes)].sort((x, y) => x - y).join();
+function isSameProposal(a: Proposal, b: Proposal): boolean {
+  const sorted = ({ nodes }: Proposal) => [...new Set(nodes)].sort((x, y) => x - y).join();
   return a.name === b.name && sorted(a) === sorted(b);
 }
 
 /** Separates the votes that have expired from the others. */
 export function expireVotes(
-  votes: readonly VoteObject[],
+  votes: readonly VoteRecord[],
   timeoutMs: number,
   now: number,
-): { readonly open: readonly VoteObject[]; readonly expired: readonly VoteObject[] } {
-  const isOpen = ({ since }: VoteObject) => now - since < timeoutMs;
+): { readonly open: readonly VoteRecord[]; readonly expired: readonly VoteRecord[] } {
+  const isOpen = ({ since }: VoteRecord) => now - since < timeoutMs;
   return { open: votes.filter(isOpen), expired: votes.filter((vote) => !isOpen(vote)) };
 }
 

@@ -7,41 +7,46 @@
 import { type BackendStatus, isDown } from "../protocol/bodies.ts";
 import { isNewDetachment } from "./backends.ts";
 import type { BackendView, Remote, Watchdog } from "./node.ts";
-import { isReachable, TIMES, type Turn } from "./turn.ts";
+import { type ElectionStep, isReachable, TIMES } from "./turn.ts";
 
 /** Records the local backend status. */
-export function showBackends(turn: Turn, view: BackendView): void {
-  const isNew = isNewDetachment(turn.node.backends, view);
-  turn.node.backends = view;
-  confirm(turn);
-  if (!isNew || !turn.isTrueLeader) return;
-  const status = { ...view.status, nodeName: turn.rules.self.nodeName };
-  const to = turn.active().filter(isReachable);
-  turn.command({ kind: "detachment" }, { kind: "backend_status", status }, to, TIMES.reply);
+export function updateBackends(step: ElectionStep, view: BackendView): void {
+  const isNew = isNewDetachment(step.node.backends, view);
+  step.node.backends = view;
+  confirm(step);
+  if (!isNew || !step.isConfirmedLeader) return;
+  const status = { ...view.status, nodeName: step.rules.self.nodeName };
+  const to = step.active().filter(isReachable);
+  step.command({ kind: "detachment" }, { kind: "backend_status", status }, to, TIMES.reply);
 }
 
 /**
  * The standby requests the status as usual, so that an older response cannot overwrite this one.
  */
-export function hearStatus(turn: Turn, remote: Remote, id: number, status: BackendStatus): void {
-  const { node } = turn;
+export function onBackendStatus(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  status: BackendStatus,
+): void {
+  const { node } = step;
   if (status.detached === undefined || node.state !== "STANDBY" || node.leader !== remote.id)
     return;
   node.unconfirmed = { leader: remote.id, id, backend: status.detached.node };
-  turn.notify("sync_backends");
-  confirm(turn);
+  step.notify("sync_backends");
+  confirm(step);
 }
 
-function confirm(turn: Turn): void {
-  const { unconfirmed, backends } = turn.node;
+function confirm(step: ElectionStep): void {
+  const { unconfirmed, backends } = step.node;
   if (unconfirmed === undefined || !isDown(backends.status.statuses[unconfirmed.backend])) return;
-  turn.node.unconfirmed = undefined;
-  const leader = turn.remote(unconfirmed.leader);
-  if (leader !== undefined) turn.send(leader, { kind: "accept" }, unconfirmed.id);
+  step.node.unconfirmed = undefined;
+  const leader = step.remote(unconfirmed.leader);
+  if (leader !== undefined) step.send(leader, { kind: "accept" }, unconfirmed.id);
 }
 
 /** Names of the nodes that have not acknowledged the detach. */
-export function uninformedNodes({ commands, remotes }: Watchdog): readonly string[] {
+export function unconfirmedNodes({ commands, remotes }: Watchdog): readonly string[] {
   const { waiting = [] } = commands.findLast(({ purpose }) => purpose.kind === "detachment") ?? {};
   return remotes.filter(({ id }) => waiting.includes(id)).map(({ nodeName }) => nodeName);
 }

@@ -5,16 +5,23 @@
  */
 
 import { isActive, type StateName } from "../protocol/states.ts";
-import { showBackends } from "./detachment.ts";
-import { ask, askFollowLock, dropOldVotes, reportStatus } from "./ipc_requests.ts";
+import { updateBackends } from "./detachment.ts";
+import { dropOldVotes, handleIpcCommand, reportStatus, requestFollowLock } from "./ipc_requests.ts";
 import type { Remote, Watchdog, WatchdogEffect, WatchdogEvent, WatchdogRules } from "./node.ts";
-import { sendBeacon, settleCommands } from "./outcomes.ts";
+import { finishCommands, sendBeacon } from "./outcomes.ts";
 import { receive, receivePostponed } from "./packets.ts";
-import { admit, askUnsettled, callDoubted, loseRemote, resync, watchRemotes } from "./peers.ts";
-import { answerRecovery, tellRecovery, watchRecovery } from "./recovery.ts";
-import { TIMES, Turn } from "./turn.ts";
+import {
+  admit,
+  markLost,
+  pollUnsettled,
+  respondToChallenges,
+  resync,
+  watchRemotes,
+} from "./peers.ts";
+import { respondWhenQuiesced, sendRecoveryState, watchRecovery } from "./recovery.ts";
+import { ElectionStep, TIMES } from "./turn.ts";
 
-const OVER: readonly StateName[] = ["LOST", "IN NETWORK TROUBLE", "SHUTDOWN"];
+const FINAL_STATES: readonly StateName[] = ["LOST", "IN NETWORK TROUBLE", "SHUTDOWN"];
 
 /** Handles one event without mutating its arguments. Effects must be executed in order. */
 export function stepWatchdog(
@@ -23,59 +30,59 @@ export function stepWatchdog(
   event: WatchdogEvent,
   now: number,
 ): readonly [Watchdog, readonly WatchdogEffect[]] {
-  const turn = new Turn(rules, before, now);
-  if (OVER.includes(before.state)) {
-    const isAsking = event.kind === "ask" || event.kind === "follow_lock";
-    if (isAsking) turn.answer(event.client, { kind: "bad" });
-    return [before, turn.effects];
+  const step = new ElectionStep(rules, before, now);
+  if (FINAL_STATES.includes(before.state)) {
+    const isRequest = event.kind === "ask" || event.kind === "follow_lock";
+    if (isRequest) step.answer(event.client, { kind: "bad" });
+    return [before, step.effects];
   }
   // Much time may have passed since the last event, for example if the process was suspended.
-  refreshQuorum(turn);
-  happen(turn, event);
-  settleCommands(turn);
-  refreshQuorum(turn);
-  return [turn.node, turn.effects];
+  refreshQuorum(step);
+  dispatch(step, event);
+  finishCommands(step);
+  refreshQuorum(step);
+  return [step.node, step.effects];
 }
 
-function happen(turn: Turn, event: WatchdogEvent): void {
-  const { node } = turn;
+function dispatch(step: ElectionStep, event: WatchdogEvent): void {
+  const { node } = step;
   switch (event.kind) {
     case "start":
-      for (const remote of turn.remotes) turn.dial(remote);
-      turn.meet("it listens");
+      for (const remote of step.remotes) step.dial(remote);
+      step.transition("it listens");
       return;
     case "moved":
-      for (const remote of turn.active()) turn.dial(remote);
+      for (const remote of step.active()) step.dial(remote);
       return;
     case "tick":
-      tick(turn);
+      tick(step);
       return;
     case "packet": {
-      const remote = turn.remote(event.from);
-      if (remote !== undefined) receive(turn, remote, event.id, event.message);
+      const remote = step.remote(event.from);
+      if (remote !== undefined) receive(step, remote, event.id, event.message);
       return;
     }
     case "stranger":
-      admit(turn, event);
+      admit(step, event);
       return;
     case "doubted":
-      callDoubted(turn, event.node, event.ids);
+      respondToChallenges(step, event.node, event.ids);
       return;
     case "outbound_opened":
     case "outbound_failed":
     case "outbound_closed":
     case "inbound_closed":
     case "send_failed":
-      connectionChanged(turn, event);
+      connectionChanged(step, event);
       return;
     case "lifecheck":
-      reportStatus(turn, event.node, event.alive ? "ALIVE" : "DEAD");
+      reportStatus(step, event.node, event.alive ? "ALIVE" : "DEAD");
       return;
     case "network":
-      networkChanged(turn, event.up, event.hasDelegateIp);
+      networkChanged(step, event.up, event.hasDelegateIp);
       return;
     case "ask":
-      ask(turn, event.client, event.command);
+      handleIpcCommand(step, event.client, event.command);
       return;
     case "client_gone":
       node.commands = node.commands.filter(
@@ -83,17 +90,17 @@ function happen(turn: Turn, event: WatchdogEvent): void {
       );
       return;
     case "backends":
-      showBackends(turn, event.view);
+      updateBackends(step, event.view);
       return;
     case "client_count":
       node.clientCount = event.count;
-      answerRecovery(turn);
+      respondWhenQuiesced(step);
       return;
     case "follow_lock":
-      askFollowLock(turn, event.client, event.wanted);
+      requestFollowLock(step, event.client, event.wanted);
       return;
     case "stop":
-      stop(turn);
+      stop(step);
       return;
   }
 }
@@ -105,35 +112,35 @@ type ConnectionEvent = Extract<
   }
 >;
 
-function connectionChanged(turn: Turn, event: ConnectionEvent): void {
-  const remote = turn.remote(event.node);
+function connectionChanged(step: ElectionStep, event: ConnectionEvent): void {
+  const remote = step.remote(event.node);
   if (remote === undefined) return;
   switch (event.kind) {
     case "outbound_opened":
       remote.outbound = "open";
-      remote.connectedAt = turn.now;
+      remote.connectedAt = step.now;
       remote.refusedUs = false;
       remote.sendFailures = 0;
-      turn.send(remote, { kind: "add_node", info: turn.info() });
-      resync(turn, remote);
-      tellRecovery(turn, remote);
+      step.send(remote, { kind: "add_node", info: step.info() });
+      resync(step, remote);
+      sendRecoveryState(step, remote);
       // Pgpool-II responds to this message from a new node, but not to its ADD NODE.
-      if (!isActive(remote.state) && turn.node.state !== "LOADING") {
-        turn.send(remote, { kind: "request_info" });
+      if (!isActive(remote.state) && step.node.state !== "LOADING") {
+        step.send(remote, { kind: "request_info" });
       }
       return;
     case "outbound_failed":
       remote.outbound = "closed";
       remote.refusedUs = event.refused;
-      watchRemotes(turn);
+      watchRemotes(step);
       return;
     case "outbound_closed":
       remote.outbound = "closed";
-      callAgain(turn, remote);
+      reconnect(step, remote);
       return;
     case "inbound_closed":
       remote.inbound = "closed";
-      callAgain(turn, remote);
+      reconnect(step, remote);
       return;
     case "send_failed":
       remote.sendFailures++;
@@ -144,118 +151,118 @@ function connectionChanged(turn: Turn, event: ConnectionEvent): void {
  * Reconnects immediately after a peer closes, unless just tried. The result shows whether the peer
  * is alive.
  */
-function callAgain(turn: Turn, remote: Remote): void {
-  if (turn.since(remote.dialledAt) > TIMES.dialPause * 1000) remote.dialledAt = undefined;
-  watchRemotes(turn);
+function reconnect(step: ElectionStep, remote: Remote): void {
+  if (step.since(remote.dialledAt) > TIMES.dialPause * 1000) remote.dialledAt = undefined;
+  watchRemotes(step);
 }
 
-function networkChanged(turn: Turn, up: boolean, hasDelegateIp: boolean): void {
+function networkChanged(step: ElectionStep, up: boolean, hasDelegateIp: boolean): void {
   if (!up) {
-    turn.meet("its network is down");
+    step.transition("its network is down");
     return;
   }
-  turn.meet("others are found");
-  if (turn.node.escalated && !hasDelegateIp) turn.act({ kind: "restore_delegate_ip" });
+  step.transition("others are found");
+  if (step.node.escalated && !hasDelegateIp) step.emit({ kind: "restore_delegate_ip" });
 }
 
-function stop(turn: Turn): void {
-  const { node } = turn;
-  const id = turn.nextId();
-  for (const remote of turn.active()) turn.send(remote, { kind: "going_down" }, id);
-  if (node.escalated) turn.act({ kind: "de_escalate" });
+function stop(step: ElectionStep): void {
+  const { node } = step;
+  const id = step.nextId();
+  for (const remote of step.active()) step.send(remote, { kind: "going_down" }, id);
+  if (node.escalated) step.emit({ kind: "de_escalate" });
   node.escalated = false;
   node.standbys = [];
   node.leader = undefined;
   node.state = "SHUTDOWN";
-  node.since = turn.now;
+  node.since = step.now;
 }
 
 // ---------------------------------------------------------------- time
 
-function tick(turn: Turn): void {
-  const { node } = turn;
-  settleCommands(turn);
-  if (node.timerAt !== undefined && turn.now >= node.timerAt) {
+function tick(step: ElectionStep): void {
+  const { node } = step;
+  finishCommands(step);
+  if (node.timerAt !== undefined && step.now >= node.timerAt) {
     node.timerAt = undefined;
-    timerEnds(turn);
+    onTimeout(step);
   }
-  watchRemotes(turn);
-  if (node.state === "STANDBY") watchLeader(turn);
-  answerRecovery(turn);
-  watchRecovery(turn);
-  dropOldVotes(turn);
-  if (turn.isTrueLeader && turn.rules.lease !== undefined) {
-    if (turn.since(node.beaconAt) >= turn.rules.lease.beaconMs) sendBeacon(turn, turn.active());
+  watchRemotes(step);
+  if (node.state === "STANDBY") watchLeader(step);
+  respondWhenQuiesced(step);
+  watchRecovery(step);
+  dropOldVotes(step);
+  if (step.isConfirmedLeader && step.rules.lease !== undefined) {
+    if (step.since(node.beaconAt) >= step.rules.lease.beaconMs) sendBeacon(step, step.active());
   }
 }
 
-function timerEnds(turn: Turn): void {
-  switch (turn.node.state) {
+function onTimeout(step: ElectionStep): void {
+  switch (step.node.state) {
     case "INITIALIZING":
-      turn.meet(`its time is up, and ${outlook(turn)}`);
-      receivePostponed(turn);
+      step.transition(`its time is up, and ${electionCondition(step)}`);
+      receivePostponed(step);
       return;
     case "LEADER":
-      turn.startTimer(TIMES.beacon);
-      sendBeacon(turn, turn.active());
+      step.startTimer(TIMES.beacon);
+      sendBeacon(step, step.active());
       return;
     case "STANDBY":
-      turn.startTimer(TIMES.standbyCheck);
-      askUnsettled(turn);
+      step.startTimer(TIMES.standbyCheck);
+      pollUnsettled(step);
       return;
     default:
-      turn.meet("its time is up");
+      step.transition("its time is up");
   }
 }
 
-function outlook(turn: Turn) {
-  if (turn.leader !== undefined) return "a leader is known";
-  const active = turn.active();
+function electionCondition(step: ElectionStep) {
+  if (step.leader !== undefined) return "a leader is known";
+  const active = step.active();
   if (active.length === 0) return "nobody else is there";
   const isContested = active.some(({ state }) => state === "STANDING FOR LEADER");
   return isContested ? "another one stands" : "nobody stands";
 }
 
 /** Polls an unresponsive leader and eventually marks it lost, as Pgpool-II 4.3.17 does. */
-function watchLeader(turn: Turn): void {
-  const { leader, node } = turn;
+function watchLeader(step: ElectionStep): void {
+  const { leader, node } = step;
   if (leader === undefined) {
-    turn.meet("its leader is lost");
+    step.transition("its leader is lost");
     return;
   }
-  const silentMs = turn.since(leader.receivedAt);
-  if (silentMs >= giveUpMs(turn)) {
-    loseRemote(turn, leader, "MISSING BEACON REPLIES");
+  const silentMs = step.since(leader.receivedAt);
+  if (silentMs >= leaderTimeoutMs(step)) {
+    markLost(step, leader, "MISSING BEACON REPLIES");
     return;
   }
-  if (silentMs < TIMES.leaderSilentAsk * 1000) return;
-  if (turn.since(node.askedLeaderAt) < TIMES.sameService * 1000) return;
-  node.askedLeaderAt = turn.now;
-  turn.send(leader, { kind: "request_info" });
+  if (silentMs < TIMES.leaderPoll * 1000) return;
+  if (step.since(node.askedLeaderAt) < TIMES.sameService * 1000) return;
+  node.askedLeaderAt = step.now;
+  step.send(leader, { kind: "request_info" });
 }
 
 /** With a lease, beacons arrive every second and promises expire quickly. */
-const giveUpMs = ({ rules: { lease } }: Turn): number =>
-  lease === undefined ? TIMES.leaderSilentGiveUp * 1000 : lease.promiseMs;
+const leaderTimeoutMs = ({ rules: { lease } }: ElectionStep): number =>
+  lease === undefined ? TIMES.leaderTimeout * 1000 : lease.promiseMs;
 
 // ---------------------------------------------------------------- quorum
 
 /** Recounts the leader's standbys. It holds the delegate IP only with a quorum. */
-function refreshQuorum(turn: Turn): void {
-  const { node } = turn;
-  if (!turn.isTrueLeader) return;
-  const quorum = turn.currentQuorum();
+function refreshQuorum(step: ElectionStep): void {
+  const { node } = step;
+  if (!step.isConfirmedLeader) return;
+  const quorum = step.currentQuorum();
   const escalated = quorum >= 0;
   if (quorum === node.quorum && escalated === node.escalated) return;
   const isChanged = quorum !== node.quorum;
   node.quorum = quorum;
-  if (isChanged && quorum < 0) turn.log("LOG", "We have lost the quorum");
+  if (isChanged && quorum < 0) step.log("LOG", "We have lost the quorum");
   else if (escalated && !node.escalated)
-    turn.log("LOG", "quorum found", "starting escalation process");
+    step.log("LOG", "quorum found", "starting escalation process");
   if (escalated !== node.escalated) {
     node.escalated = escalated;
-    turn.act({ kind: escalated ? "escalate" : "de_escalate" });
+    step.emit({ kind: escalated ? "escalate" : "de_escalate" });
   }
-  turn.tellInfoToAll();
-  if (isChanged) turn.notify("quorum_changed");
+  step.broadcastInfo();
+  if (isChanged) step.notify("quorum_changed");
 }

@@ -10,14 +10,14 @@ export type FollowLock = {
   readonly pending: boolean;
 };
 
-export type FollowLockWish = { readonly by: "local" | "leader"; readonly acquire: boolean };
+export type FollowLockRequest = { readonly by: "local" | "leader"; readonly acquire: boolean };
 
 /** Returns the new lock, and whether the request was granted at once. */
 export function stepFollowLock(
   lock: FollowLock,
-  { by, acquire }: FollowLockWish,
+  { by, acquire }: FollowLockRequest,
 ): readonly [FollowLock, boolean] {
-  if (by === "leader") return leaderWishes(lock, acquire);
+  if (by === "leader") return applyLeaderRequest(lock, acquire);
   if (acquire) {
     if (lock.holder === "nobody") return [{ holder: "local", pending: false }, true];
     return [lock, lock.holder === "local"];
@@ -26,7 +26,7 @@ export function stepFollowLock(
   return [{ holder: lock.pending ? "leader" : "nobody", pending: false }, true];
 }
 
-function leaderWishes(lock: FollowLock, acquire: boolean): readonly [FollowLock, boolean] {
+function applyLeaderRequest(lock: FollowLock, acquire: boolean): readonly [FollowLock, boolean] {
   if (acquire) {
     if (lock.holder === "nobody") return [{ holder: "leader", pending: false }, true];
     if (lock.holder === "local") return [{ holder: "local", pending: true }, false];

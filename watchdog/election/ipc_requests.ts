@@ -11,114 +11,126 @@ import {
 } from "../protocol/bodies.ts";
 import type { IpcCommand, ListedNode, NodeList, NodeStatusReport } from "../protocol/ipc.ts";
 import { stateNumber } from "../protocol/states.ts";
-import { expireVotes, judge, type Verdict } from "./consensus.ts";
+import { countVote, expireVotes, type VoteResult } from "./consensus.ts";
 import { stepFollowLock } from "./interlock.ts";
-import type { Answer, Remote, WatchdogRules } from "./node.ts";
-import { findRemote, loseRemote } from "./peers.ts";
-import { askRecovery } from "./recovery.ts";
-import { TIMES, type Turn } from "./turn.ts";
+import type { Remote, WatchdogResponse, WatchdogRules } from "./node.ts";
+import { markFound, markLost } from "./peers.ts";
+import { handleRecoveryRequest } from "./recovery.ts";
+import { type ElectionStep, TIMES } from "./turn.ts";
 
 /** Responds immediately, or once the other nodes have responded. */
-export function ask(turn: Turn, client: number, command: IpcCommand): void {
-  const answer = answerOf(turn, client, command);
-  if (answer !== undefined) turn.answer(client, answer);
+export function handleIpcCommand(step: ElectionStep, client: number, command: IpcCommand): void {
+  const response = responseTo(step, client, command);
+  if (response !== undefined) step.answer(client, response);
 }
 
-function answerOf(turn: Turn, client: number, command: IpcCommand): Answer | undefined {
+function responseTo(
+  step: ElectionStep,
+  client: number,
+  command: IpcCommand,
+): WatchdogResponse | undefined {
   switch (command.kind) {
     case "register":
       return { kind: "kept_open" };
     case "node_status":
-      return { kind: reportStatus(turn, command.node, command.status) };
+      return { kind: reportStatus(step, command.node, command.status) };
     case "node_list":
-      return { kind: "node_list", list: nodeList(turn, command.node) };
+      return { kind: "node_list", list: nodeList(step, command.node) };
     case "variable":
-      return variableOf(turn, command.variable);
+      return variableOf(step, command.variable);
     case "failover":
-      return askFailover(turn, client, command.call);
+      return requestFailover(step, client, command.call);
     case "failover_indication":
-      if (!turn.isTrueLeader) return failed("NOT_ALLOWED");
-      turn.broadcast({ kind: command.begins ? "failover_start" : "failover_end" });
-      return failed("PROCEED");
+      if (!step.isConfirmedLeader) return failoverResponse("NOT_ALLOWED");
+      step.broadcast({ kind: command.begins ? "failover_start" : "failover_end" });
+      return failoverResponse("PROCEED");
     case "leader_data":
-      if (turn.isTrueLeader) return { kind: "ok" };
-      return toLeader(turn, { kind: "leader_data", client }, "in_transition", {
+      if (step.isConfirmedLeader) return { kind: "ok" };
+      return forwardToLeader(step, { kind: "leader_data", client }, "in_transition", {
         kind: "data_request",
         request: { ...NO_SECRETS, type: command.request.type },
       });
     case "recovery":
-      return askRecovery(turn, client, command.call);
+      return handleRecoveryRequest(step, client, command.call);
     case "cluster_command":
-      return { kind: passOn(turn, command.command) };
+      return { kind: broadcastCommand(step, command.command) };
   }
 }
 
-const failed = (result: FailoverResult): Answer => ({ kind: "failover_result", result });
+const failoverResponse = (result: FailoverResult): WatchdogResponse => ({
+  kind: "failover_result",
+  result,
+});
 
 /** Handles a lifecheck report. */
 export function reportStatus(
-  turn: Turn,
+  step: ElectionStep,
   id: number,
   status: NodeStatusReport | undefined,
 ): "bad" | "silence" {
-  const remote = turn.remote(id);
-  if (remote === undefined && id !== turn.self) return "bad";
+  const remote = step.remote(id);
+  if (remote === undefined && id !== step.self) return "bad";
   switch (status) {
     case "DEAD":
-      if (remote === undefined) turn.meet("its life check reports it dead");
-      else if (remote.state !== "SHUTDOWN") loseRemote(turn, remote, "REPORTED BY LIFECHECK");
+      if (remote === undefined) step.transition("its life check reports it dead");
+      else if (remote.state !== "SHUTDOWN") markLost(step, remote, "REPORTED BY LIFECHECK");
       break;
     case "ALIVE":
-      if (remote?.state === "LOST") findRemote(turn, remote);
+      if (remote?.state === "LOST") markFound(step, remote);
       break;
     case "LIFECHECK STARTED":
       if (remote !== undefined) break;
-      turn.node.lifecheckStarted = true;
-      turn.tellInfoToAll();
+      step.node.lifecheckStarted = true;
+      step.broadcastInfo();
       break;
     case undefined:
-      turn.log("LOG", "invalid node status change request");
+      step.log("LOG", "invalid node status change request");
   }
   return "silence";
 }
 
 // ---------------------------------------------------------------- status queries
 
-function variableOf(turn: Turn, variable: "state" | "quorum" | "escalated"): Answer {
+function variableOf(
+  step: ElectionStep,
+  variable: "state" | "quorum" | "escalated",
+): WatchdogResponse {
   switch (variable) {
     case "state":
-      return { kind: "variable", value: stateNumber(turn.node.state) };
+      return { kind: "variable", value: stateNumber(step.node.state) };
     case "quorum":
-      return { kind: "variable", value: leadersQuorum(turn) };
+      return { kind: "variable", value: leaderQuorum(step) };
     case "escalated":
-      return { kind: "variable", value: turn.node.escalated };
+      return { kind: "variable", value: step.node.escalated };
   }
 }
 
 /** -2 without a leader. */
-const leadersQuorum = (turn: Turn): number =>
-  turn.isTrueLeader ? turn.node.quorum : (turn.leader?.quorumStatus ?? -2);
+const leaderQuorum = (step: ElectionStep): number =>
+  step.isConfirmedLeader ? step.node.quorum : (step.leader?.quorumStatus ?? -2);
 
 /** All nodes for a negative id. */
-export function nodeList(turn: Turn, id: number): NodeList {
-  const { rules, node } = turn;
-  const self: ListedNode = { ...rules.self, ...node, ...listedSelf(turn) };
-  const all = [self, ...turn.remotes.map(listed)];
+export function nodeList(step: ElectionStep, id: number): NodeList {
+  const { rules, node } = step;
+  const self: ListedNode = { ...rules.self, ...node, ...listedSelf(step) };
+  const all = [self, ...step.remotes.map(listed)];
   const chosen = id < 0 ? all : all.filter((each) => each.id === id);
-  const leader = turn.isTrueLeader ? self : turn.leader && listed(turn.leader);
+  const leader = step.isConfirmedLeader ? self : step.leader && listed(step.leader);
   return {
-    remoteCount: turn.remotes.length,
-    memberRemoteCount: turn.quorumFacts.remotes,
-    votesNeeded: turn.votesNeeded,
-    quorumStatus: leadersQuorum(turn),
-    aliveNodeCount: turn.isTrueLeader ? node.standbys.length : (turn.leader?.aliveNodeCount ?? 0),
+    remoteCount: step.remotes.length,
+    memberRemoteCount: step.quorumConfig.remotes,
+    votesNeeded: step.votesNeeded,
+    quorumStatus: leaderQuorum(step),
+    aliveNodeCount: step.isConfirmedLeader
+      ? node.standbys.length
+      : (step.leader?.aliveNodeCount ?? 0),
     escalated: node.escalated,
     leader,
     nodes: chosen.length > 0 ? chosen : undefined,
   };
 }
 
-const listedSelf = ({ rules: { self }, node }: Turn): ListedNode => ({
+const listedSelf = ({ rules: { self }, node }: ElectionStep): ListedNode => ({
   id: self.id,
   state: node.state,
   membership: "MEMBER",
@@ -149,64 +161,73 @@ const listed = (remote: Remote): ListedNode => ({
 export const isFailoverFunction = (name: string): name is FailoverFunction =>
   FAILOVER_FUNCTIONS.some((each) => each === name);
 
-function askFailover(turn: Turn, client: number, call: FunctionCall): Answer | undefined {
-  if (!isFailoverFunction(call.name)) return failed("INVALID_FUNCTION");
-  if (turn.isTrueLeader) return failed(decide(turn, call, turn.self));
+function requestFailover(
+  step: ElectionStep,
+  client: number,
+  call: FunctionCall,
+): WatchdogResponse | undefined {
+  if (!isFailoverFunction(call.name)) return failoverResponse("INVALID_FUNCTION");
+  if (step.isConfirmedLeader) return failoverResponse(decide(step, call, step.self));
   const [node] = call.nodes;
-  const passed = { ...call, ...NO_SECRETS, nodes: node === undefined ? [] : [node] };
-  const answer = toLeader(turn, { kind: "failover", client }, "bad", {
+  const forwarded = { ...call, ...NO_SECRETS, nodes: node === undefined ? [] : [node] };
+  const response = forwardToLeader(step, { kind: "failover", client }, "bad", {
     kind: "failover_function",
-    call: passed,
+    call: forwarded,
   });
-  if (answer === undefined && turn.leader !== undefined) {
-    turn.leader.functionSentAt ??= turn.now;
+  if (response === undefined && step.leader !== undefined) {
+    step.leader.functionSentAt ??= step.now;
   }
-  return answer;
+  return response;
 }
 
 /** Handles a failover request forwarded by another node. */
-export function receiveFailover(turn: Turn, remote: Remote, call: FunctionCall, id: number): void {
-  if (!turn.isTrueLeader) {
-    turn.send(remote, { kind: "error" }, id);
+export function receiveFailover(
+  step: ElectionStep,
+  remote: Remote,
+  call: FunctionCall,
+  id: number,
+): void {
+  if (!step.isConfirmedLeader) {
+    step.send(remote, { kind: "error" }, id);
     return;
   }
-  const result = isFailoverFunction(call.name) ? decide(turn, call, remote.id) : "INVALID_FUNCTION";
-  turn.send(remote, { kind: "failover_result", result }, id);
+  const result = isFailoverFunction(call.name) ? decide(step, call, remote.id) : "INVALID_FUNCTION";
+  step.send(remote, { kind: "failover_result", result }, id);
 }
 
 /** On the leader: decides on a failover request and executes it if approved. */
-function decide(turn: Turn, call: FunctionCall, voter: number): FailoverResult {
+function decide(step: ElectionStep, call: FunctionCall, voter: number): FailoverResult {
   if (!isFailoverFunction(call.name)) return "INVALID_FUNCTION";
-  const { rules, node } = turn;
-  const question = { name: call.name, nodes: call.nodes, flags: call.flags };
-  const remote = turn.remote(voter);
-  const from = remote === undefined ? "local pgpool-II on IPC interface" : turn.nameOf(remote);
-  turn.log(
+  const { rules, node } = step;
+  const proposal = { name: call.name, nodes: call.nodes, flags: call.flags };
+  const remote = step.remote(voter);
+  const from = remote === undefined ? "local pgpool-II on IPC interface" : step.nameOf(remote);
+  step.log(
     "LOG",
     `watchdog is processing the failover command [${call.name}] received from ${from}`,
   );
-  const verdict = judge(
-    { ...rules, votesNeeded: turn.votesNeeded, quorum: turn.currentQuorum() },
+  const decision = countVote(
+    { ...rules, votesNeeded: step.votesNeeded, quorum: step.currentQuorum() },
     node.votes,
-    question,
+    proposal,
     voter,
-    turn.now,
+    step.now,
   );
-  node.votes = verdict.votes;
-  turn.log("LOG", ...reasonsOf(rules, verdict.result, call.flags));
-  if (verdict.result === "BUILDING_CONSENSUS") {
-    turn.broadcast({ kind: "waiting_for_consensus" });
-    if (voter !== turn.self) turn.notify("revote_quarantined");
+  node.votes = decision.votes;
+  step.log("LOG", ...decisionLogMessage(rules, decision.result, call.flags));
+  if (decision.result === "BUILDING_CONSENSUS") {
+    step.broadcast({ kind: "waiting_for_consensus" });
+    if (voter !== step.self) step.notify("revote_quarantined");
   }
-  if (verdict.result !== "PROCEED" || voter === turn.self) return verdict.result;
-  const flags = verdict.flags | REQUEST_FLAGS.watchdog;
-  turn.act({ kind: "failover", ...question, flags, requestedBy: voter });
+  if (decision.result !== "PROCEED" || voter === step.self) return decision.result;
+  const flags = decision.flags | REQUEST_FLAGS.watchdog;
+  step.emit({ kind: "failover", ...proposal, flags, requestedBy: voter });
   return "WILL_BE_DONE";
 }
 
-function reasonsOf(
+function decisionLogMessage(
   rules: WatchdogRules,
-  result: Verdict["result"],
+  result: VoteResult["result"],
   flags: number,
 ): readonly [message: string, detail: string] {
   const proceeding = "proceeding with the failover";
@@ -241,28 +262,28 @@ function reasonsOf(
  * Removes expired votes. A leader that cannot reach the primary and gets no supporting votes is
  * itself at fault: it resigns and takes the lowest priority in the next election.
  */
-export function dropOldVotes(turn: Turn): void {
-  const { node } = turn;
-  const { open, expired } = expireVotes(node.votes, node.voteTimeoutMs, turn.now);
+export function dropOldVotes(step: ElectionStep): void {
+  const { node } = step;
+  const { open, expired } = expireVotes(node.votes, node.voteTimeoutMs, step.now);
   if (expired.length === 0) return;
   node.votes = open;
   const { quarantined, quarantinedPrimary, status } = node.backends;
-  const isCutOff = expired.some(
+  const isIsolated = expired.some(
     ({ name, nodes, voters }) =>
       name === "DEGENERATE_BACKEND_REQUEST" &&
-      voters.includes(turn.self) &&
+      voters.includes(step.self) &&
       quarantinedPrimary !== undefined &&
       status.primary === -1 &&
       nodes.includes(quarantinedPrimary) &&
       quarantined.includes(quarantinedPrimary),
   );
-  if (!isCutOff) return;
+  if (!isIsolated) return;
   node.priority = -1;
-  turn.broadcastService("resigning");
-  turn.meet("it resigns");
+  step.broadcastService("resigning");
+  step.transition("it resigns");
 }
 
-type Passed =
+type ForwardedMessage =
   | { readonly kind: "failover_function"; readonly call: FunctionCall }
   | {
       readonly kind: "data_request";
@@ -270,15 +291,15 @@ type Passed =
     };
 
 /** Only a standby can forward a request. */
-function toLeader(
-  turn: Turn,
+function forwardToLeader(
+  step: ElectionStep,
   purpose: { readonly kind: "failover" | "leader_data"; readonly client: number },
   otherwise: "bad" | "in_transition",
-  message: Passed,
-): Answer | undefined {
-  const { leader, node } = turn;
+  message: ForwardedMessage,
+): WatchdogResponse | undefined {
+  const { leader, node } = step;
   if (node.state !== "STANDBY" || leader === undefined) return { kind: otherwise };
-  turn.command(purpose, message, [leader], TIMES.functionReply);
+  step.command(purpose, message, [leader], TIMES.functionReply);
   return undefined;
 }
 
@@ -293,10 +314,13 @@ export const CLUSTER_COMMANDS = [
 ];
 
 /** The sender executes the command locally itself. */
-function passOn(turn: Turn, command: ClusterCommand): "ok" | "bad" | "unknown_command" {
+function broadcastCommand(
+  step: ElectionStep,
+  command: ClusterCommand,
+): "ok" | "bad" | "unknown_command" {
   if (!CLUSTER_COMMANDS.includes(command.name)) return "unknown_command";
-  if (command.name === FOLLOW_LOCK && !turn.isTrueLeader) return "bad";
-  turn.broadcast({ kind: "cluster_command", command: { ...command, ...NO_SECRETS } });
+  if (command.name === FOLLOW_LOCK && !step.isConfirmedLeader) return "bad";
+  step.broadcast({ kind: "cluster_command", command: { ...command, ...NO_SECRETS } });
   return "ok";
 }
 
@@ -327,52 +351,56 @@ export const argumentOf = (args: ClusterCommand["args"], name: string): string |
   args.find((each) => each.name.toLowerCase() === name.toLowerCase())?.value;
 
 /** Handles EXECUTE COMMAND from another node. */
-export function obey(turn: Turn, remote: Remote, command: ClusterCommand): void {
-  const name = turn.nameOf(remote);
+export function executeClusterCommand(
+  step: ElectionStep,
+  remote: Remote,
+  command: ClusterCommand,
+): void {
+  const name = step.nameOf(remote);
   const effect = effectOf(command);
   switch (effect?.kind) {
     case "stop_pgpool":
-      turn.log("LOG", `processing shutdown command from remote node "${name}"`);
+      step.log("LOG", `processing shutdown command from remote node "${name}"`);
       break;
     case "reload":
-      turn.log("LOG", `processing reload config command from remote node "${name}"`);
+      step.log("LOG", `processing reload config command from remote node "${name}"`);
       break;
     default:
   }
-  if (effect !== undefined) turn.act(effect);
+  if (effect !== undefined) step.emit(effect);
   if (command.name === FOLLOW_LOCK) {
-    if (turn.node.state !== "STANDBY" || turn.node.leader !== remote.id) return;
+    if (step.node.state !== "STANDBY" || step.node.leader !== remote.id) return;
     const operation = argumentOf(command.args, "LockingOperation")?.toLowerCase();
     if (operation !== "acquire" && operation !== "release") return;
-    turn.log(
+    step.log(
       "LOG",
       `processing follow primary looking[${operation}] request from remote node "${name}"`,
     );
-    releaseOrTake(turn, operation === "acquire");
+    setLeaderFollowLock(step, operation === "acquire");
   } else if (!CLUSTER_COMMANDS.includes(command.name)) {
-    turn.log("LOG", `unknown cluster command "${command.name}" from "${remote.nodeName}"`);
+    step.log("LOG", `unknown cluster command "${command.name}" from "${remote.nodeName}"`);
   }
 }
 
 /** Notifies a new standby that follow_primary_command is running. */
-export function tellFollowLock(turn: Turn, remote: Remote): void {
-  if (turn.node.followLock.holder !== "local") return;
+export function sendFollowLock(step: ElectionStep, remote: Remote): void {
+  if (step.node.followLock.holder !== "local") return;
   const args = [
     { name: "StandbyLockType", value: "1" },
     { name: "LockingOperation", value: "acquire" },
   ];
   const command = { ...NO_SECRETS, name: FOLLOW_LOCK, args };
-  turn.send(remote, { kind: "cluster_command", command });
+  step.send(remote, { kind: "cluster_command", command });
 }
 
-export function releaseOrTake(turn: Turn, acquire: boolean): void {
-  const [lock] = stepFollowLock(turn.node.followLock, { by: "leader", acquire });
-  turn.node.followLock = lock;
+export function setLeaderFollowLock(step: ElectionStep, acquire: boolean): void {
+  const [lock] = stepFollowLock(step.node.followLock, { by: "leader", acquire });
+  step.node.followLock = lock;
 }
 
 /** This pgpool requests or releases the lock for follow_primary_command. */
-export function askFollowLock(turn: Turn, client: number, acquire: boolean): void {
-  const [lock, granted] = stepFollowLock(turn.node.followLock, { by: "local", acquire });
-  turn.node.followLock = lock;
-  turn.answer(client, { kind: "follow_lock", granted });
+export function requestFollowLock(step: ElectionStep, client: number, acquire: boolean): void {
+  const [lock, granted] = stepFollowLock(step.node.followLock, { by: "local", acquire });
+  step.node.followLock = lock;
+  step.answer(client, { kind: "follow_lock", granted });
 }

@@ -5,7 +5,7 @@ import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { DetachedPrimary } from "../protocol/bodies.ts";
 
 /** A failover that another pgpool has begun. */
-export type LeadersFailover = {
+export type RemoteFailover = {
   readonly detached: DetachedPrimary;
   /** The leader's last status, serialized, and its arrival time in milliseconds. */
   readonly told: string;
@@ -15,17 +15,17 @@ export type LeadersFailover = {
 };
 
 /** An election takes less time than this. */
-const SILENCE_MS = 10_000;
+const LEADER_TIMEOUT_MS = 10_000;
 
 /** The next leader resumes the failover. A pgpool without a leader or a quorum only searches for the primary. */
-export function requestAfterSilence(
-  { detached, heardAt, begun }: LeadersFailover,
+export function requestAfterLeaderLoss(
+  { detached, heardAt, begun }: RemoteFailover,
   isLeader: boolean,
   now: number,
 ): FailoverRequest | undefined {
   if (begun === "resume") return undefined;
   const { node, byOperator } = detached;
   if (isLeader) return { kind: "resume", node: nodeId(node), byOperator };
-  const isDue = begun === undefined && now - heardAt >= SILENCE_MS;
+  const isDue = begun === undefined && now - heardAt >= LEADER_TIMEOUT_MS;
   return isDue ? { kind: "find", lost: undefined } : undefined;
 }

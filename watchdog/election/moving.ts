@@ -8,7 +8,7 @@ import { initialWatchdog, type NodeSettings, type Watchdog, type WatchdogRules }
 import { isInRecovery } from "./recovery.ts";
 
 /** Sent to the new process as JSON, so property names must stay compatible across releases. */
-export type Moved<Node> = {
+export type HandoverState<Node> = {
   readonly self: Identity;
   readonly node: Node;
   /** Handover time, on the same clock as the node's other timestamps. */
@@ -21,7 +21,7 @@ export type Moved<Node> = {
   readonly origin?: number;
 };
 
-export type MovedNode = Moved<Watchdog>;
+export type NodeHandover = HandoverState<Watchdog>;
 
 /** The properties by which the other nodes know this node. */
 type Identity = NodeSettings & {
@@ -30,9 +30,9 @@ type Identity = NodeSettings & {
   readonly prefix?: string | undefined;
 };
 
-type Named = Pick<WatchdogRules, "self">;
+type SelfRules = Pick<WatchdogRules, "self">;
 
-const identityOf = ({ self }: Named, prefix: string | undefined): Identity => ({
+const identityOf = ({ self }: SelfRules, prefix: string | undefined): Identity => ({
   id: self.id,
   hostname: self.hostname,
   wdPort: self.wdPort,
@@ -41,23 +41,23 @@ const identityOf = ({ self }: Named, prefix: string | undefined): Identity => ({
   prefix,
 });
 
-export const leaving = <Node>(
-  rules: Named,
+export const createHandover = <Node>(
+  rules: SelfRules,
   node: Node,
-  times: Pick<MovedNode, "now" | "movedAt" | "origin">,
+  times: Pick<NodeHandover, "now" | "movedAt" | "origin">,
   prefix?: string,
-): Moved<Node> => ({
+): HandoverState<Node> => ({
   self: identityOf(rules, prefix),
   node,
   ...times,
 });
 
 /** Returns why a handover is not possible now, or undefined if it is. */
-export function reasonToStay({ self }: WatchdogRules, node: Watchdog): string | undefined {
-  const leads = node.state === "LEADER" && node.leader === self.id;
-  const follows = node.state === "STANDBY" && node.leader !== undefined;
+export function handoverBlocker({ self }: WatchdogRules, node: Watchdog): string | undefined {
+  const isLeader = node.state === "LEADER" && node.leader === self.id;
+  const isStandby = node.state === "STANDBY" && node.leader !== undefined;
   const isJoining = node.commands.some(({ purpose }) => purpose.kind === "join");
-  if (!(leads || follows) || isJoining)
+  if (!(isLeader || isStandby) || isJoining)
     return "it is looking for its place in the watchdog cluster";
   if (isInRecovery(node)) return "a server is being recovered";
   return node.followLock.holder === "nobody"
@@ -66,16 +66,16 @@ export function reasonToStay({ self }: WatchdogRules, node: Watchdog): string | 
 }
 
 /** Offset from the new process's clock to the node's clock. */
-export const clockShiftMs = ({ now, movedAt }: Moved<unknown>, own: number): number =>
-  now + (Date.now() - movedAt) - own;
+export const clockShiftMs = ({ now, movedAt }: HandoverState<unknown>, localNow: number): number =>
+  now + (Date.now() - movedAt) - localNow;
 
 /** @throws ConfigError if the configuration changes the node's identity */
 export function checkIdentity<Node>(
-  rules: Named,
-  moved: Moved<unknown>,
+  rules: SelfRules,
+  handover: HandoverState<unknown>,
   prefix?: string,
-): asserts moved is Moved<Node> {
-  const changed = changedIdentity(rules, moved, prefix);
+): asserts handover is HandoverState<Node> {
+  const changed = changedIdentity(rules, handover, prefix);
   if (changed === undefined) return;
   throw new ConfigError(`${changed} cannot be changed by an upgrade`, {
     detail: "The other watchdogs know this node by it.",
@@ -85,8 +85,8 @@ export function checkIdentity<Node>(
 
 /** Returns the identity parameter that changed, if any. */
 export function changedIdentity(
-  rules: Named,
-  { self }: Moved<unknown>,
+  rules: SelfRules,
+  { self }: HandoverState<unknown>,
   prefix?: string,
 ): string | undefined {
   const now = identityOf(rules, prefix);
@@ -103,7 +103,7 @@ export function changedIdentity(
  * Restores the node without connections. Callers retry their pending requests. The lifecheck
  * restarts, so its reports are cleared.
  */
-export function movedIn(rules: WatchdogRules, { node, now }: MovedNode): Watchdog {
+export function restoreFromHandover(rules: WatchdogRules, { node, now }: NodeHandover): Watchdog {
   const initial = initialWatchdog(rules, now);
   const remotes = initial.remotes.map((remote) => {
     const known = node.remotes.find(

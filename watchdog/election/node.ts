@@ -9,7 +9,7 @@ import type { IpcCommand, NodeList } from "../protocol/ipc.ts";
 import type { PoolConfig } from "../protocol/pool_config.ts";
 import type { LostReason, Membership, QuorumStatus, StateName } from "../protocol/states.ts";
 import type { ReceivedMessage, Service, WatchdogMessage } from "../protocol/wire.ts";
-import type { VoteObject } from "./consensus.ts";
+import type { VoteRecord } from "./consensus.ts";
 import type { FollowLock } from "./interlock.ts";
 
 /** Its `hostnameN`, `wd_portN` and `pgpool_portN`; `id` is N. */
@@ -68,7 +68,7 @@ export type LinkState = "closed" | "dialling" | "open";
  * One run of a peer's process. `startedAt` is its start on the local clock, derived from the least
  * delayed message. `heardAt` is the time of its last message.
  */
-export type Life = {
+export type Incarnation = {
   readonly startedAt: number;
   readonly heardAt: number;
   /** Its uptime in that message, in seconds. */
@@ -91,7 +91,7 @@ export type Remote = NodeSettings & {
    * The process that sent the last message; changes when the peer restarts. Undefined until it
    * reports its uptime.
    */
-  life: Life | undefined;
+  life: Incarnation | undefined;
   stateSince: number | undefined;
   quorumStatus: QuorumStatus;
   aliveNodeCount: number;
@@ -150,14 +150,14 @@ export type BackendView = {
   readonly quarantinedPrimary: number | undefined;
 };
 
-export type Postponed = {
+export type DeferredPacket = {
   readonly from: number;
   readonly id: number;
   readonly message: { readonly kind: "stand_for_coordinator" | "declare_coordinator" };
 };
 
 /** The state of this node's online recovery, during which no client of any node may write. */
-export type OwnRecovery = {
+export type LocalRecovery = {
   /** A random number that identifies this recovery. */
   readonly number: number;
   /** The id of all messages about it. */
@@ -165,14 +165,14 @@ export type OwnRecovery = {
   readonly since: number;
   /** When START RECOVERY was last sent to all nodes. */
   readonly saidAt: number;
-  readonly told: readonly Told[];
+  readonly told: readonly NotifiedNode[];
   /** A node that may have admitted clients, in which case the backend must not be attached. */
   readonly doubt: string | undefined;
   readonly isOver: boolean;
 };
 
 /** A node that has received START RECOVERY and still runs. */
-export type Told = {
+export type NotifiedNode = {
   readonly node: number;
   /**
    * When it was first sent. It is resent on each new connection until the node confirms that its
@@ -183,7 +183,7 @@ export type Told = {
 };
 
 /** A peer's online recovery, during which local clients are blocked. */
-export type Hold = {
+export type RemoteRecovery = {
   readonly by: number;
   /** The number of the recovery; 0 when that node is Pgpool-II 4.3.5. */
   readonly number: number;
@@ -224,11 +224,11 @@ export type WatchdogNode = {
   /** The id of the last message. */
   lastId: number;
   commands: readonly Command[];
-  votes: readonly VoteObject[];
+  votes: readonly VoteRecord[];
   voteTimeoutMs: number;
   lastService: { readonly service: Service; readonly at: number } | undefined;
   /** Candidate messages deferred during INITIALIZING, at most one per node. */
-  postponed: readonly Postponed[];
+  postponed: readonly DeferredPacket[];
   askedLeaderAt: number;
   beaconAt: number;
   promise: { readonly to: number; readonly until: number } | undefined;
@@ -238,9 +238,9 @@ export type WatchdogNode = {
     | { readonly leader: number; readonly id: number; readonly backend: number }
     | undefined;
   /** This node's current or last online recovery. */
-  recovery: OwnRecovery | undefined;
+  recovery: LocalRecovery | undefined;
   /** A peer's current or last online recovery. */
-  hold: Hold | undefined;
+  hold: RemoteRecovery | undefined;
   clientCount: number;
   followLock: FollowLock;
 };
@@ -307,7 +307,7 @@ export type Notice =
   /** Get the status of the backends from the leader. */
   | "sync_backends";
 
-export type Answer =
+export type WatchdogResponse =
   | { readonly kind: "ok" | "bad" | "in_transition" | "silence" | "unknown_command" | "kept_open" }
   | { readonly kind: "failover_result"; readonly result: FailoverResult }
   | { readonly kind: "backend_status"; readonly status: BackendStatus }
@@ -342,7 +342,7 @@ export type WatchdogEffect =
       readonly flags: number;
       readonly requestedBy: number;
     }
-  | { readonly kind: "answer"; readonly client: number; readonly answer: Answer }
+  | { readonly kind: "answer"; readonly client: number; readonly answer: WatchdogResponse }
   | { readonly kind: "stop_pgpool"; readonly mode: "smart" | "fast" | "immediate" }
   | { readonly kind: "reload" | "rotate_log" | "enter_recovery" | "leave_recovery" }
   | {

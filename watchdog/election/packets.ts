@@ -6,85 +6,95 @@
 import { isBackendStatusRequest } from "../protocol/bodies.ts";
 import { configDifferences, consensusTimeoutS } from "../protocol/pool_config.ts";
 import type { ReceivedMessage } from "../protocol/wire.ts";
-import { takeReply } from "./commands.ts";
-import { hearStatus } from "./detachment.ts";
-import { obey, receiveFailover, tellFollowLock } from "./ipc_requests.ts";
-import type { Postponed, Remote } from "./node.ts";
+import { handleResponse } from "./commands.ts";
+import { onBackendStatus } from "./detachment.ts";
+import { executeClusterCommand, receiveFailover, sendFollowLock } from "./ipc_requests.ts";
+import type { DeferredPacket, Remote } from "./node.ts";
 import { commandFinished, sendBeacon } from "./outcomes.ts";
 import {
-  answerAdd,
   applyInfo,
   copyInfo,
   endLoading,
-  loseRemote,
-  noteAge,
-  settleSplitBrain,
+  markLost,
+  recordUptime,
+  resolveSplitBrain,
+  respondToAddNode,
 } from "./peers.ts";
-import { heardInRecovery, receiveRecovery } from "./recovery.ts";
+import { onRecoveryResponse, receiveRecovery } from "./recovery.ts";
 import { receiveService } from "./service.ts";
-import type { Turn } from "./turn.ts";
+import type { ElectionStep } from "./turn.ts";
 
 /** Handles a message on a connection of a known node. */
-export function receive(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
-  remote.receivedAt = turn.now;
+export function receive(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: ReceivedMessage,
+): void {
+  remote.receivedAt = step.now;
   remote.functionSentAt = undefined;
   // The message may have arrived on a connection that was closed meanwhile.
   if (remote.state === "LOST" && message.kind !== "node_info" && message.kind !== "add_node")
     return;
-  if (message.kind === "node_info") applyInfo(turn, remote, message.info, id);
+  if (message.kind === "node_info") applyInfo(step, remote, message.info, id);
   if (message.kind === "going_down") {
-    loseRemote(turn, remote, "SHUTDOWN");
+    markLost(step, remote, "SHUTDOWN");
     return;
   }
-  heardInRecovery(turn, remote, id, message);
-  const reply = takeReply(turn, remote, id, message);
+  onRecoveryResponse(step, remote, id, message);
+  const reply = handleResponse(step, remote, id, message);
   if (reply === "taken") return;
   if (reply !== undefined) {
-    commandFinished(turn, reply);
+    commandFinished(step, reply);
     return;
   }
   switch (message.kind) {
     case "failover_function":
-      receiveFailover(turn, remote, message.call, id);
+      receiveFailover(step, remote, message.call, id);
       return;
     case "online_recovery":
-      receiveRecovery(turn, remote, message.call, id);
+      receiveRecovery(step, remote, message.call, id);
       return;
     case "backend_status":
-      hearStatus(turn, remote, id, message.status);
+      onBackendStatus(step, remote, id, message.status);
       return;
     case "failover_result":
       return;
     default:
-      receiveInState(turn, remote, id, message);
+      receiveInState(step, remote, id, message);
   }
 }
 
-function receiveInState(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
+function receiveInState(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: ReceivedMessage,
+): void {
   if (message.kind === "stand_for_coordinator" || message.kind === "declare_coordinator") {
-    hearRival(turn, { from: remote.id, id, message: { kind: message.kind } });
+    onCandidate(step, { from: remote.id, id, message: { kind: message.kind } });
     return;
   }
-  switch (turn.node.state) {
+  switch (step.node.state) {
     case "LOADING":
     case "JOINING":
     case "INITIALIZING":
-      beforeElection(turn, remote, id, message);
+      receiveBeforeElection(step, remote, id, message);
       return;
     case "PARTICIPATING IN ELECTION":
-      if (message.kind === "beacon") turn.meet("a beacon is heard");
-      else receiveAnywhere(turn, remote, id, message);
+      if (message.kind === "beacon") step.transition("a beacon is heard");
+      else receiveDefault(step, remote, id, message);
       return;
     case "LEADER":
-      whileLeading(turn, remote, id, message);
+      receiveAsLeader(step, remote, id, message);
       return;
     case "STANDBY":
-      if (message.kind === "failover_end") turn.notify("sync_backends");
-      else receiveAnywhere(turn, remote, id, message);
+      if (message.kind === "failover_end") step.notify("sync_backends");
+      else receiveDefault(step, remote, id, message);
       return;
     case "STANDING FOR LEADER":
     case "NETWORK ISOLATION":
-      receiveAnywhere(turn, remote, id, message);
+      receiveDefault(step, remote, id, message);
       return;
     case "DEAD":
     case "LOST":
@@ -95,47 +105,53 @@ function receiveInState(turn: Turn, remote: Remote, id: number, message: Receive
 }
 
 /** A peer stands for election or declares itself leader. */
-function hearRival(turn: Turn, packet: Postponed): void {
-  const { node, leader } = turn;
+function onCandidate(step: ElectionStep, packet: DeferredPacket): void {
+  const { node, leader } = step;
   const { from, id, message } = packet;
-  const remote = turn.remote(from);
+  const remote = step.remote(from);
   if (remote === undefined) return;
   if (node.state === "INITIALIZING") {
-    postpone(turn, packet);
+    postpone(step, packet);
     return;
   }
-  const stands = message.kind === "stand_for_coordinator";
-  const rank = isBetter(turn, remote, stands) ? "better" : "worse";
-  turn.meet(`a ${rank} one ${stands ? "stands" : "leads"}`, { remote, id });
-  const isInDoubt = node.state === "STANDBY" && rank === "worse" && leader !== undefined;
-  if (isInDoubt) turn.send(leader, { kind: "request_info" });
+  const isCandidacy = message.kind === "stand_for_coordinator";
+  const rank = remoteOutranks(step, remote, isCandidacy) ? "better" : "worse";
+  step.transition(`a ${rank} one ${isCandidacy ? "stands" : "leads"}`, { remote, id });
+  const shouldCheckLeader = node.state === "STANDBY" && rank === "worse" && leader !== undefined;
+  if (shouldCheckLeader) step.send(leader, { kind: "request_info" });
 }
 
 /**
  * Whether the peer outranks this node: by priority, then by earlier start time in whole seconds.
  */
-function isBetter({ node }: Turn, remote: Remote, stands: boolean): boolean {
-  if (node.state === "STANDBY") return node.leader === (stands ? undefined : remote.id);
-  const isTie = remote.priority === node.priority && node.state === "STANDING FOR LEADER" && stands;
+function remoteOutranks({ node }: ElectionStep, remote: Remote, isCandidacy: boolean): boolean {
+  if (node.state === "STANDBY") return node.leader === (isCandidacy ? undefined : remote.id);
+  const isTie =
+    remote.priority === node.priority && node.state === "STANDING FOR LEADER" && isCandidacy;
   if (!isTie) return remote.priority >= node.priority;
   const seconds = (at: number | undefined) => Math.trunc((at ?? 0) / 1000);
   return seconds(node.startedAt) > seconds(remote.startedAt);
 }
 
-function beforeElection(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
+function receiveBeforeElection(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: ReceivedMessage,
+): void {
   switch (message.kind) {
     case "reject": {
       const isUnanswered =
         remote.state === "ADD MESSAGE SENT" ||
-        (turn.node.state === "LOADING" && remote.state === "DEAD");
-      if (isUnanswered) turn.fatal("add to watchdog cluster request is rejected by node");
+        (step.node.state === "LOADING" && remote.state === "DEAD");
+      if (isUnanswered) step.fatal("add to watchdog cluster request is rejected by node");
       return;
     }
     case "node_info":
-      endLoading(turn);
+      endLoading(step);
       return;
     default:
-      receiveAnywhere(turn, remote, id, message);
+      receiveDefault(step, remote, id, message);
   }
 }
 
@@ -144,120 +160,130 @@ function beforeElection(turn: Turn, remote: Remote, id: number, message: Receive
  * the candidate waits four seconds. We do the same if the old leader may still be active, since it
  * needs that time to release the delegate IP.
  */
-function postpone({ node }: Turn, packet: Postponed): void {
+function postpone({ node }: ElectionStep, packet: DeferredPacket): void {
   if (node.mayStillLead) return;
   node.postponed = [...node.postponed.filter(({ from }) => from !== packet.from), packet];
 }
 
-export function receivePostponed(turn: Turn): void {
-  const { postponed } = turn.node;
-  turn.node.postponed = [];
-  for (const packet of postponed) hearRival(turn, packet);
+export function receivePostponed(step: ElectionStep): void {
+  const { postponed } = step.node;
+  step.node.postponed = [];
+  for (const packet of postponed) onCandidate(step, packet);
 }
 
-function whileLeading(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
+function receiveAsLeader(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: ReceivedMessage,
+): void {
   switch (message.kind) {
     case "join_coordinator":
-      receiveJoin(turn, remote, id);
+      receiveJoin(step, remote, id);
       return;
     case "beacon":
-      copyBeacon(turn, remote, message);
-      settleSplitBrain(turn, remote, id);
+      copyBeacon(step, remote, message);
+      resolveSplitBrain(step, remote, id);
       return;
     case "unreadable":
-      if (message.letter !== "M") {
-        logUnreadable(turn, remote, message);
+      if (message.type !== "M") {
+        logUnreadable(step, remote, message);
         return;
       }
-      turn.service("needs_election", remote, id);
-      turn.meet("an election is wanted");
+      step.service("needs_election", remote, id);
+      step.transition("an election is wanted");
       return;
     case "config":
-      compareConfig(turn, remote, message);
+      compareConfig(step, remote, message);
       return;
     default:
-      receiveAnywhere(turn, remote, id, message);
+      receiveDefault(step, remote, id, message);
   }
 }
 
-function receiveJoin(turn: Turn, remote: Remote, id: number): void {
-  const { node } = turn;
+function receiveJoin(step: ElectionStep, remote: Remote, id: number): void {
+  const { node } = step;
   if (remote.state === "LOST") {
-    turn.send(remote, { kind: "reject" }, id);
+    step.send(remote, { kind: "reject" }, id);
     return;
   }
-  turn.send(remote, { kind: "accept" }, id);
-  turn.send(remote, { kind: "ask_config" });
-  tellFollowLock(turn, remote);
+  step.send(remote, { kind: "accept" }, id);
+  step.send(remote, { kind: "ask_config" });
+  sendFollowLock(step, remote);
   remote.missedBeacons = 0;
   if (!node.standbys.includes(remote.id)) {
     node.standbys = [...node.standbys, remote.id];
-    turn.log("LOG", `adding watchdog node "${turn.nameOf(remote)}" to the standby list`);
+    step.log("LOG", `adding watchdog node "${step.nameOf(remote)}" to the standby list`);
   }
   // With a lease, a standby counts only after it acknowledges a beacon, so send one now.
-  if (turn.rules.lease !== undefined) sendBeacon(turn, [remote]);
+  if (step.rules.lease !== undefined) sendBeacon(step, [remote]);
 }
 
 function compareConfig(
-  turn: Turn,
+  step: ElectionStep,
   remote: Remote,
   { config }: Extract<ReceivedMessage, { readonly kind: "config" }>,
 ): void {
-  const { rules, node } = turn;
+  const { rules, node } = step;
   remote.config = config;
-  const name = turn.nameOf(remote);
+  const name = step.nameOf(remote);
   for (const { message, detail } of configDifferences(rules.config, config, name)) {
-    turn.log("WARNING", message, detail);
+    step.log("WARNING", message, detail);
   }
-  const others = turn.remotes.flatMap((each) => (each.config === undefined ? [] : [each.config]));
+  const others = step.remotes.flatMap((each) => (each.config === undefined ? [] : [each.config]));
   node.voteTimeoutMs = consensusTimeoutS([rules.config, ...others]) * 1000;
 }
 
 /** Handles messages that have no state-specific rule. */
-function receiveAnywhere(turn: Turn, remote: Remote, id: number, message: ReceivedMessage): void {
-  const { node } = turn;
+function receiveDefault(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: ReceivedMessage,
+): void {
+  const { node } = step;
   switch (message.kind) {
     case "waiting_for_consensus":
-      turn.log(
+      step.log(
         "LOG",
-        `remote node "${turn.nameOf(remote)}" is asking to inform about quarantined backend nodes`,
+        `remote node "${step.nameOf(remote)}" is asking to inform about quarantined backend nodes`,
       );
-      turn.notify("revote_quarantined");
+      step.notify("revote_quarantined");
       return;
     case "cluster_command":
-      obey(turn, remote, message.command);
+      executeClusterCommand(step, remote, message.command);
       return;
     case "service":
-      receiveService(turn, remote, message.service, id);
+      receiveService(step, remote, message.service, id);
       return;
     case "data_request": {
       if (!isBackendStatusRequest(message.request)) {
-        turn.send(remote, { kind: "error" }, id);
+        step.send(remote, { kind: "error" }, id);
         return;
       }
-      const { nodeName } = turn.rules.self;
+      const { nodeName } = step.rules.self;
       const status = { ...node.backends.status, nodeName };
-      turn.send(remote, { kind: "backend_status", status }, id);
+      step.send(remote, { kind: "backend_status", status }, id);
       return;
     }
     case "ask_config":
-      turn.send(remote, { kind: "config", config: turn.rules.config }, id);
+      step.send(remote, { kind: "config", config: step.rules.config }, id);
       return;
     case "add_node":
-      copyInfo(turn, remote, message.info);
-      answerAdd(turn, remote, id);
+      copyInfo(step, remote, message.info);
+      respondToAddNode(step, remote, id);
       return;
     case "request_info":
-      turn.tellInfo(remote, id);
+      step.sendInfo(remote, id);
       return;
     case "join_coordinator":
-      turn.send(remote, { kind: turn.isTrueLeader ? "accept" : "reject" }, id);
+      step.send(remote, { kind: step.isConfirmedLeader ? "accept" : "reject" }, id);
       return;
     case "beacon":
-      receiveBeacon(turn, remote, id, message);
+      receiveBeacon(step, remote, id, message);
       return;
     case "unreadable":
-      logUnreadable(turn, remote, message);
+      logUnreadable(step, remote, message);
       return;
     default:
       // Late responses and obsolete messages.
@@ -267,39 +293,45 @@ function receiveAnywhere(turn: Turn, remote: Remote, id: number, message: Receiv
 
 type BeaconMessage = Extract<ReceivedMessage, { readonly kind: "beacon" }>;
 
-function copyBeacon(turn: Turn, remote: Remote, { beacon }: BeaconMessage): void {
+function copyBeacon(step: ElectionStep, remote: Remote, { beacon }: BeaconMessage): void {
   remote.state = beacon.state;
-  remote.stateSince = turn.now - beacon.stateAge * 1000;
-  noteAge(turn, remote, beacon.startupAge);
+  remote.stateSince = step.now - beacon.stateAge * 1000;
+  recordUptime(step, remote, beacon.startupAge);
   remote.quorumStatus = beacon.quorumStatus;
   remote.aliveNodeCount = beacon.aliveNodeCount;
   remote.escalated = beacon.escalated;
 }
 
-function receiveBeacon(turn: Turn, remote: Remote, id: number, message: BeaconMessage): void {
-  const { node, rules } = turn;
+function receiveBeacon(
+  step: ElectionStep,
+  remote: Remote,
+  id: number,
+  message: BeaconMessage,
+): void {
+  const { node, rules } = step;
   if (node.leader === undefined) return;
   if (node.leader !== remote.id) {
-    turn.broadcastService("split_brain", id);
+    step.broadcastService("split_brain", id);
     return;
   }
-  copyBeacon(turn, remote, message);
+  copyBeacon(step, remote, message);
   if (rules.lease !== undefined) {
     const { promise } = node;
-    const isBound = promise !== undefined && promise.to !== remote.id && turn.now < promise.until;
-    const isYoung = turn.since(node.startedAt) < rules.lease.promiseMs;
+    const isPromised =
+      promise !== undefined && promise.to !== remote.id && step.now < promise.until;
+    const justStarted = step.since(node.startedAt) < rules.lease.promiseMs;
     // Do not respond: a promise to another leader may still be in effect.
-    if (isBound || isYoung || node.state !== "STANDBY") return;
-    node.promise = { to: remote.id, until: turn.now + rules.lease.promiseMs };
+    if (isPromised || justStarted || node.state !== "STANDBY") return;
+    node.promise = { to: remote.id, until: step.now + rules.lease.promiseMs };
   }
-  turn.tellInfo(remote, id);
+  step.sendInfo(remote, id);
 }
 
 function logUnreadable(
-  turn: Turn,
+  step: ElectionStep,
   remote: Remote,
-  { letter, body }: Extract<ReceivedMessage, { readonly kind: "unreadable" }>,
+  { type, body }: Extract<ReceivedMessage, { readonly kind: "unreadable" }>,
 ): void {
-  const what = `packet "${letter}" of ${body.length} bytes`;
-  turn.log("WARNING", `unable to read a ${what} from "${turn.nameOf(remote)}"`);
+  const what = `packet "${type}" of ${body.length} bytes`;
+  step.log("WARNING", `unable to read a ${what} from "${step.nameOf(remote)}"`);
 }

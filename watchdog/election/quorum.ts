@@ -2,7 +2,7 @@
 
 import type { QuorumStatus, StateName } from "../protocol/states.ts";
 
-export type QuorumFacts = {
+export type QuorumConfig = {
   /** The number of other nodes that are members. */
   readonly remotes: number;
   /** enable_consensus_with_half_votes. */
@@ -10,21 +10,21 @@ export type QuorumFacts = {
 };
 
 /** The number of standbys with which the leader has exactly half of the nodes, or the smallest majority. */
-const standbysWanted = ({ remotes }: QuorumFacts): number => Math.trunc(remotes / 2);
+const standbysRequired = ({ remotes }: QuorumConfig): number => Math.trunc(remotes / 2);
 
 /** `standbys` is the number of this leader's standbys. */
-export function quorumStatus(quorumFacts: QuorumFacts, standbys: number): QuorumStatus {
-  const wanted = standbysWanted(quorumFacts);
-  if (standbys !== wanted) return standbys > wanted ? 1 : -1;
+export function quorumStatus(quorumConfig: QuorumConfig, standbys: number): QuorumStatus {
+  const required = standbysRequired(quorumConfig);
+  if (standbys !== required) return standbys > required ? 1 : -1;
   // With an even number of other nodes, half of these and the leader are a majority.
-  if (quorumFacts.remotes % 2 === 0) return 1;
-  return quorumFacts.halfVotes ? 0 : -1;
+  if (quorumConfig.remotes % 2 === 0) return 1;
+  return quorumConfig.halfVotes ? 0 : -1;
 }
 
 /** The number of nodes that must agree on a failover, including the leader. */
-export function votesNeeded(quorumFacts: QuorumFacts): number {
-  const isEvenCluster = quorumFacts.remotes % 2 === 1;
-  return standbysWanted(quorumFacts) + 1 + (isEvenCluster && !quorumFacts.halfVotes ? 1 : 0);
+export function votesNeeded(quorumConfig: QuorumConfig): number {
+  const isEvenCluster = quorumConfig.remotes % 2 === 1;
+  return standbysRequired(quorumConfig) + 1 + (isEvenCluster && !quorumConfig.halfVotes ? 1 : 0);
 }
 
 /** The properties of a leader that are compared when there are two. */

@@ -14,7 +14,7 @@ import {
   STATUS_NUMBERS,
   unreplacedPrimary,
 } from "../../core/base/state.ts";
-import { ORDER_WAIT_MS, type RequestDetails } from "../../core/cluster/control.ts";
+import { ADMIN_WAIT_MS, type RequestDetails } from "../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import {
   type DetachedPrimary,
@@ -36,7 +36,7 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
   const flags =
     (details.switchover ? REQUEST_FLAGS.switchover : 0) |
     (details.confirmed ? REQUEST_FLAGS.confirmed : 0) |
-    (details.again ? REQUEST_FLAGS.update : 0);
+    (details.isRevote ? REQUEST_FLAGS.update : 0);
   switch (request.kind) {
     case "detach":
       return { name: "DEGENERATE_BACKEND_REQUEST", flags, nodes: request.nodes };
@@ -46,8 +46,8 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
       return { name: "PROMOTE_BACKEND_REQUEST", flags, nodes: [request.node] };
     case "switchover": {
       // The request names the new primary, with a flag for the switchover.
-      const meant = flags | REQUEST_FLAGS.switchover | REQUEST_FLAGS.promote;
-      return { name: "DEGENERATE_BACKEND_REQUEST", flags: meant, nodes: [request.node] };
+      const switchoverFlags = flags | REQUEST_FLAGS.switchover | REQUEST_FLAGS.promote;
+      return { name: "DEGENERATE_BACKEND_REQUEST", flags: switchoverFlags, nodes: [request.node] };
     }
     case "quarantine":
     case "restore":
@@ -59,7 +59,7 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
   }
 }
 
-const ORDER_RETRIED_MS = 7500;
+const ADMIN_RETRY_WINDOW_MS = 7500;
 
 /**
  * Whether to stop retrying. An admin command that no leader accepts must fail before it is
@@ -67,7 +67,7 @@ const ORDER_RETRIED_MS = 7500;
  */
 export function isOverdue({ isAwaited, gracefully }: RequestDetails, elapsedMs: number): boolean {
   if (isAwaited !== true || gracefully === true) return false;
-  return elapsedMs >= ORDER_RETRIED_MS && elapsedMs < ORDER_WAIT_MS;
+  return elapsedMs >= ADMIN_RETRY_WINDOW_MS && elapsedMs < ADMIN_WAIT_MS;
 }
 
 /** Converts a cluster decision to control plane requests. */
@@ -96,7 +96,7 @@ export function requestsOf(
 }
 
 /** Whether the local status reflects the request. `former` was the primary at request time. */
-export function isCarriedOut(
+export function isApplied(
   { name, nodes, flags }: Call,
   state: ClusterState,
   former: NodeId | undefined,
@@ -106,8 +106,8 @@ export function isCarriedOut(
     name === "DEGENERATE_BACKEND_REQUEST" && (flags & REQUEST_FLAGS.promote) !== 0;
   // failover_command may promote another node than the named one, or none.
   if (isSwitchover && former !== undefined && state.nodes[former]?.status === "down") return true;
-  const every = (holds: (node: BackendNode) => boolean) =>
-    nodes.every((id) => state.nodes.some((node) => node.id === id && holds(node)));
+  const every = (predicate: (node: BackendNode) => boolean) =>
+    nodes.every((id) => state.nodes.some((node) => node.id === id && predicate(node)));
   if (isSwitchover || name === "PROMOTE_BACKEND_REQUEST")
     return every(({ id }) => id === state.primary);
   return every(name === "FAILBACK_REQUEST" ? isLive : ({ status }) => status === "down");
@@ -120,14 +120,14 @@ export function isCarriedOut(
 export const needsConfirmation = ({ name }: Call, { gracefully }: RequestDetails): boolean =>
   name === "FAILBACK_REQUEST" || gracefully === true;
 
-const FUNCTION_WORDS: { readonly [F in FailoverFunction]: string } = {
+const FUNCTION_LABELS: { readonly [F in FailoverFunction]: string } = {
   DEGENERATE_BACKEND_REQUEST: "degenerate backend",
   FAILBACK_REQUEST: "failback",
   PROMOTE_BACKEND_REQUEST: "promote backend",
 };
 
 /** The log message about the decision. */
-export function verdictText(
+export function decisionMessage(
   { name, nodes }: Call,
   result: FailoverResult,
   details: RequestDetails,
@@ -135,20 +135,20 @@ export function verdictText(
 ): string {
   const count = `${nodes.length} node(s) from pid [${pid}]`;
   const one = `node_id: ${nodes.join(", ")} from pid [${pid}]`;
-  const words = FUNCTION_WORDS[name];
+  const label = FUNCTION_LABELS[name];
   switch (result) {
     case "WILL_BE_DONE":
-      return `${words} request for ${count}, will be handled by watchdog`;
+      return `${label} request for ${count}, will be handled by watchdog`;
     case "NO_QUORUM":
     case "CONSENSUS_MAY_FAIL":
-      if (name === "DEGENERATE_BACKEND_REQUEST" && !details.again) {
-        return `${words} request for ${count}, is changed to quarantine node request by watchdog`;
+      if (name === "DEGENERATE_BACKEND_REQUEST" && !details.isRevote) {
+        return `${label} request for ${count}, is changed to quarantine node request by watchdog`;
       }
-      return `${words} request for ${one}, is canceled because watchdog does not hold quorum`;
+      return `${label} request for ${one}, is canceled because watchdog does not hold quorum`;
     case "BUILDING_CONSENSUS":
-      return `${words} request for ${one}, will be handled by watchdog, which is building consensus for request`;
+      return `${label} request for ${one}, will be handled by watchdog, which is building consensus for request`;
     default:
-      return `${words} request for ${one}, is canceled by other pgpool (${result})`;
+      return `${label} request for ${one}, is canceled by other pgpool (${result})`;
   }
 }
 
@@ -156,7 +156,7 @@ export function verdictText(
 export const kindOf = (status: NodeStatus): string => (status === "up" ? "waiting" : status);
 
 /** The status code sent to peers. A quarantine is local. */
-const toldStatus = (status: NodeStatus): number =>
+const reportedStatus = (status: NodeStatus): number =>
   status === "quarantine" ? STATUS_NUMBERS.waiting : STATUS_NUMBERS[status];
 
 /**
@@ -170,7 +170,7 @@ export function viewOf(
 ): BackendView {
   return {
     status: {
-      statuses: state.nodes.map(({ status }) => toldStatus(status)),
+      statuses: state.nodes.map(({ status }) => reportedStatus(status)),
       primary: state.primary ?? (isSearched ? -1 : -2),
       ...(detached && (state.ongoing === "failover" ? { detached } : { unreplaced: detached })),
     },
@@ -185,11 +185,13 @@ export function viewOf(
  */
 export function detachmentOf(
   state: ClusterState,
-  heard: DetachedPrimary | undefined,
+  reported: DetachedPrimary | undefined,
 ): DetachedPrimary | undefined {
   const lost = unreplacedPrimary(state);
   if (lost === undefined) return undefined;
-  return heard?.node === lost.id ? heard : { node: lost.id, byOperator: lost.isRetired === true };
+  return reported?.node === lost.id
+    ? reported
+    : { node: lost.id, byOperator: lost.isRetired === true };
 }
 
 /** A fingerprint that changes whenever peers need a status update. */
@@ -199,21 +201,21 @@ export function summaryOf(state: ClusterState): string {
 }
 
 /** Builds the request that applies a peer's backend status. */
-export function adoptionOf(
+export function syncRequestOf(
   state: ClusterState,
-  told: BackendView["status"],
+  reported: BackendView["status"],
 ): Extract<FailoverRequest, { readonly kind: "adopt" }> {
-  const own = {
+  const local = {
     statuses: state.nodes.map(({ status }) => STATUS_NUMBERS[status]),
     quarantined: [],
     primary: state.primary ?? -1,
   };
-  const sync = syncBackends(own, told, state.mode === "streaming_replication");
+  const sync = syncBackends(local, reported, state.mode === "streaming_replication");
   const statuses = new Map(sync.statuses.map((status, id) => [nodeId(id), status]));
-  const lost = told.detached ?? told.unreplaced;
+  const lost = reported.detached ?? reported.unreplaced;
   // This pgpool may have found the next primary already.
   if (lost !== undefined && statuses.get(nodeId(sync.primary)) !== "waiting") {
-    const ongoing = told.detached && ({ ongoing: "failover" } as const);
+    const ongoing = reported.detached && ({ ongoing: "failover" } as const);
     const search = { isSearching: true, lostPrimary: nodeId(lost.node), ...ongoing };
     return { kind: "adopt", statuses, primary: undefined, ...search };
   }

@@ -138,12 +138,12 @@ export function heartbeatTargets(config: Config): readonly HeartbeatTarget[] {
 const HEARTBEAT_PORT = 9694;
 
 /** The addresses at which this node receives heartbeats. Undefined stands for all addresses. */
-export function heartbeatPlaces(config: Config): {
+export function heartbeatListenAddresses(config: Config): {
   readonly hosts: readonly (string | undefined)[];
   readonly port: number;
 } {
-  const own = config.heartbeats.find(({ id }) => id === config.pgpoolNodeId);
-  const port = config.wd_heartbeat_listen_port || own?.port || HEARTBEAT_PORT;
+  const local = config.heartbeats.find(({ id }) => id === config.pgpoolNodeId);
+  const port = config.wd_heartbeat_listen_port || local?.port || HEARTBEAT_PORT;
   const hosts = listOf(config.wd_heartbeat_listen_addresses, ",").filter((host) => host !== "*");
   return { hosts: hosts.length > 0 ? hosts : [undefined], port };
 }

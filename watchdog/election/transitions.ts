@@ -7,7 +7,7 @@
 import type { StateName } from "../protocol/states.ts";
 
 /** `any` matches states that have no specific row. */
-export type Row<State extends string> = readonly [
+export type TransitionRow<State extends string> = readonly [
   state: State | "any",
   event: string,
   next: State | "stays",
@@ -76,19 +76,19 @@ export const TRANSITIONS = [
   ["any", "an election is wanted", "JOINING"],
   ["any", "its network is down", "IN NETWORK TROUBLE"],
   ["any", "its life check reports it dead", "LOST"],
-] as const satisfies readonly Row<StateName>[];
+] as const satisfies readonly TransitionRow<StateName>[];
 
 /** Finds the row for a state and an event; undefined where nothing changes. */
-export function finderIn<const Rows extends readonly Row<string>[]>(
+export function createLookup<const Rows extends readonly TransitionRow<string>[]>(
   rows: Rows,
 ): (state: string, event: Rows[number][1]) => Rows[number] | undefined {
   const byState = new Map<string, Map<string, Rows[number]>>();
   for (const row of rows) {
-    const own = byState.get(row[0]) ?? new Map<string, Rows[number]>();
-    byState.set(row[0], own.set(row[1], row));
+    const byEvent = byState.get(row[0]) ?? new Map<string, Rows[number]>();
+    byState.set(row[0], byEvent.set(row[1], row));
   }
   return (state, event) => byState.get(state)?.get(event) ?? byState.get("any")?.get(event);
 }
 
 export type Event = (typeof TRANSITIONS)[number][1];
-export const transitionOf = finderIn(TRANSITIONS);
+export const transitionOf = createLookup(TRANSITIONS);

@@ -3,12 +3,11 @@
  * messages, track responses and change state.
  */
 
-import { authSum, nodeClaim } from "../protocol/auth_key.ts";
+import { authHash, nodeClaim } from "../protocol/auth_key.ts";
 import type { NodeInfo } from "../protocol/bodies.ts";
 import { isActive, type QuorumStatus, type StateName, stateNumber } from "../protocol/states.ts";
 import type { Service, WatchdogMessage } from "../protocol/wire.ts";
 import type {
-  Answer,
   Command,
   CommandPurpose,
   Notice,
@@ -16,9 +15,10 @@ import type {
   Watchdog,
   WatchdogEffect,
   WatchdogNode,
+  WatchdogResponse,
   WatchdogRules,
 } from "./node.ts";
-import { type QuorumFacts, quorumStatus, votesNeeded } from "./quorum.ts";
+import { type QuorumConfig, quorumStatus, votesNeeded } from "./quorum.ts";
 import { type Event, transitionOf } from "./transitions.ts";
 
 /** In seconds, following Pgpool-II's watchdog. */
@@ -39,12 +39,12 @@ export const TIMES = {
   redial: 10,
   dialPause: 1,
   functionReply: 5,
-  leaderSilentAsk: 20,
-  leaderSilentGiveUp: 30,
-  recoverySay: 5,
-  recoveryHold: 30,
-  recoverySilence: 60,
-  recoveryNewborn: 4,
+  leaderPoll: 20,
+  leaderTimeout: 30,
+  recoveryResend: 5,
+  recoveryBlock: 30,
+  legacyRecoveryBlock: 60,
+  recoveryStartupGrace: 4,
   sameService: 5,
 } as const;
 /** Missed beacons or send failures tolerated before a node is marked lost. */
@@ -52,7 +52,7 @@ export const MISSES_MAX = 3;
 
 const ID_RANGE = 2 ** 24;
 
-export class Turn {
+export class ElectionStep {
   readonly rules: WatchdogRules;
   readonly now: number;
   readonly node: WatchdogNode;
@@ -69,7 +69,7 @@ export class Turn {
   }
 
   /** Whether this node is the leader, and no other node has objected. */
-  get isTrueLeader(): boolean {
+  get isConfirmedLeader(): boolean {
     return this.node.state === "LEADER" && this.node.leader === this.self;
   }
 
@@ -95,7 +95,7 @@ export class Turn {
     return at === undefined ? Number.POSITIVE_INFINITY : this.now - at;
   }
 
-  act(effect: WatchdogEffect): void {
+  emit(effect: WatchdogEffect): void {
     this.effects.push(effect);
   }
 
@@ -107,7 +107,7 @@ export class Turn {
     this.effects.push({ kind: "notify", notice });
   }
 
-  answer(client: number, answer: Answer): void {
+  answer(client: number, answer: WatchdogResponse): void {
     this.effects.push({ kind: "answer", client, answer });
   }
 
@@ -142,7 +142,7 @@ export class Turn {
     for (const remote of this.remotes) if (isReachable(remote)) this.send(remote, message, id);
   }
 
-  tellInfo(to: Remote, id?: number): void {
+  sendInfo(to: Remote, id?: number): void {
     this.send(to, { kind: "node_info", info: this.info() }, id);
   }
 
@@ -150,11 +150,11 @@ export class Turn {
    * Only the leader sends NODE INFO to LOADING nodes, because Pgpool-II 4.3.5 leaves LOADING on the
    * first one. They request it later.
    */
-  tellInfoToAll(): void {
+  broadcastInfo(): void {
     const message = { kind: "node_info", info: this.info() } as const;
     const id = this.nextId();
     for (const remote of this.remotes) {
-      const isLoading = isLoadingNow(this, remote) && !this.isTrueLeader;
+      const isLoading = isLoadingNow(this, remote) && !this.isConfirmedLeader;
       if (isReachable(remote) && !isLoading) this.send(remote, message, id);
     }
   }
@@ -194,7 +194,7 @@ export class Turn {
       aliveNodeCount: node.standbys.length,
       escalated: node.escalated,
       lifecheckStarted: node.lifecheckStarted,
-      authKey: rules.authKey === "" ? undefined : authSum(rules.authKey, claim),
+      authKey: rules.authKey === "" ? undefined : authHash(rules.authKey, claim),
     };
   }
 
@@ -221,11 +221,11 @@ export class Turn {
     this.node.commands = [...this.node.commands, command];
   }
 
-  forget(command: Command): void {
+  removeCommand(command: Command): void {
     this.node.commands = this.node.commands.filter(({ id }) => id !== command.id);
   }
 
-  replace(command: Command): void {
+  updateCommand(command: Command): void {
     this.node.commands = this.node.commands.map((each) =>
       each.id === command.id ? command : each,
     );
@@ -236,14 +236,14 @@ export class Turn {
   }
 
   /** Shortens the timer to this time, if it would end later. */
-  hurryTimer(seconds: number): void {
+  shortenTimer(seconds: number): void {
     const at = this.now + seconds * 1000;
     this.node.timerAt = Math.min(this.node.timerAt ?? at, at);
   }
 
   // ---------------------------------------------------------------- quorum
 
-  get quorumFacts(): QuorumFacts {
+  get quorumConfig(): QuorumConfig {
     // With a lease the majority is more than half of all configured nodes, else there could be two.
     const { lease, halfVotes } = this.rules;
     if (lease !== undefined) return { remotes: this.remotes.length, halfVotes: false };
@@ -252,20 +252,21 @@ export class Turn {
   }
 
   get votesNeeded(): number {
-    return votesNeeded(this.quorumFacts);
+    return votesNeeded(this.quorumConfig);
   }
 
   currentQuorum(): QuorumStatus {
     const { lease } = this.rules;
     const { standbys, promise, startedAt } = this.node;
-    if (lease === undefined) return quorumStatus(this.quorumFacts, standbys.length);
+    if (lease === undefined) return quorumStatus(this.quorumConfig, standbys.length);
     // A promise made before a restart may still be in effect, so wait until it would have expired.
-    const isBound = promise !== undefined && promise.to !== this.self && this.now < promise.until;
-    if (isBound || this.since(startedAt) < lease.promiseMs) return -1;
+    const isPromised =
+      promise !== undefined && promise.to !== this.self && this.now < promise.until;
+    if (isPromised || this.since(startedAt) < lease.promiseMs) return -1;
     const confirmed = standbys.filter(
       (id) => this.since(this.remote(id)?.confirmedAt) < lease.leaseMs,
     );
-    return quorumStatus(this.quorumFacts, confirmed.length);
+    return quorumStatus(this.quorumConfig, confirmed.length);
   }
 
   dropStandby(id: number): void {
@@ -280,12 +281,12 @@ export class Turn {
   // ---------------------------------------------------------------- states
 
   /** Applies `event` to the transition table, and sends the row's response to `requester`. */
-  meet(event: Event, asker?: { readonly remote: Remote; readonly id: number }): void {
+  transition(event: Event, requester?: { readonly remote: Remote; readonly id: number }): void {
     const row = transitionOf(this.node.state, event);
     if (row === undefined) return;
     const [, , next, answer] = row;
-    if (answer !== undefined && asker !== undefined) {
-      this.send(asker.remote, { kind: answer }, asker.id);
+    if (answer !== undefined && requester !== undefined) {
+      this.send(requester.remote, { kind: answer }, requester.id);
     }
     if (next !== "stays") this.#enter(next);
   }
@@ -299,21 +300,21 @@ export class Turn {
     node.since = this.now;
     // Commands of the previous state are dropped.
     node.commands = node.commands.filter(({ purpose }) => "client" in purpose);
-    const entry = ENTRIES[state];
-    entry?.first?.(this);
-    if (entry?.asks !== undefined) {
-      const { purpose, message, whom, seconds } = entry.asks;
-      this.command({ kind: purpose }, { kind: message }, whom(this), seconds);
+    const entry = ENTRY_ACTIONS[state];
+    entry?.onEnter?.(this);
+    if (entry?.request !== undefined) {
+      const { purpose, message, targets, seconds } = entry.request;
+      this.command({ kind: purpose }, { kind: message }, targets(this), seconds);
     }
     if (entry?.seconds !== undefined) this.startTimer(entry.seconds);
-    this.tellInfoToAll();
+    this.broadcastInfo();
   }
 
   #leaveLeadership(): void {
     const { node } = this;
     if (node.escalated) {
       node.escalated = false;
-      this.act({ kind: "de_escalate" });
+      this.emit({ kind: "de_escalate" });
     }
     if (node.leader === this.self) node.leader = undefined;
     node.standbys = [];
@@ -329,91 +330,91 @@ export class Turn {
   dial(remote: Remote): void {
     remote.outbound = "dialling";
     remote.dialledAt = this.now;
-    this.act({ kind: "dial", node: remote.id });
+    this.emit({ kind: "dial", node: remote.id });
   }
 }
 
-type Entry = {
-  readonly first?: (turn: Turn) => void;
+type EntryAction = {
+  readonly onEnter?: (step: ElectionStep) => void;
   /** The state ends when this request completes or the timer fires. */
-  readonly asks?: {
+  readonly request?: {
     readonly purpose: "request_info" | "stand" | "declare" | "join";
     readonly message:
       | "request_info"
       | "stand_for_coordinator"
       | "declare_coordinator"
       | "join_coordinator";
-    readonly whom: (turn: Turn) => readonly Remote[];
+    readonly targets: (step: ElectionStep) => readonly Remote[];
     readonly seconds: number;
   };
   /** The state's timeout. */
   readonly seconds?: number;
 };
 
-const active = (turn: Turn) => turn.active();
+const active = (step: ElectionStep) => step.active();
 
-export const ENTRIES: { readonly [State in StateName]?: Entry } = {
-  LOADING: { first: introduce, seconds: TIMES.elect },
+export const ENTRY_ACTIONS: { readonly [State in StateName]?: EntryAction } = {
+  LOADING: { onEnter: sendAddNode, seconds: TIMES.elect },
   JOINING: {
-    first: lookForOthers,
-    asks: {
+    onEnter: connectToPeers,
+    request: {
       purpose: "request_info",
       message: "request_info",
-      whom: (turn) => turn.remotes.filter(isReachable),
+      targets: (step) => step.remotes.filter(isReachable),
       seconds: TIMES.electionReply,
     },
     seconds: TIMES.elect,
   },
   INITIALIZING: { seconds: TIMES.initialize },
   "STANDING FOR LEADER": {
-    asks: {
+    request: {
       purpose: "stand",
       message: "stand_for_coordinator",
-      whom: active,
+      targets: active,
       seconds: TIMES.electionReply,
     },
     seconds: TIMES.elect,
   },
   "PARTICIPATING IN ELECTION": { seconds: TIMES.elect },
   LEADER: {
-    first: beginToLead,
-    asks: {
+    onEnter: enterLeader,
+    request: {
       purpose: "declare",
       message: "declare_coordinator",
-      whom: active,
+      targets: active,
       seconds: TIMES.electionReply,
     },
     seconds: TIMES.firstBeacon,
   },
   STANDBY: {
-    first: beginToFollow,
-    asks: {
+    onEnter: enterStandby,
+    request: {
       purpose: "join",
       message: "join_coordinator",
-      whom: ({ leader }) => (leader === undefined ? [] : [leader]),
+      targets: ({ leader }) => (leader === undefined ? [] : [leader]),
       seconds: TIMES.reply,
     },
     seconds: TIMES.standbyCheck,
   },
   "NETWORK ISOLATION": { seconds: TIMES.isolation },
-  LOST: { first: giveUp },
-  "IN NETWORK TROUBLE": { first: giveUp },
+  LOST: { onEnter: enterFatalState },
+  "IN NETWORK TROUBLE": { onEnter: enterFatalState },
 };
 
-function introduce(turn: Turn): void {
-  for (const remote of turn.remotes) {
+function sendAddNode(step: ElectionStep): void {
+  for (const remote of step.remotes) {
     if (remote.state !== "DEAD" || !isReachable(remote)) continue;
     remote.state = "ADD MESSAGE SENT";
-    turn.send(remote, { kind: "add_node", info: turn.info() });
+    step.send(remote, { kind: "add_node", info: step.info() });
   }
 }
 
-function lookForOthers(turn: Turn): void {
-  turn.node.leader = undefined;
-  for (const remote of turn.remotes) turn.dialUnconnected(remote);
+function connectToPeers(step: ElectionStep): void {
+  step.node.leader = undefined;
+  for (const remote of step.remotes) step.dialUnconnected(remote);
 }
 
-function beginToLead({ node, rules }: Turn): void {
+function enterLeader({ node, rules }: ElectionStep): void {
   node.leader = undefined;
   node.mayStillLead = false;
   node.priority = rules.self.priority;
@@ -423,19 +424,19 @@ function beginToLead({ node, rules }: Turn): void {
   }
 }
 
-function beginToFollow({ node, rules, leader, now }: Turn): void {
+function enterStandby({ node, rules, leader, now }: ElectionStep): void {
   node.priority = rules.self.priority;
   // Restart the leader timeout.
   if (leader !== undefined) leader.receivedAt = Math.max(leader.receivedAt, now);
 }
 
-function giveUp(turn: Turn): void {
-  turn.fatal(`this watchdog node is ${turn.node.state.toLowerCase()}`);
+function enterFatalState(step: ElectionStep): void {
+  step.fatal(`this watchdog node is ${step.node.state.toLowerCase()}`);
 }
 
 /** Whether the node is in LOADING, which lasts only a limited time. */
-const isLoadingNow = (turn: Turn, { state, stateSince }: Remote): boolean =>
-  state === "LOADING" && turn.since(stateSince) <= (TIMES.elect + 1) * 1000;
+const isLoadingNow = (step: ElectionStep, { state, stateSince }: Remote): boolean =>
+  state === "LOADING" && step.since(stateSince) <= (TIMES.elect + 1) * 1000;
 
 export const isReachable = ({ outbound, inbound }: Remote): boolean =>
   outbound === "open" || inbound === "open";

@@ -3,7 +3,7 @@
  * timeout. Responses have few fields and encode numbers as strings.
  */
 
-import type { Change, Condition, Contents, StoreAnswer, StoreRequest } from "./store.ts";
+import type { Change, Condition, Contents, StoreRequest, StoreResponse } from "./store.ts";
 
 export type EtcdSettings = {
   /** `http://host:2379`, `https://host:2379`. */
@@ -22,10 +22,10 @@ export type EtcdSettings = {
 };
 
 /** Per endpoint. */
-const ANSWER_MS = 1000;
+const REQUEST_TIMEOUT_MS = 1000;
 /** Longer, because etcd's password hashing is slow. */
-const LOGIN_MS = 2000;
-const WATCH_PAUSE_MS = 500;
+const LOGIN_TIMEOUT_MS = 2000;
+const WATCH_RETRY_MS = 500;
 
 /** The gateway leaves out fields that are zero, false or empty. */
 type Json = {
@@ -70,8 +70,8 @@ const NOT_FOUND = 5;
 
 export class EtcdClient {
   readonly #settings: EtcdSettings;
-  readonly #end: string;
-  #at = 0;
+  readonly #rangeEnd: string;
+  #endpointIndex = 0;
   #token: string | undefined;
   /** Shared by concurrent requests. */
   #login: Promise<void> | undefined;
@@ -79,19 +79,19 @@ export class EtcdClient {
   constructor(settings: EtcdSettings) {
     this.#settings = settings;
     // The end of the key range: the character after the slash is 0.
-    this.#end = `${settings.prefix.slice(0, -1)}0`;
+    this.#rangeEnd = `${settings.prefix.slice(0, -1)}0`;
   }
 
   /** Never rejects. */
-  async ask(request: StoreRequest): Promise<StoreAnswer> {
+  async send(request: StoreRequest): Promise<StoreResponse> {
     try {
-      return await this.#answerTo(request);
+      return await this.#execute(request);
     } catch (error) {
       return { kind: "failed", why: reasonOf(error) };
     }
   }
 
-  async #answerTo(request: StoreRequest): Promise<StoreAnswer> {
+  async #execute(request: StoreRequest): Promise<StoreResponse> {
     switch (request.kind) {
       case "grant": {
         const { ID, TTL } = await this.#call("lease/grant", { TTL: String(request.seconds) }, "ID");
@@ -102,8 +102,8 @@ export class EtcdClient {
         return { kind: "renewed", seconds: Number((result as Json | undefined)?.TTL ?? 0) };
       }
       case "write": {
-        const read = { request_range: { key: this.#key(""), range_end: base64(this.#end) } };
-        const answer = await this.#call(
+        const read = { request_range: { key: this.#key(""), range_end: base64(this.#rangeEnd) } };
+        const json = await this.#call(
           "kv/txn",
           {
             compare: request.conditions.map((condition) => this.#compare(condition)),
@@ -114,8 +114,8 @@ export class EtcdClient {
         );
         return {
           kind: "written",
-          isDone: answer.succeeded === true,
-          contents: this.#contentsOf(answer),
+          isDone: json.succeeded === true,
+          contents: this.#contentsOf(json),
         };
       }
     }
@@ -135,7 +135,7 @@ export class EtcdClient {
     while (!signal.aborted) {
       const endpoint = this.#endpoint;
       try {
-        const range = { key: this.#key(""), range_end: base64(this.#end) };
+        const range = { key: this.#key(""), range_end: base64(this.#rangeEnd) };
         const response = await this.#fetch(endpoint, "watch", { create_request: range }, signal);
         if (response.body === null || !response.ok) throw await errorOf(response);
         for await (const chunk of response.body) {
@@ -147,14 +147,14 @@ export class EtcdClient {
         // Missed changes are found when the member reads all keys again.
       }
       if (signal.aborted) return;
-      if (endpoint === this.#endpoint) this.#at++;
-      await new Promise((resolve) => setTimeout(resolve, WATCH_PAUSE_MS));
+      if (endpoint === this.#endpoint) this.#endpointIndex++;
+      await new Promise((resolve) => setTimeout(resolve, WATCH_RETRY_MS));
     }
   }
 
   get #endpoint(): string {
     const { endpoints } = this.#settings;
-    return endpoints[this.#at % endpoints.length] ?? "";
+    return endpoints[this.#endpointIndex % endpoints.length] ?? "";
   }
 
   /**
@@ -165,23 +165,24 @@ export class EtcdClient {
     const { endpoints } = this.#settings;
     let last: unknown;
     for (let tries = 0; tries <= endpoints.length; tries++) {
-      const at = this.#at;
+      const at = this.#endpointIndex;
       try {
         const response = await this.#fetch(this.#endpoint, method, body);
         if (!response.ok) throw await errorOf(response);
-        const answer = (await response.json()) as Json;
-        if (field === undefined || answer[field] !== undefined) return answer;
+        const json = (await response.json()) as Json;
+        if (field === undefined || json[field] !== undefined) return json;
         throw (
-          errorIn(answer) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`)
+          errorIn(json) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`)
         );
       } catch (error) {
         last = error;
         const code = error instanceof EtcdError ? error.code : undefined;
-        const isOld = error instanceof EtcdError && OLD_TOKEN.test(error.message);
-        const isLoggedOut = this.#settings.user !== "" && (code === UNAUTHENTICATED || isOld);
+        const isTokenStale = error instanceof EtcdError && OLD_TOKEN.test(error.message);
+        const isLoggedOut =
+          this.#settings.user !== "" && (code === UNAUTHENTICATED || isTokenStale);
         if (isLoggedOut) this.#token = undefined;
         else if (code === NOT_FOUND || code === INVALID) break;
-        else if (this.#at === at) this.#at++;
+        else if (this.#endpointIndex === at) this.#endpointIndex++;
       }
     }
     throw last;
@@ -199,12 +200,17 @@ export class EtcdClient {
       });
       await this.#login;
     }
-    return await this.#post(endpoint, method, body, signal ?? AbortSignal.timeout(ANSWER_MS));
+    return await this.#post(
+      endpoint,
+      method,
+      body,
+      signal ?? AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+    );
   }
 
   async #logIn(endpoint: string): Promise<void> {
     const { user: name, password } = this.#settings;
-    const signal = AbortSignal.timeout(LOGIN_MS);
+    const signal = AbortSignal.timeout(LOGIN_TIMEOUT_MS);
     const response = await this.#post(endpoint, "auth/authenticate", { name, password }, signal);
     if (!response.ok) throw await errorOf(response);
     this.#token = String(((await response.json()) as Json).token);
@@ -248,13 +254,13 @@ export class EtcdClient {
     return { request_put: { key, value: base64(value), lease: lease ?? "0" } };
   }
 
-  #contentsOf(answer: Json): Contents {
-    const responses = (answer.responses ?? []) as readonly Json[];
+  #contentsOf(json: Json): Contents {
+    const responses = (json.responses ?? []) as readonly Json[];
     const range = responses.at(-1)?.response_range as Json | undefined;
     const kvs = (range?.kvs ?? []) as readonly Json[];
     const { prefix } = this.#settings;
     return {
-      revision: Number((answer.header as Json | undefined)?.revision ?? 0),
+      revision: Number((json.header as Json | undefined)?.revision ?? 0),
       entries: kvs.map(({ key, value, mod_revision }) => ({
         key: text(key).slice(prefix.length),
         value: text(value),

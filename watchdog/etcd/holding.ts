@@ -13,19 +13,19 @@ import { KEYS, type Store } from "./store.ts";
  * Clients are unblocked after this many lease TTLs without etcd. By then the recovery record has
  * expired.
  */
-const HOLD_LEASES = 4;
+const BLOCK_LEASES = 4;
 /** Extra time for peers to write their records. */
-const ANSWER_MS = 5000;
+const RESPONSE_GRACE_MS = 5000;
 
 // ---------------------------------------------------------------- local recovery
 
 export function startRecovery(step: Step, client: number, number: number): void {
-  const { placed, node, self } = step;
-  if (placed === undefined) {
+  const { registration, node, self } = step;
+  if (registration === undefined) {
     step.answer(client, { kind: "in_transition" });
     return;
   }
-  if (placed.store.recovery !== undefined || node.recovery?.isOver === false) {
+  if (registration.store.recovery !== undefined || node.recovery?.isOver === false) {
     step.answer(client, { kind: "bad" });
     return;
   }
@@ -36,12 +36,12 @@ export function startRecovery(step: Step, client: number, number: number): void 
   );
 }
 
-export function startedRecovery(step: Step, client: number, number: number): void {
-  const deadline = step.now + Math.max(0, step.rules.recoveryTimeoutS) * 1000 + ANSWER_MS;
+export function onRecoveryStarted(step: Step, client: number, number: number): void {
+  const deadline = step.now + Math.max(0, step.rules.recoveryTimeoutS) * 1000 + RESPONSE_GRACE_MS;
   step.node.recovery = { number, client, deadline, held: [], doubt: undefined, isOver: false };
-  const there = step.node.store?.nodes ?? [];
+  const members = step.node.store?.nodes ?? [];
   for (const { id, hostname, pgpoolPort } of step.rules.remotes) {
-    if (there.some((each) => each.id === id)) continue;
+    if (members.some((each) => each.id === id)) continue;
     const message = `"${hostname}:${pgpoolPort}" is out of sight while a backend is recovered`;
     const detail = "what clients of it, if it has any, write meanwhile the backend will lack";
     step.log("WARNING", message, detail);
@@ -49,28 +49,28 @@ export function startedRecovery(step: Step, client: number, number: number): voi
 }
 
 /** Responds once all peers have written their records, or on timeout. */
-export function watchOwnRecovery(step: Step, store: Store): void {
+export function watchLocalRecovery(step: Step, store: Store): void {
   const { node, now } = step;
   const { recovery } = node;
   const isOurs = store.recovery?.by === step.self;
   if (recovery === undefined || recovery.isOver) {
-    const isUnderWay = step.isPending("recover") || step.isPending("end");
-    if (isOurs && !isUnderWay) endRecord(step, store);
+    const inProgress = step.isPending("recover") || step.isPending("end");
+    if (isOurs && !inProgress) deleteRecoveryRecord(step, store);
     return;
   }
   if (recovery.client === undefined || (!isOurs && now < recovery.deadline)) return;
-  const held = heldFor(step, store, recovery.number);
+  const held = quiesceRecords(step, store, recovery.number);
   const isRefused = held.some((record) => record?.isEmpty === false);
   const isHeld = held.every((record) => record?.isEmpty === true);
   if (!isHeld && !isRefused && now < recovery.deadline && recovery.doubt === undefined) return;
-  const isSound = isOurs && isHeld && recovery.doubt === undefined;
-  step.answer(recovery.client, { kind: isSound ? "ok" : "bad" });
+  const isSafe = isOurs && isHeld && recovery.doubt === undefined;
+  step.answer(recovery.client, { kind: isSafe ? "ok" : "bad" });
   const records = held.flatMap((record) => (record === undefined ? [] : [record]));
   node.recovery = { ...recovery, client: undefined, held: records };
 }
 
 /** The record of each other pgpool in the cluster. */
-const heldFor = ({ self }: Step, { nodes, held }: Store, number: number) =>
+const quiesceRecords = ({ self }: Step, { nodes, held }: Store, number: number) =>
   nodes
     .filter(({ id }) => id !== self)
     .map(({ id }) => held.find((each) => each.key === KEYS.held(id) && each.number === number));
@@ -87,15 +87,15 @@ export function confirmRecovery(step: Step, client: number, store: Store): void 
     { key, modified }: MemberRecovery["held"][number],
   ) => records.some((each) => each.key === key && each.modified === modified);
   const lost = recovery.held.find((record) => !isIn(store.held, record));
-  const others = heldFor(step, store, recovery.number);
+  const others = quiesceRecords(step, store, recovery.number);
   const isOurs = store.recovery?.number === recovery.number;
   const areHeld = others.every(
     (record) => record?.isEmpty === true && (record.isNew || isIn(recovery.held, record)),
   );
-  const isSound = isOurs && lost === undefined && areHeld;
+  const isSafe = isOurs && lost === undefined && areHeld;
   const name = store.nodes.find(({ id }) => lost?.key === KEYS.held(id))?.nodeName;
-  if (!isSound) step.node.recovery = { ...recovery, doubt: name ?? "another pgpool" };
-  step.answer(client, { kind: isSound ? "ok" : "bad" });
+  if (!isSafe) step.node.recovery = { ...recovery, doubt: name ?? "another pgpool" };
+  step.answer(client, { kind: isSafe ? "ok" : "bad" });
 }
 
 export function endRecovery(step: Step, client: number): void {
@@ -104,7 +104,7 @@ export function endRecovery(step: Step, client: number): void {
   step.answer(client, { kind: "ok" });
 }
 
-function endRecord(step: Step, { recovery }: Store): void {
+function deleteRecoveryRecord(step: Step, { recovery }: Store): void {
   if (recovery === undefined) return;
   const { key, modified } = recovery;
   step.write({ kind: "end" }, [{ key, modified }], [{ kind: "delete", key }]);
@@ -112,12 +112,12 @@ function endRecord(step: Step, { recovery }: Store): void {
 
 // ---------------------------------------------------------------- remote recovery
 
-export function holdClients(step: Step, store: Store): void {
+export function blockClients(step: Step, store: Store): void {
   const { node, self, now, rules } = step;
   const { recovery } = store;
   const isOther = recovery !== undefined && recovery.by !== self;
   if (!isOther) {
-    letIn(step);
+    unblockClients(step);
     const own = store.held.find(({ key }) => key === KEYS.held(self));
     if (own === undefined || step.isPending("held")) return;
     const { key, modified } = own;
@@ -131,14 +131,14 @@ export function holdClients(step: Step, store: Store): void {
     node.hold = { number: recovery.number, deadline, isCounted: isHeld, isNew };
     if (isHeld) return;
     step.log("LOG", `pgpool node ${recovery.by} recovers a backend`, "new clients wait");
-    step.act({ kind: "enter_recovery" });
+    step.emit({ kind: "enter_recovery" });
     return;
   }
   const { deadline, isCounted, isNew } = node.hold;
   const isEmpty = node.clientCount === 0;
   if (!isCounted || (!isEmpty && now < deadline) || step.isPending("held")) return;
-  const said = store.held.find(({ key }) => key === KEYS.held(self));
-  if (said?.number === recovery.number && (said.isEmpty || !isEmpty)) return;
+  const written = store.held.find(({ key }) => key === KEYS.held(self));
+  if (written?.number === recovery.number && (written.isEmpty || !isEmpty)) return;
   const record = { number: recovery.number, isEmpty, isNew };
   step.write(
     { kind: "held" },
@@ -148,15 +148,15 @@ export function holdClients(step: Step, store: Store): void {
 }
 
 /** Unblocks clients after a long etcd outage, since the end of the recovery cannot be observed. */
-export function holdNoLonger(step: Step): void {
+export function expireClientBlock(step: Step): void {
   const { node, rules, now } = step;
   if (node.hold === undefined || node.place !== undefined) return;
-  if (now - node.readAt >= HOLD_LEASES * rules.leaseSeconds * 1000) letIn(step);
+  if (now - node.readAt >= BLOCK_LEASES * rules.leaseSeconds * 1000) unblockClients(step);
 }
 
-function letIn(step: Step): void {
+function unblockClients(step: Step): void {
   if (step.node.hold === undefined) return;
   step.node.hold = undefined;
   step.log("LOG", "another node's recovery of a backend is over");
-  step.act({ kind: "leave_recovery" });
+  step.emit({ kind: "leave_recovery" });
 }

@@ -8,7 +8,14 @@ import type { BackendView, HostEffect, WatchdogRules } from "../election/node.ts
 import type { FunctionCall } from "../protocol/bodies.ts";
 import type { IpcCommand } from "../protocol/ipc.ts";
 import type { QuorumStatus, StateName } from "../protocol/states.ts";
-import type { Kept, NodeRecord, OrderRecord, Store, StoreAnswer, StoreRequest } from "./store.ts";
+import type {
+  NodeRecord,
+  Store,
+  StoreRequest,
+  StoreResponse,
+  TaskRecord,
+  Versioned,
+} from "./store.ts";
 
 export type MemberRules = Pick<
   WatchdogRules,
@@ -67,18 +74,22 @@ export type Purpose =
       readonly call: FunctionCall;
       readonly result: "PROCEED" | "WILL_BE_DONE" | "BUILDING_CONSENSUS";
     }
-  | TakenOrder
+  | ClaimedTask
   | { readonly kind: "recover"; readonly client: number; readonly number: number }
   | { readonly kind: "leader_data" | "confirm" | "command"; readonly client: number };
 
 /** `leader` is the revision of this pgpool's record as leader. */
-export type TakenOrder = {
+export type ClaimedTask = {
   readonly kind: "order";
-  readonly order: Kept<OrderRecord>;
+  readonly order: Versioned<TaskRecord>;
   readonly leader: number;
 };
 
-export type Pending = { readonly id: number; readonly sentAt: number; readonly purpose: Purpose };
+export type PendingRequest = {
+  readonly id: number;
+  readonly sentAt: number;
+  readonly purpose: Purpose;
+};
 
 /** The state of this pgpool's online recovery. */
 export type MemberRecovery = {
@@ -93,7 +104,7 @@ export type MemberRecovery = {
 };
 
 /** A peer's online recovery, during which local clients are blocked. */
-export type MemberHold = {
+export type MemberRemoteRecovery = {
   readonly number: number;
   readonly deadline: number;
   /** Whether the clients have been counted since it began. */
@@ -121,7 +132,7 @@ export type MemberNode = {
   complainedAt: number | undefined;
   /** The records of all pgpools that have been members since this one was started. */
   known: readonly NodeRecord[];
-  pending: readonly Pending[];
+  pending: readonly PendingRequest[];
   lastId: number;
   /** Since when there has been no leader. */
   vacantSince: number | undefined;
@@ -133,7 +144,7 @@ export type MemberNode = {
   isResigning: boolean;
   quorum: QuorumStatus;
   /** Tasks that this leader may have claimed, because etcd's response was lost. */
-  doubtful: readonly Kept<OrderRecord>[];
+  doubtful: readonly Versioned<TaskRecord>[];
   /** Earliest possible write time of each vote, task and command in etcd. */
   seen: readonly { readonly key: string; readonly at: number }[];
   /** Commands and votes up to this revision have been handled. */
@@ -153,7 +164,7 @@ export type MemberNode = {
   adopted: number;
   mentioned: number;
   recovery: MemberRecovery | undefined;
-  hold: MemberHold | undefined;
+  hold: MemberRemoteRecovery | undefined;
   clientCount: number;
 };
 
@@ -163,7 +174,7 @@ export type MemberEvent =
   | { readonly kind: "start" }
   /** Comes four times a second. */
   | { readonly kind: "tick" }
-  | { readonly kind: "answer"; readonly id: number; readonly answer: StoreAnswer }
+  | { readonly kind: "answer"; readonly id: number; readonly answer: StoreResponse }
   /** Something in etcd may have changed. */
   | { readonly kind: "changed" }
   | { readonly kind: "ask"; readonly client: number; readonly command: IpcCommand }

@@ -3,15 +3,15 @@
  * registration.
  */
 
-import { leaving, type Moved } from "../election/moving.ts";
+import { createHandover, type HandoverState } from "../election/moving.ts";
 import type { Member, MemberRules, Purpose } from "./member.ts";
 
-export type MovedMember = Moved<Member>;
+export type MemberHandover = HandoverState<Member>;
 
 /** Returns why a handover is not possible now, or undefined if it is. */
-export function reasonToStay({ state, place, ...member }: Member): string | undefined {
-  const hasPlace = place !== undefined && (state === "LEADER" || state === "STANDBY");
-  if (!hasPlace || member.isResigning) return "it is looking for its place in the cluster";
+export function handoverBlocker({ state, place, ...member }: Member): string | undefined {
+  const isRegistered = place !== undefined && (state === "LEADER" || state === "STANDBY");
+  if (!isRegistered || member.isResigning) return "it is looking for its place in the cluster";
   const isInRecovery = member.recovery?.isOver === false || member.hold !== undefined;
   if (isInRecovery || member.store?.recovery !== undefined) return "a server is being recovered";
   const isFollowing = member.follows || member.store?.isFollowing === true;
@@ -19,16 +19,16 @@ export function reasonToStay({ state, place, ...member }: Member): string | unde
 }
 
 /** Pending etcd requests are dropped, and the new process retries them. */
-export function leavingMember(
+export function createMemberHandover(
   rules: MemberRules,
   prefix: string,
   member: Member,
-  times: Pick<MovedMember, "now" | "movedAt">,
-): MovedMember {
-  const asked = member.pending.map(({ purpose }) => purpose);
-  const isPending = (kind: Purpose["kind"]) => asked.some((purpose) => purpose.kind === kind);
-  const orders = asked.flatMap((purpose) => (purpose.kind === "order" ? [purpose.order] : []));
-  const left: Member = {
+  times: Pick<MemberHandover, "now" | "movedAt">,
+): MemberHandover {
+  const purposes = member.pending.map(({ purpose }) => purpose);
+  const isPending = (kind: Purpose["kind"]) => purposes.some((purpose) => purpose.kind === kind);
+  const orders = purposes.flatMap((purpose) => (purpose.kind === "order" ? [purpose.order] : []));
+  const snapshot: Member = {
     ...member,
     pending: [],
     doubtful: [...member.doubtful, ...orders],
@@ -36,5 +36,5 @@ export function leavingMember(
     mentioned: member.adopted,
     isMoving: false,
   };
-  return leaving(rules, left, times, prefix);
+  return createHandover(rules, snapshot, times, prefix);
 }

@@ -4,14 +4,14 @@
  */
 
 import { setTimeout as delay } from "node:timers/promises";
-import type { Adopt } from "../election/observation.ts";
+import type { ApplyStatus } from "../election/observation.ts";
 import type { EtcdClient } from "./client.ts";
 import { type Observed, observeStore } from "./detachment.ts";
 import type { MemberRules } from "./member.ts";
 import { type Change, KEYS, type ObserverRecord, type Store, storeOf } from "./store.ts";
 
 /** Lease renewal interval and retry delay. */
-const PAUSE_MS = 500;
+const POLL_MS = 500;
 
 export class EtcdObserver {
   readonly #client: EtcdClient;
@@ -25,9 +25,9 @@ export class EtcdObserver {
   }
 
   /** Runs until `signal` aborts. Never rejects. */
-  async observe(start: Observed, adopt: Adopt, signal: AbortSignal): Promise<void> {
+  async observe(start: Observed, adopt: ApplyStatus, signal: AbortSignal): Promise<void> {
     void this.#client.watch(() => this.#changed.resolve(), signal);
-    void this.#keepLease(signal);
+    void this.#keepLeaseAlive(signal);
     let observed = start;
     let store: Store | undefined;
     while (!signal.aborted) {
@@ -39,7 +39,7 @@ export class EtcdObserver {
         observed = next;
         if (this.#changesOf(store, observed).length > 0) continue;
       }
-      await Promise.race([this.#changed.promise, delay(PAUSE_MS, undefined, { ref: false })]);
+      await Promise.race([this.#changed.promise, delay(POLL_MS, undefined, { ref: false })]);
     }
   }
 
@@ -48,19 +48,19 @@ export class EtcdObserver {
     if (this.#lease !== undefined) await this.#client.revoke(this.#lease);
   }
 
-  async #keepLease(signal: AbortSignal): Promise<void> {
+  async #keepLeaseAlive(signal: AbortSignal): Promise<void> {
     const { leaseSeconds: seconds } = this.#rules;
     while (!signal.aborted) {
       const lease = this.#lease;
-      const answer = await this.#client.ask(
+      const response = await this.#client.send(
         lease === undefined ? { kind: "grant", seconds } : { kind: "renew", lease },
       );
-      if (answer.kind === "renewed" && answer.seconds === 0) this.#lease = undefined;
-      if (answer.kind === "granted") {
-        this.#lease = answer.lease;
+      if (response.kind === "renewed" && response.seconds === 0) this.#lease = undefined;
+      if (response.kind === "granted") {
+        this.#lease = response.lease;
         this.#changed.resolve();
       }
-      await delay(PAUSE_MS, undefined, { ref: false });
+      await delay(POLL_MS, undefined, { ref: false });
     }
   }
 
@@ -76,7 +76,7 @@ export class EtcdObserver {
   }
 
   async #read(changes: readonly Change[]): Promise<Store | undefined> {
-    const answer = await this.#client.ask({ kind: "write", conditions: [], changes });
-    return answer.kind === "written" ? storeOf(answer.contents) : undefined;
+    const response = await this.#client.send({ kind: "write", conditions: [], changes });
+    return response.kind === "written" ? storeOf(response.contents) : undefined;
   }
 }

@@ -9,7 +9,7 @@ const RENEW_MS = 1000;
  * Retry delay for a pending renewal. During its own election etcd stalls a renewal for a second,
  * but serves one sent after the election immediately.
  */
-const RENEW_AGAIN_MS = 200;
+const RENEW_RETRY_MS = 200;
 export const READ_MS = 2000;
 const RETRY_MS = 500;
 /** Staggers candidates by priority. */
@@ -19,24 +19,26 @@ const RANK_MS = 300;
  */
 const REFUSED_LEASES = 3;
 
-const COMPLAIN_MS = 60_000;
+const WARN_INTERVAL_MS = 60_000;
 /** Backoff after a failed request while unregistered. */
 const REFUSED_MS = 1000;
 
 /** The record of a leader. `place` differs after a restart. */
-type Leading = LeaderRecord & { readonly place: number };
+type LeaderRegistration = LeaderRecord & { readonly place: number };
 
-export const isMine = ({ node, self }: Step, leader: LeaderRecord | undefined): boolean =>
-  leader?.node === self && (leader as Leading).place === node.place && node.place !== undefined;
+export const isLocalLeader = ({ node, self }: Step, leader: LeaderRecord | undefined): boolean =>
+  leader?.node === self &&
+  (leader as LeaderRegistration).place === node.place &&
+  node.place !== undefined;
 
 /** Leaves the cluster before the lease can expire. */
-export function leaveInTime(step: Step): void {
+export function checkLeaseExpiry(step: Step): void {
   const { lease } = step.node;
-  if (lease !== undefined && step.now >= safeUntil(lease)) loseEtcd(step, "it does not answer");
+  if (lease !== undefined && step.now >= safeUntil(lease)) onEtcdLost(step, "it does not answer");
 }
 
 /** Leaves the cluster, and joins again later with a new lease. The old one is never renewed. */
-export function loseEtcd(step: Step, why: string): void {
+export function onEtcdLost(step: Step, why: string): void {
   const { node } = step;
   if (node.place !== undefined) step.log("WARNING", "the place in etcd is lost", why);
   if (node.recovery !== undefined) {
@@ -58,18 +60,18 @@ export function loseEtcd(step: Step, why: string): void {
   node.place = undefined;
   node.isResigning = false;
   node.quorum = -1;
-  step.meet("etcd is lost");
+  step.transition("etcd is lost");
 }
 
 /**
  * etcd lost data: it was recreated or restored from a backup. The members' backend status takes
  * precedence over its records.
  */
-export function beginAnew(step: Step, store: Store): void {
+export function onEtcdReset(step: Step, store: Store): void {
   const { node } = step;
   const message = "etcd has begun anew, or from an old copy";
   if (node.place === undefined) step.log("WARNING", message);
-  else loseEtcd(step, message);
+  else onEtcdLost(step, message);
   node.store = store;
   node.heardAt = step.now;
   node.heardUpTo = 0;
@@ -80,22 +82,23 @@ export function beginAnew(step: Step, store: Store): void {
   node.restsUntil = step.now + step.rules.leaseSeconds * 1000;
 }
 
-export function complain(step: Step, why: string): void {
+export function warnNotRegistered(step: Step, why: string): void {
   const { node, now } = step;
-  if (node.place !== undefined || now - (node.complainedAt ?? -COMPLAIN_MS) < COMPLAIN_MS) return;
+  if (node.place !== undefined || now - (node.complainedAt ?? -WARN_INTERVAL_MS) < WARN_INTERVAL_MS)
+    return;
   node.complainedAt = now;
   step.log("WARNING", "this pgpool has no place in etcd", why);
 }
 
-export function waitAfterRefusal({ node, now }: Step): void {
+export function backOff({ node, now }: Step): void {
   node.retryAt = node.place === undefined ? now + REFUSED_MS : now;
 }
 
 const isRenewalDue = ({ askedAt, sentAt, ms }: HeldLease, now: number): boolean =>
-  now - sentAt >= Math.min(RENEW_MS, ms / 6) && now - askedAt >= RENEW_AGAIN_MS;
+  now - sentAt >= Math.min(RENEW_MS, ms / 6) && now - askedAt >= RENEW_RETRY_MS;
 
 /** Requests or renews the lease, and reads the records of the others. */
-export function keepUp(step: Step): void {
+export function keepAlive(step: Step): void {
   const { node, now, rules } = step;
   const { lease } = node;
   if (lease === undefined) {
@@ -113,16 +116,16 @@ export function keepUp(step: Step): void {
 export const read = (step: Step): void => step.write({ kind: "read" }, [], []);
 
 /** Writes this pgpool's record. One from before a restart may still exist. */
-export function comeIn(step: Step): void {
+export function register(step: Step): void {
   const { node, now, rules, self } = step;
   const { store, lease } = node;
   if (node.place !== undefined || lease === undefined || step.isPending("register")) return;
-  const present = store?.nodes.find(({ id }) => id === self);
-  if (store !== undefined && present?.lease === lease.id) {
-    cameIn(step, store); // the response to the write was lost
+  const existing = store?.nodes.find(({ id }) => id === self);
+  if (store !== undefined && existing?.lease === lease.id) {
+    onRegistered(step, store); // the response to the write was lost
     return;
   }
-  if (present !== undefined) {
+  if (existing !== undefined) {
     node.refusedSince ??= now;
     if (now - node.refusedSince >= REFUSED_LEASES * lease.ms) {
       const message = `another pgpool with the node id ${self} is in the cluster`;
@@ -142,7 +145,7 @@ export function comeIn(step: Step): void {
   );
 }
 
-export function cameIn(step: Step, store: Store): void {
+export function onRegistered(step: Step, store: Store): void {
   const { node, self, rules } = step;
   const own = store.nodes.find(({ id }) => id === self);
   if (own === undefined || own.lease !== node.lease?.id) return;
@@ -158,27 +161,27 @@ export function cameIn(step: Step, store: Store): void {
 }
 
 /** Becomes the leader, a standby or a candidate, according to the records in etcd. */
-export function takePlace(step: Step): void {
+export function updateRole(step: Step): void {
   const { node, now, self } = step;
-  const { placed } = step;
-  if (placed === undefined) return;
-  const { store, place } = placed;
+  const { registration } = step;
+  if (registration === undefined) return;
+  const { store, place } = registration;
   if (store.nodes.find(({ id }) => id === self)?.modified !== place) {
-    loseEtcd(step, "its lease has ended");
+    onEtcdLost(step, "its lease has ended");
     return;
   }
   if (store.leader !== undefined) {
     node.vacantSince = undefined;
-    if (!isMine(step, store.leader)) follow(step, store);
-    else if (!node.isResigning) lead(step, store);
+    if (!isLocalLeader(step, store.leader)) becomeStandby(step, store);
+    else if (!node.isResigning) becomeLeader(step, store);
     return;
   }
   node.isResigning = false;
-  step.meet("nobody leads"); // the record was deleted externally
+  step.transition("nobody leads"); // the record was deleted externally
   node.vacantSince ??= now;
   const isDue = now >= node.vacantSince + RANK_MS * rankOf(step, store) && now >= node.restsUntil;
   if (!isDue || step.isPending("stand")) return;
-  const record: Leading = { node: self, delegateIp: step.rules.self.delegateIp, place };
+  const record: LeaderRegistration = { node: self, delegateIp: step.rules.self.delegateIp, place };
   step.write(
     { kind: "stand" },
     [
@@ -199,28 +202,28 @@ function rankOf({ self }: Step, { nodes }: Store): number {
  * Syncs the new leader's backend status even if that record was seen before: as leader, this pgpool
  * may have changed a backend while etcd was unreachable.
  */
-function follow(step: Step, store: Store): void {
+function becomeStandby(step: Step, store: Store): void {
   const { node } = step;
   const { hasLed } = node;
   node.isResigning = false;
   node.hasLed = false;
   node.hasNews = false;
-  if (!step.meet("another one leads") && !hasLed) return;
+  if (!step.transition("another one leads") && !hasLed) return;
   node.adopted = 0;
   node.mentioned = store.backends?.modified ?? 0;
   step.notify("state_changed");
 }
 
-function lead(step: Step, store: Store): void {
+function becomeLeader(step: Step, store: Store): void {
   const { node } = step;
-  if (step.meet("it leads")) {
+  if (step.transition("it leads")) {
     step.log("LOG", "I am the cluster leader node");
     node.hasLed = true;
     node.doubtful = [];
     node.isMoving = false;
     // It may have a newer status of the backends from an earlier time as leader, unless another leader has
     // written one since.
-    node.hasNews = (node.hasNews && step.isInformed) || store.backends === undefined;
+    node.hasNews = (node.hasNews && step.isUpToDate) || store.backends === undefined;
     node.quorum = step.quorumWith(store.nodes.length - 1);
     step.notify("state_changed");
     return;
@@ -232,15 +235,15 @@ function lead(step: Step, store: Store): void {
 }
 
 /** Resigns as leader: takes down the delegate IP, and then removes the record. */
-export function resign(step: Step, restMs: number): void {
+export function resign(step: Step, cooldownMs: number): void {
   step.node.isResigning = true;
-  step.node.restsUntil = step.now + restMs;
-  step.meet("it resigns");
+  step.node.restsUntil = step.now + cooldownMs;
+  step.transition("it resigns");
 }
 
-export function released(step: Step): void {
-  const { placed, node } = step;
-  if (placed === undefined || !node.isResigning || step.isPending("resign")) return;
-  if (!isMine(step, placed.store.leader)) return;
-  step.write({ kind: "resign" }, [step.asLeader], [{ kind: "delete", key: KEYS.leader }]);
+export function onDelegateIpReleased(step: Step): void {
+  const { registration, node } = step;
+  if (registration === undefined || !node.isResigning || step.isPending("resign")) return;
+  if (!isLocalLeader(step, registration.store.leader)) return;
+  step.write({ kind: "resign" }, [step.leaderCondition], [{ kind: "delete", key: KEYS.leader }]);
 }

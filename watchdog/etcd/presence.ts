@@ -5,19 +5,19 @@
  */
 
 import { connect, createServer, type Server, type Socket } from "node:net";
-import { BEFORE_DIAL_MS } from "../network/links.ts";
+import { CONNECT_DELAY_MS } from "../network/links.ts";
 
-export type Watched = {
+export type WatchedLeader = {
   readonly host: string;
   readonly port: number;
   /** The lease of that process. */
   readonly lease: string;
 };
 
-export type PresenceOptions = {
+export type LeaderMonitorOptions = {
   /** Whether the error proves that no process listens there. */
   readonly provesAbsence: (error: Error) => Promise<boolean>;
-  readonly gone: (watched: Watched) => void;
+  readonly onDead: (watched: WatchedLeader) => void;
 };
 
 const RETRY_MS = 1000;
@@ -26,14 +26,14 @@ const GUARD_MS = 200;
 /** Exceeds the maximum number of pgpools. */
 const CONNECTIONS_MAX = 256;
 
-export class Presence {
-  readonly #options: PresenceOptions;
+export class LeaderMonitor {
+  readonly #options: LeaderMonitorOptions;
   #server: Server | undefined;
   readonly #peers = new Set<Socket>();
-  #watched: Watched | undefined;
+  #watched: WatchedLeader | undefined;
   #socket: Socket | undefined;
 
-  constructor(options: PresenceOptions) {
+  constructor(options: LeaderMonitorOptions) {
     this.#options = options;
   }
 
@@ -55,27 +55,27 @@ export class Presence {
   }
 
   /** Frees the port for a handover. Existing connections stay open, so peers see no failure. */
-  shut(): void {
+  stopListening(): void {
     this.watch(undefined);
     this.#server?.close();
   }
 
   /** Watches this process only; undefined for none. */
-  watch(watched: Watched | undefined): void {
+  watch(watched: WatchedLeader | undefined): void {
     if (watched?.lease === this.#watched?.lease) return;
     this.#watched = watched;
     this.#socket?.destroy();
-    if (watched !== undefined) this.#call(watched, "unknown");
+    if (watched !== undefined) this.#connect(watched, "unknown");
   }
 
   close(): void {
-    this.shut();
+    this.stopListening();
     for (const socket of this.#peers) socket.destroy();
   }
 
   /** A refusal counts only after a successful connection, since a firewall may cause it. */
-  #call(watched: Watched, before: "unknown" | "connected" | "refused"): void {
-    const isMeant = () => this.#watched === watched;
+  #connect(watched: WatchedLeader, before: "unknown" | "connected" | "refused"): void {
+    const isCurrent = () => this.#watched === watched;
     const socket = connect(watched.port, watched.host);
     this.#socket = socket;
     let failure: Error | undefined;
@@ -88,22 +88,22 @@ export class Presence {
     });
     socket.resume();
     socket.once("close", async () => {
-      if (!isMeant()) return;
+      if (!isCurrent()) return;
       if (openedAt !== undefined) {
         // A proxy may accept the connection, and close it when the process behind it does not exist.
         const isBrief = performance.now() - openedAt < RETRY_MS;
-        const again = () => isMeant() && this.#call(watched, "connected");
-        setTimeout(again, isBrief ? RETRY_MS : BEFORE_DIAL_MS);
+        const retry = () => isCurrent() && this.#connect(watched, "connected");
+        setTimeout(retry, isBrief ? RETRY_MS : CONNECT_DELAY_MS);
         return;
       }
       const isRefused =
         before !== "unknown" && failure && (await this.#options.provesAbsence(failure));
-      if (!isMeant()) return;
+      if (!isCurrent()) return;
       // The port is briefly closed during an upgrade.
-      if (isRefused && before === "refused") this.#options.gone(watched);
+      if (isRefused && before === "refused") this.#options.onDead(watched);
       const next = isRefused ? "refused" : before;
-      const again = () => isMeant() && this.#call(watched, next);
-      setTimeout(again, isRefused && before !== "refused" ? GUARD_MS : RETRY_MS);
+      const retry = () => isCurrent() && this.#connect(watched, next);
+      setTimeout(retry, isRefused && before !== "refused" ? GUARD_MS : RETRY_MS);
     });
   }
 }

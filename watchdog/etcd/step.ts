@@ -1,8 +1,8 @@
 /** Accumulates the new member state and ordered effects for one event. */
 
-import type { Answer, Notice } from "../election/node.ts";
-import { type QuorumFacts, quorumStatus, votesNeeded } from "../election/quorum.ts";
-import { finderIn, type Row } from "../election/transitions.ts";
+import type { Notice, WatchdogResponse } from "../election/node.ts";
+import { type QuorumConfig, quorumStatus, votesNeeded } from "../election/quorum.ts";
+import { createLookup, type TransitionRow } from "../election/transitions.ts";
 import type { QuorumStatus } from "../protocol/states.ts";
 import type {
   HeldLease,
@@ -32,20 +32,24 @@ export const MEMBER_TRANSITIONS = [
   ["NETWORK ISOLATION", "another one leads", "STANDBY"],
 
   ["any", "it is stopped", "SHUTDOWN"],
-] as const satisfies readonly Row<MemberState>[];
+] as const satisfies readonly TransitionRow<MemberState>[];
 
-const transitionOf = finderIn(MEMBER_TRANSITIONS);
+const transitionOf = createLookup(MEMBER_TRANSITIONS);
 
 /**
  * Fraction of the lease TTL, from the last renewal, for which a member stays leader. The rest is
  * reserved for releasing the delegate IP.
  */
-const SAFE_PART = 2 / 3;
+const SAFE_LEASE_FRACTION = 2 / 3;
 
-export const safeUntil = ({ sentAt, ms }: HeldLease): number => sentAt + ms * SAFE_PART;
+export const safeUntil = ({ sentAt, ms }: HeldLease): number => sentAt + ms * SAFE_LEASE_FRACTION;
 
 /** A member with a record and a valid lease. */
-export type Placed = { readonly store: Store; readonly place: number; readonly lease: HeldLease };
+export type Registration = {
+  readonly store: Store;
+  readonly place: number;
+  readonly lease: HeldLease;
+};
 
 export class Step {
   readonly rules: MemberRules;
@@ -63,7 +67,7 @@ export class Step {
     return this.rules.self.id;
   }
 
-  get placed(): Placed | undefined {
+  get registration(): Registration | undefined {
     const { store, place, lease } = this.node;
     if (store === undefined || place === undefined || lease === undefined) return undefined;
     return { store, place, lease };
@@ -73,50 +77,50 @@ export class Step {
     return this.node.state === "LEADER";
   }
 
-  get quorumFacts(): QuorumFacts {
+  get quorumConfig(): QuorumConfig {
     return { remotes: this.rules.remotes.length, halfVotes: this.rules.halfVotes };
   }
 
   /** The quorum with this number of standbys. */
   quorumWith(standbys: number): QuorumStatus {
-    return quorumStatus(this.quorumFacts, standbys);
+    return quorumStatus(this.quorumConfig, standbys);
   }
 
   get votesNeeded(): number {
-    return votesNeeded(this.quorumFacts);
+    return votesNeeded(this.quorumConfig);
   }
 
   /** Whether the latest backend status is applied. A stale leader could repeat a failover. */
-  get isInformed(): boolean {
+  get isUpToDate(): boolean {
     return (this.node.store?.backends?.modified ?? 0) <= this.node.adopted;
   }
 
-  act(effect: MemberEffect): void {
+  emit(effect: MemberEffect): void {
     this.effects.push(effect);
   }
 
   log(severity: "LOG" | "WARNING", message: string, detail?: string): void {
-    this.act({ kind: "log", severity, message, detail });
+    this.emit({ kind: "log", severity, message, detail });
   }
 
   notify(notice: Notice): void {
-    this.act({ kind: "notify", notice });
+    this.emit({ kind: "notify", notice });
   }
 
-  answer(client: number, answer: Answer): void {
-    this.act({ kind: "answer", client, answer });
+  answer(client: number, answer: WatchdogResponse): void {
+    this.emit({ kind: "answer", client, answer });
   }
 
   /** Returns whether the state changed. Only the leader holds the delegate IP. */
-  meet(event: (typeof MEMBER_TRANSITIONS)[number][1]): boolean {
+  transition(event: (typeof MEMBER_TRANSITIONS)[number][1]): boolean {
     const { node } = this;
     const state = transitionOf(node.state, event)?.[2];
     if (state === undefined) return false;
-    if (node.state === "LEADER") this.act({ kind: "de_escalate" });
+    if (node.state === "LEADER") this.emit({ kind: "de_escalate" });
     this.log("LOG", `watchdog node state changed from [${node.state}] to [${state}]`);
     node.state = state;
     node.since = this.now;
-    if (state === "LEADER") this.act({ kind: "escalate" });
+    if (state === "LEADER") this.emit({ kind: "escalate" });
     return true;
   }
 
@@ -125,7 +129,7 @@ export class Step {
   request(purpose: Purpose, request: StoreRequest): void {
     const id = ++this.node.lastId;
     this.node.pending = [...this.node.pending, { id, purpose, sentAt: this.now }];
-    this.act({ kind: "request", id, request });
+    this.emit({ kind: "request", id, request });
   }
 
   write(purpose: Purpose, conditions: readonly Condition[], changes: readonly Change[]): void {
@@ -142,7 +146,7 @@ export class Step {
   }
 
   /** The condition that this pgpool is the leader according to etcd. */
-  get asLeader(): Condition {
+  get leaderCondition(): Condition {
     return { key: KEYS.leader, modified: this.node.store?.leader?.modified ?? -1 };
   }
 }

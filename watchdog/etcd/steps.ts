@@ -11,13 +11,13 @@ import type { IpcCommand, ListedNode, NodeList } from "../protocol/ipc.ts";
 import { stateNumber } from "../protocol/states.ts";
 import { confirmDetachment } from "./detachment.ts";
 import {
+  blockClients,
   confirmRecovery,
   endRecovery,
-  holdClients,
-  holdNoLonger,
-  startedRecovery,
+  expireClientBlock,
+  onRecoveryStarted,
   startRecovery,
-  watchOwnRecovery,
+  watchLocalRecovery,
 } from "./holding.ts";
 import type {
   Member,
@@ -26,21 +26,21 @@ import type {
   MemberNode,
   MemberRules,
   MemberState,
-  Pending,
+  PendingRequest,
 } from "./member.ts";
 import {
-  beginAnew,
-  cameIn,
-  comeIn,
-  complain,
-  isMine,
-  keepUp,
-  leaveInTime,
-  loseEtcd,
+  backOff,
+  checkLeaseExpiry,
+  isLocalLeader,
+  keepAlive,
+  onDelegateIpReleased,
+  onEtcdLost,
+  onEtcdReset,
+  onRegistered,
   read,
-  released,
-  takePlace,
-  waitAfterRefusal,
+  register,
+  updateRole,
+  warnNotRegistered,
 } from "./place.ts";
 import { Step } from "./step.ts";
 import {
@@ -49,10 +49,18 @@ import {
   isLive,
   KEYS,
   type Store,
-  type StoreAnswer,
+  type StoreResponse,
   storeOf,
 } from "./store.ts";
-import { hearVotes, takeOrders, tidy, triedOrder, vote, voted, watchAges } from "./votes.ts";
+import {
+  claimTasks,
+  cleanUp,
+  onClaimResult,
+  onVotes,
+  onVoteWritten,
+  trackAges,
+  vote,
+} from "./votes.ts";
 
 /** Handles one event without mutating its arguments. Effects must be executed in order. */
 export function stepMember(
@@ -67,15 +75,15 @@ export function stepMember(
     return [before, step.effects];
   }
   // Much time may have passed since the last event, for example if the process was suspended.
-  leaveInTime(step);
-  happen(step, event);
+  checkLeaseExpiry(step);
+  dispatch(step, event);
   const isRefused = event.kind === "answer" && event.answer.kind === "failed";
-  if (isRefused) waitAfterRefusal(step);
-  else if (step.node.state !== "SHUTDOWN" && now >= step.node.retryAt) settle(step);
+  if (isRefused) backOff(step);
+  else if (step.node.state !== "SHUTDOWN" && now >= step.node.retryAt) reconcile(step);
   return [step.node, step.effects];
 }
 
-function happen(step: Step, event: MemberEvent): void {
+function dispatch(step: Step, event: MemberEvent): void {
   const { node } = step;
   switch (event.kind) {
     case "start":
@@ -87,100 +95,108 @@ function happen(step: Step, event: MemberEvent): void {
     case "answer": {
       const pending = node.pending.find(({ id }) => id === event.id);
       node.pending = node.pending.filter(({ id }) => id !== event.id);
-      if (pending !== undefined) answered(step, pending, event.answer);
+      if (pending !== undefined) onResponse(step, pending, event.answer);
       return;
     }
     case "ask":
-      ask(step, event.client, event.command);
+      handleIpcCommand(step, event.client, event.command);
       return;
     case "client_gone":
       return; // the response will be discarded
     case "backends":
-      showBackends(step, event.view);
+      updateBackends(step, event.view);
       return;
     case "client_count":
       node.clientCount = event.count;
       if (node.hold !== undefined) node.hold = { ...node.hold, isCounted: true };
       return;
     case "released":
-      released(step);
+      onDelegateIpReleased(step);
       return;
     case "stop":
-      step.meet("it is stopped");
+      step.transition("it is stopped");
   }
 }
 
 /** Starts whatever the current state requires and is not already in progress. */
-function settle(step: Step): void {
-  keepUp(step);
-  comeIn(step);
-  holdNoLonger(step);
-  const { placed } = step;
-  if (placed === undefined) return;
-  const { store } = placed;
+function reconcile(step: Step): void {
+  keepAlive(step);
+  register(step);
+  expireClientBlock(step);
+  const { registration } = step;
+  if (registration === undefined) return;
+  const { store } = registration;
   // A member that joins during a recovery must block clients from the start.
-  holdClients(step, store);
-  takePlace(step);
-  if (step.placed === undefined) return;
-  watchOwnRecovery(step, store);
-  takeOrders(step, store);
+  blockClients(step, store);
+  updateRole(step);
+  if (step.registration === undefined) return;
+  watchLocalRecovery(step, store);
+  claimTasks(step, store);
   publish(step, store);
   confirmDetachment(step, store);
-  tidy(step, store);
+  cleanUp(step, store);
 }
 
 // ---------------------------------------------------------------- etcd responses
 
-function answered(step: Step, { purpose, sentAt }: Pending, answer: StoreAnswer): void {
+function onResponse(
+  step: Step,
+  { purpose, sentAt }: PendingRequest,
+  response: StoreResponse,
+): void {
   const { node } = step;
-  if (answer.kind === "granted") {
+  if (response.kind === "granted") {
     if (node.lease !== undefined) return;
-    const { lease: id, seconds } = answer;
+    const { lease: id, seconds } = response;
     node.lease = { id, sentAt, ms: seconds * 1000, askedAt: sentAt };
-    leaveInTime(step);
+    checkLeaseExpiry(step);
     return;
   }
-  if (answer.kind === "renewed") {
+  if (response.kind === "renewed") {
     const { lease } = node;
     if (lease === undefined || purpose.kind !== "renew" || purpose.lease !== lease.id) return;
-    if (answer.seconds === 0) loseEtcd(step, "its lease has ended");
+    if (response.seconds === 0) onEtcdLost(step, "its lease has ended");
     else node.lease = { ...lease, sentAt: Math.max(lease.sentAt, sentAt) };
     return;
   }
-  const isDone = answer.kind === "written" ? answer.isDone : undefined;
-  if (answer.kind === "failed") complain(step, answer.why);
-  if (answer.kind === "written") {
+  const isDone = response.kind === "written" ? response.isDone : undefined;
+  if (response.kind === "failed") warnNotRegistered(step, response.why);
+  if (response.kind === "written") {
     const lastReadAt = node.readAt;
     node.readAt = Math.max(lastReadAt, sentAt);
-    const isKnown = answer.contents.revision === node.store?.revision;
-    const store = isKnown && node.store ? node.store : storeOf(answer.contents);
+    const isKnown = response.contents.revision === node.store?.revision;
+    const store = isKnown && node.store ? node.store : storeOf(response.contents);
     const isOlder = store.revision < (node.store?.revision ?? 0);
-    if (isOlder && sentAt > node.heardAt) beginAnew(step, store);
+    if (isOlder && sentAt > node.heardAt) onEtcdReset(step, store);
     // Responses may arrive out of order.
     if (!isOlder) node.store = store;
     if (!isOlder) node.heardAt = step.now;
-    if (!isOlder) watchAges(step, store, lastReadAt, purpose);
-    if (purpose.kind === "register" && isDone === true) cameIn(step, store);
+    if (!isOlder) trackAges(step, store, lastReadAt, purpose);
+    if (purpose.kind === "register" && isDone === true) onRegistered(step, store);
     if (purpose.kind === "publish" && isDone === true) {
       node.adopted = store.backends?.modified ?? node.adopted;
     }
-    hear(step, node.store ?? store);
+    processRecords(step, node.store ?? store);
   }
-  carryOn(step, purpose, isDone);
+  completeRequest(step, purpose, isDone);
 }
 
-function carryOn(step: Step, purpose: Pending["purpose"], isDone: boolean | undefined): void {
+function completeRequest(
+  step: Step,
+  purpose: PendingRequest["purpose"],
+  isDone: boolean | undefined,
+): void {
   const { node } = step;
   const { store } = node;
   switch (purpose.kind) {
     case "vote":
-      voted(step, purpose, isDone);
+      onVoteWritten(step, purpose, isDone);
       return;
     case "order":
-      triedOrder(step, purpose, isDone);
+      onClaimResult(step, purpose, isDone);
       return;
     case "recover":
-      if (isDone !== false) startedRecovery(step, purpose.client, purpose.number);
+      if (isDone !== false) onRecoveryStarted(step, purpose.client, purpose.number);
       else step.answer(purpose.client, { kind: "bad" });
       return;
     case "confirm":
@@ -191,41 +207,42 @@ function carryOn(step: Step, purpose: Pending["purpose"], isDone: boolean | unde
       step.answer(purpose.client, { kind: isDone === true ? "ok" : "bad" });
       return;
     case "leader_data":
-      tellBackends(step, purpose.client, isDone === true ? store : undefined);
+      respondWithBackends(step, purpose.client, isDone === true ? store : undefined);
       return;
     case "publish":
       if (isDone !== true) node.hasNews = node.state !== "STANDBY";
       return;
     case "resign":
-      if (isDone === undefined) released(step);
+      if (isDone === undefined) onDelegateIpReleased(step);
       return;
     default:
   }
 }
 
 /** Handles new records of the other members. */
-function hear(step: Step, store: Store): void {
+function processRecords(step: Step, store: Store): void {
   const { node, self } = step;
   if (node.place === undefined) return;
   const gone = node.known.filter(({ id }) => !store.nodes.some((each) => each.id === id));
   node.known = [...store.nodes, ...gone];
-  hearVotes(step, store);
+  onVotes(step, store);
   for (const { by, name, args, modified } of store.commands) {
     if (modified <= node.heardUpTo || by === self) continue;
     step.log("LOG", `processing the command ${name} of pgpool node ${by}`);
     const effect = effectOf({ ...NO_SECRETS, name, args });
-    if (effect !== undefined) step.act(effect);
+    if (effect !== undefined) step.emit(effect);
   }
   node.heardUpTo = Math.max(node.heardUpTo, store.revision);
-  const told = store.backends?.modified ?? 0;
-  if ((step.isLeader && isWriting(step)) || told <= Math.max(node.adopted, node.mentioned)) return;
-  node.mentioned = told;
+  const stored = store.backends?.modified ?? 0;
+  if ((step.isLeader && isWriting(step)) || stored <= Math.max(node.adopted, node.mentioned))
+    return;
+  node.mentioned = stored;
   step.notify("sync_backends");
 }
 
 // ---------------------------------------------------------------- local requests
 
-function ask(step: Step, client: number, command: IpcCommand): void {
+function handleIpcCommand(step: Step, client: number, command: IpcCommand): void {
   const { node } = step;
   switch (command.kind) {
     case "register":
@@ -251,25 +268,25 @@ function ask(step: Step, client: number, command: IpcCommand): void {
       return;
     case "failover_indication":
       node.isMoving = command.begins;
-      if (!command.begins) noteNews(step);
+      if (!command.begins) markDirty(step);
       step.answer(client, {
         kind: "failover_result",
         result: step.isLeader ? "PROCEED" : "NOT_ALLOWED",
       });
       return;
     case "leader_data":
-      if (step.placed === undefined) tellBackends(step, client, undefined);
+      if (step.registration === undefined) respondWithBackends(step, client, undefined);
       else step.write({ kind: "leader_data", client }, [], []);
       return;
     case "recovery":
-      askRecovery(step, client, command.call.name, command.call.flags);
+      handleRecoveryRequest(step, client, command.call.name, command.call.flags);
       return;
     case "cluster_command":
-      tellAll(step, client, command.command);
+      broadcastCommand(step, client, command.command);
   }
 }
 
-function askRecovery(step: Step, client: number, name: string, number: number): void {
+function handleRecoveryRequest(step: Step, client: number, name: string, number: number): void {
   switch (name) {
     case "START_RECOVERY":
       startRecovery(step, client, number);
@@ -288,15 +305,15 @@ function askRecovery(step: Step, client: number, name: string, number: number): 
 type ClusterCommand = Extract<IpcCommand, { readonly kind: "cluster_command" }>["command"];
 
 /** The sender executes the command locally itself. */
-function tellAll(step: Step, client: number, { name, args }: ClusterCommand): void {
-  const { placed, node, self } = step;
+function broadcastCommand(step: Step, client: number, { name, args }: ClusterCommand): void {
+  const { registration, node, self } = step;
   if (!CLUSTER_COMMANDS.includes(name)) {
     step.answer(client, { kind: "unknown_command" });
     return;
   }
   const begins = argumentOf(args, "LockingOperation")?.toLowerCase() === "acquire";
   if (name === FOLLOW_LOCK) node.follows = begins;
-  if (placed === undefined || (name === FOLLOW_LOCK && !step.isLeader)) {
+  if (registration === undefined || (name === FOLLOW_LOCK && !step.isLeader)) {
     step.answer(client, { kind: "bad" });
     return;
   }
@@ -304,21 +321,21 @@ function tellAll(step: Step, client: number, { name, args }: ClusterCommand): vo
   if (name === FOLLOW_LOCK) {
     const key = KEYS.following;
     const change = begins ? step.put(key, { by: self }) : ({ kind: "delete", key } as const);
-    step.write(purpose, [step.asLeader], [change]);
+    step.write(purpose, [step.leaderCondition], [change]);
     return;
   }
   // The record has no lease, so that all members see it even after this pgpool has stopped. The leader
   // removes it.
-  const key = KEYS.command(`${self}-${placed.place}-${node.lastId}`);
+  const key = KEYS.command(`${self}-${registration.place}-${node.lastId}`);
   const value = JSON.stringify({ by: self, name, args } satisfies CommandRecord);
   step.write(purpose, [], [{ kind: "put", key, value, lease: undefined }]);
 }
 
 /** -2 without a leader. */
 const quorumOf = (step: Step): number => {
-  const { placed } = step;
-  if (placed?.store.leader === undefined) return -2;
-  return step.quorumWith(placed.store.nodes.length - 1);
+  const { registration } = step;
+  if (registration?.store.leader === undefined) return -2;
+  return step.quorumWith(registration.store.nodes.length - 1);
 };
 
 /** All nodes for a negative id. */
@@ -363,10 +380,10 @@ function nodeList(step: Step, id: number): NodeList {
 
 // ---------------------------------------------------------------- backends
 
-function showBackends(step: Step, view: BackendView): void {
+function updateBackends(step: Step, view: BackendView): void {
   const { node } = step;
   const before = node.backends.status.statuses;
-  if (isNewDetachment(node.backends, view)) noteNews(step);
+  if (isNewDetachment(node.backends, view)) markDirty(step);
   node.backends = view;
   if (node.state === "JOINING" || node.state === "STANDBY") return; // only the leader counts changes
   node.changes = view.status.statuses.map((status, id) => {
@@ -376,8 +393,8 @@ function showBackends(step: Step, view: BackendView): void {
 }
 
 /** A leader that has not applied its predecessor's status would overwrite it with a stale one. */
-function noteNews(step: Step): void {
-  if (step.isLeader) step.node.hasNews = step.isInformed || isWriting(step);
+function markDirty(step: Step): void {
+  if (step.isLeader) step.node.hasNews = step.isUpToDate || isWriting(step);
 }
 
 /** The record in etcd may be this leader's own write, with the response still pending. */
@@ -388,9 +405,9 @@ function publish(step: Step, store: Store): void {
   const { node, rules } = step;
   const canWait = node.isMoving && node.backends.status.detached === undefined;
   if (!step.isLeader || !node.hasNews || canWait || step.isPending("publish")) return;
-  if (!isMine(step, store.leader)) return;
+  if (!isLocalLeader(step, store.leader)) return;
   node.hasNews = false;
-  if (store.backends !== undefined && isAlike(store.backends, node)) {
+  if (store.backends !== undefined && isSameStatus(store.backends, node)) {
     node.adopted = store.backends.modified;
     return;
   }
@@ -398,19 +415,22 @@ function publish(step: Step, store: Store): void {
   const record: BackendsRecord = { ...node.backends.status, nodeName, changes: node.changes };
   const value = JSON.stringify(record);
   const change = { kind: "put", key: KEYS.backends, value, lease: undefined } as const;
-  step.write({ kind: "publish" }, [step.asLeader], [change]);
+  step.write({ kind: "publish" }, [step.leaderCondition], [change]);
 }
 
-const isAlike = (told: BackendsRecord, { backends: { status }, changes }: MemberNode): boolean =>
-  told.primary === status.primary &&
-  told.detached?.node === status.detached?.node &&
-  told.unreplaced?.node === status.unreplaced?.node &&
-  told.statuses.length === status.statuses.length &&
+const isSameStatus = (
+  stored: BackendsRecord,
+  { backends: { status }, changes }: MemberNode,
+): boolean =>
+  stored.primary === status.primary &&
+  stored.detached?.node === status.detached?.node &&
+  stored.unreplaced?.node === status.unreplaced?.node &&
+  stored.statuses.length === status.statuses.length &&
   status.statuses.every(
-    (own, id) =>
+    (local, id) =>
       // "waiting" and "up" are equivalent for peers.
-      (own === told.statuses[id] || (isLive(own) && isLive(told.statuses[id]))) &&
-      changes[id] === told.changes[id],
+      (local === stored.statuses[id] || (isLive(local) && isLive(stored.statuses[id]))) &&
+      changes[id] === stored.changes[id],
   );
 
 const NO_PRIMARY = -1;
@@ -420,10 +440,10 @@ const NOT_SEARCHED = -2;
  * Whether this pgpool has just been started, and no other one leads. Another server may have been promoted
  * since the last leader wrote its record, so this pgpool must search for the primary.
  */
-const isFromBefore = ({ node, self }: Step, { leader }: Store): boolean =>
+const isColdStart = ({ node, self }: Step, { leader }: Store): boolean =>
   node.backends.status.primary === NOT_SEARCHED && (leader === undefined || leader.node === self);
 
-function tellBackends(step: Step, client: number, store: Store | undefined): void {
+function respondWithBackends(step: Step, client: number, store: Store | undefined): void {
   const { node } = step;
   const { backends } = store ?? {};
   if (store === undefined) node.mentioned = node.adopted; // a newer status causes another notification
@@ -442,7 +462,7 @@ function tellBackends(step: Step, client: number, store: Store | undefined): voi
     node.changes = backends.changes;
     node.hasNews = false; // this pgpool's own status is older
     const { statuses, nodeName, detached, unreplaced } = backends;
-    const isOld = isFromBefore(step, store);
+    const isOld = isColdStart(step, store);
     const primary = isOld ? NO_PRIMARY : backends.primary;
     // The former primary may also be starting, so treat an old failover like an admin command and
     // do not repeat it.

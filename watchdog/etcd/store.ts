@@ -3,7 +3,7 @@
  * records, so a member always sees a consistent snapshot.
  */
 
-import type { VoteObject } from "../election/consensus.ts";
+import type { VoteRecord } from "../election/consensus.ts";
 import type { BackendStatus, FailoverFunction } from "../protocol/bodies.ts";
 
 export type Entry = {
@@ -39,7 +39,7 @@ export type StoreRequest =
       readonly changes: readonly Change[];
     };
 
-export type StoreAnswer =
+export type StoreResponse =
   | { readonly kind: "granted"; readonly lease: string; readonly seconds: number }
   /** 0 if the lease has expired. */
   | { readonly kind: "renewed"; readonly seconds: number }
@@ -79,7 +79,7 @@ export type RecoveryRecord = { readonly by: number; readonly number: number };
  * Written during a peer's online recovery. `isEmpty`: all clients have disconnected and new ones
  * are blocked. `isNew`: this pgpool just started and has had no clients.
  */
-export type HeldRecord = {
+export type QuiesceRecord = {
   readonly number: number;
   readonly isEmpty: boolean;
   readonly isNew: boolean;
@@ -90,11 +90,11 @@ export type BackendsRecord = BackendStatus & {
   readonly changes: readonly number[];
 };
 /** Acknowledges that a pgpool stopped using the primary detached at this status revision. */
-export type InformedRecord = { readonly revision: number };
+export type DetachAckRecord = { readonly revision: number };
 /** The backend status revision applied by a non-member in smart shutdown. */
 export type ObserverRecord = { readonly nodeName: string; readonly revision: number };
 /** An approved failover for the leader to execute. */
-export type OrderRecord = {
+export type TaskRecord = {
   /** The proposal key; undefined in records from earlier releases. */
   readonly question?: string;
   readonly name: FailoverFunction;
@@ -110,29 +110,29 @@ export type CommandRecord = {
 };
 
 /** A record and the revision at which it was written. */
-export type Kept<T> = T & { readonly key: string; readonly modified: number };
+export type Versioned<T> = T & { readonly key: string; readonly modified: number };
 
 export type Store = {
   readonly revision: number;
-  readonly leader: Kept<LeaderRecord> | undefined;
-  readonly backends: Kept<BackendsRecord> | undefined;
-  readonly recovery: Kept<RecoveryRecord> | undefined;
+  readonly leader: Versioned<LeaderRecord> | undefined;
+  readonly backends: Versioned<BackendsRecord> | undefined;
+  readonly recovery: Versioned<RecoveryRecord> | undefined;
   readonly isFollowing: boolean;
-  readonly nodes: readonly Kept<NodeRecord>[];
-  readonly held: readonly Kept<HeldRecord>[];
-  readonly informed: readonly Kept<InformedRecord>[];
-  readonly observers: readonly Kept<ObserverRecord>[];
-  readonly votes: readonly Kept<VoteObject>[];
-  readonly orders: readonly Kept<OrderRecord>[];
-  readonly commands: readonly Kept<CommandRecord>[];
+  readonly nodes: readonly Versioned<NodeRecord>[];
+  readonly held: readonly Versioned<QuiesceRecord>[];
+  readonly informed: readonly Versioned<DetachAckRecord>[];
+  readonly observers: readonly Versioned<ObserverRecord>[];
+  readonly votes: readonly Versioned<VoteRecord>[];
+  readonly orders: readonly Versioned<TaskRecord>[];
+  readonly commands: readonly Versioned<CommandRecord>[];
 };
 
 /** Reads the records. Invalid ones are ignored. */
 export function storeOf({ revision, entries }: Contents): Store {
   const one = <T>(key: string) => recordOf<T>(entries.find((entry) => entry.key === key));
-  const all = <T>(folder: string) =>
+  const all = <T>(prefix: string) =>
     entries.flatMap((entry) => {
-      const record = entry.key.startsWith(folder) ? recordOf<T>(entry) : undefined;
+      const record = entry.key.startsWith(prefix) ? recordOf<T>(entry) : undefined;
       return record === undefined ? [] : [record];
     });
   const backends = one<BackendStatus & Partial<BackendsRecord>>(KEYS.backends);
@@ -159,7 +159,7 @@ export const isLive = (status: number | undefined): boolean => status === 1 || s
 export const hasLiveBackend = ({ backends }: Store): boolean =>
   backends?.statuses.some(isLive) === true;
 
-function recordOf<T>(entry: Entry | undefined): Kept<T> | undefined {
+function recordOf<T>(entry: Entry | undefined): Versioned<T> | undefined {
   if (entry === undefined) return undefined;
   try {
     const value: unknown = JSON.parse(entry.value);

@@ -4,25 +4,25 @@
  * leader deletes before executing it.
  */
 
-import { judge } from "../election/consensus.ts";
+import { countVote } from "../election/consensus.ts";
 import { isFailoverFunction } from "../election/ipc_requests.ts";
 import { type FailoverResult, type FunctionCall, REQUEST_FLAGS } from "../protocol/bodies.ts";
 import { consensusTimeoutS } from "../protocol/pool_config.ts";
-import type { Purpose, TakenOrder } from "./member.ts";
-import { isMine, READ_MS, resign } from "./place.ts";
+import type { ClaimedTask, Purpose } from "./member.ts";
+import { isLocalLeader, READ_MS, resign } from "./place.ts";
 import type { Step } from "./step.ts";
 import {
   type Change,
   type Condition,
   KEYS,
-  type Kept,
-  type OrderRecord,
   type Store,
+  type TaskRecord,
+  type Versioned,
 } from "./store.ts";
 
-const REST_MS = 10_000;
+const RESIGN_COOLDOWN_MS = 10_000;
 
-const say = (step: Step, client: number, result: FailoverResult): void =>
+const respond = (step: Step, client: number, result: FailoverResult): void =>
   step.answer(client, { kind: "failover_result", result });
 
 /**
@@ -30,25 +30,25 @@ const say = (step: Step, client: number, result: FailoverResult): void =>
  * new proposal. For an unchanged backend it matches the key of earlier releases, which have no
  * counter, so their votes and ours add up.
  */
-function questionOf({ node, isLeader }: Step, { name, nodes }: Asked): string {
+function proposalKey({ node, isLeader }: Step, { name, nodes }: ProposalTarget): string {
   const changes = isLeader ? node.changes : (node.store?.backends?.changes ?? []);
   const ids = [...new Set(nodes)].sort((a, b) => a - b);
   const named = ids.map((id) => (changes[id] ? `${id}.${changes[id]}` : `${id}`));
   return `${name}:${named.join("-")}`;
 }
 
-type Asked = { readonly name: string; readonly nodes: readonly number[] };
+type ProposalTarget = { readonly name: string; readonly nodes: readonly number[] };
 
 /**
  * Tracks the maximum age of votes, tasks and commands. A new record was written after the last
  * request whose response lacked it. Votes and tasks that predate this pgpool have an unknown age
  * and count as expired. A task inherits the age of its votes.
  */
-export function watchAges(step: Step, store: Store, lastReadAt: number, answered: Purpose): void {
+export function trackAges(step: Step, store: Store, lastReadAt: number, completed: Purpose): void {
   const { node, now } = step;
-  const unknown = now - voteLimitMs(step);
+  const unknown = now - voteTimeoutMs(step);
   const newVotesAt = node.place === undefined ? unknown : lastReadAt;
-  const purposes = [answered, ...node.pending.map(({ purpose }) => purpose)];
+  const purposes = [completed, ...node.pending.map(({ purpose }) => purpose)];
   const taken = purposes.flatMap((each) => (each.kind === "order" ? [each.order] : []));
   const before = new Map(node.seen.map(({ key, at }) => [key, at]));
   const ages = new Map<string, number>();
@@ -64,69 +64,75 @@ export function watchAges(step: Step, store: Store, lastReadAt: number, answered
  * Lifetime of votes and commands. Includes the read interval, since ages count from the previous
  * read.
  */
-const voteLimitMs = ({ rules }: Step): number => consensusTimeoutS([rules.config]) * 1000 + READ_MS;
+const voteTimeoutMs = ({ rules }: Step): number =>
+  consensusTimeoutS([rules.config]) * 1000 + READ_MS;
 
-function isExpired(step: Step, { key }: Kept<object>): boolean {
+function isExpired(step: Step, { key }: Versioned<object>): boolean {
   const at = step.node.seen.find((each) => each.key === key)?.at ?? step.now;
-  return step.now - at >= voteLimitMs(step);
+  return step.now - at >= voteTimeoutMs(step);
 }
 
 /** Votes for the request, and responds once the vote is stored in etcd. */
 export function vote(step: Step, client: number, call: FunctionCall): void {
-  const { placed, rules, node, self, now } = step;
+  const { registration, rules, node, self, now } = step;
   const { name, nodes, flags } = call;
   if (!isFailoverFunction(name)) {
-    say(step, client, "INVALID_FUNCTION");
+    respond(step, client, "INVALID_FUNCTION");
     return;
   }
-  if (placed === undefined) {
+  if (registration === undefined) {
     // Without etcd a pgpool puts the backend into quarantine. An operator has to try again.
-    const isAlone = node.state === "NETWORK ISOLATION" && (flags & REQUEST_FLAGS.confirmed) === 0;
-    say(step, client, isAlone ? "NO_QUORUM" : "TRANSITION");
+    const isIsolated =
+      node.state === "NETWORK ISOLATION" && (flags & REQUEST_FLAGS.confirmed) === 0;
+    respond(step, client, isIsolated ? "NO_QUORUM" : "TRANSITION");
     return;
   }
-  if (!step.isInformed) {
-    say(step, client, "TRANSITION"); // the leader may already have executed this request
+  if (!step.isUpToDate) {
+    respond(step, client, "TRANSITION"); // the leader may already have executed this request
     return;
   }
-  const asked = { name, nodes, flags };
-  const question = questionOf(step, call);
+  const proposal = { name, nodes, flags };
+  const question = proposalKey(step, call);
   const key = KEYS.votes(question);
-  const before = placed.store.votes.find((each) => each.key === key);
+  const before = registration.store.votes.find((each) => each.key === key);
   if (step.isLeader && before !== undefined && isExpired(step, before)) {
-    say(step, client, "TRANSITION"); // cleanUp() removes these votes
+    respond(step, client, "TRANSITION"); // cleanUp() removes these votes
     return;
   }
-  const quorum = { votesNeeded: step.votesNeeded, quorum: quorumOf(step, placed.store) };
+  const quorum = { votesNeeded: step.votesNeeded, quorum: quorumOf(step, registration.store) };
   const open = before === undefined ? [] : [before];
-  const verdict = judge({ ...rules, ...quorum }, open, asked, self, now);
+  const decision = countVote({ ...rules, ...quorum }, open, proposal, self, now);
   const conditions: Condition[] = [
     { key, modified: before?.modified ?? 0 },
-    { key: KEYS.node(self), modified: placed.place },
+    { key: KEYS.node(self), modified: registration.place },
   ];
   const changes: Change[] = before === undefined ? [] : [{ kind: "delete", key }];
   const write = (result: Extract<Purpose, { kind: "vote" }>["result"]) =>
     step.write({ kind: "vote", client, question, call, result }, conditions, changes);
-  switch (verdict.result) {
+  switch (decision.result) {
     case "NO_QUORUM":
     case "CONSENSUS_MAY_FAIL":
-      say(step, client, verdict.result);
+      respond(step, client, decision.result);
       return;
     case "BUILDING_CONSENSUS": {
-      const [vote] = verdict.votes;
+      const [vote] = decision.votes;
       // The record expires with the last voter's lease, since there may be no leader to delete it.
-      changes.splice(0, 1, step.put(key, { ...asked, voters: vote?.voters ?? [self], since: 0 }));
+      changes.splice(
+        0,
+        1,
+        step.put(key, { ...proposal, voters: vote?.voters ?? [self], since: 0 }),
+      );
       write("BUILDING_CONSENSUS");
       return;
     }
     case "PROCEED": {
       if (step.isLeader) {
-        conditions.push(step.asLeader);
+        conditions.push(step.leaderCondition);
         write("PROCEED");
         return;
       }
-      const order: OrderRecord = { question, name, nodes, flags: verdict.flags, requestedBy: self };
-      changes.push(step.put(KEYS.order(`${self}-${placed.place}-${node.lastId}`), order));
+      const order: TaskRecord = { question, name, nodes, flags: decision.flags, requestedBy: self };
+      changes.push(step.put(KEYS.order(`${self}-${registration.place}-${node.lastId}`), order));
       write("WILL_BE_DONE");
     }
   }
@@ -135,24 +141,24 @@ export function vote(step: Step, client: number, call: FunctionCall): void {
 const quorumOf = (step: Step, store: Store) => step.quorumWith(store.nodes.length - 1);
 
 /** `isDone` is undefined if etcd's response was lost. */
-export function voted(
+export function onVoteWritten(
   step: Step,
   { client, question, call, result }: Extract<Purpose, { readonly kind: "vote" }>,
   isDone: boolean | undefined,
 ): void {
-  const isSettled = questionOf(step, call) !== question;
+  const isSettled = proposalKey(step, call) !== question;
   const isVoid = result === "PROCEED" && (isSettled || !step.isLeader);
-  if (isDone === true && !isVoid) say(step, client, result);
+  if (isDone === true && !isVoid) respond(step, client, result);
   else if (isSettled)
-    say(step, client, "LEADER_REJECTED"); // the backend was detached or attached meanwhile
+    respond(step, client, "LEADER_REJECTED"); // the backend was detached or attached meanwhile
   else if (isDone === false)
     vote(step, client, call); // another pgpool has written meanwhile
-  else say(step, client, "TRANSITION");
+  else respond(step, client, "TRANSITION");
 }
 
 /** The leader claims each task by deleting it, then executes it. */
-export function takeOrders(step: Step, store: Store): void {
-  if (!step.isLeader || !isMine(step, store.leader) || !step.isInformed) return;
+export function claimTasks(step: Step, store: Store): void {
+  if (!step.isLeader || !isLocalLeader(step, store.leader) || !step.isUpToDate) return;
   const { doubtful } = step.node;
   const others = store.orders.filter(({ key }) => !doubtful.some((order) => order.key === key));
   if (doubtful.length === 0 && others.length === 0) return;
@@ -164,7 +170,7 @@ export function takeOrders(step: Step, store: Store): void {
       ({ purpose }) => purpose.kind === "order" && purpose.order.key === key,
     );
     if (isTaken) continue;
-    const conditions = [step.asLeader, { key, modified }];
+    const conditions = [step.leaderCondition, { key, modified }];
     step.write({ kind: "order", order, leader }, conditions, [{ kind: "delete", key }]);
   }
 }
@@ -174,43 +180,43 @@ export function takeOrders(step: Step, store: Store): void {
  * is still leader, an earlier attempt deleted it or its author was lost. It is then executed,
  * unless the backends have changed since it was written.
  */
-export function triedOrder(
+export function onClaimResult(
   step: Step,
-  { order, leader }: TakenOrder,
+  { order, leader }: ClaimedTask,
   isDone: boolean | undefined,
 ): void {
   const { store, doubtful } = step.node;
   if (!step.isLeader || store?.leader?.modified !== leader) return;
   if (isDone === true) {
-    tookOrder(step, order);
+    executeTask(step, order);
     return;
   }
   if (isDone === undefined) {
     step.node.doubtful = [...doubtful, order];
     return;
   }
-  if (!store.orders.some(({ key }) => key === order.key)) tookOrder(step, order);
+  if (!store.orders.some(({ key }) => key === order.key)) executeTask(step, order);
 }
 
 /**
  * Skipped if the votes expired, or the backend was detached or attached since. If it is still down,
  * the pgpools vote again.
  */
-function tookOrder(step: Step, order: Kept<OrderRecord>): void {
+function executeTask(step: Step, order: Versioned<TaskRecord>): void {
   const { name, nodes, flags, requestedBy, question, modified } = order;
   if (isExpired(step, order)) {
     step.log("LOG", `the votes on ${name} of pgpool node ${requestedBy} are too old`);
     return;
   }
   const isOutdated =
-    question === undefined ? modified < step.node.adopted : question !== questionOf(step, order);
+    question === undefined ? modified < step.node.adopted : question !== proposalKey(step, order);
   if (isOutdated) return;
   const all = flags | REQUEST_FLAGS.watchdog;
-  step.act({ kind: "failover", name, nodes, flags: all, requestedBy });
+  step.emit({ kind: "failover", name, nodes, flags: all, requestedBy });
 }
 
 /** New peer votes trigger a revote on quarantined backends. */
-export function hearVotes(step: Step, store: Store): void {
+export function onVotes(step: Step, store: Store): void {
   const isNew = store.votes.some(
     ({ modified, voters }) => modified > step.node.heardUpTo && voters.at(-1) !== step.self,
   );
@@ -221,22 +227,22 @@ export function hearVotes(step: Step, store: Store): void {
  * The leader deletes expired votes and commands that all pgpools have read. If it cannot reach the
  * primary and gets no supporting votes, it is itself at fault and resigns.
  */
-export function tidy(step: Step, store: Store): void {
+export function cleanUp(step: Step, store: Store): void {
   const { node } = step;
   if (!step.isLeader) return;
   // The end of follow_primary_command could not be written when it happened.
   if (store.isFollowing && !node.follows && !step.isPending("command") && !step.isPending("tidy")) {
-    step.write({ kind: "tidy" }, [step.asLeader], [{ kind: "delete", key: KEYS.following }]);
+    step.write({ kind: "tidy" }, [step.leaderCondition], [{ kind: "delete", key: KEYS.following }]);
   }
-  const gone = [...store.votes, ...store.commands].filter((record) => isExpired(step, record));
-  if (gone.length === 0 || step.isPending("tidy")) return;
+  const expired = [...store.votes, ...store.commands].filter((record) => isExpired(step, record));
+  if (expired.length === 0 || step.isPending("tidy")) return;
   step.write(
     { kind: "tidy" },
-    [step.asLeader, ...gone.map(({ key, modified }) => ({ key, modified }))],
-    gone.map(({ key }) => ({ kind: "delete", key })),
+    [step.leaderCondition, ...expired.map(({ key, modified }) => ({ key, modified }))],
+    expired.map(({ key }) => ({ kind: "delete", key })),
   );
   const { quarantined, quarantinedPrimary: primary, status } = node.backends;
-  const isCutOff = store.votes.some(
+  const isIsolated = store.votes.some(
     (votes) =>
       isExpired(step, votes) &&
       votes.name === "DEGENERATE_BACKEND_REQUEST" &&
@@ -246,5 +252,5 @@ export function tidy(step: Step, store: Store): void {
       votes.nodes.includes(primary) &&
       quarantined.includes(primary),
   );
-  if (isCutOff && store.nodes.length > 1) resign(step, REST_MS);
+  if (isIsolated && store.nodes.length > 1) resign(step, RESIGN_COOLDOWN_MS);
 }

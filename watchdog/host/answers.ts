@@ -1,6 +1,6 @@
 /** Converts state machine responses to IPC replies. */
 
-import type { Answer } from "../election/node.ts";
+import type { WatchdogResponse } from "../election/node.ts";
 import { encodeBackendStatus, encodeFailoverResult } from "../protocol/bodies.ts";
 import {
   BAD,
@@ -17,8 +17,8 @@ import {
  * subscriptions but never sends notifications. The backend status is forwarded as received, without
  * the trailing NUL of other bodies.
  */
-export function replyOf(answer: Answer): IpcReply | undefined {
-  switch (answer.kind) {
+export function toIpcReply(response: WatchdogResponse): IpcReply | undefined {
+  switch (response.kind) {
     case "ok":
       return okReply();
     case "bad":
@@ -32,15 +32,15 @@ export function replyOf(answer: Answer): IpcReply | undefined {
     case "kept_open":
       return undefined;
     case "failover_result":
-      return okReply(encodeFailoverResult(answer.result));
+      return okReply(encodeFailoverResult(response.result));
     case "backend_status":
-      return okReply(encodeBackendStatus(answer.status));
+      return okReply(encodeBackendStatus(response.status));
     case "variable":
-      return okReply(variableBody(answer.value));
+      return okReply(variableBody(response.value));
     case "node_list":
-      return okReply(nodeListBody(answer.list));
+      return okReply(nodeListBody(response.list));
     case "follow_lock":
       // Only this pgpool requests the lock. The IPC equivalent is APPLY_LOCK_ON_STANDBY.
-      return answer.granted ? okReply() : IN_TRANSITION;
+      return response.granted ? okReply() : IN_TRANSITION;
   }
 }

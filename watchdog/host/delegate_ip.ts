@@ -29,9 +29,9 @@ export type EscalationSettings = Pick<
   Partial<Pick<Config, "wd_leader_lease" | "wd_store" | "wd_etcd_lease">>;
 
 /** Pgpool-II 4.x's limit, including the program name. */
-const WORDS_MAX = 23;
+const ARGS_MAX = 23;
 /** How long an escalation waits for the end of a de-escalation, and vice versa. */
-const TURN_LIMIT_MS = 5000;
+const JOB_TIMEOUT_MS = 5000;
 const PING_ROUNDS = 3;
 /** Delay between gratuitous ARPs. Neighbors ignore them for a second after a change. */
 const ANNOUNCEMENT_MS = 1000;
@@ -46,10 +46,13 @@ export function interfaceCommand(
   const [first = "", ...args] = text
     .replaceAll("$_IP_$", address)
     .split(" ")
-    .filter((word) => word !== "")
-    .slice(0, WORDS_MAX);
+    .filter((arg) => arg !== "")
+    .slice(0, ARGS_MAX);
   const file = first.startsWith("/") ? first : `${directory}/${first}`;
-  return { file: whereItIs(file, exists), args: args.map((word) => whereItIs(word, exists)) };
+  return {
+    file: resolveSystemPath(file, exists),
+    args: args.map((arg) => resolveSystemPath(arg, exists)),
+  };
 }
 
 const SYSTEM_DIRECTORIES = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -58,11 +61,11 @@ const SYSTEM_DIRECTORIES = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
  * System paths vary: `arping` is in /usr/bin on Debian and /usr/sbin on Red Hat. Applied to all
  * arguments, since the program may follow `sudo`.
  */
-function whereItIs(word: string, exists: (path: string) => boolean): string {
-  const name = /^(?:\/usr)?\/s?bin\/([^/]+)$/.exec(word)?.[1];
-  if (name === undefined || exists(word)) return word;
+function resolveSystemPath(arg: string, exists: (path: string) => boolean): string {
+  const name = /^(?:\/usr)?\/s?bin\/([^/]+)$/.exec(arg)?.[1];
+  if (name === undefined || exists(arg)) return arg;
   const paths = SYSTEM_DIRECTORIES.map((directory) => `${directory}/${name}`);
-  return paths.find(exists) ?? word;
+  return paths.find(exists) ?? arg;
 }
 
 /** @throws ConfigError when delegate_ip is set and a program for it is missing */
@@ -104,20 +107,20 @@ function graceMs({
 export class DelegateIp {
   readonly #settings: () => EscalationSettings;
   readonly #log: Log;
-  readonly #turnLimitMs: number;
-  #wanted: "up" | "down" = "down";
+  readonly #jobTimeoutMs: number;
+  #desired: "up" | "down" = "down";
   /** Aborted when the desired state becomes "down". */
-  #wish = new AbortController();
+  #escalationAbort = new AbortController();
   /** Whether the commands have brought the address up and not taken it down since. */
   #isUp = false;
   #job: Promise<void> = Promise.resolve();
-  #working = 0;
+  #activeJobs = 0;
   #guard: ChildProcess | undefined;
 
-  constructor(settings: () => EscalationSettings, log: Log, turnLimitMs = TURN_LIMIT_MS) {
+  constructor(settings: () => EscalationSettings, log: Log, jobTimeoutMs = JOB_TIMEOUT_MS) {
     this.#settings = settings;
     this.#log = log;
-    this.#turnLimitMs = turnLimitMs;
+    this.#jobTimeoutMs = jobTimeoutMs;
   }
 
   /**
@@ -125,7 +128,7 @@ export class DelegateIp {
    * removed it.
    */
   get isSettledUp(): boolean {
-    return this.#wanted === "up" && this.#working === 0;
+    return this.#desired === "up" && this.#activeJobs === 0;
   }
 
   /** Removes an address that an earlier process has left when it was killed. */
@@ -138,7 +141,7 @@ export class DelegateIp {
   }
 
   escalate(): void {
-    this.#want("up");
+    this.#setDesired("up");
     this.#enqueue("de-escalation", "escalation", async () => {
       this.#log.write("LOG", "watchdog: escalation started");
       await this.#runShell("wd_escalation_command");
@@ -147,10 +150,10 @@ export class DelegateIp {
   }
 
   deEscalate(): void {
-    this.#want("down");
+    this.#setDesired("down");
     let early: Promise<void> | undefined;
-    const hurry = () => {
-      if (this.#wanted === "up" || !this.#isUp) return;
+    const releaseEarly = () => {
+      if (this.#desired === "up" || !this.#isUp) return;
       this.#log.write(
         "WARNING",
         "the delegate IP is released before the other commands have ended",
@@ -160,12 +163,13 @@ export class DelegateIp {
       );
       early = this.#takeDown();
     };
-    const limitMs = graceMs(this.#settings());
-    const late = limitMs === undefined ? undefined : setTimeout(hurry, clampDelay(limitMs));
+    const timeoutMs = graceMs(this.#settings());
+    const timeout =
+      timeoutMs === undefined ? undefined : setTimeout(releaseEarly, clampDelay(timeoutMs));
     this.#enqueue("escalation", "de-escalation", async () => {
       this.#log.write("LOG", "watchdog: de-escalation started");
       await this.#runShell("wd_de_escalation_command");
-      clearTimeout(late);
+      clearTimeout(timeout);
       await (early ?? this.#takeDown());
     });
   }
@@ -173,30 +177,30 @@ export class DelegateIp {
   /**
    * Aborts an escalation's remaining arping and ping, so that de-escalation need not wait for them.
    */
-  #want(wanted: "up" | "down"): void {
-    this.#wanted = wanted;
-    if (wanted === "down") this.#wish.abort();
-    else if (this.#wish.signal.aborted) this.#wish = new AbortController();
+  #setDesired(desired: "up" | "down"): void {
+    this.#desired = desired;
+    if (desired === "down") this.#escalationAbort.abort();
+    else if (this.#escalationAbort.signal.aborted) this.#escalationAbort = new AbortController();
   }
 
   /** Whether no command is running. */
   get isSettled(): boolean {
-    return this.#working === 0;
+    return this.#activeJobs === 0;
   }
 
   /** Takes the address over from another process of this host. */
   adopt(): void {
     if (this.#settings().delegate_ip === "") return;
-    this.#want("up");
+    this.#setDesired("up");
     this.#isUp = true;
-    this.#postGuard();
+    this.#startGuard();
   }
 
   /** Hands the address over to another process on this host. */
-  leave(): void {
-    this.#want("down");
+  disown(): void {
+    this.#setDesired("down");
     this.#isUp = false;
-    this.#dismissGuard();
+    this.#stopGuard();
   }
 
   /** Brings the address up again after something else has removed it. */
@@ -214,7 +218,7 @@ export class DelegateIp {
     if (!this.#isUp) return;
     this.#isUp = false;
     const { file, args } = this.#downCommand();
-    const ended = spawnSync(file, args, { encoding: "utf8", timeout: TURN_LIMIT_MS });
+    const ended = spawnSync(file, args, { encoding: "utf8", timeout: JOB_TIMEOUT_MS });
     // If the spawn fails, for example with EMFILE, the guard runs the command after exit.
     if (!ended.pid && this.#guard !== undefined) return;
     if (ended.status !== 0 && hasAddress(this.#settings().delegate_ip)) {
@@ -227,19 +231,19 @@ export class DelegateIp {
         },
       );
     }
-    this.#dismissGuard();
+    this.#stopGuard();
   }
 
-  #enqueue(other: string, own: string, work: () => Promise<void>): void {
+  #enqueue(other: string, name: string, work: () => Promise<void>): void {
     const before = this.#job;
-    const isFree = this.#working === 0;
-    this.#working++;
+    const isFree = this.#activeJobs === 0;
+    this.#activeJobs++;
     const job = async () => {
       if (!isFree) {
-        const message = `waiting for ${other} process to exit before starting ${own}`;
+        const message = `waiting for ${other} process to exit before starting ${name}`;
         this.#log.write("LOG", message);
-        if (!(await within(before, this.#turnLimitMs))) {
-          this.#log.write("WARNING", `starting the ${own} anyway`, {
+        if (!(await waitAtMost(before, this.#jobTimeoutMs))) {
+          this.#log.write("WARNING", `starting the ${name} anyway`, {
             detail: `${other} process does not exited in time`,
           });
         }
@@ -249,10 +253,10 @@ export class DelegateIp {
     const done = job()
       .catch((error: unknown) => {
         const detail = error instanceof Error ? error.message : String(error);
-        this.#log.write("WARNING", `the ${own} failed`, { detail });
+        this.#log.write("WARNING", `the ${name} failed`, { detail });
       })
       .then(() => {
-        this.#working--;
+        this.#activeJobs--;
       });
     this.#job = Promise.all([before, done]).then(() => {});
   }
@@ -276,41 +280,42 @@ export class DelegateIp {
   async #bringUp(): Promise<void> {
     const settings = this.#settings();
     const { delegate_ip: address } = settings;
-    if (address === "" || this.#wanted !== "up") return;
-    this.#postGuard();
+    if (address === "" || this.#desired !== "up") return;
+    this.#startGuard();
     const up = interfaceCommand(settings.if_up_cmd, settings.if_cmd_path, address);
     // This is set before the command runs, so that an exit in between takes the address down.
     this.#isUp = true;
-    const raised = await runProgram(up);
+    const upResult = await runProgram(up);
     // With a lease if_down_cmd may have run already, before the address was up.
     this.#isUp = true;
-    if (this.#wanted !== "up") return await this.#takeDown();
-    if (raised.code !== 0 && !hasAddress(address)) {
+    if (this.#desired !== "up") return await this.#takeDown();
+    if (upResult.code !== 0 && !hasAddress(address)) {
       this.#log.write("WARNING", "failed to acquire the delegate IP address", {
-        detail: `'if_up_cmd' failed: ${raised.why}`,
+        detail: `'if_up_cmd' failed: ${upResult.why}`,
       });
       return;
     }
     const arping = interfaceCommand(settings.arping_cmd, settings.arping_path, address);
-    const told = await runProgram(arping);
-    const again = told.code === 0 ? this.#announceAgain(arping) : undefined;
-    const silence = told.code === 0 ? await this.#silence(address, settings.ping_path) : undefined;
-    if (told.code !== 0) {
+    const arpingResult = await runProgram(arping);
+    const again = arpingResult.code === 0 ? this.#announceAgain(arping) : undefined;
+    const pingError =
+      arpingResult.code === 0 ? await this.#ping(address, settings.ping_path) : undefined;
+    if (arpingResult.code !== 0) {
       this.#log.write("WARNING", "failed to acquire the delegate IP address", {
-        detail: `'arping_cmd' failed: ${told.why}`,
+        detail: `'arping_cmd' failed: ${arpingResult.why}`,
       });
-    } else if (silence === undefined) {
+    } else if (pingError === undefined) {
       this.#log.write("LOG", `successfully acquired the delegate IP:"${address}"`, {
         detail: "'if_up_cmd' returned with success",
       });
     } else {
       this.#log.write("WARNING", "failed to acquire the delegate IP address", {
-        detail: `the address does not answer: ${silence}`,
+        detail: `the address does not answer: ${pingError}`,
       });
     }
     await again;
     // De-escalation was requested meanwhile.
-    if (this.#wanted !== "up") await this.#takeDown();
+    if (this.#desired !== "up") await this.#takeDown();
   }
 
   /**
@@ -318,21 +323,21 @@ export class DelegateIp {
    * announcement (locktime in arp(7)), and would keep sending there for seconds.
    */
   async #announceAgain(arping: Program): Promise<void> {
-    const { signal } = this.#wish;
+    const { signal } = this.#escalationAbort;
     await delay(ANNOUNCEMENT_MS, undefined, { signal }).catch(() => {}); // aborted by de-escalation
     if (!signal.aborted) await runProgram(arping, signal);
   }
 
   /** Returns undefined on success, else ping's output. */
-  async #silence(address: string, directory: string): Promise<string | undefined> {
+  async #ping(address: string, directory: string): Promise<string | undefined> {
     let why = "";
-    for (let round = 0; round < PING_ROUNDS && this.#wanted === "up"; round++) {
+    for (let round = 0; round < PING_ROUNDS && this.#desired === "up"; round++) {
       const ping = { file: `${directory}/ping`, args: ["-q", "-c3", address] };
-      const answered = await runProgram(ping, this.#wish.signal);
-      if (answered.code === 0) return undefined;
-      why = answered.why;
+      const result = await runProgram(ping, this.#escalationAbort.signal);
+      if (result.code === 0) return undefined;
+      why = result.why;
     }
-    return this.#wanted === "up" ? why : "it is not wanted any more";
+    return this.#desired === "up" ? why : "it is not wanted any more";
   }
 
   async #takeDown(): Promise<void> {
@@ -352,7 +357,7 @@ export class DelegateIp {
       this.#guard = undefined;
       const ended = new Promise<void>((resolve) => guard.once("exit", () => resolve()));
       guard.stdin?.end();
-      await within(ended, this.#turnLimitMs);
+      await waitAtMost(ended, this.#jobTimeoutMs);
     } else if (code === 0 || !hasAddress(address)) {
       this.#log.write("LOG", `successfully released the delegate IP:"${address}"`, {
         detail: "'if_down_cmd' returned with success",
@@ -363,7 +368,7 @@ export class DelegateIp {
       });
     }
     this.#isUp = false;
-    this.#dismissGuard();
+    this.#stopGuard();
   }
 
   #downCommand(): Program {
@@ -375,7 +380,7 @@ export class DelegateIp {
    * Starts a shell that reads a pipe from this process. EOF without input means this process was
    * killed, and the shell takes the address down.
    */
-  #postGuard(): void {
+  #startGuard(): void {
     if (this.#guard !== undefined) return;
     const { file, args } = this.#downCommand();
     const script = 'read word || exec "$@"';
@@ -393,15 +398,15 @@ export class DelegateIp {
     this.#guard = guard;
   }
 
-  #dismissGuard(): void {
+  #stopGuard(): void {
     this.#guard?.stdin?.end("released\n");
     this.#guard = undefined;
   }
 }
 
-async function within(work: Promise<void>, limitMs: number): Promise<boolean> {
+async function waitAtMost(work: Promise<void>, timeoutMs: number): Promise<boolean> {
   const { promise: waited, resolve } = Promise.withResolvers<boolean>();
-  const timer = setTimeout(() => resolve(false), clampDelay(limitMs));
+  const timer = setTimeout(() => resolve(false), clampDelay(timeoutMs));
   const isDone = await Promise.race([work.then(() => true), waited]);
   clearTimeout(timer);
   return isDone;

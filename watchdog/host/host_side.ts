@@ -4,9 +4,9 @@
  */
 
 import type { Log } from "../../core/base/ports.ts";
-import type { Moved } from "../election/moving.ts";
-import type { Answer, BackendView, HostEffect, Notice } from "../election/node.ts";
-import type { Adopt } from "../election/observation.ts";
+import type { HandoverState } from "../election/moving.ts";
+import type { BackendView, HostEffect, Notice, WatchdogResponse } from "../election/node.ts";
+import type { ApplyStatus } from "../election/observation.ts";
 import type { IpcCommand } from "../protocol/ipc.ts";
 import type { QuorumStatus } from "../protocol/states.ts";
 import { DelegateIp, type EscalationSettings } from "./delegate_ip.ts";
@@ -26,7 +26,7 @@ export interface LocalPgpool {
   /** This node has become the leader with a quorum. */
   escalated(): void;
   /** This node can no longer be a cluster member, so pgpool must exit. */
-  giveUp(why: string): void;
+  onFatal(why: string): void;
 }
 
 export type HostSideOptions = {
@@ -39,9 +39,9 @@ export type HostSideOptions = {
   readonly authKey: () => string;
 };
 
-type Asking = {
+type HostCallbacks = {
   /** Forwards a request. The response reaches `applyEffect`, tagged with `client`. */
-  readonly ask: (client: number, command: IpcCommand) => void;
+  readonly request: (client: number, command: IpcCommand) => void;
   readonly clientGone: (client: number) => void;
   /** Reports the client count. */
   readonly countClients: (count: number) => void;
@@ -52,40 +52,40 @@ export interface ClusterService {
   /** Resolves when this node takes part in the cluster. Rejects with the system's error. */
   start(): Promise<void>;
   /** Resolves when this node is the leader or a standby, or when it cannot become one. */
-  untilJoined(): Promise<"joined" | "over">;
-  readonly isTrueLeader: boolean;
+  waitUntilJoined(): Promise<"joined" | "over">;
+  readonly isConfirmedLeader: boolean;
   /** When this node became the leader; undefined when it is not. */
   readonly leaderSince: number | undefined;
   readonly view: ClusterView;
   /** Sends a request as an IPC client would. */
-  ask(command: IpcCommand): Promise<Answer>;
+  request(command: IpcCommand): Promise<WatchdogResponse>;
   /** Acquires or releases the follow_primary_command lock. Resolves to whether it was granted. */
   followLock(wanted: boolean): Promise<boolean>;
-  showBackends(view: BackendView): void;
+  updateBackends(view: BackendView): void;
   /** Leaves the cluster and releases the delegate IP. */
   stop(): Promise<void>;
   /**
    * Forwards the leader's status, even after `stop`. Resolves when `signal` aborts. Never rejects.
    */
-  observe(adopt: Adopt, signal: AbortSignal): Promise<void>;
+  observe(adopt: ApplyStatus, signal: AbortSignal): Promise<void>;
 
   /** Why a handover is not possible now; undefined if it is. */
-  readonly reasonToStay: string | undefined;
+  readonly handoverBlocker: string | undefined;
   /** Stops handling events and returns the state for the new process. */
-  handOver(): MovedPlace;
+  handOver(): WatchdogHandover;
   /**
    * Resumes a node handed over by another process, and resolves once it is active. Rejects with a
    * system error, or ConfigError if the node's identity changed.
    */
-  goOn(moved: MovedPlace): Promise<void>;
+  resume(moved: WatchdogHandover): Promise<void>;
   /** Resumes here after the new process failed to start. Rejects with a system error. */
-  takeBack(): Promise<void>;
+  cancelHandover(): Promise<void>;
   /** Returns the node and the delegate IP to the old process. `notify` signals it to resume. */
-  giveBack(tell: () => void): Promise<void>;
+  handBack(notify: () => void): Promise<void>;
 }
 
 /** Handover state of either watchdog implementation. */
-export type MovedPlace = Moved<{ readonly backends: BackendView }>;
+export type WatchdogHandover = HandoverState<{ readonly backends: BackendView }>;
 
 export type ClusterView = {
   /** The quorum of the cluster according to the leader. */
@@ -95,38 +95,38 @@ export type ClusterView = {
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
   /** A node that may have admitted clients during the local online recovery. */
-  readonly recoveryDoubt: string | undefined;
+  readonly unquiescedNode: string | undefined;
   /** After this leader has detached the primary: the names of the nodes that may still use it. */
-  readonly uninformed: readonly string[];
+  readonly unconfirmed: readonly string[];
 };
 
 export class HostSide {
   readonly delegateIp: DelegateIp;
   readonly ipc: IpcServer;
   readonly #options: HostSideOptions;
-  readonly #asking: Asking;
-  readonly #answers = new Map<number, (answer: Answer) => void>();
+  readonly #callbacks: HostCallbacks;
+  readonly #pendingResponses = new Map<number, (answer: WatchdogResponse) => void>();
   #clients = 0;
   #joined: (outcome: "joined" | "over") => void = () => {};
-  readonly #untilJoined: Promise<"joined" | "over">;
+  readonly #joinResult: Promise<"joined" | "over">;
 
-  constructor(options: HostSideOptions, asking: Asking) {
+  constructor(options: HostSideOptions, callbacks: HostCallbacks) {
     this.#options = options;
-    this.#asking = asking;
+    this.#callbacks = callbacks;
     this.delegateIp = new DelegateIp(options.escalation, options.log);
     this.ipc = new IpcServer({
       path: options.ipcPath,
       keys: () => ({ sharedKey: options.sharedKey, authKey: options.authKey() }),
-      ask: (command, answer) => this.#ask(command, answer),
+      request: (command, answer) => this.#request(command, answer),
     });
-    this.#untilJoined = new Promise((resolve) => {
+    this.#joinResult = new Promise((resolve) => {
       this.#joined = resolve;
     });
   }
 
   /** Resolves when this node is the leader or a standby, or when it cannot become one. */
-  async untilJoined(): Promise<"joined" | "over"> {
-    return await this.#untilJoined;
+  async waitUntilJoined(): Promise<"joined" | "over"> {
+    return await this.#joinResult;
   }
 
   joined(outcome: "joined" | "over"): void {
@@ -137,44 +137,44 @@ export class HostSide {
 
   // ---------------------------------------------------------------- requests
 
-  newClient(answer: (answer: Answer) => void): number {
+  newClient(answer: (answer: WatchdogResponse) => void): number {
     const client = ++this.#clients;
-    this.#answers.set(client, answer);
+    this.#pendingResponses.set(client, answer);
     return client;
   }
 
   /** Sends a request as an IPC client would. */
-  async ask(command: IpcCommand): Promise<Answer> {
-    const { promise, resolve } = Promise.withResolvers<Answer>();
-    this.#ask(command, resolve);
+  async request(command: IpcCommand): Promise<WatchdogResponse> {
+    const { promise, resolve } = Promise.withResolvers<WatchdogResponse>();
+    this.#request(command, resolve);
     return await promise;
   }
 
-  #ask(command: IpcCommand, answer: (answer: Answer) => void): () => void {
+  #request(command: IpcCommand, answer: (answer: WatchdogResponse) => void): () => void {
     const client = this.newClient(answer);
-    this.#asking.ask(client, command);
+    this.#callbacks.request(client, command);
     return () => {
-      if (this.#answers.delete(client)) this.#asking.clientGone(client);
+      if (this.#pendingResponses.delete(client)) this.#callbacks.clientGone(client);
     };
   }
 
-  answer(client: number, answer: Answer): void {
-    const waiting = this.#answers.get(client);
-    this.#answers.delete(client);
+  answer(client: number, answer: WatchdogResponse): void {
+    const waiting = this.#pendingResponses.get(client);
+    this.#pendingResponses.delete(client);
     waiting?.(answer);
   }
 
-  answerAll(answer: Answer): void {
-    for (const client of this.#answers.keys()) this.answer(client, answer);
+  respondToAll(answer: WatchdogResponse): void {
+    for (const client of this.#pendingResponses.keys()) this.answer(client, answer);
   }
 
   countClients(): void {
-    this.#asking.countClients(this.#options.pgpool.clientCount());
+    this.#callbacks.countClients(this.#options.pgpool.clientCount());
   }
 
   // ---------------------------------------------------------------- effects
 
-  act(effect: HostEffect): void {
+  applyEffect(effect: HostEffect): void {
     const { pgpool, log } = this.#options;
     switch (effect.kind) {
       case "escalate":
@@ -218,7 +218,7 @@ export class HostSide {
         return;
       case "fatal":
         this.#joined("over");
-        pgpool.giveUp(effect.why);
+        pgpool.onFatal(effect.why);
     }
   }
 }

@@ -2,12 +2,12 @@
 
 import { connect } from "node:net";
 import { clampDelay } from "../../core/base/timer.ts";
-import { type IpcFrame, ipcCutter, ipcFrameOf } from "../protocol/ipc.ts";
+import { type IpcFrame, ipcFrameOf, ipcFramer } from "../protocol/ipc.ts";
 
 /** Same as in Pgpool-II's tools. */
 const IPC_TIMEOUT_MS = 8000;
 
-export type IpcAnswer =
+export type IpcResult =
   | { readonly kind: "frame"; readonly frame: IpcFrame }
   /** Closed without a response, which is normal for a node status report. */
   | { readonly kind: "silence" }
@@ -15,38 +15,38 @@ export type IpcAnswer =
   | { readonly kind: "unreachable"; readonly reason: string };
 
 /** Sends the command in one write, because Pgpool-II's watchdog blocks on a partial command. */
-export function askOverIpc(
+export function sendIpcRequest(
   path: string,
   request: Uint8Array,
   timeoutMs: number = IPC_TIMEOUT_MS,
-): Promise<IpcAnswer> {
+): Promise<IpcResult> {
   return new Promise((resolve) => {
-    const cutter = ipcCutter();
+    const framer = ipcFramer();
     const socket = connect(path);
-    let heard = false;
+    let hasData = false;
     const timer = setTimeout(() => {
       finish({ kind: "unreachable", reason: `no answer within ${timeoutMs / 1000} s` });
     }, clampDelay(timeoutMs));
-    const finish = (answer: IpcAnswer) => {
+    const finish = (result: IpcResult) => {
       clearTimeout(timer);
       socket.destroy();
-      resolve(answer);
+      resolve(result);
     };
     socket.on("connect", () => socket.write(request));
     socket.on("data", (chunk: Buffer) => {
-      heard = true;
+      hasData = true;
       try {
-        cutter.push(chunk);
-        const piece = cutter.next();
-        if (piece !== undefined) finish({ kind: "frame", frame: ipcFrameOf(piece) });
+        framer.push(chunk);
+        const rawFrame = framer.next();
+        if (rawFrame !== undefined) finish({ kind: "frame", frame: ipcFrameOf(rawFrame) });
       } catch (error) {
         finish({ kind: "unreachable", reason: reasonOf(error) });
       }
     });
     socket.on("error", (error) => finish({ kind: "unreachable", reason: reasonOf(error) }));
     socket.on("close", () => {
-      const cut = { kind: "unreachable", reason: "the answer ends in its middle" } as const;
-      finish(heard ? cut : { kind: "silence" });
+      const truncated = { kind: "unreachable", reason: "the answer ends in its middle" } as const;
+      finish(hasData ? truncated : { kind: "silence" });
     });
   });
 }

@@ -5,17 +5,17 @@
 
 import { chmodSync, rmSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
-import type { Answer } from "../election/node.ts";
+import type { WatchdogResponse } from "../election/node.ts";
 import {
   decodeIpcCommand,
   encodeIpcReply,
   type IpcCommand,
   type IpcKeys,
   type IpcReply,
-  ipcCutter,
   ipcFrameOf,
+  ipcFramer,
 } from "../protocol/ipc.ts";
-import { replyOf } from "./answers.ts";
+import { toIpcReply } from "./answers.ts";
 
 export type IpcServerOptions = {
   readonly path: string;
@@ -24,10 +24,10 @@ export type IpcServerOptions = {
    * Forwards a command. The callback is called at most once. Call the returned function when the
    * client disconnects.
    */
-  readonly ask: (command: IpcCommand, answer: (answer: Answer) => void) => () => void;
+  readonly request: (command: IpcCommand, answer: (answer: WatchdogResponse) => void) => () => void;
 };
 
-const COMMAND_LIMIT_MS = 10_000;
+const COMMAND_TIMEOUT_MS = 10_000;
 /** Includes subscribers waiting for notifications, which are never sent. */
 const CONNECTIONS_MAX = 128;
 
@@ -44,7 +44,7 @@ export class IpcServer {
   async listen(): Promise<void> {
     const { path } = this.#options;
     rmSync(path, { force: true });
-    const server = createServer((socket) => this.#welcome(socket));
+    const server = createServer((socket) => this.#accept(socket));
     this.#server = server;
     const listening = new Promise<void>((resolve, reject) => {
       server.once("error", reject);
@@ -65,49 +65,49 @@ export class IpcServer {
     rmSync(this.#options.path, { force: true });
   }
 
-  #welcome(socket: Socket): void {
+  #accept(socket: Socket): void {
     if (this.#sockets.size >= CONNECTIONS_MAX) {
       socket.on("error", () => {});
       socket.destroy();
       return;
     }
     this.#sockets.add(socket);
-    let withdraw: (() => void) | undefined;
-    const late = setTimeout(() => socket.destroy(), COMMAND_LIMIT_MS);
+    let cancel: (() => void) | undefined;
+    const timeout = setTimeout(() => socket.destroy(), COMMAND_TIMEOUT_MS);
     socket.on("error", () => {}); // "close" follows
     socket.once("close", () => {
-      clearTimeout(late);
+      clearTimeout(timeout);
       this.#sockets.delete(socket);
-      withdraw?.();
+      cancel?.();
     });
-    const cutter = ipcCutter();
-    let isAsked = false;
+    const framer = ipcFramer();
+    let hasCommand = false;
     socket.on("data", (chunk: Buffer) => {
-      if (isAsked) return; // one command for each connection
-      let piece: Uint8Array | undefined;
+      if (hasCommand) return; // one command for each connection
+      let rawFrame: Uint8Array | undefined;
       try {
-        cutter.push(new Uint8Array(chunk));
-        piece = cutter.next();
+        framer.push(new Uint8Array(chunk));
+        rawFrame = framer.next();
       } catch {
         socket.destroy(); // the message is longer than any command
         return;
       }
-      if (piece === undefined) return;
-      isAsked = true;
-      clearTimeout(late);
-      withdraw = this.#obey(socket, piece);
+      if (rawFrame === undefined) return;
+      hasCommand = true;
+      clearTimeout(timeout);
+      cancel = this.#execute(socket, rawFrame);
     });
   }
 
-  #obey(socket: Socket, piece: Uint8Array): (() => void) | undefined {
-    const { keys, ask } = this.#options;
-    const command = decodeIpcCommand(ipcFrameOf(piece), keys());
+  #execute(socket: Socket, rawFrame: Uint8Array): (() => void) | undefined {
+    const { keys, request } = this.#options;
+    const command = decodeIpcCommand(ipcFrameOf(rawFrame), keys());
     if (command.kind === "refused") {
       reply(socket, command.reply);
       return undefined;
     }
-    return ask(command, (answer) => {
-      const replied = replyOf(answer);
+    return request(command, (answer) => {
+      const replied = toIpcReply(answer);
       if (replied !== undefined) reply(socket, replied);
     });
   }
@@ -118,8 +118,8 @@ const LINGER_MS = 5000;
 
 function reply(socket: Socket, answer: IpcReply): void {
   const bytes = encodeIpcReply(answer);
-  const late = setTimeout(() => socket.destroy(), LINGER_MS);
-  socket.once("close", () => clearTimeout(late));
+  const timeout = setTimeout(() => socket.destroy(), LINGER_MS);
+  socket.once("close", () => clearTimeout(timeout));
   if (bytes === undefined) socket.end();
   else socket.end(bytes);
 }

@@ -5,7 +5,7 @@ import type { Readable } from "node:stream";
 
 export type Program = { readonly file: string; readonly args: readonly string[] };
 
-export type Outcome = {
+export type ProgramResult = {
   /** Its exit status; -1 when it could not be run, or was killed. */
   readonly code: number;
   /** Its output on stdout and stderr, up to a limit. */
@@ -15,39 +15,39 @@ export type Outcome = {
   readonly wasStarted: boolean;
 };
 
-const TIME_LIMIT_MS = 30_000;
+const TIMEOUT_MS = 30_000;
 const OUTPUT_MAX = 8192;
 /** How long to wait for output after exit, since a child process may keep the pipes open. */
-const LAST_WORDS_MS = 300;
+const OUTPUT_DRAIN_MS = 300;
 
 /** Runs a program until exit, timeout or abort. Never rejects. */
-export function runProgram({ file, args }: Program, signal?: AbortSignal): Promise<Outcome> {
+export function runProgram({ file, args }: Program, signal?: AbortSignal): Promise<ProgramResult> {
   return new Promise((resolve) => {
     const child = spawn(file, args, { stdio: ["ignore", "pipe", "pipe"], signal });
     const wasStarted = child.pid !== undefined;
     const output = collect(wasStarted ? [child.stdout, child.stderr] : []);
-    let isLate = false;
-    const late = setTimeout(() => {
-      isLate = true;
+    let timedOut = false;
+    const timeout = setTimeout(() => {
+      timedOut = true;
       child.kill("SIGKILL");
-    }, TIME_LIMIT_MS);
+    }, TIMEOUT_MS);
     const end = (code: number, how: string) => {
-      clearTimeout(late);
+      clearTimeout(timeout);
       const text = output();
       resolve({ code, output: text, why: text === "" ? how : text, wasStarted });
     };
     child.once("error", (error) => end(-1, error.message));
     child.once("exit", (status, signal) => {
-      const how = isLate
-        ? `it took longer than ${TIME_LIMIT_MS / 1000} seconds`
+      const how = timedOut
+        ? `it took longer than ${TIMEOUT_MS / 1000} seconds`
         : status === null
           ? `it was ended by ${signal}`
           : `exit status ${status}`;
-      const heard = () => end(status ?? -1, how);
-      const timer = setTimeout(heard, LAST_WORDS_MS);
+      const onDrained = () => end(status ?? -1, how);
+      const timer = setTimeout(onDrained, OUTPUT_DRAIN_MS);
       child.once("close", () => {
         clearTimeout(timer);
-        heard();
+        onDrained();
       });
     });
   });

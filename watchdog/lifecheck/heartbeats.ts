@@ -8,27 +8,27 @@ import type { HeartbeatTarget } from "../election/settings.ts";
 import { decodeHeartbeat, encodeHeartbeat, type Heartbeat, timeOf } from "../protocol/heartbeat.ts";
 
 export type HeartbeatOptions = {
-  readonly places: {
+  readonly listen: {
     readonly hosts: readonly (string | undefined)[];
     readonly port: number;
   };
   readonly targets: readonly HeartbeatTarget[];
   /** This node by its host name and port in the configuration. */
   readonly from: { readonly host: string; readonly pgpoolPort: number };
-  readonly everyMs: number;
+  readonly intervalMs: number;
   readonly key: () => string;
-  readonly hear: (beat: Heartbeat, address: string) => void;
+  readonly onHeartbeat: (beat: Heartbeat, address: string) => void;
   /** Milliseconds since the epoch. Must be monotonic, because receivers ignore older timestamps. */
   readonly now: () => number;
   /** Resolves a host name, falling back to cached addresses while DNS is unavailable. */
   readonly resolve: (host: string) => Promise<readonly string[]>;
-  readonly complain: (message: string, detail: string) => void;
+  readonly warn: (message: string, detail: string) => void;
 };
 
 export class Heartbeats {
   readonly #options: HeartbeatOptions;
   readonly #sockets: Socket[] = [];
-  readonly #complaints = new Set<string>();
+  readonly #warned = new Set<string>();
   #timer: ReturnType<typeof setInterval> | undefined;
 
   constructor(options: HeartbeatOptions) {
@@ -37,14 +37,14 @@ export class Heartbeats {
 
   /** Rejects with a system error if the port cannot be bound. */
   async start(): Promise<void> {
-    const { places, targets, everyMs } = this.#options;
-    for (const host of places.hosts) await this.#receive(host, places.port);
+    const { listen, targets, intervalMs } = this.#options;
+    for (const host of listen.hosts) await this.#receive(host, listen.port);
     const senders = targets.map((target) => ({ target, socket: this.#sender(target) }));
     const beat = () => {
       for (const { target, socket } of senders) void this.#send(socket, target);
     };
     beat();
-    this.#timer = setInterval(beat, clampDelay(everyMs));
+    this.#timer = setInterval(beat, clampDelay(intervalMs));
   }
 
   stop(): void {
@@ -63,7 +63,7 @@ export class Heartbeats {
     socket.on("message", (bytes, { address }) => {
       // Invalid datagrams are ignored.
       const beat = decodeHeartbeat(new Uint8Array(bytes), this.#options.key());
-      if (beat !== undefined) this.#options.hear(beat, address);
+      if (beat !== undefined) this.#options.onHeartbeat(beat, address);
     });
     await new Promise<void>((resolve, reject) => {
       socket.once("error", reject);
@@ -73,7 +73,7 @@ export class Heartbeats {
 
   #open(isV6: boolean): Socket {
     const socket = createSocket({ type: isV6 ? "udp6" : "udp4", reuseAddr: true });
-    socket.on("error", (error) => this.#complainOnce("heartbeat socket", error.message));
+    socket.on("error", (error) => this.#warnOnce("heartbeat socket", error.message));
     this.#sockets.push(socket);
     return socket;
   }
@@ -87,9 +87,9 @@ export class Heartbeats {
     const socket = this.#open(isV6);
     if (device === "") return socket;
     const family = isV6 ? "IPv6" : "IPv4";
-    const own = networkInterfaces()[device]?.find((each) => each.family === family);
-    if (own === undefined) this.#complainOnce(`heartbeat_device "${device}"`, "it has no address");
-    else socket.bind({ port: 0, address: own.address });
+    const local = networkInterfaces()[device]?.find((each) => each.family === family);
+    if (local === undefined) this.#warnOnce(`heartbeat_device "${device}"`, "it has no address");
+    else socket.bind({ port: 0, address: local.address });
     return socket;
   }
 
@@ -97,8 +97,8 @@ export class Heartbeats {
     const { from, key, now, resolve } = this.#options;
     const failed = (error: Error | null) => {
       const to = `heartbeat to ${host}:${port}`;
-      if (error === null || error === undefined) this.#complaints.delete(to);
-      else this.#complainOnce(to, error.message);
+      if (error === null || error === undefined) this.#warned.delete(to);
+      else this.#warnOnce(to, error.message);
     };
     try {
       // Host names use an IPv4 socket.
@@ -112,9 +112,9 @@ export class Heartbeats {
   }
 
   /** A network outage fails every heartbeat, so log once until it recovers. */
-  #complainOnce(what: string, reason: string): void {
-    if (this.#complaints.has(what)) return;
-    this.#complaints.add(what);
-    this.#options.complain(`${what} failed`, reason);
+  #warnOnce(what: string, reason: string): void {
+    if (this.#warned.has(what)) return;
+    this.#warned.add(what);
+    this.#options.warn(`${what} failed`, reason);
   }
 }

@@ -7,18 +7,18 @@ import type { Log } from "../../core/base/ports.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { Heartbeat } from "../protocol/heartbeat.ts";
 import {
-  allHeard,
+  allSeen,
   checkHeartbeats,
-  excuse,
-  hear,
+  initialHeartbeats,
   type LifecheckNode,
-  type LifeReport,
-  noteQuery,
+  type LifecheckReport,
   type QueriedNode,
-  unheard,
+  recordHeartbeat,
+  recordQuery,
+  resetUnjoined,
 } from "./lifecheck.ts";
 
-export type LifeOptions = {
+export type LifecheckOptions = {
   readonly method: "heartbeat" | "query" | "external";
   readonly intervalMs: number;
   readonly deadMs: number;
@@ -29,21 +29,21 @@ export type LifeOptions = {
   readonly query: (node: LifecheckNode) => Promise<boolean>;
   readonly trustedServers: readonly string[];
   /** Resolves to undefined when the server can be reached, else to the reason. Never rejects. */
-  readonly reach: (server: string) => Promise<string | undefined>;
+  readonly ping: (server: string) => Promise<string | undefined>;
   readonly inRecovery: () => boolean;
   /** Whether a primary failover is in progress, which blocks logins on all pgpools. */
   readonly isFailingOver: () => boolean;
   /** Whether heartbeats are signed with wd_authkey. */
   readonly isSigned: () => boolean;
   /** Whether the node is known to be the leader or a standby. Only then does it send heartbeats. */
-  readonly isPlaced: (id: number) => boolean;
-  readonly report: (report: LifeReport) => void;
+  readonly hasJoined: (id: number) => boolean;
+  readonly report: (report: LifecheckReport) => void;
   /**
    * Called once all nodes have sent a heartbeat or responded to a query, which starts the check.
    */
   readonly started: () => void;
   /** Called when this host has lost its network. */
-  readonly cutOff: () => void;
+  readonly onIsolated: () => void;
   /** Monotonic time in milliseconds. */
   readonly now: () => number;
   readonly log: Log;
@@ -54,19 +54,19 @@ export type LifeOptions = {
  */
 const LATE_MS = 1000;
 
-export class LifeCheck {
-  readonly #options: LifeOptions;
-  #heard: ReturnType<typeof unheard>;
+export class LifecheckRunner {
+  readonly #options: LifecheckOptions;
+  #heartbeats: ReturnType<typeof initialHeartbeats>;
   #queried: readonly QueriedNode[];
-  readonly #answered = new Set<number>();
+  readonly #responded = new Set<number>();
   #isStarted = false;
   #timer: ReturnType<typeof setTimeout> | undefined;
-  #isOver = false;
+  #isStopped = false;
   #lastRound: number;
 
-  constructor(options: LifeOptions) {
+  constructor(options: LifecheckOptions) {
     this.#options = options;
-    this.#heard = unheard(options.nodes);
+    this.#heartbeats = initialHeartbeats(options.nodes);
     this.#queried = options.nodes.map(({ id }) => ({
       id,
       points: options.lifePoints,
@@ -76,22 +76,22 @@ export class LifeCheck {
   }
 
   start(): void {
-    if (this.#options.method !== "external") this.#later();
+    if (this.#options.method !== "external") this.#schedule();
   }
 
   stop(): void {
-    this.#isOver = true;
+    this.#isStopped = true;
     clearTimeout(this.#timer);
   }
 
   /** Handles a heartbeat with a valid hash. */
-  hear(beat: Heartbeat, address: string): void {
+  onHeartbeat(beat: Heartbeat, address: string): void {
     const { now, isSigned } = this.#options;
-    this.#heard = hear(this.#heard, beat, address, now(), isSigned());
+    this.#heartbeats = recordHeartbeat(this.#heartbeats, beat, address, now(), isSigned());
   }
 
-  #later(): void {
-    if (this.#isOver) return;
+  #schedule(): void {
+    if (this.#isStopped) return;
     this.#timer = setTimeout(() => void this.#round(), clampDelay(this.#options.intervalMs));
   }
 
@@ -101,26 +101,26 @@ export class LifeCheck {
     const isLate = now() - this.#lastRound > intervalMs * 2 + LATE_MS;
     try {
       if (!isLate && (await this.#isConnected()) && !inRecovery()) {
-        if (method === "heartbeat") this.#byHeartbeats();
-        else await this.#byQueries();
+        if (method === "heartbeat") this.#checkHeartbeats();
+        else await this.#checkQueries();
       }
     } catch (error) {
       const detail = error instanceof Error ? (error.stack ?? error.message) : String(error);
       log.write("ERROR", "internal error", { detail });
     }
     this.#lastRound = now();
-    this.#later();
+    this.#schedule();
   }
 
   async #isConnected(): Promise<boolean> {
-    const { trustedServers, reach, cutOff, log } = this.#options;
+    const { trustedServers, ping, onIsolated, log } = this.#options;
     if (!this.#isStarted || trustedServers.length === 0) return true;
-    const reasons = await Promise.all(trustedServers.map(reach));
-    if (reasons.includes(undefined) || this.#isOver) return true;
+    const reasons = await Promise.all(trustedServers.map(ping));
+    if (reasons.includes(undefined) || this.#isStopped) return true;
     log.write("WARNING", "failed to ping trusted servers", {
       detail: trustedServers.map((server, at) => `${server}: ${reasons[at]}`).join("\n"),
     });
-    cutOff();
+    onIsolated();
     return false;
   }
 
@@ -130,32 +130,32 @@ export class LifeCheck {
     this.#options.started();
   }
 
-  #byHeartbeats(): void {
-    const { now, deadMs, isPlaced, report } = this.#options;
+  #checkHeartbeats(): void {
+    const { now, deadMs, hasJoined, report } = this.#options;
     if (!this.#isStarted) {
-      if (!allHeard(this.#heard)) return;
+      if (!allSeen(this.#heartbeats)) return;
       this.#start();
     }
-    this.#heard = excuse(this.#heard, isPlaced, now());
-    const [heard, reports] = checkHeartbeats(this.#heard, deadMs, now());
-    this.#heard = heard;
+    this.#heartbeats = resetUnjoined(this.#heartbeats, hasJoined, now());
+    const [heartbeats, reports] = checkHeartbeats(this.#heartbeats, deadMs, now());
+    this.#heartbeats = heartbeats;
     for (const each of reports) report(each);
   }
 
-  async #byQueries(): Promise<void> {
+  async #checkQueries(): Promise<void> {
     const { nodes, query, lifePoints, isFailingOver, report } = this.#options;
-    const answers = await Promise.all(nodes.map(query));
-    if (this.#isOver) return;
+    const results = await Promise.all(nodes.map(query));
+    if (this.#isStopped) return;
     if (!this.#isStarted) {
-      for (const [at, node] of nodes.entries()) if (answers[at]) this.#answered.add(node.id);
-      if (this.#answered.size < nodes.length) return;
+      for (const [at, node] of nodes.entries()) if (results[at]) this.#responded.add(node.id);
+      if (this.#responded.size < nodes.length) return;
       this.#start();
     }
     this.#queried = this.#queried.map((node, at) => {
-      if (answers[at] !== true && isFailingOver()) return node;
-      const [noted, change] = noteQuery(node, answers[at] === true, lifePoints);
+      if (results[at] !== true && isFailingOver()) return node;
+      const [updated, change] = recordQuery(node, results[at] === true, lifePoints);
       if (change !== undefined) report(change);
-      return noted;
+      return updated;
     });
   }
 }

@@ -11,63 +11,63 @@ export type LifecheckNode = {
 };
 
 /** A change of a node's state, for the watchdog. */
-export type LifeReport = {
+export type LifecheckReport = {
   readonly node: number;
   readonly alive: boolean;
   /** The text of Pgpool-II's message. */
   readonly text: string;
 };
 
-export type HeardNode = LifecheckNode & {
+export type HeartbeatState = LifecheckNode & {
   readonly last: Heartbeat | undefined;
   /**
    * When the last heartbeat arrived, in milliseconds of the local clock; undefined before the first one.
    */
-  readonly heardAt: number | undefined;
+  readonly receivedAt: number | undefined;
   readonly dead: boolean;
 };
 
 /** The state of the other nodes before their first heartbeat. */
-export const unheard = (nodes: readonly LifecheckNode[]): readonly HeardNode[] =>
-  nodes.map((node) => ({ ...node, last: undefined, heardAt: undefined, dead: false }));
+export const initialHeartbeats = (nodes: readonly LifecheckNode[]): readonly HeartbeatState[] =>
+  nodes.map((node) => ({ ...node, last: undefined, receivedAt: undefined, dead: false }));
 
 /**
  * Matches a valid heartbeat to a node by port, and by host name or source address. Replayed or
  * older signed heartbeats are ignored. Without wd_authkey the timestamp is not checked, since a
  * forged future one would make all later heartbeats look stale.
  */
-export const hear = (
-  nodes: readonly HeardNode[],
+export const recordHeartbeat = (
+  nodes: readonly HeartbeatState[],
   beat: Heartbeat,
   address: string,
   now: number,
   isSigned = true,
-): readonly HeardNode[] =>
+): readonly HeartbeatState[] =>
   nodes.map((node) => {
     const isHost = node.hostname === beat.host || node.hostname === address;
     const isPort = node.pgpoolPort === 0 || node.pgpoolPort === beat.pgpoolPort;
     if (!isHost || !isPort) return node;
     if (isSigned && node.last !== undefined && !isNewer(beat, node.last)) return node;
-    return { ...node, last: beat, heardAt: now };
+    return { ...node, last: beat, receivedAt: now };
   });
 
 /** Whether all nodes have sent a heartbeat. The check begins then. */
-export const allHeard = (nodes: readonly HeardNode[]): boolean =>
-  nodes.every(({ heardAt }) => heardAt !== undefined);
+export const allSeen = (nodes: readonly HeartbeatState[]): boolean =>
+  nodes.every(({ receivedAt }) => receivedAt !== undefined);
 
 /**
  * Resets nodes that have not joined and so send no heartbeats. Their timeout starts when they join,
  * and their clock may have been set back.
  */
-export const excuse = (
-  nodes: readonly HeardNode[],
-  isPlaced: (id: number) => boolean,
+export const resetUnjoined = (
+  nodes: readonly HeartbeatState[],
+  hasJoined: (id: number) => boolean,
   now: number,
-): readonly HeardNode[] =>
+): readonly HeartbeatState[] =>
   nodes.map((node) =>
-    node.dead || node.heardAt === undefined || isPlaced(node.id)
+    node.dead || node.receivedAt === undefined || hasJoined(node.id)
       ? node
-      : { ...node, last: undefined, heardAt: now },
+      : { ...node, last: undefined, receivedAt: now },
   );
 
 /**
@@ -75,14 +75,14 @@ export const excuse = (
  * send them again.
  */
 export function checkHeartbeats(
-  nodes: readonly HeardNode[],
+  nodes: readonly HeartbeatState[],
   deadMs: number,
   now: number,
-): readonly [readonly HeardNode[], readonly LifeReport[]] {
-  const reports: LifeReport[] = [];
+): readonly [readonly HeartbeatState[], readonly LifecheckReport[]] {
+  const reports: LifecheckReport[] = [];
   const checked = nodes.map((node) => {
     // In whole seconds, as in Pgpool-II.
-    const silentS = node.heardAt === undefined ? 0 : Math.trunc((now - node.heardAt) / 1000);
+    const silentS = node.receivedAt === undefined ? 0 : Math.trunc((now - node.receivedAt) / 1000);
     const dead = silentS * 1000 > deadMs;
     if (dead === node.dead) return node;
     const text = dead ? "No heartbeat signal from node" : "Heartbeat signal found";
@@ -98,12 +98,12 @@ export type QueriedNode = { readonly id: number; readonly points: number; readon
  * Handles the result of a query. Each failure costs one of wd_life_point points, and a success restores
  * them. Unlike Pgpool-II this reports a node as alive again.
  */
-export function noteQuery(
+export function recordQuery(
   node: QueriedNode,
-  answered: boolean,
+  succeeded: boolean,
   lifePoints: number,
-): readonly [QueriedNode, LifeReport | undefined] {
-  if (answered) {
+): readonly [QueriedNode, LifecheckReport | undefined] {
+  if (succeeded) {
     const report = { node: node.id, alive: true, text: "node answers queries again" };
     return [{ ...node, points: lifePoints, dead: false }, node.dead ? report : undefined];
   }

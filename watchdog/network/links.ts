@@ -16,14 +16,14 @@ import type { NodeSettings, WatchdogEffect, WatchdogEvent } from "../election/no
 import type { NodeInfo } from "../protocol/bodies.ts";
 import {
   BODY_SIZE_MAX,
-  claimOf,
+  claimedIdentity,
   decodePacket,
   encodePacket,
   type Packet,
-  packetCutter,
+  packetFramer,
   type ReceivedMessage,
 } from "../protocol/wire.ts";
-import { type Caller, type Refusal, UnverifiedPeers } from "./unverified_peers.ts";
+import { type InboundPeer, type Refusal, UnverifiedPeers } from "./unverified_peers.ts";
 
 /** PEM contents. If set, all connections use mutual TLS. */
 export type WatchdogTls = { readonly cert: string; readonly key: string; readonly ca: string };
@@ -35,15 +35,15 @@ export type LinksOptions = {
   readonly remotes: readonly NodeSettings[];
   readonly tls: WatchdogTls | undefined;
   /** May be called at any time, including from within an effect. */
-  readonly happen: (event: WatchdogEvent) => void;
+  readonly dispatch: (event: WatchdogEvent) => void;
   /** Takes over the connection of an observer, or closes it. */
-  readonly observedBy: (socket: Socket, info: NodeInfo, address: string) => void;
+  readonly onObserver: (socket: Socket, info: NodeInfo, address: string) => void;
   /** Whether a failed connection proves that no watchdog listens there. Never rejects. */
   readonly provesAbsence: (error: Error) => Promise<boolean>;
   /** The addresses of a host name; empty when it cannot be resolved. Never rejects. */
   readonly addressesOf: (hostname: string) => Promise<readonly string[]>;
   /** Logs why a connection is refused. */
-  readonly complain: (message: string, detail: string) => void;
+  readonly warn: (message: string, detail: string) => void;
 };
 
 /** The effects that this module executes. */
@@ -54,17 +54,17 @@ export type LinkEffect = Extract<
   }
 >;
 
-const DIAL_LIMIT_MS = 10_000;
+const CONNECT_TIMEOUT_MS = 10_000;
 /**
  * A killed process closes its connections a few milliseconds before its listener, so an immediate
  * reconnect would not be refused.
  */
-export const BEFORE_DIAL_MS = 50;
+export const CONNECT_DELAY_MS = 50;
 /** Timeout for a connection's first message. Pgpool-II has none. */
-const STRANGER_LIMIT_MS = 10_000;
+const HANDSHAKE_TIMEOUT_MS = 10_000;
 /** Size limit for the first message. A NodeInfo is about 600 bytes plus names. */
-const STRANGER_BODY_MAX = 16 * 1024;
-const STRANGERS_MAX = 64;
+const UNVERIFIED_BODY_MAX = 16 * 1024;
+const UNVERIFIED_MAX = 64;
 /** A peer is considered lost if its send buffer exceeds this many bytes. */
 export const UNSENT_MAX = 1024 * 1024;
 const LINGER_MS = 2000;
@@ -76,14 +76,14 @@ type Link = {
   readonly number: number;
   readonly address: string;
   /** Closed locally, so no close event is emitted. */
-  isOver: boolean;
+  isClosed: boolean;
 };
 
 export class Links {
   readonly #options: LinksOptions;
   readonly #outbound = new Map<number, Link>();
   readonly #inbound = new Map<number, Link>();
-  readonly #strangers = new Map<number, Link>();
+  readonly #unidentified = new Map<number, Link>();
   /** All open sockets. */
   readonly #sockets = new Set<Socket>();
   readonly #refusals = new Map<number, string>();
@@ -96,14 +96,14 @@ export class Links {
 
   constructor(options: LinksOptions) {
     this.#options = options;
-    const { remotes, addressesOf, happen } = options;
+    const { remotes, addressesOf, dispatch } = options;
     this.#unverified = new UnverifiedPeers({
       remotes,
       addressesOf,
       admit: (caller, packets) => this.#admit(caller, packets),
-      sendAway: ({ number }, refusal) => this.#sendAway(number, refusal),
-      question: (node, ids) => this.#question(node, ids),
-      doubt: (node, ids) => happen({ kind: "doubted", node, ids }),
+      reject: ({ number }, refusal) => this.#reject(number, refusal),
+      sendChallenges: (node, ids) => this.#sendChallenges(node, ids),
+      respondToChallenges: (node, ids) => dispatch({ kind: "doubted", node, ids }),
     });
   }
 
@@ -112,21 +112,21 @@ export class Links {
     const { host, port, tls } = this.#options;
     const server =
       tls === undefined
-        ? createServer((socket) => this.#welcome(socket))
+        ? createServer((socket) => this.#accept(socket))
         : createTlsServer(
             {
               ...tls,
               requestCert: true,
               rejectUnauthorized: true,
               minVersion: "TLSv1.2",
-              handshakeTimeout: STRANGER_LIMIT_MS,
+              handshakeTimeout: HANDSHAKE_TIMEOUT_MS,
             },
-            (socket) => this.#welcome(socket),
+            (socket) => this.#accept(socket),
           );
     this.#server = server;
     if (tls !== undefined) {
       server.on("tlsClientError", (error: Error) =>
-        this.#options.complain("a watchdog connection is refused", error.message),
+        this.#options.warn("a watchdog connection is refused", error.message),
       );
     }
     await new Promise<void>((resolve, reject) => {
@@ -136,7 +136,7 @@ export class Links {
     server.on("error", () => {}); // a failed accept concerns only one connection
   }
 
-  perform(effect: LinkEffect): void {
+  applyEffect(effect: LinkEffect): void {
     switch (effect.kind) {
       case "send":
         this.#send(effect);
@@ -145,32 +145,32 @@ export class Links {
         this.#dialSoon(effect.node);
         return;
       case "close":
-        for (const links of [this.#outbound, this.#inbound]) this.#part(links, effect.node);
+        for (const links of [this.#outbound, this.#inbound]) this.#closeLink(links, effect.node);
         return;
       case "close_outbound":
-        this.#part(this.#outbound, effect.node);
+        this.#closeLink(this.#outbound, effect.node);
         return;
       case "attach":
         this.#attach(effect.connection, effect.node);
         return;
       case "refuse": {
-        const link = this.#takeStranger(effect.connection);
+        const link = this.#takeUnidentified(effect.connection);
         link?.socket.write(encodePacket({ id: effect.id, message: { kind: "reject" } }));
-        if (link !== undefined) end(link);
+        if (link !== undefined) closeGracefully(link);
         return;
       }
       case "hang_up": {
-        const link = this.#takeStranger(effect.connection);
-        if (link !== undefined) end(link);
+        const link = this.#takeUnidentified(effect.connection);
+        if (link !== undefined) closeGracefully(link);
       }
     }
   }
 
   /** Closes all incoming connections, and accepts no more. Outgoing ones stay open. */
-  shut(): void {
+  stopListening(): void {
     this.#server?.close();
-    for (const links of [this.#inbound, this.#strangers]) {
-      for (const link of links.values()) end(link);
+    for (const links of [this.#inbound, this.#unidentified]) {
+      for (const link of links.values()) closeGracefully(link);
       links.clear();
     }
   }
@@ -184,8 +184,8 @@ export class Links {
   async close(): Promise<void> {
     this.#server?.close();
     for (const timer of this.#dialling.values()) clearTimeout(timer);
-    for (const links of [this.#outbound, this.#inbound, this.#strangers]) {
-      for (const link of links.values()) end(link);
+    for (const links of [this.#outbound, this.#inbound, this.#unidentified]) {
+      for (const link of links.values()) closeGracefully(link);
       links.clear();
     }
     const closed = [...this.#sockets].map(
@@ -199,28 +199,28 @@ export class Links {
   #dialSoon(node: number): void {
     const remote = this.#options.remotes.find(({ id }) => id === node);
     if (remote === undefined) return;
-    this.#part(this.#outbound, node);
+    this.#closeLink(this.#outbound, node);
     const timer = setTimeout(() => {
       this.#dialling.delete(node);
       this.#dial(remote);
-    }, BEFORE_DIAL_MS);
+    }, CONNECT_DELAY_MS);
     this.#dialling.set(node, timer);
   }
 
   #dial(remote: NodeSettings): void {
-    const { tls, happen } = this.#options;
+    const { tls, dispatch } = this.#options;
     const { id: node } = remote;
     const socket = connectTo(remote, tls);
     const link = this.#newLink(socket, remote.hostname, node);
     this.#outbound.set(node, link);
     let isOpen = false;
-    const late = setTimeout(() => socket.destroy(), DIAL_LIMIT_MS);
+    const timeout = setTimeout(() => socket.destroy(), CONNECT_TIMEOUT_MS);
     socket.once(tls === undefined ? "connect" : "secureConnect", () => {
-      clearTimeout(late);
-      if (link.isOver) return;
+      clearTimeout(timeout);
+      if (link.isClosed) return;
       isOpen = true;
-      happen({ kind: "outbound_opened", node });
-      this.#unverified.opened(node, plainAddress(socket.remoteAddress ?? ""));
+      dispatch({ kind: "outbound_opened", node });
+      this.#unverified.opened(node, unmapIpv4(socket.remoteAddress ?? ""));
     });
     let reason = "";
     let refused = Promise.resolve(false);
@@ -229,125 +229,129 @@ export class Links {
       refused = this.#options.provesAbsence(error);
     });
     socket.once("close", () => {
-      clearTimeout(late);
+      clearTimeout(timeout);
       if (this.#outbound.get(node) !== link) return;
       this.#outbound.delete(node);
-      if (!isOpen && tls !== undefined) this.#noteRefusal(node, reason);
-      if (isOpen) happen({ kind: "outbound_closed", node });
-      else void refused.then((is) => happen({ kind: "outbound_failed", node, refused: is }));
+      if (!isOpen && tls !== undefined) this.#logTlsFailure(node, reason);
+      if (isOpen) dispatch({ kind: "outbound_closed", node });
+      else void refused.then((is) => dispatch({ kind: "outbound_failed", node, refused: is }));
     });
   }
 
   /** Logs once that a node has a wrong certificate. A refused connection is not logged. */
-  #noteRefusal(node: number, reason: string): void {
-    const isOfTls = reason !== "" && !/ECONN|EHOSTUNREACH|ENETUNREACH|ETIMEDOUT/.test(reason);
-    const said = isOfTls ? reason : "";
-    if (said !== "" && this.#refusals.get(node) !== said) {
-      this.#options.complain(`could not connect to watchdog node ${node}`, reason);
+  #logTlsFailure(node: number, reason: string): void {
+    const isTlsError = reason !== "" && !/ECONN|EHOSTUNREACH|ENETUNREACH|ETIMEDOUT/.test(reason);
+    const tlsError = isTlsError ? reason : "";
+    if (tlsError !== "" && this.#refusals.get(node) !== tlsError) {
+      this.#options.warn(`could not connect to watchdog node ${node}`, reason);
     }
-    this.#refusals.set(node, said);
+    this.#refusals.set(node, tlsError);
   }
 
-  #welcome(socket: Socket): void {
-    const link = this.#newLink(socket, plainAddress(socket.remoteAddress ?? ""), undefined);
+  #accept(socket: Socket): void {
+    const link = this.#newLink(socket, unmapIpv4(socket.remoteAddress ?? ""), undefined);
     const { number } = link;
     // Evict the oldest unidentified connection.
-    for (const older of this.#strangers.values()) {
-      if (this.#strangers.size < STRANGERS_MAX) break;
-      this.#strangers.delete(older.number);
+    for (const older of this.#unidentified.values()) {
+      if (this.#unidentified.size < UNVERIFIED_MAX) break;
+      this.#unidentified.delete(older.number);
       older.socket.destroy();
     }
-    this.#strangers.set(number, link);
-    const late = setTimeout(
-      () => this.#sendAway(number, this.#unverified.giveUp(number)),
-      STRANGER_LIMIT_MS,
+    this.#unidentified.set(number, link);
+    const timeout = setTimeout(
+      () => this.#reject(number, this.#unverified.expire(number)),
+      HANDSHAKE_TIMEOUT_MS,
     );
     socket.once("close", () => {
-      clearTimeout(late);
-      this.#strangers.delete(number);
-      this.#unverified.forget(number);
+      clearTimeout(timeout);
+      this.#unidentified.delete(number);
+      this.#unverified.remove(number);
       const { node } = link;
       if (node === undefined || this.#inbound.get(node) !== link) return;
       this.#inbound.delete(node);
-      this.#options.happen({ kind: "inbound_closed", node });
+      this.#options.dispatch({ kind: "inbound_closed", node });
     });
   }
 
   #newLink(socket: Socket, address: string, node: number | undefined): Link {
-    const link: Link = { socket, node, number: ++this.#count, address, isOver: false };
+    const link: Link = { socket, node, number: ++this.#count, address, isClosed: false };
     this.#sockets.add(socket);
     socket.setNoDelay(true);
     socket.setKeepAlive(true);
     socket.on("error", () => {}); // "close" follows
     socket.once("close", () => this.#sockets.delete(socket));
-    const cutter = packetCutter(() =>
-      link.node === undefined ? STRANGER_BODY_MAX : BODY_SIZE_MAX,
+    const framer = packetFramer(() =>
+      link.node === undefined ? UNVERIFIED_BODY_MAX : BODY_SIZE_MAX,
     );
     socket.on("data", (chunk: Buffer) => {
       // the bytes are read and ignored, because closing a socket with unread bytes resets the connection
-      if (link.isOver) return;
+      if (link.isClosed) return;
       try {
-        cutter.push(new Uint8Array(chunk)); // a copy, because invalid messages are kept as views
-        for (let piece = this.#next(link, cutter); piece; piece = this.#next(link, cutter)) {
-          const { id, message } = decodePacket(piece);
+        framer.push(new Uint8Array(chunk)); // a copy, because invalid messages are kept as views
+        for (
+          let rawFrame = this.#next(link, framer);
+          rawFrame;
+          rawFrame = this.#next(link, framer)
+        ) {
+          const { id, message } = decodePacket(rawFrame);
           this.#receive(link, id, message);
         }
       } catch (error) {
         const reason = error instanceof Error ? error.message : String(error);
-        this.#options.complain(`"${address}" sends what is no watchdog packet`, reason);
+        this.#options.warn(`"${address}" sends what is no watchdog packet`, reason);
         socket.destroy();
       }
     });
     return link;
   }
 
-  #next(link: Link, cutter: ReturnType<typeof packetCutter>): Uint8Array | undefined {
-    return link.isOver || link.socket.destroyed ? undefined : cutter.next();
+  #next(link: Link, framer: ReturnType<typeof packetFramer>): Uint8Array | undefined {
+    return link.isClosed || link.socket.destroyed ? undefined : framer.next();
   }
 
   #receive(link: Link, id: number, message: ReceivedMessage): void {
-    const { happen } = this.#options;
+    const { dispatch } = this.#options;
     if (link.node !== undefined) {
-      happen({ kind: "packet", from: link.node, id, message });
+      dispatch({ kind: "packet", from: link.node, id, message });
       return;
     }
-    if (!this.#strangers.has(link.number)) return;
-    if (!this.#isWhoItSays(link, message)) {
-      this.#takeStranger(link.number);
+    if (!this.#unidentified.has(link.number)) return;
+    if (!this.#verifyCertificate(link, message)) {
+      this.#takeUnidentified(link.number);
       link.socket.destroy();
       return;
     }
     // The certificate has authenticated the node.
     if (link.socket instanceof TLSSocket) this.#admit(link, [{ id, message }]);
-    else this.#unverified.hear(link, { id, message });
+    else this.#unverified.receive(link, { id, message });
   }
 
   /** The state machine decides on the first packet. The rest were buffered during verification. */
-  #admit({ number, address }: Caller, [first, ...others]: readonly Packet[]): void {
-    const { happen } = this.#options;
-    const link = this.#strangers.get(number);
+  #admit({ number, address }: InboundPeer, [first, ...others]: readonly Packet[]): void {
+    const { dispatch } = this.#options;
+    const link = this.#unidentified.get(number);
     if (link === undefined || first === undefined) return;
     if (first.message.kind === "observe") {
-      this.#takeStranger(number);
-      link.isOver = true;
+      this.#takeUnidentified(number);
+      link.isClosed = true;
       if (!link.socket.destroyed)
-        this.#options.observedBy(link.socket, first.message.info, address);
+        this.#options.onObserver(link.socket, first.message.info, address);
       return;
     }
-    happen({ kind: "stranger", connection: number, address, ...first });
+    dispatch({ kind: "stranger", connection: number, address, ...first });
     for (const packet of others) {
-      if (link.node !== undefined && !link.isOver) {
-        happen({ kind: "packet", from: link.node, ...packet });
+      if (link.node !== undefined && !link.isClosed) {
+        dispatch({ kind: "packet", from: link.node, ...packet });
       }
     }
   }
 
-  #sendAway(number: number, refusal: Refusal | undefined): void {
-    if (refusal !== undefined) this.#options.complain(refusal.message, refusal.detail);
-    this.#takeStranger(number)?.socket.destroy();
+  #reject(number: number, refusal: Refusal | undefined): void {
+    if (refusal !== undefined) this.#options.warn(refusal.message, refusal.detail);
+    this.#takeUnidentified(number)?.socket.destroy();
   }
 
-  #question(node: number, ids: readonly number[]): void {
+  #sendChallenges(node: number, ids: readonly number[]): void {
     const link = this.#outbound.get(node);
     if (link === undefined || !canSend(link)) return;
     for (const id of ids)
@@ -355,9 +359,9 @@ export class Links {
   }
 
   /** With TLS a node must have a certificate for its host name. */
-  #isWhoItSays({ socket, address }: Link, message: ReceivedMessage): boolean {
+  #verifyCertificate({ socket, address }: Link, message: ReceivedMessage): boolean {
     if (!(socket instanceof TLSSocket)) return true;
-    const remote = this.#options.remotes.find(({ id }) => id === claimOf(message)?.nodeId);
+    const remote = this.#options.remotes.find(({ id }) => id === claimedIdentity(message)?.nodeId);
     if (remote === undefined) return true; // the state machine refuses it
     const certificate: PeerCertificate | undefined = socket.getPeerCertificate();
     const mismatch =
@@ -365,35 +369,35 @@ export class Links {
         ? new Error("no certificate")
         : checkServerIdentity(remote.hostname, certificate);
     if (mismatch === undefined) return true;
-    const message_ = `"${address}" is not watchdog node ${remote.id}, as which it comes`;
-    this.#options.complain(message_, mismatch.message);
+    const warning = `"${address}" is not watchdog node ${remote.id}, as which it comes`;
+    this.#options.warn(warning, mismatch.message);
     return false;
   }
 
-  #takeStranger(number: number): Link | undefined {
-    const link = this.#strangers.get(number);
-    this.#strangers.delete(number);
+  #takeUnidentified(number: number): Link | undefined {
+    const link = this.#unidentified.get(number);
+    this.#unidentified.delete(number);
     return link;
   }
 
   #attach(number: number, node: number): void {
-    const link = this.#takeStranger(number);
+    const link = this.#takeUnidentified(number);
     if (link === undefined) return;
-    this.#part(this.#inbound, node);
+    this.#closeLink(this.#inbound, node);
     link.node = node;
     this.#inbound.set(node, link);
     // The connection has closed meanwhile, and there was no event about that.
     if (link.socket.destroyed) {
       this.#inbound.delete(node);
-      this.#options.happen({ kind: "inbound_closed", node });
+      this.#options.dispatch({ kind: "inbound_closed", node });
     }
   }
 
-  #part(links: Map<number, Link>, node: number): void {
+  #closeLink(links: Map<number, Link>, node: number): void {
     if (links === this.#outbound) clearTimeout(this.#dialling.get(node));
     const link = links.get(node);
     links.delete(node);
-    if (link !== undefined) end(link);
+    if (link !== undefined) closeGracefully(link);
   }
 
   // ---------------------------------------------------------------- sending
@@ -403,7 +407,7 @@ export class Links {
       (each) => each !== undefined && canSend(each),
     );
     if (link === undefined) {
-      this.#options.happen({ kind: "send_failed", node: to });
+      this.#options.dispatch({ kind: "send_failed", node: to });
       return;
     }
     link.socket.write(encodePacket({ id, message }));
@@ -412,18 +416,19 @@ export class Links {
 }
 
 export function connectTo(remote: NodeSettings, tls: WatchdogTls | undefined): Socket {
-  const place = { host: remote.hostname, port: remote.wdPort };
-  if (tls === undefined) return connect(place);
-  return connectTls({ ...place, ...tls, minVersion: "TLSv1.2", servername: nameOf(remote) });
+  const address = { host: remote.hostname, port: remote.wdPort };
+  if (tls === undefined) return connect(address);
+  return connectTls({ ...address, ...tls, minVersion: "TLSv1.2", servername: sniName(remote) });
 }
 
 /** Reads an observer connection, closing it on an oversized message. */
-export function readPackets(socket: Socket, hear: (packet: Packet) => void): void {
-  const cutter = packetCutter();
+export function readPackets(socket: Socket, onPacket: (packet: Packet) => void): void {
+  const framer = packetFramer();
   socket.on("data", (chunk: Buffer) => {
     try {
-      cutter.push(new Uint8Array(chunk));
-      for (let piece = cutter.next(); piece; piece = cutter.next()) hear(decodePacket(piece));
+      framer.push(new Uint8Array(chunk));
+      for (let rawFrame = framer.next(); rawFrame; rawFrame = framer.next())
+        onPacket(decodePacket(rawFrame));
     } catch (error) {
       socket.destroy(error instanceof Error ? error : undefined);
     }
@@ -437,8 +442,8 @@ const canSend = ({ socket }: Link): boolean =>
 const isSecured = (socket: Socket): boolean => !(socket instanceof TLSSocket) || socket.authorized;
 
 /** Sends the remaining data, and waits a short time until the other end closes too. */
-function end(link: Link): void {
-  link.isOver = true;
+function closeGracefully(link: Link): void {
+  link.isClosed = true;
   const { socket } = link;
   if (socket.connecting) {
     socket.destroy();
@@ -451,8 +456,8 @@ function end(link: Link): void {
 }
 
 /** The name for SNI, which must not be an address. */
-const nameOf = ({ hostname }: NodeSettings): string =>
+const sniName = ({ hostname }: NodeSettings): string =>
   /^[0-9.]+$|:/.test(hostname) ? "" : hostname;
 
 /** Converts an IPv4-mapped IPv6 address to the IPv4 address. */
-const plainAddress = (address: string): string => address.replace(/^::ffff:(?=[0-9.]+$)/i, "");
+const unmapIpv4 = (address: string): string => address.replace(/^::ffff:(?=[0-9.]+$)/i, "");

@@ -5,7 +5,12 @@
 
 import { setTimeout as delay } from "node:timers/promises";
 import type { NodeSettings } from "../election/node.ts";
-import { type Adopt, type HeardBeacon, isFollowed, SILENT_MS } from "../election/observation.ts";
+import {
+  type ApplyStatus,
+  BEACON_TIMEOUT_MS,
+  isPreferredLeader,
+  type ReceivedBeacon,
+} from "../election/observation.ts";
 import type { NodeInfo } from "../protocol/bodies.ts";
 import { encodePacket, type WatchdogMessage } from "../protocol/wire.ts";
 import { connectTo, readPackets, type WatchdogTls } from "./links.ts";
@@ -14,13 +19,13 @@ export type ObserverOptions = {
   readonly remotes: readonly NodeSettings[];
   readonly tls: WatchdogTls | undefined;
   readonly info: NodeInfo;
-  readonly adopt: Adopt;
+  readonly adopt: ApplyStatus;
   /** Milliseconds of a monotonic clock. */
   readonly now: () => number;
   readonly signal: AbortSignal;
 };
 
-const ASK_MS = 1000;
+const POLL_INTERVAL_MS = 1000;
 /** The initial backoff is short, since the leader may just have been upgraded. */
 const REDIAL_MS = 25;
 /**
@@ -33,26 +38,26 @@ type Phase = keyof typeof REDIAL_MS_MAX;
 /** Resolves when `signal` is aborted. */
 export async function observeNodes(options: ObserverOptions): Promise<void> {
   const { remotes, signal } = options;
-  const beacons = new Map<number, HeardBeacon>();
+  const beacons = new Map<number, ReceivedBeacon>();
   const observe = async (remote: NodeSettings) => {
-    let pauseMs = REDIAL_MS;
+    let backoffMs = REDIAL_MS;
     while (!signal.aborted) {
-      const phase = await converse(options, remote, beacons);
-      pauseMs = Math.min(pauseMs * 2, REDIAL_MS_MAX[phase]);
-      await delay(pauseMs, undefined, { signal }).catch(() => {}); // the loop ends then
+      const phase = await runConnection(options, remote, beacons);
+      backoffMs = Math.min(backoffMs * 2, REDIAL_MS_MAX[phase]);
+      await delay(backoffMs, undefined, { signal }).catch(() => {}); // the loop ends then
     }
   };
   await Promise.all(remotes.map(observe));
 }
 
 /** Resolves when the connection closes. */
-async function converse(
+async function runConnection(
   { tls, info, adopt, now, signal }: ObserverOptions,
   remote: NodeSettings,
-  beacons: Map<number, HeardBeacon>,
+  beacons: Map<number, ReceivedBeacon>,
 ): Promise<Phase> {
   const socket = connectTo(remote, tls);
-  const hangUp = () => void socket.destroy();
+  const disconnect = () => void socket.destroy();
   const send = (message: WatchdogMessage, id = 0) => {
     if (socket.writable) socket.write(encodePacket({ id, message }));
   };
@@ -67,20 +72,20 @@ async function converse(
     phase = "admitted";
     silentTicks = 0;
     if (message.kind === "beacon") beacons.set(remote.id, { beacon: message.beacon, at: now() });
-    const heard = beacons.get(remote.id);
-    if (message.kind !== "backend_status" || heard === undefined) return;
-    if (!isFollowed(heard, beacons.values(), now())) return;
+    const received = beacons.get(remote.id);
+    if (message.kind !== "backend_status" || received === undefined) return;
+    if (!isPreferredLeader(received, beacons.values(), now())) return;
     void adopt(message.status).then(() => send({ kind: "accept" }, id));
   });
-  const asker = setInterval(() => {
-    if (++silentTicks * ASK_MS > SILENT_MS) hangUp();
+  const pollTimer = setInterval(() => {
+    if (++silentTicks * POLL_INTERVAL_MS > BEACON_TIMEOUT_MS) disconnect();
     else if (phase === "admitted") send({ kind: "request_info" });
-  }, ASK_MS);
-  signal.addEventListener("abort", hangUp);
+  }, POLL_INTERVAL_MS);
+  signal.addEventListener("abort", disconnect);
   socket.on("error", () => {}); // "close" follows
   await new Promise((resolve) => socket.once("close", resolve));
-  signal.removeEventListener("abort", hangUp);
-  clearInterval(asker);
+  signal.removeEventListener("abort", disconnect);
+  clearInterval(pollTimer);
   beacons.delete(remote.id);
   return phase;
 }

@@ -20,18 +20,21 @@ type Observer = {
   readonly name: string;
   /** The id of the last status it applied. */
   confirmed: number;
-  heardAt: number;
+  receivedAt: number;
 };
 
 /** Observers poll every second. */
-const GONE_MS = 10_000;
+const IDLE_TIMEOUT_MS = 10_000;
 
 export class Observers {
   readonly #report: () => Report;
   readonly #now: () => number;
   readonly #byNode = new Map<number, Observer>();
   /** The last status, serialized, and its message id. */
-  #told: { readonly text: string | undefined; readonly id: number } = { text: undefined, id: 0 };
+  #lastSent: { readonly text: string | undefined; readonly id: number } = {
+    text: undefined,
+    id: 0,
+  };
 
   constructor(report: () => Report, now: () => number) {
     this.#report = report;
@@ -39,41 +42,43 @@ export class Observers {
   }
 
   /** Names of the observers that have not confirmed the current status. */
-  get uninformed(): readonly string[] {
-    const behind = [...this.#byNode.values()].filter(({ confirmed }) => confirmed < this.#told.id);
-    return behind.map(({ name }) => name);
+  get unconfirmed(): readonly string[] {
+    const lagging = [...this.#byNode.values()].filter(
+      ({ confirmed }) => confirmed < this.#lastSent.id,
+    );
+    return lagging.map(({ name }) => name);
   }
 
   /** Takes the connection over, and closes an earlier one of that node. */
   add(socket: Socket, { nodeId, nodeName: name }: NodeInfo): void {
-    const observer: Observer = { socket, name, confirmed: 0, heardAt: this.#now() };
+    const observer: Observer = { socket, name, confirmed: 0, receivedAt: this.#now() };
     this.#byNode.get(nodeId)?.socket.destroy();
     this.#byNode.set(nodeId, observer);
     socket.once("close", () => {
       if (this.#byNode.get(nodeId) === observer) this.#byNode.delete(nodeId);
     });
     readPackets(socket, ({ id, message }) => {
-      observer.heardAt = this.#now();
+      observer.receivedAt = this.#now();
       if (message.kind === "accept") observer.confirmed = id;
-      if (message.kind === "request_info") this.#tell(observer);
+      if (message.kind === "request_info") this.#send(observer);
     });
-    if (!this.tellChange()) this.#tell(observer);
+    if (!this.broadcastChange()) this.#send(observer);
   }
 
   /** Broadcasts a new status or the loss of leadership. Returns whether anything changed. */
-  tellChange(): boolean {
+  broadcastChange(): boolean {
     if (this.#byNode.size === 0) return false;
     const text = JSON.stringify(this.#report().status);
-    if (text === this.#told.text) return false;
-    this.#told = { text, id: this.#told.id + 1 };
-    for (const observer of this.#byNode.values()) this.#tell(observer);
+    if (text === this.#lastSent.text) return false;
+    this.#lastSent = { text, id: this.#lastSent.id + 1 };
+    for (const observer of this.#byNode.values()) this.#send(observer);
     return true;
   }
 
   /** Otherwise each failover would wait for an observer whose host is gone. */
-  dropSilent(): void {
-    for (const { socket, heardAt } of this.#byNode.values()) {
-      if (this.#now() - heardAt > GONE_MS) socket.destroy();
+  dropIdle(): void {
+    for (const { socket, receivedAt } of this.#byNode.values()) {
+      if (this.#now() - receivedAt > IDLE_TIMEOUT_MS) socket.destroy();
     }
   }
 
@@ -82,10 +87,10 @@ export class Observers {
     this.#byNode.clear();
   }
 
-  #tell({ socket }: Observer): void {
+  #send({ socket }: Observer): void {
     if (!socket.writable) return;
     const { beacon, status } = this.#report();
-    const { id } = this.#told;
+    const { id } = this.#lastSent;
     socket.write(encodePacket({ id, message: { kind: "beacon", beacon } }));
     if (status) socket.write(encodePacket({ id, message: { kind: "backend_status", status } }));
     if (socket.writableLength > UNSENT_MAX) socket.destroy();

@@ -7,15 +7,15 @@
 
 import { randomInt } from "node:crypto";
 import type { NodeSettings } from "../election/node.ts";
-import { claimOf, type Packet } from "../protocol/wire.ts";
+import { claimedIdentity, type Packet } from "../protocol/wire.ts";
 
 /** Messages buffered during verification, since the peer does not know to wait. */
 const PACKETS_MAX = 32;
 /** A single id could be brute-forced within days. */
-const QUESTIONS = 2;
+const CHALLENGES = 2;
 const ID_MAX = 2 ** 31;
 
-export type Caller = { readonly number: number; readonly address: string };
+export type InboundPeer = { readonly number: number; readonly address: string };
 
 export type Refusal = { readonly message: string; readonly detail: string };
 
@@ -24,68 +24,69 @@ export type UnverifiedPeersOptions = {
   /** The addresses of a host name; empty when it cannot be resolved. Never rejects. */
   readonly addressesOf: (hostname: string) => Promise<readonly string[]>;
   /** Accepts the connection as that of the node in its first message. */
-  readonly admit: (caller: Caller, packets: readonly Packet[]) => void;
-  readonly sendAway: (caller: Caller, refusal: Refusal) => void;
+  readonly admit: (peer: InboundPeer, packets: readonly Packet[]) => void;
+  readonly reject: (peer: InboundPeer, refusal: Refusal) => void;
   /** Sends REQUEST INFO with these ids on the outgoing connection to the node. */
-  readonly question: (node: number, ids: readonly number[]) => void;
+  readonly sendChallenges: (node: number, ids: readonly number[]) => void;
   /** Connects to the node and responds to its challenges with these ids. */
-  readonly doubt: (node: number, ids: readonly number[]) => void;
+  readonly respondToChallenges: (node: number, ids: readonly number[]) => void;
 };
 
-type Waiting = {
-  readonly caller: Caller;
+type PendingPeer = {
+  readonly peer: InboundPeer;
   readonly remote: NodeSettings;
   readonly packets: Packet[];
   /** Pending challenge ids; undefined during the DNS lookup. */
-  questions: Set<number> | undefined;
+  challenges: Set<number> | undefined;
 };
 
 export class UnverifiedPeers {
   readonly #options: UnverifiedPeersOptions;
-  readonly #waiting = new Map<number, Waiting>();
-  readonly #places = new Map<number, string>();
+  readonly #waiting = new Map<number, PendingPeer>();
+  readonly #outboundAddresses = new Map<number, string>();
   /**
    * Addresses that passed a challenge. Cached because an observer no longer listens and cannot be
    * challenged.
    */
-  readonly #origins = new Map<number, string>();
+  readonly #verifiedAddresses = new Map<number, string>();
 
   constructor(options: UnverifiedPeersOptions) {
     this.#options = options;
   }
 
   /** Handles a message of a connection that was not accepted yet. */
-  hear(caller: Caller, packet: Packet): void {
-    const waiting = this.#waiting.get(caller.number);
+  receive(peer: InboundPeer, packet: Packet): void {
+    const waiting = this.#waiting.get(peer.number);
     if (waiting !== undefined) {
-      this.#hearMore(waiting, packet);
+      this.#receiveMore(waiting, packet);
       return;
     }
     const { message } = packet;
-    const remote = this.#options.remotes.find(({ id }) => id === claimOf(message)?.nodeId);
-    const isProven =
-      message.kind === "observe" && this.#origins.get(message.info.nodeId) === caller.address;
-    if (remote === undefined || isProven || this.#isPlaceOf(remote, caller.address)) {
-      this.#options.admit(caller, [packet]);
+    const remote = this.#options.remotes.find(({ id }) => id === claimedIdentity(message)?.nodeId);
+    const isVerified =
+      message.kind === "observe" &&
+      this.#verifiedAddresses.get(message.info.nodeId) === peer.address;
+    if (remote === undefined || isVerified || this.#isAddressOf(remote, peer.address)) {
+      this.#options.admit(peer, [packet]);
       return;
     }
-    const added: Waiting = { caller, remote, packets: [packet], questions: undefined };
-    this.#waiting.set(caller.number, added);
+    const added: PendingPeer = { peer, remote, packets: [packet], challenges: undefined };
+    this.#waiting.set(peer.number, added);
     void this.#lookUp(added);
   }
 
   /** An outgoing connection to the node is open, with this address. */
   opened(node: number, address: string): void {
-    this.#places.set(node, address);
+    this.#outboundAddresses.set(node, address);
     for (const waiting of this.#waiting.values()) {
-      if (waiting.remote.id !== node || waiting.questions === undefined) continue;
-      if (waiting.caller.address === address) this.#admit(waiting);
-      else this.#ask(waiting, waiting.questions);
+      if (waiting.remote.id !== node || waiting.challenges === undefined) continue;
+      if (waiting.peer.address === address) this.#admit(waiting);
+      else this.#challenge(waiting, waiting.challenges);
     }
   }
 
   /** The connection has closed. */
-  forget(number: number): void {
+  remove(number: number): void {
     this.#waiting.delete(number);
   }
 
@@ -93,71 +94,72 @@ export class UnverifiedPeers {
    * Called on handshake timeout. Returns the rejection reason if the connection claimed to be a
    * node.
    */
-  giveUp(number: number): Refusal | undefined {
+  expire(number: number): Refusal | undefined {
     const waiting = this.#waiting.get(number);
     this.#waiting.delete(number);
     return waiting === undefined ? undefined : refusalOf(waiting);
   }
 
-  #isPlaceOf({ id, hostname }: NodeSettings, address: string): boolean {
-    return hostname === address || this.#places.get(id) === address;
+  #isAddressOf({ id, hostname }: NodeSettings, address: string): boolean {
+    return hostname === address || this.#outboundAddresses.get(id) === address;
   }
 
-  async #lookUp(waiting: Waiting): Promise<void> {
-    const { caller, remote } = waiting;
+  async #lookUp(waiting: PendingPeer): Promise<void> {
+    const { peer, remote } = waiting;
     const addresses = await this.#options.addressesOf(remote.hostname);
-    if (this.#waiting.get(caller.number) !== waiting) return;
-    if (addresses.includes(caller.address) || this.#isPlaceOf(remote, caller.address)) {
+    if (this.#waiting.get(peer.number) !== waiting) return;
+    if (addresses.includes(peer.address) || this.#isAddressOf(remote, peer.address)) {
       this.#admit(waiting);
       return;
     }
     if (waiting.packets[0]?.message.kind === "observe") {
-      this.#waiting.delete(caller.number);
-      this.#options.sendAway(caller, refusalOf(waiting));
+      this.#waiting.delete(peer.number);
+      this.#options.reject(peer, refusalOf(waiting));
       return;
     }
-    waiting.questions = new Set(Array.from({ length: QUESTIONS }, () => randomInt(ID_MAX)));
-    this.#ask(waiting, waiting.questions);
+    waiting.challenges = new Set(Array.from({ length: CHALLENGES }, () => randomInt(ID_MAX)));
+    this.#challenge(waiting, waiting.challenges);
   }
 
   /**
    * The peer may be verifying this node too, and waiting for a response on the outgoing connection.
    */
-  #ask({ remote, packets }: Waiting, questions: ReadonlySet<number>): void {
-    const asked = packets.filter(({ message }) => message.kind === "request_info");
-    this.#options.doubt(
+  #challenge({ remote, packets }: PendingPeer, challenges: ReadonlySet<number>): void {
+    const requests = packets.filter(({ message }) => message.kind === "request_info");
+    this.#options.respondToChallenges(
       remote.id,
-      asked.map(({ id }) => id),
+      requests.map(({ id }) => id),
     );
-    this.#options.question(remote.id, [...questions]);
+    this.#options.sendChallenges(remote.id, [...challenges]);
   }
 
-  #hearMore(waiting: Waiting, packet: Packet): void {
-    const { caller, remote, packets, questions } = waiting;
+  #receiveMore(waiting: PendingPeer, packet: Packet): void {
+    const { peer, remote, packets, challenges } = waiting;
     packets.push(packet);
     if (packets.length > PACKETS_MAX) {
-      this.#waiting.delete(caller.number);
-      this.#options.sendAway(caller, refusalOf(waiting));
+      this.#waiting.delete(peer.number);
+      this.#options.reject(peer, refusalOf(waiting));
       return;
     }
-    if (questions === undefined) return;
-    if (packet.message.kind === "request_info") this.#options.doubt(remote.id, [packet.id]);
-    if (packet.message.kind === "node_info") questions.delete(packet.id);
-    if (questions.size > 0) return;
-    this.#origins.set(remote.id, caller.address);
+    if (challenges === undefined) return;
+    if (packet.message.kind === "request_info")
+      this.#options.respondToChallenges(remote.id, [packet.id]);
+    if (packet.message.kind === "node_info") challenges.delete(packet.id);
+    if (challenges.size > 0) return;
+    this.#verifiedAddresses.set(remote.id, peer.address);
     this.#admit(waiting);
   }
 
-  #admit({ caller, packets }: Waiting): void {
-    this.#waiting.delete(caller.number);
-    this.#options.admit(caller, packets);
+  #admit({ peer, packets }: PendingPeer): void {
+    this.#waiting.delete(peer.number);
+    this.#options.admit(peer, packets);
   }
 }
 
-const refusalOf = ({ caller, remote }: Waiting): Refusal => {
+const refusalOf = ({ peer, remote }: PendingPeer): Refusal => {
   const { id, hostname, wdPort } = remote;
   return {
-    message: `"${caller.address}" is not watchdog node ${id}, as which it comes`,
+    message: `"${peer.address}" is not watchdog node ${id}, as which it comes`,
     detail: `It is no address of "${hostname}", and does not answer what is asked at ${hostname}:${wdPort}.`,
   };
 };

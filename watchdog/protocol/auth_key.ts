@@ -6,7 +6,7 @@
 import { createHash, createHmac, timingSafeEqual } from "node:crypto";
 
 /** Packages of Pgpool-II, which are built with OpenSSL, use `hmac`. Builds without OpenSSL use `md5`. */
-export type AuthForm = "hmac" | "md5";
+export type AuthAlgorithm = "hmac" | "md5";
 
 /** The input of the hash in ADD NODE and NODE INFO. Both numbers are in the same message. */
 export const nodeClaim = (state: number, wdPort: number): string =>
@@ -17,8 +17,8 @@ export const heartbeatClaim = (seconds: number, microseconds: number, host: stri
   `tv_sec=${seconds} tv_usec=${microseconds} from=${host}`;
 
 /** Lower-case hex: 64 digits, or 32 in the form of MD5. */
-export function authSum(key: string, claim: string, form: AuthForm = "hmac"): string {
-  if (form === "hmac") return createHmac("sha256", key).update(claim).digest("hex");
+export function authHash(key: string, claim: string, algorithm: AuthAlgorithm = "hmac"): string {
+  if (algorithm === "hmac") return createHmac("sha256", key).update(claim).digest("hex");
   const bytes = Buffer.from(key);
   const half = Math.trunc(bytes.length / 2);
   const inner = md5(Buffer.concat([bytes.subarray(half), bytes.subarray(0, half)]));
@@ -28,13 +28,13 @@ export function authSum(key: string, claim: string, form: AuthForm = "hmac"): st
 const md5 = (bytes: Uint8Array): string => createHash("md5").update(bytes).digest("hex");
 
 /** Compares in constant time. */
-export function isAuthSum(
-  sum: string | undefined,
+export function verifyAuthHash(
+  hash: string | undefined,
   key: string,
   claim: string,
-  form: AuthForm = "hmac",
+  algorithm: AuthAlgorithm = "hmac",
 ): boolean {
-  const expected = Buffer.from(authSum(key, claim, form));
-  const given = Buffer.from(sum ?? "");
+  const expected = Buffer.from(authHash(key, claim, algorithm));
+  const given = Buffer.from(hash ?? "");
   return given.length === expected.length && timingSafeEqual(given, expected);
 }

@@ -61,26 +61,26 @@ export const encodeNodeInfo = (info: NodeInfo): Uint8Array =>
   });
 
 export const decodeNodeInfo = (bytes: Uint8Array): NodeInfo | undefined =>
-  sound(readJson(bytes, readNodeInfo));
+  validated(readJson(bytes, readNodeInfo));
 
 /** Numeric enum fields. An unknown value invalidates the message. */
-type Sound = { readonly state: StateName; readonly quorumStatus: QuorumStatus };
-type Unsound = { readonly [K in keyof Sound]: Sound[K] | undefined };
+type ValidEnums = { readonly state: StateName; readonly quorumStatus: QuorumStatus };
+type RawEnums = { readonly [K in keyof ValidEnums]: ValidEnums[K] | undefined };
 
-const isSound = <T extends Unsound>(body: T): body is T & Sound =>
+const hasValidEnums = <T extends RawEnums>(body: T): body is T & ValidEnums =>
   body.state !== undefined && body.quorumStatus !== undefined;
 
-const sound = <T extends Unsound>(body: T | undefined): (T & Sound) | undefined =>
-  body !== undefined && isSound(body) ? body : undefined;
+const validated = <T extends RawEnums>(body: T | undefined): (T & ValidEnums) | undefined =>
+  body !== undefined && hasValidEnums(body) ? body : undefined;
 
-function readNodeInfo(fields: Fields): Omit<NodeInfo, keyof Sound> & Unsound {
+function readNodeInfo(fields: Fields): Omit<NodeInfo, keyof ValidEnums> & RawEnums {
   return {
     pgpoolVersion: fields.textOr("PGPOOL_VERSION", undefined),
     dataVersion: {
       major: Number(fields.textOr("DATA_VERSION_MAJOR", "1")) || 0,
       minor: Number(fields.textOr("DATA_VERSION_MINOR", "0")) || 0,
     },
-    ...readSound(fields),
+    ...readEnums(fields),
     wdPort: fields.int("WdPort"),
     pgpoolPort: fields.int("PgpoolPort"),
     priority: fields.int("WdPriority"),
@@ -96,7 +96,7 @@ function readNodeInfo(fields: Fields): Omit<NodeInfo, keyof Sound> & Unsound {
   };
 }
 
-function readSound(fields: Fields): Unsound {
+function readEnums(fields: Fields): RawEnums {
   const quorum = fields.int("QuorumStatus");
   return {
     state: stateOf(fields.int("State")),
@@ -136,13 +136,13 @@ export const encodeBeacon = (beacon: Beacon): Uint8Array =>
   });
 
 export const decodeBeacon = (bytes: Uint8Array): Beacon | undefined =>
-  sound(
+  validated(
     readJson(bytes, (fields) => ({
       startupAge: fields.int("SecondsSinceStartup"),
       stateAge: fields.int("SecondsSinceCurrentState"),
       aliveNodeCount: fields.int("AliveNodeCount"),
       escalated: fields.flag("Escalated"),
-      ...readSound(fields),
+      ...readEnums(fields),
     })),
   );
 
@@ -241,7 +241,7 @@ export const FAILOVER_RESULTS = [
 export type FailoverResult = (typeof FAILOVER_RESULTS)[number];
 
 export const encodeFailoverResult = (result: FailoverResult): Uint8Array =>
-  endingInNul(
+  nulTerminated(
     writeJson({
       FAILOVER_COMMAND_RESULT: FAILOVER_RESULTS.indexOf(result),
       FAILOVER_COMMAND_ID: 0,
@@ -254,7 +254,7 @@ export const decodeFailoverResult = (bytes: Uint8Array): FailoverResult | undefi
 };
 
 /** Some bodies include a terminating NUL in their length. */
-export function endingInNul(bytes: Uint8Array): Uint8Array {
+export function nulTerminated(bytes: Uint8Array): Uint8Array {
   const ended = new Uint8Array(bytes.length + 1);
   ended.set(bytes);
   return ended;
@@ -320,14 +320,14 @@ export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefine
   }));
   if (status === undefined) return undefined;
   const { statuses, primary, detached, unreplaced } = status;
-  const isReadable =
+  const isValid =
     statuses.length > 0 &&
     statuses.length <= NODES_MAX &&
     statuses.every((each) => each >= 0 && each <= 3) &&
     primary >= -2 &&
     primary < statuses.length &&
     [detached, unreplaced].every((lost) => lost === undefined || isDown(statuses[lost.node]));
-  return isReadable ? status : undefined;
+  return isValid ? status : undefined;
 };
 
 /** EXECUTE COMMAND: a command for all nodes. */
@@ -367,9 +367,9 @@ export const decodeClusterCommand = (bytes: Uint8Array): ClusterCommand | undefi
   if (command === undefined) return undefined;
   const { count, ...rest } = command;
   const isShort = (text: string) => text.length <= ARG_LENGTH_MAX;
-  const isReadable =
+  const isValid =
     rest.args.length <= ARGS_MAX &&
     (count <= 0 || rest.args.length === count) &&
     rest.args.every(({ name, value }) => isShort(name) && isShort(value));
-  return isReadable ? rest : undefined;
+  return isValid ? rest : undefined;
 };

@@ -4,15 +4,15 @@
  */
 
 import { decodeText, encodeText } from "../../core/wire/text.ts";
-import { authSum, heartbeatClaim, isAuthSum } from "./auth_key.ts";
+import { authHash, heartbeatClaim, verifyAuthHash } from "./auth_key.ts";
 
 export const HEARTBEAT_SIZE = 352;
 const HOST_SIZE = 254;
-const PORT_AT = 256;
-const SECONDS_AT = 264;
-const MICROSECONDS_AT = 272;
-const SUM_AT = 280;
-const SUM_SIZE = 64;
+const PORT_OFFSET = 256;
+const SECONDS_OFFSET = 264;
+const MICROSECONDS_OFFSET = 272;
+const HASH_OFFSET = 280;
+const HASH_SIZE = 64;
 
 export type Heartbeat = {
   /** The sender's `hostnameN`. */
@@ -34,12 +34,12 @@ export function encodeHeartbeat(beat: Heartbeat, key: string): Uint8Array {
   const bytes = new Uint8Array(HEARTBEAT_SIZE);
   const view = new DataView(bytes.buffer);
   bytes.set(encodeText(beat.host).subarray(0, HOST_SIZE - 1));
-  view.setUint32(PORT_AT, beat.pgpoolPort);
-  view.setUint32(SECONDS_AT, beat.seconds);
-  view.setUint32(MICROSECONDS_AT, beat.microseconds);
+  view.setUint32(PORT_OFFSET, beat.pgpoolPort);
+  view.setUint32(SECONDS_OFFSET, beat.seconds);
+  view.setUint32(MICROSECONDS_OFFSET, beat.microseconds);
   if (key !== "") {
     const claim = heartbeatClaim(beat.seconds, beat.microseconds, beat.host);
-    bytes.set(encodeText(authSum(key, claim)), SUM_AT);
+    bytes.set(encodeText(authHash(key, claim)), HASH_OFFSET);
   }
   return bytes;
 }
@@ -52,14 +52,14 @@ export function decodeHeartbeat(bytes: Uint8Array, key: string): Heartbeat | und
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
   const beat: Heartbeat = {
     host: decodeText(bytes.subarray(0, hostEnd)),
-    pgpoolPort: view.getUint32(PORT_AT),
-    seconds: view.getUint32(SECONDS_AT),
-    microseconds: view.getUint32(MICROSECONDS_AT),
+    pgpoolPort: view.getUint32(PORT_OFFSET),
+    seconds: view.getUint32(SECONDS_OFFSET),
+    microseconds: view.getUint32(MICROSECONDS_OFFSET),
   };
   if (key === "") return beat;
-  const sum = decodeText(bytes.subarray(SUM_AT, SUM_AT + SUM_SIZE));
+  const hash = decodeText(bytes.subarray(HASH_OFFSET, HASH_OFFSET + HASH_SIZE));
   const claim = heartbeatClaim(beat.seconds, beat.microseconds, beat.host);
-  return isAuthSum(sum, key, claim) ? beat : undefined;
+  return verifyAuthHash(hash, key, claim) ? beat : undefined;
 }
 
 /** Whether `beat` was sent after `last`. An equal timestamp is a replay. */

@@ -3,7 +3,7 @@
  * per connection. Used by lifechecks, wd_cli and the pcp_* tools of both Pgpool-II and pgpool.
  */
 
-import { StreamCutter } from "../../core/wire/cutter.ts";
+import { MessageSplitter } from "../../core/wire/cutter.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import {
   type ClusterCommand,
@@ -12,8 +12,8 @@ import {
   decodeDataRequest,
   decodeFunctionCall,
   encodeFailoverResult,
-  endingInNul,
   type FunctionCall,
+  nulTerminated,
 } from "./bodies.ts";
 import { type JsonObject, parseJsonObject, readJson, writeJson } from "./json.ts";
 import { MEMBERSHIPS, type Membership, type StateName, stateNumber } from "./states.ts";
@@ -26,24 +26,24 @@ export const ipcSocketPath = (dir: string, port: number): string =>
   `${dir}/.s.PGPOOLWD_CMD.${port}`;
 
 /** Splits the received bytes into messages, in both directions. `next()` throws OversizedMessage. */
-export const ipcCutter = (): StreamCutter =>
-  new StreamCutter(HEADER_SIZE, (bytes, at) => {
+export const ipcFramer = (): MessageSplitter =>
+  new MessageSplitter(HEADER_SIZE, (bytes, at) => {
     const length = new DataView(bytes.buffer, bytes.byteOffset).getUint32(at + 1);
     if (length > BODY_SIZE_MAX) throw new OversizedMessage(`a body of ${length} bytes`);
     return HEADER_SIZE + length;
   });
 
-export type IpcFrame = { readonly letter: string; readonly body: Uint8Array };
+export type IpcFrame = { readonly type: string; readonly body: Uint8Array };
 
 /** The body is a view. */
-export const ipcFrameOf = (piece: Uint8Array): IpcFrame => ({
-  letter: String.fromCharCode(piece[0] ?? 0),
-  body: piece.subarray(HEADER_SIZE),
+export const ipcFrameOf = (rawFrame: Uint8Array): IpcFrame => ({
+  type: String.fromCharCode(rawFrame[0] ?? 0),
+  body: rawFrame.subarray(HEADER_SIZE),
 });
 
-export function encodeIpcFrame({ letter, body }: IpcFrame): Uint8Array {
+export function encodeIpcFrame({ type, body }: IpcFrame): Uint8Array {
   const bytes = new Uint8Array(HEADER_SIZE + body.length);
-  bytes[0] = letter.charCodeAt(0);
+  bytes[0] = type.charCodeAt(0);
   new DataView(bytes.buffer).setUint32(1, body.length);
   bytes.set(body, HEADER_SIZE);
   return bytes;
@@ -87,7 +87,7 @@ export type IpcReply =
   /** Close without a response, as for a node status report. */
   | { readonly kind: "silence" };
 
-const REPLY_LETTERS = { ok: "7", bad: "6", in_transition: "5", timeout: "8" } as const;
+const REPLY_TYPES = { ok: "7", bad: "6", in_transition: "5", timeout: "8" } as const;
 const EMPTY = new Uint8Array(0);
 
 export const okReply = (body: Uint8Array = EMPTY): IpcReply => ({ kind: "ok", body });
@@ -95,7 +95,7 @@ export const IN_TRANSITION: IpcReply = { kind: "in_transition", body: EMPTY };
 export const BAD: IpcReply = { kind: "bad", body: EMPTY };
 const badReply = (text: string): IpcReply => ({
   kind: "bad",
-  body: endingInNul(writeJson({ MESSAGE: text })),
+  body: nulTerminated(writeJson({ MESSAGE: text })),
 });
 export const unknownClusterCommand: IpcReply = badReply("unknown cluster command requested");
 
@@ -103,7 +103,7 @@ export const unknownClusterCommand: IpcReply = badReply("unknown cluster command
 export const encodeIpcReply = (reply: IpcReply): Uint8Array | undefined =>
   reply.kind === "silence"
     ? undefined
-    : encodeIpcFrame({ letter: REPLY_LETTERS[reply.kind], body: reply.body });
+    : encodeIpcFrame({ type: REPLY_TYPES[reply.kind], body: reply.body });
 
 /** The error text in a reply; undefined when there is none. */
 export const messageOf = (body: Uint8Array): string | undefined =>
@@ -117,7 +117,7 @@ export type IpcKeys = { readonly sharedKey: number; readonly authKey: string };
  * Pgpool-II 4.3.5 requires none for `i`, which is a bug. We require the shared key, which its only
  * sender has.
  */
-const NEEDS: { readonly [letter: string]: "either" | "shared" } = {
+const REQUIRED_KEYS: { readonly [type: string]: "either" | "shared" } = {
   "0": "either",
   "2": "either",
   "3": "either",
@@ -130,32 +130,29 @@ const NEEDS: { readonly [letter: string]: "either" | "shared" } = {
 };
 
 /** Checks the keys, then the command. Never throws, whatever the frame holds. */
-export function decodeIpcCommand(
-  { letter, body }: IpcFrame,
-  keys: IpcKeys,
-): IpcCommand | IpcRefusal {
-  const need = Object.hasOwn(NEEDS, letter) ? NEEDS[letter] : undefined;
-  if (need === undefined) return refused(badReply("unknown IPC command type"));
+export function decodeIpcCommand({ type, body }: IpcFrame, keys: IpcKeys): IpcCommand | IpcRefusal {
+  const required = Object.hasOwn(REQUIRED_KEYS, type) ? REQUIRED_KEYS[type] : undefined;
+  if (required === undefined) return refused(badReply("unknown IPC command type"));
   const object = parseJsonObject(body);
-  if (need === "shared" || keys.authKey !== "") {
+  if (required === "shared" || keys.authKey !== "") {
     if (object === undefined) return refused(badReply("authentication failed: invalid data"));
-    if (!isAdmitted(object, need, keys)) {
+    if (!isAuthorized(object, required, keys)) {
       return refused(badReply("authentication failed: invalid KEY"));
     }
   }
-  return decodeChecked(letter, body) ?? refused(BAD);
+  return decodeChecked(type, body) ?? refused(BAD);
 }
 
 const refused = (reply: IpcReply): IpcRefusal => ({ kind: "refused", reply });
 
 /** Access is controlled by the mode of the socket file, so the comparison need not take constant time. */
-function isAdmitted(object: JsonObject, need: "either" | "shared", keys: IpcKeys): boolean {
+function isAuthorized(object: JsonObject, required: "either" | "shared", keys: IpcKeys): boolean {
   if (object.get("ipcsharedkey") === keys.sharedKey) return true;
-  return need === "either" && object.get("ipcauthkey") === keys.authKey;
+  return required === "either" && object.get("ipcauthkey") === keys.authKey;
 }
 
-function decodeChecked(letter: string, body: Uint8Array): IpcCommand | IpcRefusal | undefined {
-  switch (letter) {
+function decodeChecked(type: string, body: Uint8Array): IpcCommand | IpcRefusal | undefined {
+  switch (type) {
     case "0":
       return { kind: "register" };
     case "2":
@@ -180,7 +177,7 @@ function decodeChecked(letter: string, body: Uint8Array): IpcCommand | IpcRefusa
     case "r": {
       const call = decodeFunctionCall(body);
       if (call === undefined) return undefined;
-      return { kind: letter === "f" ? "failover" : "recovery", call };
+      return { kind: type === "f" ? "failover" : "recovery", call };
     }
     case "d": {
       const request = decodeDataRequest(body);
@@ -204,7 +201,7 @@ const isVariable = (name: string): name is keyof typeof VARIABLES => Object.hasO
 
 /** The reply for a variable: an integer, or a boolean as 0 and 1. */
 export const variableBody = (value: number | boolean): Uint8Array =>
-  endingInNul(
+  nulTerminated(
     writeJson({ ValueDataType: typeof value === "number" ? 1 : 3, ValueData: Number(value) }),
   );
 
@@ -239,7 +236,7 @@ export type NodeList = {
 
 /** The JSON of `node_list`, which PCP passes on unchanged. */
 export const nodeListBody = (list: NodeList): Uint8Array =>
-  endingInNul(
+  nulTerminated(
     writeJson({
       RemoteNodeCount: list.remoteCount,
       MemberRemoteNodeCount: list.memberRemoteCount,
@@ -250,7 +247,7 @@ export const nodeListBody = (list: NodeList): Uint8Array =>
       LeaderNodeName: list.leader?.nodeName ?? "Not Set",
       LeaderHostName: list.leader?.hostName ?? "Not Set",
       NodeCount: list.nodes?.length ?? 1,
-      WatchdogNodes: list.nodes?.map(listedFields) ?? [NOBODY],
+      WatchdogNodes: list.nodes?.map(listedFields) ?? [UNKNOWN_NODE],
     }),
   );
 
@@ -271,7 +268,7 @@ const listedFields = (node: ListedNode) => ({
   LifecheckStarted: node.lifecheckStarted,
 });
 
-const NOBODY = {
+const UNKNOWN_NODE = {
   ID: -1,
   State: -1,
   Membership: -1,
@@ -288,12 +285,12 @@ const NOBODY = {
 
 /** Encodes a request from pgpool's command-line tools, including `authKey` if set. */
 export function encodeIpcRequest(
-  letter: "2" | "3" | "v",
+  type: "2" | "3" | "v",
   fields: { readonly [name: string]: number | string },
   authKey: string,
 ): Uint8Array {
   const key = authKey === "" ? {} : { IPCAuthKey: authKey };
-  return encodeIpcFrame({ letter, body: writeJson({ ...key, ...fields }) });
+  return encodeIpcFrame({ type, body: writeJson({ ...key, ...fields }) });
 }
 
 /** The JSON of a reply as text, for `decodeWatchdogInfo`. */

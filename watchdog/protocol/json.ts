@@ -24,8 +24,8 @@ class MalformedJson extends Error {}
 export function parseJsonObject(bytes: Uint8Array): JsonObject | undefined {
   let end = bytes.length;
   while (end > 0 && bytes[end - 1] === 0) end--;
-  return refusing(() => {
-    const value = new Parser(decodeText(bytes.subarray(0, end))).whole();
+  return tryParse(() => {
+    const value = new Parser(decodeText(bytes.subarray(0, end))).parseDocument();
     return value instanceof Map && value.size > 0 ? value : undefined;
   });
 }
@@ -33,12 +33,12 @@ export function parseJsonObject(bytes: Uint8Array): JsonObject | undefined {
 /** The result of `read`; undefined when a field is missing or has the wrong type. */
 export function readJson<T>(bytes: Uint8Array, read: (fields: Fields) => T): T | undefined {
   const object = parseJsonObject(bytes);
-  return object === undefined ? undefined : refusing(() => read(new Fields(object)));
+  return object === undefined ? undefined : tryParse(() => read(new Fields(object)));
 }
 
-function refusing<T>(act: () => T): T | undefined {
+function tryParse<T>(parse: () => T): T | undefined {
   try {
-    return act();
+    return parse();
   } catch (error) {
     // Other errors are bugs and must propagate.
     if (error instanceof MalformedJson) return undefined;
@@ -64,8 +64,8 @@ export class Fields {
     return value;
   }
 
-  intOr<T>(name: string, absent: T): number | T {
-    return this.has(name) ? this.int(name) : absent;
+  intOr<T>(name: string, fallback: T): number | T {
+    return this.has(name) ? this.int(name) : fallback;
   }
 
   /** A boolean, as 0 and 1 or as true and false. */
@@ -82,8 +82,8 @@ export class Fields {
     return value;
   }
 
-  textOr<T>(name: string, absent: T): string | T {
-    return this.has(name) ? this.text(name) : absent;
+  textOr<T>(name: string, fallback: T): string | T {
+    return this.has(name) ? this.text(name) : fallback;
   }
 
   ints(name: string): readonly number[] {
@@ -111,7 +111,7 @@ export class Fields {
   }
 }
 
-const ESCAPES: { readonly [letter: string]: string } = {
+const ESCAPES: { readonly [char: string]: string } = {
   '"': '"',
   "\\": "\\",
   "/": "/",
@@ -123,28 +123,28 @@ const ESCAPES: { readonly [letter: string]: string } = {
 };
 
 const NUMBER = /-?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?/y;
-const PLAIN = /[^"\\]*/y;
+const UNESCAPED = /[^"\\]*/y;
 const SPACE = /[ \t\r\n]*/y;
 
 class Parser {
   readonly #text: string;
-  #at = 0;
+  #position = 0;
 
   constructor(text: string) {
     this.#text = text;
   }
 
-  whole(): JsonValue {
+  parseDocument(): JsonValue {
     const value = this.#value(0);
-    this.#skip();
-    if (this.#at < this.#text.length) throw new MalformedJson("text after the value");
+    this.#skipWhitespace();
+    if (this.#position < this.#text.length) throw new MalformedJson("text after the value");
     return value;
   }
 
   #value(depth: number): JsonValue {
     if (depth > DEPTH_MAX) throw new MalformedJson("too deep");
-    this.#skip();
-    switch (this.#text[this.#at]) {
+    this.#skipWhitespace();
+    switch (this.#text[this.#position]) {
       case "{":
         return this.#object(depth);
       case "[":
@@ -152,11 +152,11 @@ class Parser {
       case '"':
         return this.#string();
       case "t":
-        return this.#word("true", true);
+        return this.#literal("true", true);
       case "f":
-        return this.#word("false", false);
+        return this.#literal("false", false);
       case "n":
-        return this.#word("null", null);
+        return this.#literal("null", null);
       default:
         return this.#number();
     }
@@ -164,51 +164,51 @@ class Parser {
 
   #object(depth: number): JsonObject {
     const fields = new Map<string, JsonValue>();
-    this.#at++;
-    if (this.#takes("}")) return fields;
+    this.#position++;
+    if (this.#consume("}")) return fields;
     for (;;) {
-      this.#skip();
-      if (this.#text[this.#at] !== '"') throw new MalformedJson("a name is wanted");
+      this.#skipWhitespace();
+      if (this.#text[this.#position] !== '"') throw new MalformedJson("a name is wanted");
       const name = this.#string().toLowerCase();
-      if (!this.#takes(":")) throw new MalformedJson("a colon is wanted");
+      if (!this.#consume(":")) throw new MalformedJson("a colon is wanted");
       const value = this.#value(depth + 1);
       if (!fields.has(name)) fields.set(name, value);
-      if (this.#takes("}")) return fields;
-      if (!this.#takes(",")) throw new MalformedJson("a comma is wanted");
+      if (this.#consume("}")) return fields;
+      if (!this.#consume(",")) throw new MalformedJson("a comma is wanted");
     }
   }
 
   #array(depth: number): readonly JsonValue[] {
     const values: JsonValue[] = [];
-    this.#at++;
-    if (this.#takes("]")) return values;
+    this.#position++;
+    if (this.#consume("]")) return values;
     for (;;) {
       values.push(this.#value(depth + 1));
-      if (this.#takes("]")) return values;
-      if (!this.#takes(",")) throw new MalformedJson("a comma is wanted");
+      if (this.#consume("]")) return values;
+      if (!this.#consume(",")) throw new MalformedJson("a comma is wanted");
     }
   }
 
   #string(): string {
-    this.#at++;
-    let text = this.#match(PLAIN);
+    this.#position++;
+    let text = this.#match(UNESCAPED);
     for (;;) {
-      const end = this.#text[this.#at++];
+      const end = this.#text[this.#position++];
       if (end === '"') return text;
       if (end !== "\\") throw new MalformedJson("an open string");
-      text += this.#escape() + this.#match(PLAIN);
+      text += this.#escape() + this.#match(UNESCAPED);
     }
   }
 
   #escape(): string {
-    const letter = this.#text[this.#at++] ?? "";
-    if (letter === "u") {
-      const digits = this.#text.slice(this.#at, this.#at + 4);
+    const char = this.#text[this.#position++] ?? "";
+    if (char === "u") {
+      const digits = this.#text.slice(this.#position, this.#position + 4);
       if (!/^[0-9a-fA-F]{4}$/.test(digits)) throw new MalformedJson("not four digits");
-      this.#at += 4;
+      this.#position += 4;
       return String.fromCharCode(Number.parseInt(digits, 16));
     }
-    const character = Object.hasOwn(ESCAPES, letter) ? ESCAPES[letter] : undefined;
+    const character = Object.hasOwn(ESCAPES, char) ? ESCAPES[char] : undefined;
     if (character === undefined) throw new MalformedJson("an unknown escape");
     return character;
   }
@@ -221,27 +221,27 @@ class Parser {
     return /^-?[0-9]+$/.test(digits) && Number.isSafeInteger(value) ? value + 0 : null;
   }
 
-  #word<T extends JsonValue>(word: string, value: T): T {
-    if (!this.#text.startsWith(word, this.#at)) throw new MalformedJson("an unknown word");
-    this.#at += word.length;
+  #literal<T extends JsonValue>(word: string, value: T): T {
+    if (!this.#text.startsWith(word, this.#position)) throw new MalformedJson("an unknown word");
+    this.#position += word.length;
     return value;
   }
 
-  #takes(character: string): boolean {
-    this.#skip();
-    if (this.#text[this.#at] !== character) return false;
-    this.#at++;
+  #consume(character: string): boolean {
+    this.#skipWhitespace();
+    if (this.#text[this.#position] !== character) return false;
+    this.#position++;
     return true;
   }
 
-  #skip(): void {
+  #skipWhitespace(): void {
     this.#match(SPACE);
   }
 
   #match(pattern: RegExp): string {
-    pattern.lastIndex = this.#at;
+    pattern.lastIndex = this.#position;
     const found = pattern.exec(this.#text)?.[0] ?? "";
-    this.#at += found.length;
+    this.#position += found.length;
     return found;
   }
 }

@@ -25,8 +25,13 @@ export const stateNumber = (name: StateName): number => STATE_NAMES.indexOf(name
 export const stateOf = (number: number): StateName | undefined => STATE_NAMES[number];
 
 /** A node sends none during startup or after leaving. */
-export const hasPlace = (state: StateName): boolean => isActive(state) && !unplaced.has(state);
-const unplaced: ReadonlySet<StateName> = new Set(["LOADING", "ADD MESSAGE SENT", "INITIALIZING"]);
+export const sendsHeartbeats = (state: StateName): boolean =>
+  isActive(state) && !startupStates.has(state);
+const startupStates: ReadonlySet<StateName> = new Set([
+  "LOADING",
+  "ADD MESSAGE SENT",
+  "INITIALIZING",
+]);
 
 /** Whether a node in this state receives broadcasts. */
 export const isActive = (state: StateName): boolean =>

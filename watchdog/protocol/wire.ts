@@ -3,7 +3,7 @@
  * request's id and may arrive on either connection between two nodes.
  */
 
-import { StreamCutter } from "../../core/wire/cutter.ts";
+import { MessageSplitter } from "../../core/wire/cutter.ts";
 import {
   type BackendStatus,
   type Beacon,
@@ -35,7 +35,7 @@ export const BODY_SIZE_MAX = 256 * 1024;
 const EMPTY = new Uint8Array(0);
 
 /** Type bytes of messages whose body is empty or unused. */
-const BARE = {
+const BODYLESS = {
   B: "request_info",
   C: "declare_coordinator",
   E: "error",
@@ -51,7 +51,7 @@ const BARE = {
   X: "going_down",
   Y: "ask_config",
 } as const;
-export type BareKind = (typeof BARE)[keyof typeof BARE];
+export type BodylessKind = (typeof BODYLESS)[keyof typeof BODYLESS];
 
 /** The one byte of a CLUSTER SERVICE MESSAGE. */
 export const SERVICE_BYTES = {
@@ -70,7 +70,7 @@ export const SERVICE_BYTES = {
 export type Service = (typeof SERVICE_BYTES)[keyof typeof SERVICE_BYTES];
 
 export type WatchdogMessage =
-  | { readonly kind: BareKind }
+  | { readonly kind: BodylessKind }
   | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
   /** An observer sends this instead of ADD NODE. Pgpool-II and earlier releases disconnect. */
   | { readonly kind: "observe"; readonly info: NodeInfo }
@@ -86,12 +86,12 @@ export type WatchdogMessage =
 /** A decoded message, or the type byte and body of an unknown or invalid one. */
 export type ReceivedMessage =
   | WatchdogMessage
-  | { readonly kind: "unreadable"; readonly letter: string; readonly body: Uint8Array };
+  | { readonly kind: "unreadable"; readonly type: string; readonly body: Uint8Array };
 
 export type Packet<M = ReceivedMessage> = { readonly id: number; readonly message: M };
 
 /** The identity that a new connection claims in this message. */
-export const claimOf = (message: ReceivedMessage): NodeInfo | undefined =>
+export const claimedIdentity = (message: ReceivedMessage): NodeInfo | undefined =>
   message.kind === "add_node" || message.kind === "observe" ? message.info : undefined;
 
 /** A message announces a body above the limit. Its connection is closed. */
@@ -102,8 +102,8 @@ export class OversizedMessage extends Error {}
  * returns the current body limit, which is lower for unverified peers. `next()` throws
  * OversizedMessage.
  */
-export const packetCutter = (sizeMax: () => number = () => BODY_SIZE_MAX): StreamCutter =>
-  new StreamCutter(HEADER_SIZE, (bytes, at) => {
+export const packetFramer = (sizeMax: () => number = () => BODY_SIZE_MAX): MessageSplitter =>
+  new MessageSplitter(HEADER_SIZE, (bytes, at) => {
     const length = uint32At(bytes, at + 5);
     if (length > sizeMax()) throw new OversizedMessage(`a body of ${length} bytes`);
     return HEADER_SIZE + length;
@@ -113,42 +113,51 @@ const uint32At = (bytes: Uint8Array, at: number): number =>
   new DataView(bytes.buffer, bytes.byteOffset).getUint32(at);
 
 /** The result does not alias the input, except for an unreadable body. */
-export function decodePacket(piece: Uint8Array): Packet {
-  const letter = String.fromCharCode(piece[0] ?? 0);
-  const body = piece.subarray(HEADER_SIZE);
-  const message = decodeBody(letter, body) ?? { kind: "unreadable", letter, body };
-  return { id: uint32At(piece, 1), message };
+export function decodePacket(rawFrame: Uint8Array): Packet {
+  const type = String.fromCharCode(rawFrame[0] ?? 0);
+  const body = rawFrame.subarray(HEADER_SIZE);
+  const message = decodeBody(type, body) ?? { kind: "unreadable", type, body };
+  return { id: uint32At(rawFrame, 1), message };
 }
 
-const isBare = (letter: string): letter is keyof typeof BARE => Object.hasOwn(BARE, letter);
-const isService = (letter: string): letter is keyof typeof SERVICE_BYTES =>
-  Object.hasOwn(SERVICE_BYTES, letter);
+const isBodyless = (type: string): type is keyof typeof BODYLESS => Object.hasOwn(BODYLESS, type);
+const isService = (type: string): type is keyof typeof SERVICE_BYTES =>
+  Object.hasOwn(SERVICE_BYTES, type);
 
-function decodeBody(letter: string, body: Uint8Array): WatchdogMessage | undefined {
-  if (isBare(letter)) return { kind: BARE[letter] };
-  switch (letter) {
+function decodeBody(type: string, body: Uint8Array): WatchdogMessage | undefined {
+  if (isBodyless(type)) return { kind: BODYLESS[type] };
+  switch (type) {
     case "A":
-      return made(decodeNodeInfo(body), (info) => ({ kind: "add_node", info }));
+      return mapDefined(decodeNodeInfo(body), (info) => ({ kind: "add_node", info }));
     case "I":
-      return made(decodeNodeInfo(body), (info) => ({ kind: "node_info", info }));
+      return mapDefined(decodeNodeInfo(body), (info) => ({ kind: "node_info", info }));
     case "o":
-      return made(decodeNodeInfo(body), (info) => ({ kind: "observe", info }));
+      return mapDefined(decodeNodeInfo(body), (info) => ({ kind: "observe", info }));
     case "M":
-      return made(decodeBeacon(body), (beacon) => ({ kind: "beacon", beacon }));
+      return mapDefined(decodeBeacon(body), (beacon) => ({ kind: "beacon", beacon }));
     case "D":
-      return made(decodeBackendStatus(body), (status) => ({ kind: "backend_status", status }));
+      return mapDefined(decodeBackendStatus(body), (status) => ({
+        kind: "backend_status",
+        status,
+      }));
     case "Z":
-      return made(decodePoolConfig(body), (config) => ({ kind: "config", config }));
+      return mapDefined(decodePoolConfig(body), (config) => ({ kind: "config", config }));
     case "-":
-      return made(decodeFailoverResult(body), (result) => ({ kind: "failover_result", result }));
+      return mapDefined(decodeFailoverResult(body), (result) => ({
+        kind: "failover_result",
+        result,
+      }));
     case "!":
-      return made(decodeClusterCommand(body), (command) => ({ kind: "cluster_command", command }));
+      return mapDefined(decodeClusterCommand(body), (command) => ({
+        kind: "cluster_command",
+        command,
+      }));
     case "d":
-      return made(decodeDataRequest(body), (request) => ({ kind: "data_request", request }));
+      return mapDefined(decodeDataRequest(body), (request) => ({ kind: "data_request", request }));
     case "f":
-      return made(decodeFunctionCall(body), (call) => ({ kind: "failover_function", call }));
+      return mapDefined(decodeFunctionCall(body), (call) => ({ kind: "failover_function", call }));
     case "r":
-      return made(decodeFunctionCall(body), (call) => ({ kind: "online_recovery", call }));
+      return mapDefined(decodeFunctionCall(body), (call) => ({ kind: "online_recovery", call }));
     case "#":
       return decodeService(body);
     default:
@@ -156,21 +165,21 @@ function decodeBody(letter: string, body: Uint8Array): WatchdogMessage | undefin
   }
 }
 
-const made = <T, R>(value: T | undefined, make: (value: T) => R): R | undefined =>
-  value === undefined ? undefined : make(value);
+const mapDefined = <T, R>(value: T | undefined, map: (value: T) => R): R | undefined =>
+  value === undefined ? undefined : map(value);
 
 function decodeService(body: Uint8Array): WatchdogMessage | undefined {
-  const letter = String.fromCharCode(body[0] ?? 0);
-  if (body.length !== 1 || !isService(letter)) return undefined;
-  return { kind: "service", service: SERVICE_BYTES[letter] };
+  const type = String.fromCharCode(body[0] ?? 0);
+  if (body.length !== 1 || !isService(type)) return undefined;
+  return { kind: "service", service: SERVICE_BYTES[type] };
 }
 
 /** Encodes a message. It must be sent in one write, because Pgpool-II waits a second for the rest. */
 export function encodePacket({ id, message }: Packet<WatchdogMessage>): Uint8Array {
-  const [letter, body] = encodeBody(message);
+  const [type, body] = encodeBody(message);
   const bytes = new Uint8Array(HEADER_SIZE + body.length);
   const view = new DataView(bytes.buffer);
-  bytes[0] = letter.charCodeAt(0);
+  bytes[0] = type.charCodeAt(0);
   view.setUint32(1, id);
   view.setUint32(5, body.length);
   bytes.set(body, HEADER_SIZE);
@@ -204,16 +213,15 @@ function encodeBody(message: WatchdogMessage): readonly [letter: string, body: U
     case "service":
       return ["#", Uint8Array.of(serviceByte(message.service))];
     default:
-      return [bareLetter(message.kind), EMPTY];
+      return [bodylessType(message.kind), EMPTY];
   }
 }
 
-const bareLetters = new Map<string, string>(
-  Object.entries(BARE).map(([letter, kind]) => [kind, letter]),
+const bodylessTypes = new Map<string, string>(
+  Object.entries(BODYLESS).map(([type, kind]) => [kind, type]),
 );
-const serviceLetters = new Map<string, string>(
-  Object.entries(SERVICE_BYTES).map(([letter, service]) => [service, letter]),
+const serviceCodes = new Map<string, string>(
+  Object.entries(SERVICE_BYTES).map(([type, service]) => [service, type]),
 );
-const bareLetter = (kind: BareKind): string => bareLetters.get(kind) ?? "E";
-const serviceByte = (service: Service): number =>
-  (serviceLetters.get(service) ?? "V").charCodeAt(0);
+const bodylessType = (kind: BodylessKind): string => bodylessTypes.get(kind) ?? "E";
+const serviceByte = (service: Service): number => (serviceCodes.get(service) ?? "V").charCodeAt(0);

@@ -6,7 +6,7 @@
 import { closeSync, constants, fstatSync, openSync, readdirSync, readFileSync } from "node:fs";
 import { basename, dirname } from "node:path";
 import { z } from "zod";
-import { type HbaMachine, type HbaSource, parseHba } from "../../../core/auth/hba.ts";
+import { type HbaCapabilities, type HbaSource, parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
 import { type FileText, type HbaMessage, hbaContext } from "../../../core/auth/hba_tokens.ts";
 import { parseIdentMaps } from "../../../core/auth/ident_map.ts";
@@ -17,7 +17,7 @@ import { pamProblem } from "../../../proxy/auth/pam/library.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 import { replaceFile } from "../process/status_store.ts";
 
-type HbaOnDisk = {
+type LoadedHba = {
   readonly rules: HbaRules;
   /** Warnings only. */
   readonly messages: readonly ConfigMessage[];
@@ -28,8 +28,8 @@ type HbaOnDisk = {
 /** @throws ConfigError listing every error with its line number */
 export function readHbaFile(
   path: string,
-  machine: Pick<HbaMachine, "tlsEnabled" | "knowsRoles">,
-): HbaOnDisk {
+  machine: Pick<HbaCapabilities, "tlsEnabled" | "canLookUpRoles">,
+): LoadedHba {
   const texts: Record<string, string> = {};
   const readFile = (name: string): FileText => {
     try {
@@ -52,22 +52,25 @@ export function readHbaFile(
     const { reason, hint } = main;
     throw new ConfigError(`could not open configuration file "${path}": ${reason}`, { hint });
   }
-  const read = rulesIn(main.text, { path, readFile, listFiles, pamProblem, ...machine });
-  if (read.rules === undefined) throw refusalOf(read.messages);
-  return { rules: read.rules, messages: read.messages.map(remark), texts };
+  const read = parseRules(main.text, { path, readFile, listFiles, pamProblem, ...machine });
+  if (read.rules === undefined) throw toConfigError(read.messages);
+  return { rules: read.rules, messages: read.messages.map(toLogMessage), texts };
 }
 
 /** Parses generated rules, which include no files. */
 export function builtInHbaRules(text: string): HbaRules {
   const readFile = () => ({ reason: "No such file or directory" });
-  const read = rulesIn(text, { path: "(built-in)", readFile, tlsEnabled: false });
-  if (read.rules === undefined) throw refusalOf(read.messages);
+  const read = parseRules(text, { path: "(built-in)", readFile, tlsEnabled: false });
+  if (read.rules === undefined) throw toConfigError(read.messages);
   return read.rules;
 }
 
-type Read = { readonly rules: HbaRules | undefined; readonly messages: readonly HbaMessage[] };
+type ParseResult = {
+  readonly rules: HbaRules | undefined;
+  readonly messages: readonly HbaMessage[];
+};
 
-function rulesIn(text: string, source: HbaSource & HbaMachine): Read {
+function parseRules(text: string, source: HbaSource & HbaCapabilities): ParseResult {
   const file = parseHba(text, source);
   if (!file.ok) return { rules: undefined, messages: file.messages };
   const mapped = file.rules.find(({ options }) => options.has("map"));
@@ -85,19 +88,19 @@ function rulesIn(text: string, source: HbaSource & HbaMachine): Read {
 }
 
 /** The first error is the primary message, since the detail is not always shown. */
-function refusalOf(messages: readonly HbaMessage[]): ConfigError {
-  const mistakes = messages.filter(({ fatal }) => fatal);
-  const told = mistakes.map(({ message, context }) =>
+function toConfigError(messages: readonly HbaMessage[]): ConfigError {
+  const configErrors = messages.filter(({ fatal }) => fatal);
+  const lines = configErrors.map(({ message, context }) =>
     context === "" ? message : `${context}: ${message}`,
   );
-  const [first = "", ...others] = told;
+  const [first = "", ...others] = lines;
   return new ConfigError(first, {
     detail: others.length === 0 ? undefined : others.join("\n"),
-    hint: mistakes.find(({ hint }) => hint !== undefined)?.hint,
+    hint: configErrors.find(({ hint }) => hint !== undefined)?.hint,
   });
 }
 
-const remark = ({ message, hint, context }: HbaMessage): ConfigMessage => ({
+const toLogMessage = ({ message, hint, context }: HbaMessage): ConfigMessage => ({
   severity: "LOG",
   message,
   hint,
@@ -105,49 +108,49 @@ const remark = ({ message, hint, context }: HbaMessage): ConfigMessage => ({
 });
 
 /** Contents of pool_hba.conf and its includes, by path. */
-const keptHba = z.object({ path: z.string(), texts: z.record(z.string(), z.string()) });
+const hbaBackupSchema = z.object({ path: z.string(), texts: z.record(z.string(), z.string()) });
 
 /** Errors are ignored. Without a backup, startup with an invalid file rejects all logins. */
-export function keepHba(copy: string, path: string, { texts }: HbaOnDisk): void {
+export function saveHbaBackup(backupPath: string, path: string, { texts }: LoadedHba): void {
   try {
-    replaceFile(copy, JSON.stringify({ path, texts }), 0o600);
+    replaceFile(backupPath, JSON.stringify({ path, texts }), 0o600);
   } catch {
     // pgpool_status in the same directory fails too, and that is logged.
   }
 }
 
 /** The rules saved by `saveHbaBackup` for this path. Undefined without a trusted backup. */
-export function recallHba(
-  copy: string,
+export function loadHbaBackup(
+  backupPath: string,
   path: string,
   options: { readonly tlsEnabled: boolean },
 ): HbaRules | undefined {
   try {
-    const kept = keptHba.parse(JSON.parse(readOwnFile(copy)));
-    if (kept.path !== path) return undefined;
+    const backup = hbaBackupSchema.parse(JSON.parse(readTrustedFile(backupPath)));
+    if (backup.path !== path) return undefined;
     const readFile = (name: string): FileText => {
-      const text = kept.texts[name];
+      const text = backup.texts[name];
       return text === undefined ? { reason: "No such file or directory" } : { text };
     };
     const listFiles = (directory: string) =>
-      Object.keys(kept.texts)
+      Object.keys(backup.texts)
         .filter((name) => dirname(name) === directory)
         .map((name) => basename(name));
     const source = { path, readFile, listFiles, ...options };
-    return rulesIn(kept.texts[path] ?? "", source).rules;
+    return parseRules(backup.texts[path] ?? "", source).rules;
   } catch {
     return undefined; // missing or corrupt backup
   }
 }
 
 /** Empty unless only this user can have written the file. Others could plant rules in /tmp. */
-function readOwnFile(path: string): string {
+function readTrustedFile(path: string): string {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
   try {
     const stat = fstatSync(file);
-    const isOwn =
+    const isTrusted =
       stat.isFile() && (stat.mode & 0o777) === 0o600 && stat.uid === process.geteuid?.();
-    return isOwn ? readFileSync(file, "utf8") : "";
+    return isTrusted ? readFileSync(file, "utf8") : "";
   } finally {
     closeSync(file);
   }

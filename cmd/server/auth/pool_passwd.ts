@@ -1,17 +1,17 @@
 /** The server's pool_passwd and its key. The file is reloaded when it changes. */
 import { existsSync, readFileSync, statSync, writeFileSync } from "node:fs";
-import { type Credential, openStoredPassword } from "../../../core/auth/password.ts";
+import { type Credential, decryptStoredPassword } from "../../../core/auth/password.ts";
 import {
   derivePoolKey,
+  keyAnomaly,
   keyFileWarning,
   keyTextOfFile,
-  oddityOfKey,
   type PoolKey,
 } from "../../../core/auth/pool_key.ts";
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { lackOf } from "../../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../../core/cluster/lack.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 
@@ -28,24 +28,24 @@ function readPasswordEntries(path: string): PasswordEntries {
   }
 }
 
-const remarksOnEntries = (path: string, entries: PasswordEntries): ConfigMessage[] =>
-  entries.remarks.map(({ line, message, hint }) => ({
+const entryWarnings = (path: string, entries: PasswordEntries): ConfigMessage[] =>
+  entries.warnings.map(({ line, message, hint }) => ({
     severity: "WARNING",
     message: `line ${line} of pool_passwd "${path}": ${message}`,
     hint,
   }));
 
-type KeyOnDisk = {
+type LoadedKey = {
   readonly key: PoolKey | undefined;
   /** Why there is no key. */
   readonly missing: string | undefined;
   /** Anything unusual in the key text that may explain a decryption failure. */
-  readonly oddity?: string | undefined;
+  readonly anomaly?: string | undefined;
   readonly messages: readonly ConfigMessage[];
 };
 
-export function readPoolKey(path: string): KeyOnDisk {
-  const without = (missing: string, hint?: string): KeyOnDisk => ({
+export function readPoolKey(path: string): LoadedKey {
+  const noKey = (missing: string, hint?: string): LoadedKey => ({
     key: undefined,
     missing,
     messages: hint === undefined ? [] : [{ severity: "WARNING", message: missing, hint }],
@@ -57,11 +57,11 @@ export function readPoolKey(path: string): KeyOnDisk {
       warning === undefined ? [] : [{ severity: "WARNING", message: warning.message }];
     if (warning?.usable === false) return { key: undefined, missing: warning.message, messages };
     const text = keyTextOfFile(readFileSync(path));
-    if (text === undefined) return without(`pool key file "${path}" is empty`);
-    return { key: derivePoolKey(text), missing: undefined, oddity: oddityOfKey(text), messages };
+    if (text === undefined) return noKey(`pool key file "${path}" is empty`);
+    return { key: derivePoolKey(text), missing: undefined, anomaly: keyAnomaly(text), messages };
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
-    return without(`could not read pool key file "${path}": ${reason}`, hint);
+    return noKey(`could not read pool key file "${path}": ${reason}`, hint);
   }
 }
 
@@ -69,7 +69,7 @@ export class PasswordFile {
   readonly #pathOf: () => string;
   readonly #builtIn: PasswordEntries;
   #log: Log | undefined;
-  #key: KeyOnDisk = { key: undefined, missing: "there is no pool key file", messages: [] };
+  #key: LoadedKey = { key: undefined, missing: "there is no pool key file", messages: [] };
   #keyFile: string | undefined;
   #entries = noEntries;
   /** Why the file cannot be read. */
@@ -87,16 +87,16 @@ export class PasswordFile {
    * Reads both files, and creates an empty pool_passwd if it is missing. Warnings go to `log` now,
    * and to `refreshLog` after later changes.
    */
-  open(log: Log, keyFile: string | undefined, later = log): void {
+  open(log: Log, keyFile: string | undefined, refreshLog = log): void {
     this.#log = log;
     this.#keyFile = keyFile;
     if (keyFile !== undefined) this.#key = readPoolKey(keyFile);
-    tell(log, this.#key.messages);
+    logMessages(log, this.#key.messages);
     const path = this.#pathOf();
     if (path !== "" && !existsSync(path)) create(path, log);
     this.#version = undefined;
     this.#refresh();
-    this.#log = later;
+    this.#log = refreshLog;
   }
 
   /** Replaces the key until the next `open`. */
@@ -112,16 +112,16 @@ export class PasswordFile {
   credentialOf(user: string): Credential | undefined {
     this.#refresh();
     const stored = this.#entries.find(user) ?? this.#builtIn.find(user);
-    const credential = stored && openStoredPassword(stored, this.key);
+    const credential = stored && decryptStoredPassword(stored, this.key);
     return credential?.kind === "undecryptable"
-      ? { kind: "undecryptable", why: this.#whyUndecryptable() }
+      ? { kind: "undecryptable", why: this.#decryptError() }
       : credential;
   }
 
   get hasUsableEntry(): boolean {
     return [this.#entries, this.#builtIn].some((entries) =>
       entries.some((stored) =>
-        ["clear", "md5", "scram"].includes(openStoredPassword(stored, this.key).kind),
+        ["clear", "md5", "scram"].includes(decryptStoredPassword(stored, this.key).kind),
       ),
     );
   }
@@ -131,10 +131,10 @@ export class PasswordFile {
     return this.#problem;
   }
 
-  #whyUndecryptable(): string {
-    const { missing, oddity } = this.#key;
+  #decryptError(): string {
+    const { missing, anomaly } = this.#key;
     if (missing !== undefined) return missing;
-    const cause = oddity === undefined ? "" : `: it ${oddity}`;
+    const cause = anomaly === undefined ? "" : `: it ${anomaly}`;
     return `the key in "${this.#keyFile}" is not the one it was made with${cause}`;
   }
 
@@ -148,27 +148,27 @@ export class PasswordFile {
     if (path === "" || version === "") return;
     try {
       this.#entries = readPasswordEntries(path);
-      const messages = [...remarksOnEntries(path, this.#entries), ...this.#remarksOnKey(path)];
-      if (this.#log !== undefined) tell(this.#log, messages);
+      const messages = [...entryWarnings(path, this.#entries), ...this.#keyWarnings(path)];
+      if (this.#log !== undefined) logMessages(this.#log, messages);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
-      if (lackOf(error) !== undefined) this.#version = undefined; // retry at the next login
+      if (resourceErrorOf(error) !== undefined) this.#version = undefined; // retry at the next login
       this.#problem = error.message;
       this.#log?.write("WARNING", error.message, { hint: error.hint });
     }
   }
 
   /** Decrypts one entry as a test, since all are encrypted with the same key. */
-  #remarksOnKey(path: string): readonly ConfigMessage[] {
+  #keyWarnings(path: string): readonly ConfigMessage[] {
     const user = this.#entries.encryptedUser;
     const stored = user === undefined ? undefined : this.#entries.find(user);
     if (stored === undefined) return [];
-    if (openStoredPassword(stored, this.key).kind !== "undecryptable") return [];
+    if (decryptStoredPassword(stored, this.key).kind !== "undecryptable") return [];
     return [
       {
         severity: "WARNING",
         message: `pool_passwd "${path}" has AES entries that cannot be opened`,
-        detail: this.#whyUndecryptable(),
+        detail: this.#decryptError(),
         hint: "Name the key file by -k or in the environment variable PGPOOLKEYFILE.",
       },
     ];
@@ -199,6 +199,6 @@ function create(path: string, log: Log): void {
   }
 }
 
-function tell(log: Log, messages: readonly ConfigMessage[]): void {
+function logMessages(log: Log, messages: readonly ConfigMessage[]): void {
   for (const { severity, message, ...fields } of messages) log.write(severity, message, fields);
 }

@@ -26,12 +26,12 @@ import { accountName, fileProblem } from "../../cli/file_problem.ts";
 
 export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_command">;
 
-export type TlsOnDisk = {
+export type LoadedTls = {
   /** Undefined when neither `ssl_cert` nor `ssl_key` is set: then only connections to servers use TLS. */
-  readonly withClients: ServerTls | undefined;
-  readonly withServers: BackendTls | undefined;
+  readonly frontendTls: ServerTls | undefined;
+  readonly backendTls: BackendTls | undefined;
   /** For LDAP servers and other pgpools, to which `backend_ssl*` does not apply. */
-  readonly withPeers: ClientTls | undefined;
+  readonly peerTls: ClientTls | undefined;
   readonly validities: readonly Validity[];
   readonly messages: readonly ConfigMessage[];
 };
@@ -45,15 +45,15 @@ export type TlsOnDisk = {
 export function readTlsFiles(
   config: TlsParameters,
   pathOf: (name: string) => string,
-  inForce?: TlsOnDisk,
-): TlsOnDisk | undefined {
-  const frontend = config.ssl ? readSslFiles(config, pathOf, inForce) : undefined;
+  current?: LoadedTls,
+): LoadedTls | undefined {
+  const frontend = config.ssl ? readSslFiles(config, pathOf, current) : undefined;
   const backend = readBackendFiles(config, pathOf);
   if (frontend === undefined && backend === undefined) return undefined;
   return {
-    withClients: frontend?.withClients,
-    withServers: config.backend_sslmode ? backend?.withServers : frontend?.withPeers,
-    withPeers: frontend?.withPeers,
+    frontendTls: frontend?.frontendTls,
+    backendTls: config.backend_sslmode ? backend?.backendTls : frontend?.peerTls,
+    peerTls: frontend?.peerTls,
     validities: [frontend, backend].flatMap((side) => side?.validities ?? []),
     messages: [frontend, backend].flatMap((side) => side?.messages ?? []),
   };
@@ -62,12 +62,12 @@ export function readTlsFiles(
 function readBackendFiles(
   config: TlsParameters,
   pathOf: (name: string) => string,
-): Omit<TlsOnDisk, "withClients" | "withPeers"> | undefined {
+): Omit<LoadedTls, "frontendTls" | "peerTls"> | undefined {
   try {
-    const withServers = backendTlsOf(config, (name) => readOrExplain(pathOf(name)), systemCas);
-    if (withServers === undefined) return undefined;
-    const messages = config.backend_sslkey ? remarksOnKey(pathOf(config.backend_sslkey)) : [];
-    return { withServers, validities: backendValiditiesOf(config, withServers), messages };
+    const backendTls = backendTlsOf(config, (name) => readOrThrow(pathOf(name)), systemCas);
+    if (backendTls === undefined) return undefined;
+    const messages = config.backend_sslkey ? keyWarnings(pathOf(config.backend_sslkey)) : [];
+    return { backendTls, validities: backendValiditiesOf(config, backendTls), messages };
   } catch (error) {
     if (error instanceof ConfigError) throw error;
     throw setupError("could not initialise TLS to servers", error);
@@ -78,7 +78,7 @@ function readBackendFiles(
 function systemCas(): string {
   const { SSL_CERT_FILE: file } = process.env;
   if (!file) return getCACertificates("system").join("\n") || getCACertificates().join("\n");
-  const text = readOrExplain(file);
+  const text = readOrThrow(file);
   if (!hasCertificate(text)) throw new Error(`SSL_CERT_FILE "${file}" contains no certificate`);
   return text;
 }
@@ -86,12 +86,12 @@ function systemCas(): string {
 function readSslFiles(
   config: TlsParameters,
   pathOf: (name: string) => string,
-  inForce: TlsOnDisk | undefined,
-): Omit<TlsOnDisk, "withServers"> {
+  current: LoadedTls | undefined,
+): Omit<LoadedTls, "backendTls"> {
   // Each file is read once, so that all checks see the same text even while it is being replaced.
   const texts = new Map<string, string>();
   const read = (name: string) => {
-    const text = texts.get(name) ?? readOrExplain(pathOf(name));
+    const text = texts.get(name) ?? readOrThrow(pathOf(name));
     texts.set(name, text);
     return text;
   };
@@ -99,25 +99,25 @@ function readSslFiles(
   try {
     const extras: TlsExtras = {
       caDirectory: certificateFiles(pathOf(config.ssl_ca_cert_dir), messages),
-      passphrase: passphraseOf(config, () => read(config.ssl_key), inForce),
+      passphrase: passphraseOf(config, () => read(config.ssl_key), current),
     };
-    const withPeers = clientTlsOf(config, read, extras);
+    const peerTls = clientTlsOf(config, read, extras);
     if (config.ssl_ca_cert !== "")
-      messages.push(...remarksOnAuthorities(read(config.ssl_ca_cert), config.ssl_ca_cert));
+      messages.push(...caWarnings(read(config.ssl_ca_cert), config.ssl_ca_cert));
     if (config.ssl_cert === "" && config.ssl_key === "") {
       const validities = validitiesOf(config, read, extras);
-      messages.push(onlyServers);
-      return { withClients: undefined, withPeers, validities, messages };
+      messages.push(noClientTlsWarning);
+      return { frontendTls: undefined, peerTls, validities, messages };
     }
-    const withClients = serverTlsOf(config, read, extras);
+    const frontendTls = serverTlsOf(config, read, extras);
     return {
-      withClients,
-      withPeers,
+      frontendTls,
+      peerTls,
       validities: validitiesOf(config, read, extras),
       messages: [
         ...messages,
-        ...remarksOnChain(read(config.ssl_cert), config.ssl_cert),
-        ...remarksOnKey(pathOf(config.ssl_key)),
+        ...chainWarnings(read(config.ssl_cert), config.ssl_cert),
+        ...keyWarnings(pathOf(config.ssl_key)),
       ],
     };
   } catch (error) {
@@ -134,14 +134,14 @@ function setupError(message: string, error: unknown): ConfigError {
   });
 }
 
-const onlyServers: ConfigMessage = {
+const noClientTlsWarning: ConfigMessage = {
   severity: "WARNING",
   message: "clients are served without TLS, as ssl_cert and ssl_key are not set",
   hint: "ssl = on without them encrypts only the connections to PostgreSQL.",
 };
 
 /** Warns about a certificate in ssl_cert that is not sent to clients. */
-function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
+function chainWarnings(text: string, name: string): readonly ConfigMessage[] {
   const indentation = indentationIn(text);
   if (indentation === undefined) return [];
   const message = `a certificate in ssl_cert "${name}" is passed over: ${indentation}`;
@@ -149,26 +149,26 @@ function remarksOnChain(text: string, name: string): readonly ConfigMessage[] {
 }
 
 /** Warns about ignored certificates in ssl_ca_cert. */
-function remarksOnAuthorities(text: string, name: string): readonly ConfigMessage[] {
+function caWarnings(text: string, name: string): readonly ConfigMessage[] {
   const file = `ssl_ca_cert "${name}"`;
   if (!hasCertificate(text)) {
     const message = `${file} has no whole certificate, so only the authorities in ssl_ca_cert_dir count`;
     return [{ severity: "WARNING", message, detail: indentationIn(text) }];
   }
-  const misplaced = remarksOnMisplaced(text, file);
+  const misplaced = misplacedCertWarnings(text, file);
   if (!hasCutOffCertificate(text)) return misplaced;
   const message = `a certificate in ${file} is cut off, and is passed over`;
   return [{ severity: "WARNING", message }, ...misplaced];
 }
 
-const remarksOnMisplaced = (text: string, file: string): readonly ConfigMessage[] =>
+const misplacedCertWarnings = (text: string, file: string): readonly ConfigMessage[] =>
   misplacedIn(text).map(({ line }) => ({
     severity: "WARNING",
     message: `the certificate in line ${line} of ${file} is passed over, as -----BEGIN does not begin the line`,
     hint: "No client and no server is verified by this authority until you remove what stands in front of it, such as a blank.",
   }));
 
-function readOrExplain(path: string): string {
+function readOrThrow(path: string): string {
   try {
     return readFileSync(path, "utf8");
   } catch (error) {
@@ -178,7 +178,7 @@ function readOrExplain(path: string): string {
 }
 
 /** Warns of a key that others can read. PostgreSQL refuses such a key, and Pgpool-II only warns. */
-function remarksOnKey(path: string): readonly ConfigMessage[] {
+function keyWarnings(path: string): readonly ConfigMessage[] {
   const { mode, uid } = statSync(path);
   const forbidden = uid === 0 ? 0o037 : 0o077;
   if ((mode & forbidden) === 0) return [];
@@ -205,7 +205,7 @@ function certificateFiles(
       if (!statSync(path).isFile()) continue;
       const text = readFileSync(path, "utf8");
       texts.push(text);
-      messages.push(...remarksOnMisplaced(text, `"${path}" in ssl_ca_cert_dir`));
+      messages.push(...misplacedCertWarnings(text, `"${path}" in ssl_ca_cert_dir`));
     } catch (error) {
       const { reason, hint } = fileProblem(path, error);
       const message = `"${path}" in ssl_ca_cert_dir is passed over: ${reason}`;
@@ -225,7 +225,7 @@ function namesIn(directory: string): readonly string[] {
 }
 
 /** Applies to ssl_passphrase_command on a reload only. */
-const RELOAD_COMMAND_MS = 5000;
+const PASSPHRASE_TIMEOUT_MS = 5000;
 
 /**
  * Runs ssl_passphrase_command, where `%p` is the prompt and `%%` a percent sign. It blocks the
@@ -234,16 +234,16 @@ const RELOAD_COMMAND_MS = 5000;
 function passphraseOf(
   { ssl_passphrase_command }: TlsParameters,
   readKey: () => string,
-  inForce: TlsOnDisk | undefined,
+  current: LoadedTls | undefined,
 ): string | undefined {
   if (ssl_passphrase_command === "") return undefined;
-  const known = inForce?.withClients?.passphrase;
-  if (known !== undefined && opens(known, readKey)) return known;
+  const cached = current?.frontendTls?.passphrase;
+  if (cached !== undefined && decryptsKey(cached, readKey)) return cached;
   const prompt = "Enter PEM pass phrase:";
   const command = ssl_passphrase_command.replace(/%(.)/g, (whole, letter) =>
     letter === "p" ? prompt : letter === "%" ? "%" : whole,
   );
-  const limit = inForce && ({ timeout: RELOAD_COMMAND_MS, killSignal: "SIGKILL" } as const);
+  const limit = current && ({ timeout: PASSPHRASE_TIMEOUT_MS, killSignal: "SIGKILL" } as const);
   try {
     const output = execFileSync("/bin/sh", ["-c", command], { encoding: "utf8", ...limit });
     return output.replace(/\r?\n$/, "");
@@ -252,13 +252,13 @@ function passphraseOf(
     const { code, status, signal } = error as { code?: string; status?: number; signal?: string };
     throw new Error(
       code === "ETIMEDOUT"
-        ? `ssl_passphrase_command took more than ${RELOAD_COMMAND_MS / 1000} seconds`
+        ? `ssl_passphrase_command took more than ${PASSPHRASE_TIMEOUT_MS / 1000} seconds`
         : `ssl_passphrase_command has failed: ${code ?? signal ?? `exit code ${status}`}`,
     );
   }
 }
 
-function opens(passphrase: string, readKey: () => string): boolean {
+function decryptsKey(passphrase: string, readKey: () => string): boolean {
   try {
     createPrivateKey({ key: readKey(), passphrase });
     return true;

@@ -1,6 +1,6 @@
 /**
- * Loads certificates, pool_hba.conf and passwords. From them it builds `LoginWorld` for client
- * logins and `BackendWorld` for connections to PostgreSQL.
+ * Loads certificates, pool_hba.conf and passwords. From them it builds `LoginDeps` for client
+ * logins and `BackendDeps` for connections to PostgreSQL.
  */
 import { randomBytes } from "node:crypto";
 import type { HbaRules } from "../../../core/auth/hba_index.ts";
@@ -8,28 +8,28 @@ import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { hasAuthUser } from "../../../core/config/auth_query.ts";
-import { remarksOnEnd } from "../../../core/config/certificate_end.ts";
+import { expiryWarnings } from "../../../core/config/certificate_end.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { AuthQuery } from "../../../proxy/auth/auth_query.ts";
 import { keyDerivation } from "../../../proxy/auth/key_derivation.ts";
 import { PamHelpers } from "../../../proxy/auth/pam/helpers.ts";
-import type { LoginWorld } from "../../../proxy/auth/startup.ts";
-import type { BackendWorld } from "../../../proxy/backend/backend.ts";
+import type { LoginDeps } from "../../../proxy/auth/startup.ts";
+import type { BackendDeps } from "../../../proxy/backend/backend.ts";
 import type { Transport } from "../../../proxy/transport/conn.ts";
 import { pamHelperProgram } from "../../cli/self.ts";
-import { localInterfaces, resolveHostQuestion } from "../process/host_questions.ts";
-import { builtInHbaRules, keepHba, readHbaFile, recallHba } from "./hba_file.ts";
+import { localInterfaces, lookupHost } from "../process/host_questions.ts";
+import { builtInHbaRules, loadHbaBackup, readHbaFile, saveHbaBackup } from "./hba_file.ts";
 import { loginChecksOf } from "./login_checks.ts";
 import { PasswordFile } from "./pool_passwd.ts";
-import { readTlsFiles, type TlsOnDisk } from "./tls_files.ts";
+import { type LoadedTls, readTlsFiles } from "./tls_files.ts";
 
 const DAY_MS = 86_400_000;
 const defaultSocketDir = "/tmp";
 
-type Tls = Pick<TlsOnDisk, "withClients" | "withServers" | "withPeers">;
+type Tls = Pick<LoadedTls, "frontendTls" | "backendTls" | "peerTls">;
 
-export type WorldsOptions = {
+export type AuthContextOptions = {
   readonly config: () => Config;
   /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
@@ -44,21 +44,21 @@ export type WorldsOptions = {
   readonly processSecret: Uint8Array;
 };
 
-export class Worlds {
+export class AuthContext {
   readonly passwords: PasswordFile;
   /** Queries PostgreSQL for passwords that are not in pool_passwd. */
   serverPasswords: AuthQuery | undefined;
-  readonly #options: WorldsOptions;
+  readonly #options: AuthContextOptions;
   readonly #pam = new PamHelpers(pamHelperProgram());
   readonly #scramKeys = new ScramKeyCache({
     blindingKey: randomBytes(32),
     derive: keyDerivation(),
   });
   readonly #lastVerifier = {};
-  #tls: TlsOnDisk | undefined;
-  #nextLook: ReturnType<typeof setTimeout> | undefined;
+  #tls: LoadedTls | undefined;
+  #expiryTimer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(options: WorldsOptions) {
+  constructor(options: AuthContextOptions) {
     this.#options = options;
     this.passwords = new PasswordFile(
       () => options.pathOf(options.config().pool_passwd),
@@ -71,37 +71,37 @@ export class Worlds {
   }
 
   /** `refreshLog` receives warnings after later changes to pool_passwd. */
-  openPasswords(log: Log, later = log): void {
-    this.passwords.open(log, this.#options.keyFile, later);
+  openPasswords(log: Log, refreshLog = log): void {
+    this.passwords.open(log, this.#options.keyFile, refreshLog);
   }
 
   /** Also clears all caches derived from the old passwords. */
-  renewSecrets(log: Log, later = log): void {
-    this.openPasswords(log, later);
+  reloadSecrets(log: Log, refreshLog = log): void {
+    this.openPasswords(log, refreshLog);
     this.#scramKeys.clear();
-    this.serverPasswords?.forget();
+    this.serverPasswords?.invalidate();
   }
 
   close(): void {
     this.#pam.close();
   }
 
-  login(transport: Transport, tls: Tls | undefined, hba: LoginWorld["hba"]): LoginWorld {
+  login(transport: Transport, tls: Tls | undefined, hba: LoginDeps["hba"]): LoginDeps {
     const config = this.#config;
     return {
-      tls: tls?.withClients,
+      tls: tls?.frontendTls,
       hba,
       allowClearText: config.allow_clear_text_frontend_auth,
       interfaces: localInterfaces(),
-      resolve: resolveHostQuestion,
+      resolve: lookupHost,
       credentialOf: (user) => this.passwords.credentialOf(user),
       passwordProblem: () => this.passwords.problem,
       serverPasswords: this.serverPasswords,
       loginChecks: loginChecksOf(transport, {
         port: config.port,
-        ca: tls?.withPeers?.ca,
+        ca: tls?.peerTls?.ca,
         pam: this.#pam,
-        loginLimitMs: config.authentication_timeout * 1000,
+        loginTimeoutMs: config.authentication_timeout * 1000,
       }),
       scramKeys: this.#scramKeys,
       processSecret: this.#options.processSecret,
@@ -110,7 +110,7 @@ export class Worlds {
   }
 
   /** @throws ConfigError for invalid TLS settings or files */
-  tlsFiles(log: Log): TlsOnDisk | undefined {
+  tlsFiles(log: Log): LoadedTls | undefined {
     const tls = readTlsFiles(this.#config, (name) => this.#options.pathOf(name), this.#tls);
     writeMessages(log, tls?.messages ?? []);
     this.#tls = tls;
@@ -120,10 +120,10 @@ export class Worlds {
 
   /** Warns of certificates that expire soon, now and then once a day. */
   #warnOfExpiry(log: Log): void {
-    writeMessages(log, remarksOnEnd(this.#tls?.validities ?? [], Date.now()));
-    clearTimeout(this.#nextLook);
-    this.#nextLook = setTimeout(() => this.#warnOfExpiry(log), DAY_MS);
-    this.#nextLook.unref();
+    writeMessages(log, expiryWarnings(this.#tls?.validities ?? [], Date.now()));
+    clearTimeout(this.#expiryTimer);
+    this.#expiryTimer = setTimeout(() => this.#warnOfExpiry(log), DAY_MS);
+    this.#expiryTimer.unref();
   }
 
   /** @throws ConfigError if the file is invalid */
@@ -133,38 +133,38 @@ export class Worlds {
     if (this.#options.builtInHba !== undefined) return builtInHbaRules(this.#options.builtInHba);
     const file = readHbaFile(this.#options.hbaFile, {
       tlsEnabled: ssl,
-      knowsRoles: hasAuthUser(this.#config),
+      canLookUpRoles: hasAuthUser(this.#config),
     });
     writeMessages(log, file.messages);
-    keepHba(this.#hbaCopy, this.#options.hbaFile, file);
+    saveHbaBackup(this.#hbaBackupPath, this.#options.hbaFile, file);
     return file.rules;
   }
 
   /**
    * Falls back to the last valid rules if the file is invalid. Without a backup, all logins fail.
    */
-  hbaRulesAtStart(log: Log): LoginWorld["hba"] {
+  hbaRulesAtStart(log: Log): LoginDeps["hba"] {
     try {
       return this.hbaRules(log);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
       log.write("WARNING", error.message, { detail: error.detail, hint: error.hint });
       const options = { tlsEnabled: this.#config.ssl };
-      const rules = recallHba(this.#hbaCopy, this.#options.hbaFile, options);
-      log.write("WARNING", rules === undefined ? nobodyMayLogIn : oldRulesGoOn);
+      const rules = loadHbaBackup(this.#hbaBackupPath, this.#options.hbaFile, options);
+      log.write("WARNING", rules === undefined ? loginsBlockedMessage : usingBackupMessage);
       return rules ?? "broken";
     }
   }
 
-  get #hbaCopy(): string {
+  get #hbaBackupPath(): string {
     return `${this.#options.workDir}/pool_hba.accepted`;
   }
 
-  backend(transport: Transport, tls: Tls | undefined, log: Log): BackendWorld {
+  backend(transport: Transport, tls: Tls | undefined, log: Log): BackendDeps {
     return {
       transport,
-      tls: tls?.withServers,
-      peerTls: tls?.withPeers,
+      tls: tls?.backendTls,
+      peerTls: tls?.peerTls,
       scramKeys: this.#scramKeys,
       defaultSocketDir,
       log,
@@ -172,8 +172,8 @@ export class Worlds {
   }
 }
 
-const oldRulesGoOn = "the rules of pool_hba.conf that were in force before go on";
-const nobodyMayLogIn = "nobody can log in until pool_hba.conf is mended and read again";
+const usingBackupMessage = "the rules of pool_hba.conf that were in force before go on";
+const loginsBlockedMessage = "nobody can log in until pool_hba.conf is mended and read again";
 
 export function writeMessages(log: Log, messages: readonly ConfigMessage[]): void {
   for (const { severity, message, ...fields } of messages) log.write(severity, message, fields);

@@ -17,32 +17,32 @@ import { groupId } from "../../cli/account.ts";
 const IN_USE_HINT = "Stop the process that uses this port, or choose another with -c port=NUMBER.";
 
 /** Operations on a queued client. */
-type Holding<Client> = {
+type ClientOps<Client> = {
   readonly [action in "pause" | "resume" | "destroy"]: (client: Client) => void;
 };
 
-export const holdingConns: Holding<Conn> = {
+export const connOps: ClientOps<Conn> = {
   pause: (conn) => conn.pause(),
   resume: (conn) => conn.resume(),
   destroy: (conn) => conn.destroy(),
 };
 
 /** Queues new clients until the server is ready. */
-class NewClients<Client> {
-  readonly #holding: Holding<Client>;
+class AcceptQueue<Client> {
+  readonly #ops: ClientOps<Client>;
   #waiting: Client[] = [];
   #accept: ((client: Client) => void) | undefined;
   #closed = false;
 
-  constructor(holding: Holding<Client>) {
-    this.#holding = holding;
+  constructor(ops: ClientOps<Client>) {
+    this.#ops = ops;
   }
 
   readonly add = (client: Client): void => {
     if (this.#accept !== undefined) this.#accept(client);
-    else if (this.#closed) this.#holding.destroy(client);
+    else if (this.#closed) this.#ops.destroy(client);
     else {
-      this.#holding.pause(client);
+      this.#ops.pause(client);
       this.#waiting.push(client);
     }
   };
@@ -52,7 +52,7 @@ class NewClients<Client> {
     this.#accept = accept;
     for (const client of this.#waiting.splice(0)) {
       accept(client);
-      this.#holding.resume(client);
+      this.#ops.resume(client);
     }
   }
 
@@ -62,7 +62,7 @@ class NewClients<Client> {
    */
   close(): void {
     this.#closed = true;
-    for (const client of this.#waiting.splice(0)) this.#holding.destroy(client);
+    for (const client of this.#waiting.splice(0)) this.#ops.destroy(client);
   }
 }
 
@@ -70,15 +70,15 @@ type Listen<Client> = (add: (client: Client) => void) => Promise<readonly Listen
 
 /** The listening sockets for SQL or for PCP. */
 export class ListenSockets<Client = Conn> {
-  readonly clients: NewClients<Client>;
+  readonly clients: AcceptQueue<Client>;
   readonly #listen: Listen<Client>;
-  readonly #holding: Holding<Client>;
+  readonly #ops: ClientOps<Client>;
   #listeners: readonly Listener[] = [];
 
-  constructor(listen: Listen<Client>, holding: Holding<Client>) {
-    this.clients = new NewClients(holding);
+  constructor(listen: Listen<Client>, ops: ClientOps<Client>) {
+    this.clients = new AcceptQueue(ops);
     this.#listen = listen;
-    this.#holding = holding;
+    this.#ops = ops;
   }
 
   async open(): Promise<void> {
@@ -87,7 +87,7 @@ export class ListenSockets<Client = Conn> {
 
   /** Opens the sockets and closes them again. A client that connects in that moment is disconnected. */
   async checkAddresses(): Promise<void> {
-    await closeAll(await this.#listen(this.#holding.destroy));
+    await closeAll(await this.#listen(this.#ops.destroy));
   }
 
   async close(): Promise<void> {
@@ -104,7 +104,7 @@ export class ListenSockets<Client = Conn> {
   }
 
   /** The sockets stay open for the process that shares them. */
-  async leave(): Promise<void> {
+  async stopAccepting(): Promise<void> {
     const listeners = this.#listeners;
     this.#listeners = [];
     await Promise.all(listeners.map((listener) => listener.leave?.()));
@@ -124,11 +124,11 @@ export function sqlSocketsOf(transport: Transport, config: Config, log: Log): Sq
   if (raw === undefined)
     return new ListenSockets(
       (add) => openListeners(transport, addresses, add, log, IN_USE_HINT),
-      holdingConns,
+      connOps,
     );
   // Nothing is read from a socket before it is opened.
-  const holding = { pause() {}, resume() {}, destroy: raw.close };
-  return new ListenSockets((add) => openListeners(raw, addresses, add, log, IN_USE_HINT), holding);
+  const ops = { pause() {}, resume() {}, destroy: raw.close };
+  return new ListenSockets((add) => openListeners(raw, addresses, add, log, IN_USE_HINT), ops);
 }
 
 /** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */

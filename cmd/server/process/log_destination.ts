@@ -15,18 +15,18 @@ import {
 } from "node:fs";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Clock, Log, LogSeverity } from "../../../core/base/ports.ts";
-import { lackOf } from "../../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../../core/cluster/lack.ts";
 import { directoryOf, resolvePath } from "../../../core/config/path.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import {
   lastRotationTime,
-  rotationDue,
+  rotationReason,
   rotationTime,
   strftime,
 } from "../../../core/log/log_file.ts";
 import { syslogLines, syslogPriority } from "../../../core/log/syslog.ts";
 import { LogWriter } from "./log_writer.ts";
-import { QUEUE_MAX, READER_EXIT_MS, StandardError } from "./standard_error.ts";
+import { FLUSH_TIMEOUT_MS, QUEUE_MAX, StandardError } from "./standard_error.ts";
 
 export type DestinationSettings = Pick<
   Config,
@@ -49,7 +49,7 @@ type DestinationOptions = {
   readonly directory: string;
   readonly clock: Clock;
   /** See `stderrWritableCheck`. */
-  readonly stderrHasRoom?: (() => boolean) | undefined;
+  readonly isStderrWritable?: (() => boolean) | undefined;
   /** Replaces standard error in tests. */
   readonly stderr?: (lines: string) => void;
 };
@@ -72,9 +72,9 @@ export function openLogDestination(options: DestinationOptions): LogDestination 
 
 class Destination implements LogDestination {
   readonly #options: DestinationOptions;
-  readonly #reader: StandardError;
+  readonly #stderrQueue: StandardError;
   readonly #stderrWriter = new LogWriter("the log on standard error", (bytes) =>
-    this.#reader.put(bytes),
+    this.#stderrQueue.put(bytes),
   );
   readonly #stderr: (lines: string) => void;
   readonly #files: LogFiles | undefined;
@@ -86,7 +86,7 @@ class Destination implements LogDestination {
 
   constructor(options: DestinationOptions) {
     this.#options = options;
-    this.#reader = new StandardError(options.stderrHasRoom);
+    this.#stderrQueue = new StandardError(options.isStderrWritable);
     this.#stderr = options.stderr ?? ((lines) => void this.#stderrWriter.write(lines, this.#log));
     this.#files = options.settings().logging_collector
       ? new LogFiles(options, this.#stderr)
@@ -96,8 +96,8 @@ class Destination implements LogDestination {
 
   write(lines: string, severity: LogSeverity = "LOG"): void {
     const destinations = this.#options.settings().log_destination;
-    const isOfStderr = this.#stderrWriter.isWarning || this.#files?.writer.isWarning === true;
-    if (destinations.includes("syslog") && !isOfStderr)
+    const isStderrWarning = this.#stderrWriter.isWarning || this.#files?.writer.isWarning === true;
+    if (destinations.includes("syslog") && !isStderrWarning)
       this.#syslog.write(lines, severity, this.#log);
     if (!destinations.includes("stderr") || this.#syslog.writer.isWarning) return;
     if (this.#files === undefined || !this.#redirected) this.#stderr(lines);
@@ -122,7 +122,7 @@ class Destination implements LogDestination {
   async close(): Promise<void> {
     this.#files?.close();
     await this.#syslog.close();
-    await this.#reader.drain();
+    await this.#stderrQueue.drain();
   }
 }
 
@@ -163,19 +163,19 @@ class LogFiles {
     const path = this.#pathAt(options.clock());
     try {
       this.#file = this.#open(path, "a");
-      this.writer.isTorn = endsWithinLine(path);
+      this.writer.hasPartialLine = endsMidLine(path);
     } catch (error) {
       throw new ConfigError(`could not open log file "${path}": ${reasonOf(error)}`);
     }
   }
 
   write(lines: string): void {
-    this.#followReload();
-    const due = rotationDue(this.#file, this.#settings, this.#options.clock());
+    this.#applyReload();
+    const due = rotationReason(this.#file, this.#settings, this.#options.clock());
     if (due !== undefined && !this.#rotationFailed) this.#replace(due);
-    const why = this.writer.write(lines, this.log);
-    if (why === undefined) return;
-    this.#stderr(`WARNING:  could not write to log file "${this.#file.path}": ${why}\n`);
+    const reason = this.writer.write(lines, this.log);
+    if (reason === undefined) return;
+    this.#stderr(`WARNING:  could not write to log file "${this.#file.path}": ${reason}\n`);
   }
 
   #put(bytes: Uint8Array): number {
@@ -185,7 +185,7 @@ class LogFiles {
   }
 
   rotate(): void {
-    this.#followReload();
+    this.#applyReload();
     this.#replace("request");
   }
 
@@ -194,7 +194,7 @@ class LogFiles {
   }
 
   /** After a reload: a new name or directory takes effect at once, new limits with the next file. */
-  #followReload(): void {
+  #applyReload(): void {
     const before = this.#settings;
     const now = this.#options.settings();
     if (before === now) return;
@@ -209,25 +209,25 @@ class LogFiles {
   }
 
   /** log_truncate_on_rotation applies only to time-based rotation. */
-  #replace(why: "age" | "size" | "request"): void {
+  #replace(reason: "age" | "size" | "request"): void {
     const now = this.#options.clock();
     const path = this.#pathAt(
-      why === "age" ? lastRotationTime(this.#file, this.#settings, now) : now,
+      reason === "age" ? lastRotationTime(this.#file, this.#settings, now) : now,
     );
     const truncates =
-      why === "age" && this.#settings.log_truncate_on_rotation && path !== this.#file.path;
+      reason === "age" && this.#settings.log_truncate_on_rotation && path !== this.#file.path;
     let next: LogFile;
     try {
       next = this.#open(path, truncates ? "w" : "a");
     } catch (error) {
-      if (why !== "request" && lackOf(error) !== undefined) return; // the next message tries again
+      if (reason !== "request" && resourceErrorOf(error) !== undefined) return; // the next message tries again
       this.#rotationFailed = true;
       this.log?.write("LOG", `could not open log file "${path}": ${reasonOf(error)}`);
       this.log?.write("LOG", "disabling automatic rotation (use SIGHUP to re-enable)");
       return;
     }
     closeSync(this.#file.fd);
-    this.writer.isTorn = endsWithinLine(path);
+    this.writer.hasPartialLine = endsMidLine(path);
     // If the name is unchanged, reset the size, or every line would trigger a rotation.
     this.#file = path === this.#file.path ? { ...next, sizeBytes: 0 } : next;
   }
@@ -249,7 +249,7 @@ class LogFiles {
 }
 
 /** Whether the file ends without a newline, as when its disk was full or its writer was killed. */
-function endsWithinLine(path: string): boolean {
+function endsMidLine(path: string): boolean {
   let fd: number | undefined;
   try {
     fd = openSync(path, "r");
@@ -325,29 +325,29 @@ class Syslog {
     const child = spawn("logger", ["--prio-prefix", `--id=${process.pid}`, "--tag", ident], {
       stdio: ["pipe", "ignore", "pipe"],
     });
-    child.on("error", (error) => this.#noteFailure(error));
+    child.on("error", (error) => this.#onSpawnError(error));
     if (child.pid === undefined) return undefined;
     this.#failure = undefined;
     this.#queuedBytes = 0;
-    const say = (text: string) => this.#stderr(`WARNING:  syslog: ${text.trimEnd()}\n`);
+    const warn = (text: string) => this.#stderr(`WARNING:  syslog: ${text.trimEnd()}\n`);
     // Without the socket `logger` drops all messages and reports nothing.
     if (!existsSync(SYSLOG_SOCKET) && !this.#hasWarned) {
       this.#hasWarned = true;
-      say(`"${SYSLOG_SOCKET}" does not exist, so messages for syslog are lost`);
+      warn(`"${SYSLOG_SOCKET}" does not exist, so messages for syslog are lost`);
     }
-    child.stderr?.setEncoding("utf8").on("data", say);
-    const forget = () => {
+    child.stderr?.setEncoding("utf8").on("data", warn);
+    const clearLogger = () => {
       if (this.#logger === child) this.#logger = undefined; // the next message starts another
     };
-    child.on("exit", forget);
-    child.stdin?.on("error", forget);
+    child.on("exit", clearLogger);
+    child.stdin?.on("error", clearLogger);
     child.unref();
     return child;
   }
 
   /** After resource exhaustion (descriptors, memory, processes), the next message retries. */
-  #noteFailure(error: NodeJS.ErrnoException): void {
-    this.#missing = lackOf(error) === undefined && error.code !== "EAGAIN";
+  #onSpawnError(error: NodeJS.ErrnoException): void {
+    this.#missing = resourceErrorOf(error) === undefined && error.code !== "EAGAIN";
     if (this.#failure === undefined)
       this.#stderr(`WARNING:  could not start "logger" for syslog: ${error.message}\n`);
     this.#failure = error.message;
@@ -358,7 +358,7 @@ class Syslog {
     const child = this.#logger;
     if (child === undefined || child.exitCode !== null) return;
     await new Promise<void>((resolve) => {
-      const timer = setTimeout(resolve, READER_EXIT_MS);
+      const timer = setTimeout(resolve, FLUSH_TIMEOUT_MS);
       child.once("exit", () => {
         clearTimeout(timer);
         resolve();

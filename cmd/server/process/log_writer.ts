@@ -11,13 +11,13 @@ export class LogWriter {
   readonly #name: string;
   readonly #put: Put;
   /** Whether the last line has no newline yet, so that the next message must begin with one. */
-  isTorn = false;
+  hasPartialLine = false;
   /** Whether it is logging its warning, which concerns no other destination. */
   isWarning = false;
   /** Since the last successful write. */
-  #lost = 0;
+  #dropped = 0;
   /** Undefined if the last write succeeded. */
-  #why: string | undefined;
+  #lastError: string | undefined;
 
   /** `name` is the name of the destination in warnings. */
   constructor(name: string, put: Put) {
@@ -30,33 +30,33 @@ export class LogWriter {
    * function again. Returns the reason when this is the first message that was lost.
    */
   write(lines: string, log: Log | undefined): string | undefined {
-    const lost = this.#lost;
+    const lost = this.#dropped;
     if (lost > 0 && log !== undefined) {
-      this.#lost = 0;
+      this.#dropped = 0;
       this.isWarning = true;
       log.write("WARNING", `messages missing in ${this.#name} before this line: ${lost}`, {
-        detail: `they could not be written: ${this.#why}`,
+        detail: `they could not be written: ${this.#lastError}`,
       });
       this.isWarning = false;
-      if (this.#lost > 0) {
-        this.#lost = lost + 1;
+      if (this.#dropped > 0) {
+        this.#dropped = lost + 1;
         return undefined;
       }
     }
-    const wasFailing = this.#why !== undefined;
-    this.#why = this.#putAll(lines);
-    if (this.#why === undefined) return undefined;
-    this.#lost += 1;
-    return wasFailing ? undefined : this.#why;
+    const wasFailing = this.#lastError !== undefined;
+    this.#lastError = this.#putAll(lines);
+    if (this.#lastError === undefined) return undefined;
+    this.#dropped += 1;
+    return wasFailing ? undefined : this.#lastError;
   }
 
   /** Returns the reason when it fails. */
   #putAll(lines: string): string | undefined {
-    let rest: Uint8Array = Buffer.from(this.isTorn ? `\n${lines}` : lines);
+    let rest: Uint8Array = Buffer.from(this.hasPartialLine ? `\n${lines}` : lines);
     try {
       while (rest.length > 0) {
         const written = this.#put(rest);
-        this.isTorn = rest[written - 1] !== NEWLINE;
+        this.hasPartialLine = rest[written - 1] !== NEWLINE;
         rest = rest.subarray(written);
       }
       return undefined;

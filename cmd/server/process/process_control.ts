@@ -15,7 +15,7 @@ type Server = {
   /** Resolves when the last client has disconnected. */
   readonly untilEmpty: () => Promise<void>;
   /** Terminates all sessions with a shutdown error. */
-  readonly endClients: () => void;
+  readonly terminateClients: () => void;
   /** Throws if a file is invalid, leaving the old configuration in effect. */
   readonly reload: () => void;
   readonly onReloadResult?: (error: Error | undefined) => void;
@@ -56,10 +56,10 @@ export class ServerControl implements ProcessControl {
    */
   stop(mode: StopMode): void {
     const before = this.#mode;
-    const now = harder(before, mode);
+    const now = escalate(before, mode);
     if (now === before) return;
     this.#mode = now;
-    const { log, refuseClients, untilEmpty, endClients } = this.#server;
+    const { log, refuseClients, untilEmpty, terminateClients } = this.#server;
     log.write("LOG", `exit handler called (signal: ${signalNumbers[now]})`);
     log.write("LOG", `shutting down by signal ${signalNumbers[now]}`);
     if (before === undefined) log.write("LOG", "terminating all child processes");
@@ -68,7 +68,7 @@ export class ServerControl implements ProcessControl {
       .then(async () => {
         // If the shutdown has escalated meanwhile, that call finishes it.
         if (this.#mode !== now) return;
-        if (now !== "smart") endClients();
+        if (now !== "smart") terminateClients();
         if (now !== "immediate") await untilEmpty();
         this.#end();
       })
@@ -78,7 +78,7 @@ export class ServerControl implements ProcessControl {
   /**
    * After `pgpool upgrade`: exits when the remaining clients disconnect, or on a faster shutdown.
    */
-  retire(successor: number, socketsLeft: Promise<unknown>): void {
+  retire(successor: number, socketsReleased: Promise<unknown>): void {
     if (this.#mode !== undefined) return;
     this.#mode = "smart";
     const { log, untilEmpty } = this.#server;
@@ -86,7 +86,7 @@ export class ServerControl implements ProcessControl {
       "LOG",
       `process ${successor} has taken over: this one serves its clients to their end`,
     );
-    socketsLeft
+    socketsReleased
       .then(async () => {
         await untilEmpty();
         if (this.#mode === "smart") this.#end();
@@ -102,7 +102,7 @@ export class ServerControl implements ProcessControl {
     } catch (thrown) {
       // A configuration error must not crash the server.
       const error = thrown instanceof Error ? thrown : new Error(String(thrown));
-      this.#server.log.write("WARNING", "reload failed", whatIsWrong(error));
+      this.#server.log.write("WARNING", "reload failed", errorDetails(error));
       this.#server.onReloadResult?.(error);
       return error;
     }
@@ -137,7 +137,7 @@ export function deferSignals(): () => void {
 }
 
 /** The error as detail and hint of another message. */
-export function whatIsWrong(error: Error): {
+export function errorDetails(error: Error): {
   readonly detail: string;
   readonly hint?: string | undefined;
 } {
@@ -147,10 +147,10 @@ export function whatIsWrong(error: Error): {
   return { detail: detail === undefined ? message : `${message}\n${detail}`, hint };
 }
 
-const hardness = { smart: 0, fast: 1, immediate: 2 } as const;
+const urgency = { smart: 0, fast: 1, immediate: 2 } as const;
 
-function harder(before: StopMode | undefined, asked: StopMode): StopMode {
-  if (before === undefined) return asked;
-  if (before === "fast" && asked === "fast") return "immediate";
-  return hardness[asked] > hardness[before] ? asked : before;
+function escalate(before: StopMode | undefined, requested: StopMode): StopMode {
+  if (before === undefined) return requested;
+  if (before === "fast" && requested === "fast") return "immediate";
+  return urgency[requested] > urgency[before] ? requested : before;
 }

@@ -9,7 +9,7 @@ import { type ClusterState, isLive, settledPrimaryOrMain } from "../../../core/b
 import type { Config } from "../../../core/config/schema.ts";
 import { CommandFailure } from "../../cli/failure.ts";
 import { isAlive, readPidFile } from "../../cli/pid_file.ts";
-import { whatIsWrong } from "./process_control.ts";
+import { errorDetails } from "./process_control.ts";
 
 const runtimeState = z.object({
   pid: z.int(),
@@ -58,7 +58,7 @@ export class RuntimeStateFile {
 
   recordReload(error: Error | undefined): void {
     const reloadCount = this.#state.reloadCount + 1;
-    this.#update({ reloadCount, reloadError: error && whatIsWrong(error) });
+    this.#update({ reloadCount, reloadError: error && errorDetails(error) });
   }
 
   remove(): void {

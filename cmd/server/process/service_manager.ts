@@ -2,7 +2,7 @@
 import type { Log } from "../../../core/base/ports.ts";
 
 /** Sends `READY=1`, `STOPPING=1` or `MAINPID=…`. Does nothing when systemd has not started this process. */
-export async function tellServiceManager(state: string, log: Log): Promise<void> {
+export async function sdNotify(state: string, log: Log): Promise<void> {
   const { NOTIFY_SOCKET } = process.env;
   if (NOTIFY_SOCKET === undefined || NOTIFY_SOCKET === "") return;
   try {

@@ -7,32 +7,32 @@ import { fstatSync, writeSync } from "node:fs";
 /** Bytes queued for a slow reader. Further messages are dropped. */
 export const QUEUE_MAX = 16 * 1024 * 1024;
 /** How long to wait for a slow reader at exit. */
-export const READER_EXIT_MS = 2000;
+export const FLUSH_TIMEOUT_MS = 2000;
 /** A writable pipe accepts this many bytes without blocking (pipe(7)). */
 const PIPE_BUF = 4096;
 const RETRY_MS = 10;
 const STDERR = 2;
 
 /** Returns a function that polls stderr. Undefined if it is always writable or cannot be polled. */
-export async function roomOnStandardError(): Promise<(() => boolean) | undefined> {
+export async function stderrWritableCheck(): Promise<(() => boolean) | undefined> {
   try {
     if (fstatSync(STDERR).isFile()) return undefined;
-    const { takesDataNow } = await import("../../../proxy/transport/kernel/waiting.ts");
-    takesDataNow(STDERR); // throws if libc is unavailable
-    return () => takesDataNow(STDERR);
+    const { isWritable } = await import("../../../proxy/transport/kernel/waiting.ts");
+    isWritable(STDERR); // throws if libc is unavailable
+    return () => isWritable(STDERR);
   } catch {
     return undefined;
   }
 }
 
 export class StandardError {
-  readonly #hasRoom: (() => boolean) | undefined;
+  readonly #isWritable: (() => boolean) | undefined;
   #queue: Uint8Array[] = [];
   #queuedBytes = 0;
   #retry: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(hasRoom: (() => boolean) | undefined) {
-    this.#hasRoom = hasRoom;
+  constructor(isWritable: (() => boolean) | undefined) {
+    this.#isWritable = isWritable;
   }
 
   /**
@@ -52,9 +52,9 @@ export class StandardError {
 
   /** Returns 0 if the write would block. */
   #write(bytes: Uint8Array): number {
-    if (this.#hasRoom?.() === false) return 0;
+    if (this.#isWritable?.() === false) return 0;
     try {
-      return writeSync(STDERR, this.#hasRoom ? bytes.subarray(0, PIPE_BUF) : bytes);
+      return writeSync(STDERR, this.#isWritable ? bytes.subarray(0, PIPE_BUF) : bytes);
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code === "EAGAIN") return 0;
       throw error;
@@ -88,8 +88,8 @@ export class StandardError {
 
   /** Resolves when the queue is empty, or on timeout. */
   async drain(): Promise<void> {
-    const until = performance.now() + READER_EXIT_MS;
-    while (this.#queuedBytes > 0 && performance.now() < until)
+    const deadline = performance.now() + FLUSH_TIMEOUT_MS;
+    while (this.#queuedBytes > 0 && performance.now() < deadline)
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }

@@ -40,21 +40,21 @@ export function readText(path: string): string | undefined {
 
 /** Replaces a file atomically, so that a full disk or a crash leaves the old contents. */
 export function replaceFile(path: string, text: string, mode = 0o644): void {
-  const draft = `${path}.new`;
+  const tempPath = `${path}.new`;
   try {
     // Remove it first: in a directory like /tmp it could be another user's symlink.
-    rmSync(draft, { force: true });
-    const file = openSync(draft, "wx", mode);
+    rmSync(tempPath, { force: true });
+    const file = openSync(tempPath, "wx", mode);
     try {
       writeFileSync(file, text);
       fsyncSync(file);
     } finally {
       closeSync(file);
     }
-    chmodSync(draft, mode);
-    renameSync(draft, path);
+    chmodSync(tempPath, mode);
+    renameSync(tempPath, path);
   } catch (error) {
-    rmSync(draft, { force: true });
+    rmSync(tempPath, { force: true });
     throw error;
   }
 }

@@ -7,51 +7,55 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { Drained } from "../../../core/cluster/control.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import { requirePaused } from "../../../proxy/engine/database_actions.ts";
-import { inTimeOr } from "../../../proxy/util/in_time.ts";
+import { withTimeoutOr } from "../../../proxy/util/in_time.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 
 /** Added to the old process's timeout when waiting for its response. */
-const ANSWER_WITHIN_MS = 2000;
-const never = new AbortController().signal;
+const RESPONSE_GRACE_MS = 2000;
+const neverAborted = new AbortController().signal;
 
 export class AllClients {
-  readonly own: ClientService;
+  readonly local: ClientService;
   readonly predecessor: Predecessor | undefined;
   /** The connection to the new process, when this one is being replaced. */
   successor: Channel | undefined;
 
-  constructor(own: ClientService, predecessor: Predecessor | undefined) {
-    this.own = own;
+  constructor(local: ClientService, predecessor: Predecessor | undefined) {
+    this.local = local;
     this.predecessor = predecessor;
     if (predecessor === undefined) return;
-    predecessor.onChange = (change) => this.changed(change, "older");
-    for (const database of predecessor.disabled) void own.act("disable", database, never);
-    void predecessor.gone.then(own.doubtWrites());
+    predecessor.onChange = (change) => this.propagate(change, "older");
+    for (const database of predecessor.disabled) void local.act("disable", database, neverAborted);
+    void predecessor.exited.then(local.doubtWrites());
   }
 
   /** All processes have the same databases paused, so the local error is representative. */
-  async act(action: DatabaseAction, database: string | undefined, signal = never): Promise<void> {
-    const { gate } = this.own;
+  async act(
+    action: DatabaseAction,
+    database: string | undefined,
+    signal = neverAborted,
+  ): Promise<void> {
+    const { gate } = this.local;
     const isPausing = action === "pause" && !gate.isPaused(database);
-    const takeBack = () => this.#takeBack(database);
+    const undoPause = () => this.#undoPause(database);
     if (isPausing) {
       signal.throwIfAborted();
-      signal.addEventListener("abort", takeBack);
+      signal.addEventListener("abort", undoPause);
     }
     await Promise.all([
-      this.own.act(action, database, signal),
-      this.predecessor?.order({ kind: "act", action, database }, signal),
-    ]).finally(() => signal.removeEventListener("abort", takeBack));
+      this.local.act(action, database, signal),
+      this.predecessor?.command({ kind: "act", action, database }, signal),
+    ]).finally(() => signal.removeEventListener("abort", undoPause));
     // Other processes report no errors.
     if (isPausing || action === "wait_close") signal.throwIfAborted();
     if (isPausing) requirePaused(gate, database);
   }
 
   /** For a cancelled PAUSE. Older versions support only `resume`. */
-  #takeBack(database: string | undefined): void {
-    const leavesSome = database === undefined && this.own.gate.pausedByName.length > 0;
-    this.act(leavesSome ? "withdraw_pause" : "resume", database).catch(() => {});
+  #undoPause(database: string | undefined): void {
+    const hasNamedPauses = database === undefined && this.local.gate.pausedByName.length > 0;
+    this.act(hasNamedPauses ? "withdraw_pause" : "resume", database).catch(() => {});
   }
 
   /** The database need not be paused. */
@@ -60,35 +64,35 @@ export class AllClients {
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
-    const hold = new AbortController();
-    const older = this.predecessor?.order({ kind: "drain", nodes, timeoutMs }, hold.signal);
-    const [own, isOlderEmpty = true] = await Promise.all([
-      this.own.drain(nodes, timeoutMs),
-      older && inTimeOr(older, timeoutMs + ANSWER_WITHIN_MS, false),
+    const controller = new AbortController();
+    const older = this.predecessor?.command({ kind: "drain", nodes, timeoutMs }, controller.signal);
+    const [local, isOlderEmpty = true] = await Promise.all([
+      this.local.drain(nodes, timeoutMs),
+      older && withTimeoutOr(older, timeoutMs + RESPONSE_GRACE_MS, false),
     ]);
     const release = () => {
-      own.release();
-      hold.abort();
+      local.release();
+      controller.abort();
     };
-    return { empty: own.empty && isOlderEmpty, release };
+    return { empty: local.empty && isOlderEmpty, release };
   }
 
   /** Notifies the other processes of a change made by a client. */
-  changed(change: Change, where: "older" | "here" | "newer"): void {
-    if (where !== "older") this.predecessor?.send(change);
-    if (where !== "newer") this.successor?.send(change);
-    if (where === "here") return;
-    if (change.kind === "kept") this.own.adjustKept(change.facts);
-    else this.own.redefinedElsewhere(change.database);
+  propagate(change: Change, origin: "older" | "here" | "newer"): void {
+    if (origin !== "older") this.predecessor?.send(change);
+    if (origin !== "newer") this.successor?.send(change);
+    if (origin === "here") return;
+    if (change.kind === "kept") this.local.adjustKept(change.facts);
+    else this.local.redefinedElsewhere(change.database);
   }
 
   async untilEmpty(): Promise<void> {
-    await this.own.untilEmpty();
-    await this.predecessor?.gone;
+    await this.local.untilEmpty();
+    await this.predecessor?.exited;
   }
 
   terminateAll(): void {
-    this.own.terminateAll();
+    this.local.terminateAll();
     this.predecessor?.send({ kind: "stop", mode: "fast" });
   }
 }

@@ -5,14 +5,14 @@
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { KeptConnectionFacts } from "../../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../../core/sql/analysis/kept_connections.ts";
 import type { CancelKey } from "../../../proxy/backend/cancel_keys.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { BackendView } from "../../../watchdog/election/node.ts";
-import type { MovedPlace } from "../../../watchdog/host/host_side.ts";
+import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
 
 /** An admin or client request that the new process forwards to the old one. */
-export type Order =
+export type UpgradeCommand =
   | {
       readonly kind: "act";
       readonly action: DatabaseAction;
@@ -27,14 +27,18 @@ export type Change =
   /** DDL in one database, or in all. */
   | { readonly kind: "redefined"; readonly database?: string | undefined }
   /** The statement affects pooled connections. */
-  | { readonly kind: "kept"; readonly facts: KeptConnectionFacts };
+  | { readonly kind: "kept"; readonly facts: PoolEffects };
 
 /** The processes may be of different versions, so each ignores the kinds that it does not know. */
-export type Note =
+export type UpgradeMessage =
   /** The new process requests failover control and the watchdog membership. */
   | { readonly kind: "node_wanted" }
   /** The old process hands them over. `node` is undefined without a watchdog. */
-  | { readonly kind: "node"; readonly node?: MovedPlace | undefined; readonly hasPrimary?: boolean }
+  | {
+      readonly kind: "node";
+      readonly node?: WatchdogHandover | undefined;
+      readonly hasPrimary?: boolean;
+    }
   /** The old process rejects the handover. */
   | { readonly kind: "node_stays"; readonly why: string }
   /** The new process serves clients. */
@@ -47,7 +51,7 @@ export type Note =
   /** Native replication: these nodes miss writes from the old process's clients. */
   | { readonly kind: "lost"; readonly nodes: readonly NodeId[] }
   | { readonly kind: "reload" }
-  | (Order & { readonly id: number })
+  | (UpgradeCommand & { readonly id: number })
   /**
    * The response to a command. `isComplete` is false if a drain timed out or no client has the
    * cancel key.
@@ -62,28 +66,28 @@ export type Note =
 /** Passes `InheritedState` to the new process. */
 export const inheritanceVariable = "PGPOOL_INHERITANCE";
 /** The descriptors and state that the new process needs at startup. */
-export type Inheritance = {
+export type InheritedState = {
   readonly channel: number;
   readonly sockets: readonly SharedSocket[];
   /** The databases that an operator has disabled. */
   readonly disabled?: readonly string[];
   /** The commands that the old process supports. */
-  readonly orders?: readonly Order["kind"][];
+  readonly orders?: readonly UpgradeCommand["kind"][];
   /** The old process has no watchdog, and releases failover control on `node_wanted`. */
   readonly givesUpCharge?: boolean;
 };
 
-type NoteHandler = {
-  readonly onNote: (note: Note) => void;
+type MessageHandler = {
+  readonly onMessage: (message: UpgradeMessage) => void;
   readonly onClose: () => void;
 };
 
 export interface Channel {
-  send(note: Note): void;
+  send(message: UpgradeMessage): void;
 }
 
 /** Opens one end of the pair. */
-export async function openChannel(descriptor: number, handler: NoteHandler): Promise<Channel> {
+export async function openChannel(descriptor: number, handler: MessageHandler): Promise<Channel> {
   const decoder = new TextDecoder();
   let rest = "";
   const unsent: Uint8Array[] = [];
@@ -99,7 +103,7 @@ export async function openChannel(descriptor: number, handler: NoteHandler): Pro
     data(_socket: unknown, chunk: Uint8Array) {
       const lines = (rest + decoder.decode(chunk, { stream: true })).split("\n");
       rest = lines.pop() ?? "";
-      for (const line of lines) handler.onNote(JSON.parse(line) as Note);
+      for (const line of lines) handler.onMessage(JSON.parse(line) as UpgradeMessage);
     },
     drain: flush,
     close: handler.onClose,
@@ -109,20 +113,23 @@ export async function openChannel(descriptor: number, handler: NoteHandler): Pro
   const connected = await Bun.connect(options);
   connected.unref();
   return {
-    send(note) {
-      unsent.push(Buffer.from(`${JSON.stringify(note)}\n`));
+    send(message) {
+      unsent.push(Buffer.from(`${JSON.stringify(message)}\n`));
       flush(connected);
     },
   };
 }
 
-export const cancelOrder = ({ processId, secretKey }: CancelKey): Order => ({
+export const cancelCommand = ({ processId, secretKey }: CancelKey): UpgradeCommand => ({
   kind: "cancel",
   processId,
   secret: Buffer.from(secretKey).toString("hex"),
 });
 
-export const keyOf = ({ processId, secret }: Extract<Order, { kind: "cancel" }>): CancelKey => ({
+export const cancelKeyOf = ({
+  processId,
+  secret,
+}: Extract<UpgradeCommand, { kind: "cancel" }>): CancelKey => ({
   processId,
   secretKey: Buffer.from(secret, "hex"),
 });

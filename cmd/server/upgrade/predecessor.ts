@@ -10,16 +10,16 @@ import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/backend/cancel
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
 import type { InheritedSockets, SharedSocket } from "../../../proxy/transport/conn.ts";
 import { summaryOf, viewOf } from "../../../watchdog/election/requests.ts";
-import type { MovedPlace } from "../../../watchdog/host/host_side.ts";
+import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
 import {
   type Change,
   type Channel,
-  cancelOrder,
-  type Inheritance,
+  cancelCommand,
+  type InheritedState,
   inheritanceVariable,
-  type Note,
-  type Order,
   openChannel,
+  type UpgradeCommand,
+  type UpgradeMessage,
 } from "./handover.ts";
 
 /** Whether `pgpool upgrade` has started this process. */
@@ -35,47 +35,52 @@ export class Predecessor {
   /** Undefined after the old process exits. */
   #channel: Channel | undefined;
   readonly #accept: () => void;
-  readonly #ended = Promise.withResolvers<void>();
-  readonly #toldOfNode = Promise.withResolvers<Note>();
-  readonly #knownOrders: readonly Order["kind"][];
+  readonly #exited = Promise.withResolvers<void>();
+  readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
+  readonly #supportedCommands: readonly UpgradeCommand["kind"][];
   /** Commands with a pending response, by id. */
-  readonly #unanswered = new Map<number, (isComplete: boolean) => void>();
+  readonly #pending = new Map<number, (isComplete: boolean) => void>();
   #lastId = 0;
   #hadPrimary = false;
-  readonly #givesUpCharge: boolean;
+  readonly #releasesControl: boolean;
   #onLost: ((nodes: readonly NodeId[]) => void) | undefined;
 
   /** Whether the old process may still serve clients. */
-  get isThere(): boolean {
+  get isRunning(): boolean {
     return this.#channel !== undefined;
   }
 
-  get gone(): Promise<void> {
-    return this.#ended.promise;
+  get exited(): Promise<void> {
+    return this.#exited.promise;
   }
 
-  private constructor({ sockets, disabled = [], orders = [], givesUpCharge = false }: Inheritance) {
-    this.#givesUpCharge = givesUpCharge;
+  private constructor({
+    sockets,
+    disabled = [],
+    orders = [],
+    givesUpCharge = false,
+  }: InheritedState) {
+    this.#releasesControl = givesUpCharge;
     this.disabled = disabled;
-    this.#knownOrders = orders;
-    const left = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
+    this.#supportedCommands = orders;
+    const unclaimed = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
     const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
     let areTheirs = true;
     this.#accept = () => {
       areTheirs = false;
-      for (const [name, descriptor] of left) closeUnused({ name, descriptor });
-      left.clear();
+      for (const [name, descriptor] of unclaimed) closeUnused({ name, descriptor });
+      unclaimed.clear();
       resolve();
     };
     this.sockets = {
       mayAccept,
-      get areTheirs() {
+      get areShared() {
         return areTheirs;
       },
-      has: (name) => left.has(name),
+      has: (name) => unclaimed.has(name),
       take(name) {
-        const descriptor = left.get(name);
-        left.delete(name);
+        const descriptor = unclaimed.get(name);
+        unclaimed.delete(name);
         return descriptor;
       },
     };
@@ -86,49 +91,50 @@ export class Predecessor {
     const text = env[inheritanceVariable];
     if (text === undefined) return undefined;
     delete env[inheritanceVariable]; // the server's commands must not inherit it
-    const inheritance = JSON.parse(text) as Inheritance;
+    const inheritance = JSON.parse(text) as InheritedState;
     const old = new Predecessor(inheritance);
     old.#channel = await openChannel(inheritance.channel, {
-      onNote: (note) => old.#hear(note),
-      onClose: () => old.#hasEnded(),
+      onMessage: (message) => old.#onMessage(message),
+      onClose: () => old.#onExit(),
     });
     return old;
   }
 
-  #hear(note: Note): void {
-    if (note.kind === "node" || note.kind === "node_stays") this.#toldOfNode.resolve(note);
-    else if (note.kind === "done") this.#unanswered.get(note.id)?.(note.isComplete);
-    else if (note.kind === "redefined" || note.kind === "kept") this.onChange?.(note);
-    else if (note.kind === "lost") this.#onLost?.(note.nodes);
+  #onMessage(message: UpgradeMessage): void {
+    if (message.kind === "node" || message.kind === "node_stays")
+      this.#nodeResponse.resolve(message);
+    else if (message.kind === "done") this.#pending.get(message.id)?.(message.isComplete);
+    else if (message.kind === "redefined" || message.kind === "kept") this.onChange?.(message);
+    else if (message.kind === "lost") this.#onLost?.(message.nodes);
   }
 
-  #hasEnded(): void {
+  #onExit(): void {
     this.#channel = undefined;
-    for (const answer of this.#unanswered.values()) answer(true);
-    this.#ended.resolve();
+    for (const resolve of this.#pending.values()) resolve(true);
+    this.#exited.resolve();
   }
 
-  send(note: Note): void {
-    this.#channel?.send(note);
+  send(message: UpgradeMessage): void {
+    this.#channel?.send(message);
   }
 
   /**
    * Resolves to whether the old process completed the command. Aborting `signal` releases the
    * command and ends the wait.
    */
-  async order(order: Order, signal: AbortSignal): Promise<boolean> {
-    if (!this.isThere || !this.#knownOrders.includes(order.kind)) return true;
+  async command(command: UpgradeCommand, signal: AbortSignal): Promise<boolean> {
+    if (!this.isRunning || !this.#supportedCommands.includes(command.kind)) return true;
     const id = ++this.#lastId;
     const { promise, resolve } = Promise.withResolvers<boolean>();
     const release = () => {
       this.send({ kind: "release", id });
       resolve(false);
     };
-    this.#unanswered.set(id, resolve);
-    this.send({ ...order, id });
+    this.#pending.set(id, resolve);
+    this.send({ ...command, id });
     if (signal.aborted) release();
     else signal.addEventListener("abort", release, { once: true });
-    return await promise.finally(() => this.#unanswered.delete(id));
+    return await promise.finally(() => this.#pending.delete(id));
   }
 
   /**
@@ -136,13 +142,13 @@ export class Predecessor {
    *
    * @throws PgpoolError if the old process rejects the handover
    */
-  async takeNode(): Promise<MovedPlace | undefined> {
+  async takeNode(): Promise<WatchdogHandover | undefined> {
     this.send({ kind: "node_wanted" });
-    const note = await Promise.race([this.#toldOfNode.promise, this.gone]);
-    if (note?.kind === "node_stays") throw new PgpoolError(note.why);
-    if (note?.kind !== "node") return undefined;
-    this.#hadPrimary = note.hasPrimary === true;
-    return note.node;
+    const message = await Promise.race([this.#nodeResponse.promise, this.exited]);
+    if (message?.kind === "node_stays") throw new PgpoolError(message.why);
+    if (message?.kind !== "node") return undefined;
+    this.#hadPrimary = message.hasPrimary === true;
+    return message.node;
   }
 
   /**
@@ -150,9 +156,9 @@ export class Predecessor {
    *
    * @throws PgpoolError when this process cannot take over now
    */
-  async takeCharge({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
+  async takeControl({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
     if (mode === "snapshot_isolation") throw new PgpoolError(needsOneProcess);
-    if (this.#givesUpCharge && !use_watchdog) await this.takeNode();
+    if (this.#releasesControl && !use_watchdog) await this.takeNode();
   }
 
   /**
@@ -162,7 +168,7 @@ export class Predecessor {
    */
   requirePrimary(cluster: Pick<ControlPlane, "state" | "stop">): void {
     const { state } = cluster;
-    if (!this.isThere || !this.#hadPrimary || !hasPrimary(state) || state.primary !== undefined)
+    if (!this.isRunning || !this.#hadPrimary || !hasPrimary(state) || state.primary !== undefined)
       return;
     cluster.stop();
     throw new PgpoolError("the new process does not find the primary");
@@ -176,7 +182,7 @@ export class Predecessor {
   }
 
   /** Startup failed, so the old process continues. */
-  failed(why: string): void {
+  reportFailure(why: string): void {
     this.send({ kind: "failed", why });
   }
 
@@ -186,7 +192,7 @@ export class Predecessor {
    */
   shareStatus(
     cluster: Pick<ControlPlane, "state" | "subscribe" | "disagreed">,
-    decisions: { readonly isInCharge: boolean },
+    decisions: { readonly hasControl: boolean },
   ): void {
     const why = "clients of the process before the upgrade write without it";
     this.#onLost = (nodes) => {
@@ -196,7 +202,7 @@ export class Predecessor {
     const send = (state: ClusterState) => {
       const kind = statusKind(state);
       const summary = `${kind} ${summaryOf(state)}`;
-      if (!decisions.isInCharge || kind === undefined || summary === sent) return;
+      if (!decisions.hasControl || kind === undefined || summary === sent) return;
       sent = summary;
       // Without a primary the old process would send writes to a standby.
       if (state.quarantinedPrimary !== undefined) return;
@@ -211,10 +217,10 @@ export class Predecessor {
    * the request could hit its next statement.
    */
   async cancel(key: CancelKey): Promise<boolean> {
-    const order = cancelOrder(key);
-    if (this.isThere && this.#knownOrders.includes("cancel"))
-      return await this.order(order, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
-    this.send({ ...order, id: 0 }); // older versions do not respond
+    const command = cancelCommand(key);
+    if (this.isRunning && this.#supportedCommands.includes("cancel"))
+      return await this.command(command, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
+    this.send({ ...command, id: 0 }); // older versions do not respond
     return false;
   }
 }

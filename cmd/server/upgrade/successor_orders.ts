@@ -3,56 +3,59 @@ import { once } from "node:events";
 import type { ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, nodeId, replicates } from "../../../core/base/state.ts";
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
-import { adoptionOf, viewOf } from "../../../watchdog/election/requests.ts";
+import { syncRequestOf, viewOf } from "../../../watchdog/election/requests.ts";
 import type { AllClients } from "./all_clients.ts";
-import { keyOf, type Note, type Order } from "./handover.ts";
+import { cancelKeyOf, type UpgradeCommand, type UpgradeMessage } from "./handover.ts";
 
-export type OrderedServer = {
+export type CommandTarget = {
   readonly clients: AllClients;
-  readonly cluster: Pick<ControlPlane, "state" | "carryOut" | "subscribe" | "isFailingOver">;
+  readonly cluster: Pick<ControlPlane, "state" | "execute" | "subscribe" | "isFailingOver">;
   readonly process: Pick<ProcessControl, "stop" | "reload">;
 };
 
-export const knownOrders: readonly Order["kind"][] = ["act", "drain", "cancel"];
+export const supportedCommands: readonly UpgradeCommand["kind"][] = ["act", "drain", "cancel"];
 
-export class SuccessorOrders {
-  readonly #server: OrderedServer;
+export class SuccessorCommands {
+  readonly #server: CommandTarget;
   /** Commands still in effect, by id. */
-  readonly #orders = new Map<number, AbortController>();
+  readonly #active = new Map<number, AbortController>();
   /** Resolves when the latest backend status is applied. */
   #adopted: Promise<unknown> = Promise.resolve();
 
-  constructor(server: OrderedServer) {
+  constructor(server: CommandTarget) {
     this.#server = server;
   }
 
-  hear(note: Note): void {
+  onMessage(message: UpgradeMessage): void {
     const { clients, cluster, process } = this.#server;
-    switch (note.kind) {
+    switch (message.kind) {
       case "servers":
       case "primary_lost": {
-        clients.predecessor?.send(note);
-        const search = note.kind === "primary_lost" && { primary: undefined, isSearching: true };
-        this.#adopted = cluster.carryOut({ ...adoptionOf(cluster.state, note.status), ...search });
+        clients.predecessor?.send(message);
+        const search = message.kind === "primary_lost" && { primary: undefined, isSearching: true };
+        this.#adopted = cluster.execute({
+          ...syncRequestOf(cluster.state, message.status),
+          ...search,
+        });
         return;
       }
       case "act":
       case "drain":
       case "cancel":
-        void this.#carryOut(note);
+        void this.#execute(message);
         return;
       case "release":
-        this.#orders.get(note.id)?.abort();
+        this.#active.get(message.id)?.abort();
         return;
       case "redefined":
       case "kept":
-        clients.changed(note, "newer");
+        clients.propagate(message, "newer");
         return;
       case "reload":
         process.reload();
         return;
       case "stop":
-        process.stop(note.mode);
+        process.stop(message.mode);
         return;
       default:
         return;
@@ -72,33 +75,33 @@ export class SuccessorOrders {
 
   /** The new process has died, so no operator could undo its commands. */
   releaseAll(): void {
-    for (const order of this.#orders.values()) order.abort();
+    for (const command of this.#active.values()) command.abort();
     this.#server.clients.resume(undefined);
   }
 
-  async #carryOut({ id, ...order }: Order & { readonly id: number }): Promise<void> {
+  async #execute({ id, ...command }: UpgradeCommand & { readonly id: number }): Promise<void> {
     const { clients } = this.#server;
-    const hold = new AbortController();
-    const answer = (isComplete: boolean) =>
+    const controller = new AbortController();
+    const respond = (isComplete: boolean) =>
       clients.successor?.send({ kind: "done", id, isComplete });
-    this.#orders.set(id, hold);
-    if (order.kind === "cancel") answer(await clients.own.cancel(keyOf(order)));
-    else if (order.kind === "act") {
-      const acted = clients.act(order.action, order.database, hold.signal);
-      answer(
+    this.#active.set(id, controller);
+    if (command.kind === "cancel") respond(await clients.local.cancel(cancelKeyOf(command)));
+    else if (command.kind === "act") {
+      const acted = clients.act(command.action, command.database, controller.signal);
+      respond(
         await acted.then(
           () => true,
           () => false,
         ),
       );
     } else {
-      const released = once(hold.signal, "abort");
-      const { empty, release } = await clients.drain(order.nodes, order.timeoutMs);
-      answer(empty);
+      const released = once(controller.signal, "abort");
+      const { empty, release } = await clients.drain(command.nodes, command.timeoutMs);
+      respond(empty);
       await released;
       // Clients must not return to a node that the new process has detached.
       await this.#adopted.finally(release);
     }
-    this.#orders.delete(id);
+    this.#active.delete(id);
   }
 }

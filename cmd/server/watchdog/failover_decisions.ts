@@ -3,20 +3,24 @@
  * upgrade` only the new process detaches, attaches and promotes PostgreSQL servers. The old one just stops
  * using servers that it loses.
  */
-import type { OtherPgpools, RequestDetails, Verdict } from "../../../core/cluster/control.ts";
+import type {
+  ClusterDecision,
+  RequestDetails,
+  WatchdogPeers,
+} from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import type { StatusStore } from "../../../proxy/cluster/controller.ts";
 
-export class FailoverDecisions implements OtherPgpools {
-  readonly #cluster: OtherPgpools | undefined;
-  isInCharge = true;
+export class FailoverDecisions implements WatchdogPeers {
+  readonly #cluster: WatchdogPeers | undefined;
+  hasControl = true;
 
-  constructor(cluster: OtherPgpools | undefined) {
+  constructor(cluster: WatchdogPeers | undefined) {
     this.#cluster = cluster;
   }
 
   get isLeader(): boolean {
-    return this.isInCharge && (this.#cluster?.isLeader ?? true);
+    return this.hasControl && (this.#cluster?.isLeader ?? true);
   }
 
   get leaderSince(): number | undefined {
@@ -24,31 +28,31 @@ export class FailoverDecisions implements OtherPgpools {
   }
 
   get isFollowing(): boolean {
-    return this.isInCharge && this.#cluster?.isFollowing === true;
+    return this.hasControl && this.#cluster?.isFollowing === true;
   }
 
-  async judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict> {
-    if (this.isInCharge) return (await this.#cluster?.judge(request, details)) ?? "proceed";
+  async decide(request: FailoverRequest, details: RequestDetails): Promise<ClusterDecision> {
+    if (this.hasControl) return (await this.#cluster?.decide(request, details)) ?? "proceed";
     return request.kind === "detach" ? "quarantine" : "cancelled";
   }
 
-  async follow(begins: boolean): Promise<void> {
-    if (this.isInCharge) await this.#cluster?.follow(begins);
+  async notifyFollowPrimary(begins: boolean): Promise<void> {
+    if (this.hasControl) await this.#cluster?.notifyFollowPrimary(begins);
   }
 
-  async awaitOthers(): Promise<void> {
-    if (this.isInCharge) await this.#cluster?.awaitOthers();
+  async waitForPeers(): Promise<void> {
+    if (this.hasControl) await this.#cluster?.waitForPeers();
   }
 
   /** Ignores writes unless this process has failover control. */
-  writtenInCharge(store: StatusStore): StatusStore {
+  guardStore(store: StatusStore): StatusStore {
     return {
       ...store,
       write: (text) => {
-        if (this.isInCharge) store.write(text);
+        if (this.hasControl) store.write(text);
       },
       remove: () => {
-        if (this.isInCharge) store.remove();
+        if (this.hasControl) store.remove();
       },
     };
   }

@@ -4,11 +4,11 @@ import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, STATUS_NUMBERS } from "../../../core/base/state.ts";
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
 import {
-  type LeadersFailover,
-  requestAfterSilence,
+  type RemoteFailover,
+  requestAfterLeaderLoss,
 } from "../../../watchdog/election/leaders_failover.ts";
-import { observedAdoptionOf } from "../../../watchdog/election/observation.ts";
-import { adoptionOf } from "../../../watchdog/election/requests.ts";
+import { observerSyncRequest } from "../../../watchdog/election/observation.ts";
+import { syncRequestOf } from "../../../watchdog/election/requests.ts";
 import type { ClusterService } from "../../../watchdog/host/host_side.ts";
 import {
   type BackendStatus,
@@ -19,10 +19,10 @@ import {
 /** There may be no leader yet. */
 const RETRY_MS = 1000;
 /** The longest that an unresponsive pgpool can delay a failover. */
-const INFORM_MS = 500;
-const LOOK_MS = 2;
+const ACK_TIMEOUT_MS = 500;
+const POLL_MS = 2;
 
-type Host = {
+type LeaderSyncDeps = {
   log(message: string): void;
   service(): ClusterService;
   /** Undefined before the server has started. */
@@ -32,21 +32,21 @@ type Host = {
   isStopped(): boolean;
 };
 
-export class LeadersStatus {
-  readonly #host: Host;
-  #asking: Promise<void> | undefined;
-  #asksAgain = false;
+export class LeaderSync {
+  readonly #deps: LeaderSyncDeps;
+  #pending: Promise<void> | undefined;
+  #needsResync = false;
   /** Sequence numbers of the last request sent and the last that succeeded. */
-  #asked = 0;
-  #answered = 0;
-  readonly #onAnswer: (() => void)[] = [];
-  #failover: LeadersFailover | undefined;
+  #lastRequest = 0;
+  #lastResponse = 0;
+  readonly #waiters: (() => void)[] = [];
+  #failover: RemoteFailover | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   readonly #closed = new AbortController();
   #observing: Promise<void> | undefined;
 
-  constructor(host: Host) {
-    this.#host = host;
+  constructor(deps: LeaderSyncDeps) {
+    this.#deps = deps;
   }
 
   /** The primary that another pgpool is failing over, until it is replaced or the search ends. */
@@ -56,68 +56,68 @@ export class LeadersStatus {
 
   /** Queries the leader. Calls during a pending request are coalesced into one more request. */
   sync(): void {
-    if (this.#asking !== undefined) {
-      this.#asksAgain = true;
+    if (this.#pending !== undefined) {
+      this.#needsResync = true;
       return;
     }
-    this.#asking = this.#takeOver().then(() => {
-      this.#asking = undefined;
+    this.#pending = this.#fetchStatus().then(() => {
+      this.#pending = undefined;
       this.#watchFailover();
-      for (const tell of this.#onAnswer.splice(0)) tell();
-      if (!this.#asksAgain) return;
-      this.#asksAgain = false;
+      for (const wake of this.#waiters.splice(0)) wake();
+      if (!this.#needsResync) return;
+      this.#needsResync = false;
       this.sync();
     });
   }
 
   /** Retries until a leader responds or this node is the leader. Resolves to false on timeout. */
-  async learn(limitMs: number): Promise<boolean> {
-    const end = performance.now() + limitMs;
-    const asked = this.#asked;
+  async syncWithRetry(timeoutMs: number): Promise<boolean> {
+    const deadline = performance.now() + timeoutMs;
+    const lastRequest = this.#lastRequest;
     for (;;) {
       this.sync();
       await this.idle();
-      if (this.#answered > asked) return true;
-      if (this.#host.isStopped() || performance.now() >= end) return false;
+      if (this.#lastResponse > lastRequest) return true;
+      if (this.#deps.isStopped() || performance.now() >= deadline) return false;
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
   }
 
   /** Resolves when no request is pending. */
   async idle(): Promise<void> {
-    while (this.#asking !== undefined) await this.#asking;
+    while (this.#pending !== undefined) await this.#pending;
   }
 
   /** Resolves after the next request. */
   async next(): Promise<void> {
     const { promise, resolve } = Promise.withResolvers<void>();
-    this.#onAnswer.push(resolve);
+    this.#waiters.push(resolve);
     await promise;
   }
 
-  async adopt(told: Omit<BackendStatus, "nodeName">): Promise<void> {
-    const cluster = this.#host.cluster();
+  async adopt(reported: Omit<BackendStatus, "nodeName">): Promise<void> {
+    const cluster = this.#deps.cluster();
     if (cluster === undefined) return;
-    await cluster.carryOut(adoptionOf(cluster.state, told));
+    await cluster.execute(syncRequestOf(cluster.state, reported));
   }
 
   /** Follows the leader's status after leaving the cluster, until `close`. */
   observe(): void {
-    const cluster = this.#host.cluster();
+    const cluster = this.#deps.cluster();
     if (cluster === undefined || this.#closed.signal.aborted) return;
     let last = "";
     let adopted = Promise.resolve();
     const adopt = (status: BackendStatus) => {
-      const told = JSON.stringify(status);
-      if (told === last) return adopted;
-      last = told;
+      const reported = JSON.stringify(status);
+      if (reported === last) return adopted;
+      last = reported;
       adopted = adopted.then(async () => {
-        for (const message of differences(cluster.state, status)) this.#host.log(message);
-        await cluster.carryOut(observedAdoptionOf(cluster.state, status));
+        for (const message of differences(cluster.state, status)) this.#deps.log(message);
+        await cluster.execute(observerSyncRequest(cluster.state, status));
       });
       return adopted;
     };
-    this.#observing = this.#host.service().observe(adopt, this.#closed.signal);
+    this.#observing = this.#deps.service().observe(adopt, this.#closed.signal);
   }
 
   async close(): Promise<void> {
@@ -125,29 +125,29 @@ export class LeadersStatus {
     await this.#observing;
   }
 
-  async #takeOver(): Promise<void> {
-    const cluster = this.#host.cluster();
+  async #fetchStatus(): Promise<void> {
+    const cluster = this.#deps.cluster();
     if (cluster === undefined) return;
-    const service = this.#host.service();
-    const number = ++this.#asked;
+    const service = this.#deps.service();
+    const number = ++this.#lastRequest;
     const request = { ...NO_SECRETS, type: "BackendStatus" };
-    const answer = await service.ask({ kind: "leader_data", request });
-    if (service.isTrueLeader) this.#answered = number; // the local status is authoritative
-    if (answer.kind !== "backend_status") {
-      void this.#goOnAlone(cluster, answer.kind === "ok" && this.#host.isLeader());
+    const response = await service.request({ kind: "leader_data", request });
+    if (service.isConfirmedLeader) this.#lastResponse = number; // the local status is authoritative
+    if (response.kind !== "backend_status") {
+      void this.#resumeFailover(cluster, response.kind === "ok" && this.#deps.isLeader());
       return;
     }
-    const { status } = answer;
+    const { status } = response;
     const detached = status.detached ?? status.unreplaced;
-    const told = JSON.stringify(status);
-    const isKnown = this.#failover?.told === told;
-    this.#failover = detached && { detached, told, heardAt: performance.now() };
-    if (!isKnown) {
-      this.#host.log("syncing the backend states from the LEADER watchdog node");
-      for (const message of differences(cluster.state, status)) this.#host.log(message);
+    const reported = JSON.stringify(status);
+    const isUnchanged = this.#failover?.told === reported;
+    this.#failover = detached && { detached, told: reported, heardAt: performance.now() };
+    if (!isUnchanged) {
+      this.#deps.log("syncing the backend states from the LEADER watchdog node");
+      for (const message of differences(cluster.state, status)) this.#deps.log(message);
       await this.adopt(status);
     }
-    this.#answered = number;
+    this.#lastResponse = number;
   }
 
   /**
@@ -155,48 +155,50 @@ export class LeadersStatus {
    */
   #watchFailover(): void {
     clearTimeout(this.#timer);
-    if (this.#failover === undefined || this.#host.isStopped()) return;
+    if (this.#failover === undefined || this.#deps.isStopped()) return;
     this.#timer = setTimeout(() => this.sync(), RETRY_MS).unref();
   }
 
-  async #goOnAlone(cluster: ControlPlane, isLeader: boolean): Promise<void> {
+  async #resumeFailover(cluster: ControlPlane, isLeader: boolean): Promise<void> {
     const before = this.#failover;
-    const request = before && requestAfterSilence(before, isLeader, performance.now());
+    const request = before && requestAfterLeaderLoss(before, isLeader, performance.now());
     if (before === undefined || request === undefined) return;
     const failover = { ...before, begun: request.kind };
     this.#failover = failover;
-    const { kind } = await cluster.carryOut(request);
+    const { kind } = await cluster.execute(request);
     if (request.kind !== "resume" || this.#failover !== failover) return;
     // The request is cancelled if this pgpool loses leadership while it is queued.
-    this.#failover = kind === "refused" && !this.#host.isLeader() ? before : undefined;
+    this.#failover = kind === "refused" && !this.#deps.isLeader() ? before : undefined;
   }
 }
 
 /** On the leader: waits a short time until the other pgpools have stopped using the detached primary. */
-export async function awaitInformed(service: ClusterService, log: Log): Promise<void> {
-  const end = performance.now() + INFORM_MS;
-  const uninformed = () => (service.isTrueLeader ? service.view.uninformed : []);
-  while (uninformed().length > 0 && performance.now() < end) await delay(LOOK_MS);
+export async function awaitDetachAcks(service: ClusterService, log: Log): Promise<void> {
+  const deadline = performance.now() + ACK_TIMEOUT_MS;
+  const uninformed = () => (service.isConfirmedLeader ? service.view.unconfirmed : []);
+  while (uninformed().length > 0 && performance.now() < deadline) await delay(POLL_MS);
   for (const name of uninformed()) {
     log.write("WARNING", `clients of "${name}" may still use the detached primary`, {
-      detail: `that pgpool has not confirmed the detachment within ${INFORM_MS} ms`,
+      detail: `that pgpool has not confirmed the detachment within ${ACK_TIMEOUT_MS} ms`,
     });
   }
 }
 
-function differences(state: ClusterState, told: BackendStatus): readonly string[] {
+function differences(state: ClusterState, reported: BackendStatus): readonly string[] {
   const found: string[] = [];
-  for (const [id, status] of told.statuses.entries()) {
+  for (const [id, status] of reported.statuses.entries()) {
     const node = state.nodes[id];
     if (node === undefined || status === 0) continue;
     const isDown = STATUS_NUMBERS[node.status] === STATUS_NUMBERS.down;
     if (isDown === (status === STATUS_NUMBERS.down)) continue;
-    found.push(`backend:${id} is ${isDown ? "UP" : "DOWN"} on cluster leader "${told.nodeName}"`);
+    found.push(
+      `backend:${id} is ${isDown ? "UP" : "DOWN"} on cluster leader "${reported.nodeName}"`,
+    );
   }
   const primary = state.primary ?? -1;
-  if (told.primary !== primary && told.primary >= 0) {
+  if (reported.primary !== primary && reported.primary >= 0) {
     found.push(
-      `primary node:${told.primary} on leader watchdog node "${told.nodeName}" is different from local primary node:${primary}`,
+      `primary node:${reported.primary} on leader watchdog node "${reported.nodeName}" is different from local primary node:${primary}`,
     );
   }
   return found;

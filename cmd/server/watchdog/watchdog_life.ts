@@ -3,17 +3,21 @@
 import { execFile } from "node:child_process";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { lackOf } from "../../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../../core/cluster/lack.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { resolveHost } from "../../../proxy/transport/address.ts";
-import { KnownNames } from "../../../proxy/transport/names.ts";
+import { DnsCache } from "../../../proxy/transport/names.ts";
 import type { WatchdogRules } from "../../../watchdog/election/node.ts";
 import { isInRecovery } from "../../../watchdog/election/recovery.ts";
-import { heartbeatPlaces, heartbeatTargets, listOf } from "../../../watchdog/election/settings.ts";
+import {
+  heartbeatListenAddresses,
+  heartbeatTargets,
+  listOf,
+} from "../../../watchdog/election/settings.ts";
 import { Heartbeats } from "../../../watchdog/lifecheck/heartbeats.ts";
-import { LifeCheck } from "../../../watchdog/lifecheck/life.ts";
+import { LifecheckRunner } from "../../../watchdog/lifecheck/life.ts";
 import type { LifecheckNode } from "../../../watchdog/lifecheck/lifecheck.ts";
-import { hasPlace } from "../../../watchdog/protocol/states.ts";
+import { sendsHeartbeats } from "../../../watchdog/protocol/states.ts";
 import type { WatchdogService } from "../../../watchdog/watchdog.ts";
 
 export type LifeCheckOptions = {
@@ -36,7 +40,7 @@ export async function startLifeCheck(
     applicationName: "lifecheck",
     pid: process.pid,
   });
-  const life = new LifeCheck({
+  const lifeCheck = new LifecheckRunner({
     method: settings.wd_lifecheck_method,
     intervalMs: Math.max(1, settings.wd_interval) * 1000,
     deadMs: settings.wd_heartbeat_deadtime * 1000,
@@ -44,50 +48,50 @@ export async function startLifeCheck(
     nodes: remotes,
     query,
     trustedServers: listOf(settings.trusted_servers, ","),
-    reach: (server) => reach(config(), server),
+    ping: (server) => reach(config(), server),
     inRecovery: () => isInRecovery(service.node),
     isFailingOver: () => service.node.backends.status.detached !== undefined,
     isSigned: () => config().wd_authkey !== "",
-    isPlaced: (id) => {
+    hasJoined: (id) => {
       const { state } = service.node.remotes.find((remote) => remote.id === id) ?? {};
-      return state !== undefined && hasPlace(state);
+      return state !== undefined && sendsHeartbeats(state);
     },
     report: ({ node, alive, text }) => {
       lifeLog.write("LOG", `informing the node status change to watchdog`, {
         detail: `node id :${node} status = "NODE ${alive ? "ALIVE" : "DEAD"}" message:"${text}"`,
       });
-      service.happen({ kind: "lifecheck", node, alive });
+      service.dispatch({ kind: "lifecheck", node, alive });
     },
     started: () => {
       const command = { kind: "node_status", node: self.id, text: "" } as const;
-      void service.ask({ ...command, status: "LIFECHECK STARTED" });
+      void service.request({ ...command, status: "LIFECHECK STARTED" });
     },
-    cutOff: () => service.happen({ kind: "lifecheck", node: self.id, alive: false }),
+    onIsolated: () => service.dispatch({ kind: "lifecheck", node: self.id, alive: false }),
     now: () => performance.now(),
     log: lifeLog,
   });
-  const places = heartbeatPlaces(settings);
-  const names = new KnownNames(resolveHost, lifeLog);
+  const places = heartbeatListenAddresses(settings);
+  const names = new DnsCache(resolveHost, lifeLog);
   const heartbeats = new Heartbeats({
-    places,
+    listen: places,
     targets: heartbeatTargets(settings),
     from: { host: self.hostname, pgpoolPort: settings.port },
-    everyMs: settings.wd_heartbeat_keepalive * 1000,
+    intervalMs: settings.wd_heartbeat_keepalive * 1000,
     key: () => config().wd_authkey,
-    hear: (beat, address) => life.hear(beat, address),
+    onHeartbeat: (beat, address) => lifeCheck.onHeartbeat(beat, address),
     now: () => service.heartbeatTime,
     resolve: (host) => names.resolve(host),
-    complain: (message, detail) => lifeLog.write("WARNING", message, { detail }),
+    warn: (message, detail) => lifeLog.write("WARNING", message, { detail }),
   });
   const stop = () => {
-    life.stop();
+    lifeCheck.stop();
     heartbeats.stop();
   };
   try {
     if (settings.wd_lifecheck_method === "heartbeat") {
-      await listening(places.port, "heartbeat_port", () => heartbeats.start());
+      await bindPort(places.port, "heartbeat_port", () => heartbeats.start());
     }
-    life.start();
+    lifeCheck.start();
     return stop;
   } catch (error) {
     stop();
@@ -96,7 +100,7 @@ export async function startLifeCheck(
 }
 
 /** @throws ConfigError that names the parameter with the port */
-export async function listening(
+export async function bindPort(
   port: number,
   name: string,
   open: () => Promise<void>,
@@ -110,7 +114,7 @@ export async function listening(
   }
 }
 
-const REACH_LIMIT_MS = 10_000;
+const PING_TIMEOUT_MS = 10_000;
 
 /** Runs trusted_server_command with ping_path first in PATH. Resolves to the error, or to undefined. */
 function reach(config: Config, server: string): Promise<string | undefined> {
@@ -123,10 +127,10 @@ function reach(config: Config, server: string): Promise<string | undefined> {
     execFile(
       "/bin/sh",
       ["-c", command],
-      { env: { ...process.env, PATH: path }, timeout: REACH_LIMIT_MS },
+      { env: { ...process.env, PATH: path }, timeout: PING_TIMEOUT_MS },
       (error, stdout, stderr) => {
         // Failing to spawn the command does not mean that the server is down.
-        const isReached = error === null || lackOf(error) !== undefined;
+        const isReached = error === null || resourceErrorOf(error) !== undefined;
         resolve(isReached ? undefined : `${stdout}${stderr}`.trim() || error.message);
       },
     );

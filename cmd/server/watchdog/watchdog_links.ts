@@ -4,14 +4,14 @@ import { readFileSync } from "node:fs";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import { codeOf, trueFailure } from "../../../proxy/transport/refusal.ts";
+import { actualConnectError, codeOf } from "../../../proxy/transport/refusal.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
 import type { WatchdogTls } from "../../../watchdog/network/links.ts";
 
 type FileParam = `wd_ssl_${"cert" | "key" | "ca_cert"}` | `wd_etcd_${"cert" | "key" | "ca_cert"}`;
 
 /** @throws ConfigError naming the parameter at fault */
-function fileOf(config: Config, pathOf: (name: string) => string, name: FileParam): string {
+function readParamFile(config: Config, pathOf: (name: string) => string, name: FileParam): string {
   try {
     return readFileSync(pathOf(config[name]), "utf8");
   } catch (error) {
@@ -25,7 +25,7 @@ export function tlsOf(config: Config, pathOf: (name: string) => string): Watchdo
   if (!config.wd_ssl) return undefined;
   const read = (name: FileParam) => {
     if (config[name] === "") throw new ConfigError(`wd_ssl is on, and ${name} is not set`);
-    return fileOf(config, pathOf, name);
+    return readParamFile(config, pathOf, name);
   };
   return { cert: read("wd_ssl_cert"), key: read("wd_ssl_key"), ca: read("wd_ssl_ca_cert") };
 }
@@ -33,7 +33,7 @@ export function tlsOf(config: Config, pathOf: (name: string) => string): Watchdo
 /** @throws ConfigError naming the parameter at fault */
 export function etcdOf(config: Config, pathOf: (name: string) => string): EtcdSettings {
   const read = (name: FileParam) =>
-    config[name] === "" ? undefined : fileOf(config, pathOf, name);
+    config[name] === "" ? undefined : readParamFile(config, pathOf, name);
   return {
     endpoints: config.wd_etcd_endpoints,
     prefix: config.wd_etcd_prefix,
@@ -48,15 +48,15 @@ export function etcdOf(config: Config, pathOf: (name: string) => string): EtcdSe
 }
 
 /** Tests each etcd endpoint, and reports an ERROR for each failure. */
-export async function askEtcd(settings: EtcdSettings): Promise<readonly ConfigMessage[]> {
+export async function checkEtcd(settings: EtcdSettings): Promise<readonly ConfigMessage[]> {
   return await Promise.all(
     settings.endpoints.map(async (endpoint): Promise<ConfigMessage> => {
       const client = new EtcdClient({ ...settings, endpoints: [endpoint] });
-      const answer = await client.ask({ kind: "write", conditions: [], changes: [] });
-      if (answer.kind !== "failed")
+      const response = await client.send({ kind: "write", conditions: [], changes: [] });
+      if (response.kind !== "failed")
         return { severity: "LOG", message: `connected to etcd at ${endpoint}` };
       const message = `could not query etcd at ${endpoint}`;
-      return { severity: "ERROR", message, detail: answer.why };
+      return { severity: "ERROR", message, detail: response.why };
     }),
   );
 }
@@ -67,5 +67,5 @@ export async function askEtcd(settings: EtcdSettings): Promise<readonly ConfigMe
  */
 export async function provesAbsence(error: Error): Promise<boolean> {
   const { address: host = "127.0.0.1" } = error as { readonly address?: string };
-  return codeOf(await trueFailure(error, { kind: "tcp", host, port: 0 })) === "ECONNREFUSED";
+  return codeOf(await actualConnectError(error, { kind: "tcp", host, port: 0 })) === "ECONNREFUSED";
 }

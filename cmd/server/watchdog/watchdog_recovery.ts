@@ -8,10 +8,10 @@ import type { Config } from "../../../core/config/schema.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import type { ClusterService } from "../../../watchdog/host/host_side.ts";
 import { NO_SECRETS } from "../../../watchdog/protocol/bodies.ts";
-import type { LeadersStatus } from "./leaders_status.ts";
+import type { LeaderSync } from "./leaders_status.ts";
 
-type Host = {
-  readonly leaders: LeadersStatus;
+type RecoveryDeps = {
+  readonly leaderSync: LeaderSync;
   config(): Config;
   log(): Log;
   service(): ClusterService;
@@ -20,15 +20,17 @@ type Host = {
   isStopped(): boolean;
 };
 
-const NOT_TOLD = "node recovery failed, failed to send start recovery packet";
+const START_FAILED = "node recovery failed, failed to send start recovery packet";
 
 export class ClusterRecovery {
-  readonly #host: Host;
+  readonly #deps: RecoveryDeps;
   /** Set while clients wait for the online recovery of another pgpool. */
-  #held: { readonly quiet: Promise<Quiesced>; readonly over: AbortController } | undefined;
+  #paused:
+    | { readonly quiesced: Promise<Quiesced>; readonly controller: AbortController }
+    | undefined;
 
-  constructor(host: Host) {
-    this.#host = host;
+  constructor(deps: RecoveryDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -36,60 +38,60 @@ export class ClusterRecovery {
    * Rejects if another pgpool could not be notified or its clients did not disconnect.
    */
   async quiesce(timeoutMs: number): Promise<Quiesced> {
-    const clients = this.#host.clients();
-    if (clients === undefined) throw new RecoveryFailed(NOT_TOLD);
-    const over = new AbortController();
-    const own = clients.quiesce(timeoutMs, over.signal);
-    const others = await this.#announce("START_RECOVERY");
-    if (!others) over.abort();
-    const quiet = await own;
+    const clients = this.#deps.clients();
+    if (clients === undefined) throw new RecoveryFailed(START_FAILED);
+    const controller = new AbortController();
+    const local = clients.quiesce(timeoutMs, controller.signal);
+    const othersReady = await this.#announce("START_RECOVERY");
+    if (!othersReady) controller.abort();
+    const quiesced = await local;
     const release = () => {
       void this.#announce("END_RECOVERY");
-      void this.#letIn(quiet);
+      void this.#resumeClients(quiesced);
     };
-    if (others) return { empty: quiet.empty, doubt: () => this.#doubt(), release };
+    if (othersReady) return { empty: quiesced.empty, verify: () => this.#confirm(), release };
     release();
-    throw new RecoveryFailed(NOT_TOLD);
+    throw new RecoveryFailed(START_FAILED);
   }
 
-  async #doubt(): Promise<string | undefined> {
+  async #confirm(): Promise<string | undefined> {
     if (await this.#announce("CONFIRM_RECOVERY")) return undefined;
-    const name = this.#host.service().view.recoveryDoubt ?? "another pgpool";
+    const name = this.#deps.service().view.unquiescedNode ?? "another pgpool";
     return `clients of "${name}" may have written what the recovered backend does not have`;
   }
 
   async #announce(name: "START_RECOVERY" | "CONFIRM_RECOVERY" | "END_RECOVERY"): Promise<boolean> {
     const flags = name === "START_RECOVERY" ? randomInt(1, 2 ** 31) : 0;
     const call = { ...NO_SECRETS, name, flags, nodes: [] };
-    return (await this.#host.service().ask({ kind: "recovery", call })).kind === "ok";
+    return (await this.#deps.service().request({ kind: "recovery", call })).kind === "ok";
   }
 
   enter(): void {
-    const clients = this.#host.clients();
-    if (clients === undefined || this.#held !== undefined) return;
-    const over = new AbortController();
-    const { recovery_timeout: seconds } = this.#host.config();
-    this.#held = { quiet: clients.quiesce(seconds * 1000, over.signal), over };
+    const clients = this.#deps.clients();
+    if (clients === undefined || this.#paused !== undefined) return;
+    const controller = new AbortController();
+    const { recovery_timeout: seconds } = this.#deps.config();
+    this.#paused = { quiesced: clients.quiesce(seconds * 1000, controller.signal), controller };
   }
 
   async leave(): Promise<void> {
-    const recovery = this.#held;
+    const recovery = this.#paused;
     if (recovery === undefined) return;
-    this.#held = undefined;
-    recovery.over.abort();
-    await this.#letIn(await recovery.quiet);
+    this.#paused = undefined;
+    recovery.controller.abort();
+    await this.#resumeClients(await recovery.quiesced);
   }
 
   /** Syncs the backend status first, since clients must write to the recovered node too. */
-  async #letIn(quiet: Quiesced): Promise<void> {
-    const { recovery_timeout: seconds } = this.#host.config();
-    const isLearned = await this.#host.leaders.learn(seconds * 1000);
-    if (this.#host.isStopped()) return; // pgpool is shutting down
-    if (!isLearned) {
-      this.#host.log().write("WARNING", "no leader has said which backends are attached", {
+  async #resumeClients(quiesced: Quiesced): Promise<void> {
+    const { recovery_timeout: seconds } = this.#deps.config();
+    const isSynced = await this.#deps.leaderSync.syncWithRetry(seconds * 1000);
+    if (this.#deps.isStopped()) return; // pgpool is shutting down
+    if (!isSynced) {
+      this.#deps.log().write("WARNING", "no leader has said which backends are attached", {
         detail: `clients waited for that for recovery_timeout (${seconds} seconds), and are let in`,
       });
     }
-    quiet.release();
+    quiesced.release();
   }
 }

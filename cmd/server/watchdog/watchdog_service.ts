@@ -10,10 +10,10 @@ import type { Log, ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, type NodeId, nodeId } from "../../../core/base/state.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
 import type {
-  OtherPgpools,
+  ClusterDecision,
   Quiesced,
   RequestDetails,
-  Verdict,
+  WatchdogPeers,
 } from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import type { Config } from "../../../core/config/schema.ts";
@@ -25,19 +25,23 @@ import type { Notice, WatchdogRules } from "../../../watchdog/election/node.ts";
 import {
   type Call,
   callOf,
+  decisionMessage,
   detachmentOf,
-  isCarriedOut,
+  isApplied,
   isOverdue,
   needsConfirmation,
   requestsOf,
   summaryOf,
-  verdictText,
   viewOf,
 } from "../../../watchdog/election/requests.ts";
 import { heartbeatTargets, rulesOf } from "../../../watchdog/election/settings.ts";
 import { EtcdService } from "../../../watchdog/etcd/service.ts";
 import { checkInterfaceCommands } from "../../../watchdog/host/delegate_ip.ts";
-import type { ClusterService, LocalPgpool, MovedPlace } from "../../../watchdog/host/host_side.ts";
+import type {
+  ClusterService,
+  LocalPgpool,
+  WatchdogHandover,
+} from "../../../watchdog/host/host_side.ts";
 import { checkMonitored } from "../../../watchdog/host/interfaces.ts";
 import {
   type DetachedPrimary,
@@ -52,9 +56,9 @@ import {
   nodeListBody,
 } from "../../../watchdog/protocol/ipc.ts";
 import { WatchdogService } from "../../../watchdog/watchdog.ts";
-import { resolveHostQuestion } from "../process/host_questions.ts";
-import { awaitInformed, LeadersStatus } from "./leaders_status.ts";
-import { type LifeCheckOptions, listening, startLifeCheck } from "./watchdog_life.ts";
+import { lookupHost } from "../process/host_questions.ts";
+import { awaitDetachAcks, LeaderSync } from "./leaders_status.ts";
+import { bindPort, type LifeCheckOptions, startLifeCheck } from "./watchdog_life.ts";
 import { etcdOf, provesAbsence, tlsOf } from "./watchdog_links.ts";
 import { ClusterRecovery } from "./watchdog_recovery.ts";
 
@@ -66,7 +70,7 @@ export type WatchdogOptions = LifeCheckOptions & {
 };
 
 /** Server components that are created after the watchdog. */
-export type ServerParts = {
+export type WatchdogServerDeps = {
   readonly clients: ClientService;
   readonly cluster: ControlPlane;
   readonly process: ProcessControl;
@@ -77,23 +81,23 @@ export type ServerParts = {
 /** Vote retries during a leader election. */
 const RETRIES = 10;
 const RETRY_MS = 1000;
-const ELSEWHERE_MS = 10_000;
+const REMOTE_FAILOVER_TIMEOUT_MS = 10_000;
 /** A shutdown without clients finishes within this time. */
-const EMPTY_MS = 100;
+const OBSERVE_DELAY_MS = 100;
 
-export class Watchdog implements OtherPgpools {
+export class Watchdog implements WatchdogPeers {
   readonly #options: WatchdogOptions;
   readonly #service: ClusterService;
   /** Undefined where the cluster keeps its state in etcd. */
   readonly #watchdog: WatchdogService | undefined;
   readonly #log: Log;
-  #server: ServerParts | undefined;
-  #rulesFor: { readonly config: Config; readonly rules: WatchdogRules } | undefined;
+  #server: WatchdogServerDeps | undefined;
+  #cachedRules: { readonly config: Config; readonly rules: WatchdogRules } | undefined;
   /** Undefined before the life check has started. */
   #stopLifeCheck: (() => void) | undefined;
   /** Keyed by request, since many sessions may report the same failure at once. */
-  readonly #asking = new Map<string, Promise<Verdict>>();
-  readonly #leaders = new LeadersStatus({
+  readonly #pendingVotes = new Map<string, Promise<ClusterDecision>>();
+  readonly #leaderSync = new LeaderSync({
     log: (message) => this.#log.write("LOG", message),
     service: () => this.#service,
     cluster: () => this.#server?.cluster,
@@ -101,23 +105,23 @@ export class Watchdog implements OtherPgpools {
     isStopped: () => this.#isStopped,
   });
   readonly #recovery = new ClusterRecovery({
-    leaders: this.#leaders,
+    leaderSync: this.#leaderSync,
     config: () => this.#options.config(),
     log: () => this.#log,
     service: () => this.#service,
     clients: () => this.#server?.clients,
     isStopped: () => this.#isStopped,
   });
-  #told = "";
+  #lastSummary = "";
   /**
    * Outlives a resumed failover, so that the next leader does not repeat an admin command either.
    */
   #detached: DetachedPrimary | undefined;
-  #isMoving = false;
-  #isSearched = false;
+  #inTransition = false;
+  #isSearchDone = false;
   #isStopped = false;
   /** Returns the cluster membership to the old process if the upgrade fails. */
-  #giveBack: ((why: string) => void) | undefined;
+  #rollBack: ((reason: string) => void) | undefined;
 
   /** @throws ConfigError for invalid settings */
   constructor(options: WatchdogOptions) {
@@ -175,7 +179,7 @@ export class Watchdog implements OtherPgpools {
       ...host,
       rules: () => this.#rules(),
       provesAbsence,
-      addressesOf: (name) => resolveHostQuestion({ kind: "forward_lookup", name }),
+      addressesOf: (name) => lookupHost({ kind: "forward_lookup", name }),
       listen,
       tls: tlsOf(config, options.pathOf),
       monitored: config.wd_monitoring_interfaces_list,
@@ -186,8 +190,8 @@ export class Watchdog implements OtherPgpools {
   /** Callbacks from the watchdog into this server. */
   get #pgpool(): LocalPgpool {
     return {
-      notify: (notice) => this.#notice(notice),
-      failover: (decided) => this.#decided(decided.name, decided.nodes, decided.flags),
+      notify: (notice) => this.#onNotice(notice),
+      failover: (decided) => this.#onDecision(decided.name, decided.nodes, decided.flags),
       stopPgpool: (mode) => this.#server?.process.stop(mode),
       reload: () => this.#server?.process.reload(),
       rotateLog: () => void this.#server?.process.rotateLog(),
@@ -200,18 +204,18 @@ export class Watchdog implements OtherPgpools {
         if (!this.#options.config().clear_memqcache_on_escalation) return;
         this.#server?.clients.queryCache?.clear("command");
       },
-      giveUp: () => this.#server?.giveUp(),
+      onFatal: () => this.#server?.giveUp(),
     };
   }
 
   /** Cached until the next reload. */
   #rules(): WatchdogRules {
     const config = this.#options.config();
-    if (this.#rulesFor?.config !== config) {
+    if (this.#cachedRules?.config !== config) {
       const host = { hostname: hostname(), system: systemName() };
-      this.#rulesFor = { config, rules: rulesOf(config, host) };
+      this.#cachedRules = { config, rules: rulesOf(config, host) };
     }
-    return this.#rulesFor.rules;
+    return this.#cachedRules.rules;
   }
 
   /**
@@ -219,50 +223,50 @@ export class Watchdog implements OtherPgpools {
    * `rollBack` returns it. Rejects with ConfigError if a port is in use.
    */
   async open(
-    server: ServerParts,
-    moved?: MovedPlace,
-    giveBack?: (why: string) => void,
+    server: WatchdogServerDeps,
+    handover?: WatchdogHandover,
+    rollBack?: (reason: string) => void,
   ): Promise<void> {
     this.#server = server;
-    if (moved !== undefined) {
-      this.#giveBack = giveBack;
-      await this.#leaders.adopt(moved.node.backends.status);
-      this.#told = summaryOf(server.cluster.state);
+    if (handover !== undefined) {
+      this.#rollBack = rollBack;
+      await this.#leaderSync.adopt(handover.node.backends.status);
+      this.#lastSummary = summaryOf(server.cluster.state);
     }
-    this.#showBackends(server.cluster.state);
+    this.#publishBackends(server.cluster.state);
     server.cluster.subscribe((state) => this.#stateChanged(state));
     this.#log.write(
       "LOG",
-      moved === undefined
+      handover === undefined
         ? "waiting for watchdog to initialize"
         : "going on as the watchdog node that another process was",
     );
     const start = async () => {
-      if (moved === undefined) await this.#service.start();
-      else await this.#service.goOn(moved);
+      if (handover === undefined) await this.#service.start();
+      else await this.#service.resume(handover);
     };
-    await listening(this.#rules().self.wdPort, "wd_port", start);
-    this.#showBackends(server.cluster.state);
+    await bindPort(this.#rules().self.wdPort, "wd_port", start);
+    this.#publishBackends(server.cluster.state);
   }
 
   /** The upgrade succeeded and can no longer be rolled back. */
-  keep(): void {
-    this.#giveBack = undefined;
+  commitHandover(): void {
+    this.#rollBack = undefined;
   }
 
   /** Why an upgrade is not possible now; undefined when it is. */
-  get reasonToStay(): string | undefined {
-    return this.#service.reasonToStay;
+  get upgradeBlocker(): string | undefined {
+    return this.#service.handoverBlocker;
   }
 
   /** Transfers the cluster membership to the new process of an upgrade. */
-  handOver(): MovedPlace {
+  handOver(): WatchdogHandover {
     this.#stopLifeCheck?.();
     return this.#service.handOver();
   }
 
-  async takeBack(): Promise<void> {
-    await this.#service.takeBack();
+  async reclaim(): Promise<void> {
+    await this.#service.cancelHandover();
     await this.#startLifeCheck();
   }
 
@@ -270,56 +274,56 @@ export class Watchdog implements OtherPgpools {
    * Resolves when this node is the leader, has synced the leader's backend status, or was stopped.
    */
   async joined(): Promise<void> {
-    if ((await this.#service.untilJoined()) === "over") return;
+    if ((await this.#service.waitUntilJoined()) === "over") return;
     this.#log.write("LOG", "watchdog process is initialized");
-    await this.#leaders.idle();
+    await this.#leaderSync.idle();
     await this.#startLifeCheck();
   }
 
   /** Before this call, other nodes must not interpret a missing primary as a failure. */
-  searched(): void {
-    this.#isSearched = true;
-    if (this.#server !== undefined) this.#showBackends(this.#server.cluster.state);
+  onPrimarySearchDone(): void {
+    this.#isSearchDone = true;
+    if (this.#server !== undefined) this.#publishBackends(this.#server.cluster.state);
   }
 
   /** `reason` is sent to the old process if an upgrade fails. */
-  async stop(why = "it was stopped"): Promise<void> {
+  async stop(reason = "it was stopped"): Promise<void> {
     // Reject clients waiting for a recovery, since this node will not be notified of its end.
     this.#isStopped = true;
     const { clients } = this.#server ?? {};
     if (clients?.isShut === true) clients.turnAway();
     this.#stopLifeCheck?.();
-    const giveBack = this.#giveBack;
-    this.#giveBack = undefined;
-    if (giveBack === undefined) await this.#service.stop();
-    else await this.#service.giveBack(() => giveBack(why));
+    const rollBack = this.#rollBack;
+    this.#rollBack = undefined;
+    if (rollBack === undefined) await this.#service.stop();
+    else await this.#service.handBack(() => rollBack(reason));
   }
 
   /** After `stop`: the remaining clients follow the cluster's failovers, until `close`. */
   observe(): void {
     // Most shutdowns finish at once and need no connections. The count may omit clients of other
     // processes.
-    if (this.#server?.clients.clientCount !== 0) this.#leaders.observe();
-    else setTimeout(() => this.#leaders.observe(), EMPTY_MS).unref();
+    if (this.#server?.clients.clientCount !== 0) this.#leaderSync.observe();
+    else setTimeout(() => this.#leaderSync.observe(), OBSERVE_DELAY_MS).unref();
   }
 
   async close(): Promise<void> {
-    await Promise.all([this.stop(), this.#leaders.close()]);
+    await Promise.all([this.stop(), this.#leaderSync.close()]);
   }
 
   // --- PCP ---
 
   /** One node as JSON, or all with a negative id. */
   async info(id: number): Promise<string> {
-    const answer = await this.#service.ask({ kind: "node_list", node: id });
-    return answer.kind === "node_list" ? jsonText(nodeListBody(answer.list)) : "";
+    const response = await this.#service.request({ kind: "node_list", node: id });
+    return response.kind === "node_list" ? jsonText(nodeListBody(response.list)) : "";
   }
 
   /** Resolves to whether the command was sent to the other nodes. */
   async command(name: string, args: { readonly [name: string]: string } = {}): Promise<boolean> {
     const pairs = Object.entries(args).map(([arg, value]) => ({ name: arg, value }));
     const command = { ...NO_SECRETS, name, args: pairs };
-    return (await this.#service.ask({ kind: "cluster_command", command })).kind === "ok";
+    return (await this.#service.request({ kind: "cluster_command", command })).kind === "ok";
   }
 
   // --- Online recovery ---
@@ -331,7 +335,7 @@ export class Watchdog implements OtherPgpools {
   // --- Control plane ---
 
   get isLeader(): boolean {
-    if (!this.#service.isTrueLeader) return false;
+    if (!this.#service.isConfirmedLeader) return false;
     return this.#service.view.quorum >= 0 || !this.#rules().failoverWhenQuorumExists;
   }
 
@@ -343,29 +347,29 @@ export class Watchdog implements OtherPgpools {
     return this.#service.view.isFollowing;
   }
 
-  async follow(begins: boolean): Promise<void> {
+  async notifyFollowPrimary(begins: boolean): Promise<void> {
     const LockingOperation = begins ? "acquire" : "release";
     await this.command("APPLY_LOCK_ON_STANDBY", { StandbyLockType: "1", LockingOperation });
     await this.#service.followLock(begins);
   }
 
-  async awaitOthers(): Promise<void> {
-    await awaitInformed(this.#service, this.#log);
+  async waitForPeers(): Promise<void> {
+    await awaitDetachAcks(this.#service, this.#log);
   }
 
-  async judge(request: FailoverRequest, details: RequestDetails): Promise<Verdict> {
+  async decide(request: FailoverRequest, details: RequestDetails): Promise<ClusterDecision> {
     const call = callOf(request, details);
     if (call === undefined) return "proceed";
     const key = JSON.stringify([call, needsConfirmation(call, details)]);
-    const asked = this.#asking.get(key);
-    if (asked !== undefined) return await asked;
-    const asking = this.#judge(call, details).finally(() => this.#asking.delete(key));
-    this.#asking.set(key, asking);
-    return await asking;
+    const pending = this.#pendingVotes.get(key);
+    if (pending !== undefined) return await pending;
+    const vote = this.#decide(call, details).finally(() => this.#pendingVotes.delete(key));
+    this.#pendingVotes.set(key, vote);
+    return await vote;
   }
 
-  async #judge(call: Call, details: RequestDetails): Promise<Verdict> {
-    const former = this.#server?.cluster.state.primary;
+  async #decide(call: Call, details: RequestDetails): Promise<ClusterDecision> {
+    const oldPrimary = this.#server?.cluster.state.primary;
     const since = performance.now();
     for (let tries = 0; ; tries++) {
       const result = await this.#vote(call);
@@ -375,7 +379,7 @@ export class Watchdog implements OtherPgpools {
         continue;
       }
       if (action !== "do_it")
-        this.#log.write("LOG", verdictText(call, result, details, process.pid));
+        this.#log.write("LOG", decisionMessage(call, result, details, process.pid));
       switch (action) {
         case "do_it":
           return "proceed";
@@ -383,7 +387,7 @@ export class Watchdog implements OtherPgpools {
           return "quarantine";
         case "wait":
           if (result !== "WILL_BE_DONE") return "open";
-          return await this.#awaitLeader(call, former, needsConfirmation(call, details));
+          return await this.#awaitLeader(call, oldPrimary, needsConfirmation(call, details));
         case "retry":
         case "cancelled":
         case "refused":
@@ -394,87 +398,91 @@ export class Watchdog implements OtherPgpools {
 
   async #vote(call: Call): Promise<FailoverResult> {
     const command: IpcCommand = { kind: "failover", call: { ...NO_SECRETS, ...call } };
-    const answer = await this.#service.ask(command);
-    if (answer.kind === "failover_result") return answer.result;
+    const response = await this.#service.request(command);
+    if (response.kind === "failover_result") return response.result;
     // This node has not joined yet, or the leader was lost before it responded.
     return "TRANSITION";
   }
 
   // --- Watchdog events ---
 
-  #notice(notice: Notice): void {
+  #onNotice(notice: Notice): void {
     const server = this.#server;
     if (server === undefined) return;
     const { cluster } = server;
     switch (notice) {
       case "state_changed":
-        if (this.#service.isTrueLeader) server.clients.startCold();
-        this.#leaders.sync();
+        if (this.#service.isConfirmedLeader) server.clients.startCold();
+        this.#leaderSync.sync();
         return;
       case "sync_backends":
-        this.#leaders.sync();
+        this.#leaderSync.sync();
         return;
       case "quorum_changed": {
-        if (!this.#service.isTrueLeader) return;
+        if (!this.#service.isConfirmedLeader) return;
         const { quorum, quarantined } = this.#service.view;
         for (const id of attachAfterQuorum(quorum, quarantined).nodes) {
-          void cluster.carryOut({ kind: "restore", node: nodeId(id) });
+          void cluster.execute({ kind: "restore", node: nodeId(id) });
         }
         return;
       }
       case "revote_quarantined":
-        void cluster.voteAgain();
+        void cluster.revote();
     }
   }
 
   /** Executes a failover that the cluster has agreed on. */
-  #decided(name: FailoverFunction, nodes: readonly number[], flags: number): void {
+  #onDecision(name: FailoverFunction, nodes: readonly number[], flags: number): void {
     const server = this.#server;
     if (server === undefined) return;
-    for (const request of requestsOf(name, nodes, flags)) void server.cluster.carryOut(request);
+    for (const request of requestsOf(name, nodes, flags)) void server.cluster.execute(request);
   }
 
   // --- Backends ---
 
   #stateChanged(state: ClusterState): void {
-    this.#showBackends(state);
-    const isMoving = state.ongoing !== undefined;
-    const wasMoving = this.#isMoving;
-    this.#isMoving = isMoving;
-    if (isMoving && !wasMoving) this.#indicate(true);
-    const told = summaryOf(state);
-    if (isMoving || (told === this.#told && !wasMoving)) return;
-    this.#told = told;
-    this.#indicate(false);
+    this.#publishBackends(state);
+    const inTransition = state.ongoing !== undefined;
+    const wasInTransition = this.#inTransition;
+    this.#inTransition = inTransition;
+    if (inTransition && !wasInTransition) this.#announceFailover(true);
+    const summary = summaryOf(state);
+    if (inTransition || (summary === this.#lastSummary && !wasInTransition)) return;
+    this.#lastSummary = summary;
+    this.#announceFailover(false);
   }
 
-  #showBackends(state: ClusterState): void {
+  #publishBackends(state: ClusterState): void {
     // Peers poll every second during the search, and must not use a node before it is fully
     // attached.
     const isSearching = this.#detached !== undefined && state.lostPrimary !== undefined;
     if (isSearching && state.ongoing === "failback") return;
-    this.#detached = detachmentOf(state, this.#leaders.detached ?? this.#detached);
-    this.#service.showBackends(viewOf(state, this.#isSearched, this.#detached));
+    this.#detached = detachmentOf(state, this.#leaderSync.detached ?? this.#detached);
+    this.#service.updateBackends(viewOf(state, this.#isSearchDone, this.#detached));
   }
 
   /** On the leader, notifies the other nodes of the start or end of a failover. */
-  #indicate(begins: boolean): void {
-    if (this.#service.isTrueLeader) void this.#service.ask({ kind: "failover_indication", begins });
+  #announceFailover(begins: boolean): void {
+    if (this.#service.isConfirmedLeader)
+      void this.#service.request({ kind: "failover_indication", begins });
   }
 
   /** Waits until the leader's result is visible on this node, or until the timeout. */
   async #awaitLeader(
     call: Call,
-    former: NodeId | undefined,
+    oldPrimary: NodeId | undefined,
     mustConfirm: boolean,
-  ): Promise<Verdict> {
+  ): Promise<ClusterDecision> {
     const { cluster } = this.#server ?? {};
-    const isDone = () => cluster === undefined || isCarriedOut(call, cluster.state, former);
+    const isDone = () => cluster === undefined || isApplied(call, cluster.state, oldPrimary);
     const { recovery_timeout: seconds } = this.#options.config();
-    const limitMs = mustConfirm ? seconds * 1000 : 0;
-    const { promise: late, resolve } = Promise.withResolvers<"late">();
-    const timer = setTimeout(() => resolve("late"), clampDelay(Math.max(ELSEWHERE_MS, limitMs)));
-    while (!isDone() && (await Promise.race([this.#leaders.next(), late])) !== "late");
+    const timeoutMs = mustConfirm ? seconds * 1000 : 0;
+    const { promise: timeout, resolve } = Promise.withResolvers<"late">();
+    const timer = setTimeout(
+      () => resolve("late"),
+      clampDelay(Math.max(REMOTE_FAILOVER_TIMEOUT_MS, timeoutMs)),
+    );
+    while (!isDone() && (await Promise.race([this.#leaderSync.next(), timeout])) !== "late");
     clearTimeout(timer);
     if (isDone() || !mustConfirm) return "done_elsewhere";
     const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "carried out the order";

@@ -28,9 +28,9 @@ type Common = {
   readonly indexFree?: true;
 };
 
-type BoolRow = Common & { readonly type: "bool"; readonly initial: boolean };
+type BoolParam = Common & { readonly type: "bool"; readonly initial: boolean };
 /** In Pgpool-II a `long` can be as large as 2^63-1. Here values above 2^53-1 are refused. */
-export type NumberRow = Common & {
+export type NumberParam = Common & {
   readonly type: "int" | "long" | "real";
   readonly initial: number;
   readonly min: number;
@@ -44,8 +44,8 @@ export type NumberRow = Common & {
   /** PGPOOL SHOW prints four octal digits. */
   readonly shown?: "octal";
 };
-type StringRow = Common & { readonly type: "string"; readonly initial: string };
-export type EnumRow = Common & {
+type StringParam = Common & { readonly type: "string"; readonly initial: string };
+export type EnumParam = Common & {
   readonly type: "enum";
   readonly initial: string;
   readonly values: readonly string[];
@@ -55,7 +55,7 @@ export type EnumRow = Common & {
   readonly aliases?: { readonly [spelling: string]: string };
 };
 /** Items are trimmed, and empty items are dropped. */
-export type ListRow = Common & {
+export type ListParam = Common & {
   readonly type: "list";
   readonly initial: string;
   readonly separator: "," | ";";
@@ -65,22 +65,22 @@ export type ListRow = Common & {
   readonly values?: readonly string[];
 };
 
-export type Row = BoolRow | NumberRow | StringRow | EnumRow | ListRow;
-export type Rows = { readonly [name: string]: Row };
+export type ParamDef = BoolParam | NumberParam | StringParam | EnumParam | ListParam;
+export type ParamDefs = { readonly [name: string]: ParamDef };
 
 /** Any parameter value. */
 export type Value = boolean | number | string | readonly string[];
 
 /** The value type of a parameter definition. */
-export type ValueOf<R extends Row> = R extends BoolRow
+export type ValueOf<R extends ParamDef> = R extends BoolParam
   ? boolean
-  : R extends NumberRow
+  : R extends NumberParam
     ? number
     : R extends { readonly type: "enum"; readonly values: readonly (infer V)[] }
       ? V
       : R extends { readonly type: "list"; readonly values: readonly (infer V)[] }
         ? readonly V[]
-        : R extends ListRow
+        : R extends ListParam
           ? readonly string[]
           : string;
 

@@ -1,6 +1,6 @@
 /** Every parameter, by chapter and by name. */
 
-import type { Row, Rows, ValueOf } from "./param.ts";
+import type { ParamDef, ParamDefs, ValueOf } from "./param.ts";
 import {
   backendParams,
   failoverParams,
@@ -66,7 +66,7 @@ export const chapters = [
   { feature: "lifecheck", title: "Life check", rows: lifecheckParams },
   { feature: "relcache", title: "Catalogue cache", rows: relcacheParams },
   { feature: "query_cache", title: "Query cache", rows: queryCacheParams },
-] as const satisfies readonly { feature: string; title: string; rows: Rows }[];
+] as const satisfies readonly { feature: string; title: string; rows: ParamDefs }[];
 
 export type Feature = (typeof chapters)[number]["feature"];
 
@@ -120,6 +120,6 @@ export type ParamValue<N extends ParamName> = ValueOf<Params[N]>;
 export const paramNames = Object.keys(params) as readonly ParamName[];
 
 /** Looks up a definition by its exact name, without an index. */
-export function rowOf(name: string): Row | undefined {
+export function findParam(name: string): ParamDef | undefined {
   return Object.hasOwn(params, name) ? params[name as ParamName] : undefined;
 }

@@ -1,6 +1,6 @@
 /** Backend, health check, failover, recovery and PCP parameters. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const backendParams = {
   backend_hostname: {
@@ -59,7 +59,7 @@ export const backendParams = {
     context: "reload",
     brief: "Time to connect to a backend; 0 is as long as TCP waits",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const healthCheckParams = {
   health_check_period: {
@@ -132,7 +132,7 @@ export const healthCheckParams = {
     context: "restart",
     brief: "Testing aid: believe the file backend_down_request in work_dir",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const failoverParams = {
   failover_method: {
@@ -210,7 +210,7 @@ export const failoverParams = {
     context: "reload",
     brief: "Least time between two such attachments",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const recoveryParams = {
   recovery_user: {
@@ -261,7 +261,7 @@ export const recoveryParams = {
     context: "session",
     brief: "Idle time allowed to clients in the second stage; -1 sends all away, 0 is no limit",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const pcpParams = {
   pcp_listen_addresses: {
@@ -294,4 +294,4 @@ export const pcpParams = {
     since: "0.1",
     brief: "Which pcp_node_info is served: that of Pgpool-II 4.3, or of 4.4 and later",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

@@ -1,6 +1,6 @@
 /** Logging parameters. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const loggingParams = {
   log_destination: {
@@ -153,7 +153,7 @@ export const loggingParams = {
     context: "reload",
     brief: "Program name that syslog messages carry",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const logCollectorParams = {
   logging_collector: {
@@ -212,4 +212,4 @@ export const logCollectorParams = {
     since: "4.2",
     brief: "Size at which a new log file begins; 0 is never",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

@@ -1,6 +1,6 @@
 /** HTTP and admin console parameters. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const httpParams = {
   http_port: {
@@ -27,7 +27,7 @@ export const httpParams = {
     since: "0.1",
     brief: "File with tokens, one a line, that open the HTTP port as users of pcp.conf do",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const consoleParams = {
   admin_users: {
@@ -46,4 +46,4 @@ export const consoleParams = {
     since: "0.1",
     brief: "Who may look there, and change nothing",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

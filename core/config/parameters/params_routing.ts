@@ -1,6 +1,6 @@
 /** Replication, load balancing, catalog cache and query cache parameters. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const clusteringModeParams = {
   backend_clustering_mode: {
@@ -25,7 +25,7 @@ export const clusteringModeParams = {
     since: "4.2",
     brief: "What keeps the backends in sync; decides how statements are routed",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const loadBalanceParams = {
   load_balance_mode: {
@@ -128,7 +128,7 @@ export const loadBalanceParams = {
     context: "reload",
     brief: "Choose a node for every statement, not once per session",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const trackTableMutationParams = {
   track_table_mutation_ttl_factor: {
@@ -178,7 +178,7 @@ export const trackTableMutationParams = {
     since: "4.8dev",
     brief: "Entries of the table of written tables",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const streamingCheckParams = {
   sr_check_period: {
@@ -248,7 +248,7 @@ export const streamingCheckParams = {
     since: "4.8dev",
     brief: "Seconds that replication_delay_source_cmd may take",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const nativeReplicationParams = {
   replicate_select: {
@@ -281,7 +281,7 @@ export const nativeReplicationParams = {
     context: "reload",
     brief: "Detach the backends that changed another number of rows than the majority",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const relcacheParams = {
   relcache_expire: {
@@ -328,7 +328,7 @@ export const relcacheParams = {
     context: "restart",
     brief: "Share what is known about tables between sessions",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const queryCacheParams = {
   memory_cache_enabled: {
@@ -426,4 +426,4 @@ export const queryCacheParams = {
     since: "4.2",
     brief: "Tables whose results are never kept, as patterns",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

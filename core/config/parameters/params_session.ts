@@ -1,7 +1,7 @@
 /** Connection, authentication, TLS and pooling parameters. */
 
 import { POOL_MODES } from "../pool_modes.ts";
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 /** PgBouncer's default. Returns no password for NOLOGIN roles or expired passwords. */
 export const DEFAULT_AUTH_QUERY =
@@ -118,7 +118,7 @@ export const connectionParams = {
     since: "0.3",
     brief: "Time that sent data may remain unacknowledged; 0 is the system default",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const authenticationParams = {
   enable_pool_hba: {
@@ -233,7 +233,7 @@ export const authenticationParams = {
     since: "0.1",
     brief: "auth_dbname for some databases, as app:accounts",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const sslParams = {
   ssl: {
@@ -356,7 +356,7 @@ export const sslParams = {
     secret: true,
     brief: "Command that prints the passphrase of ssl_key; %p is the prompt",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const poolingParams = {
   num_init_children: {
@@ -555,7 +555,7 @@ export const poolingParams = {
     since: "0.1",
     brief: "Idle time after which a client is sent away that keeps a shared connection; 0 is never",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const processManagementParams = {
   process_management_mode: {
@@ -590,7 +590,7 @@ export const processManagementParams = {
     since: "4.4",
     brief: "Most idle places in dynamic mode",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const filesParams = {
   pid_file_name: {
@@ -606,4 +606,4 @@ export const filesParams = {
     since: "4.7",
     brief: "Directory of pgpool_status and lock files",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

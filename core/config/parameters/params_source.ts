@@ -1,6 +1,6 @@
 /** Parameters for server discovery through Patroni or DNS. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const sourceParams = {
   cluster_source: {
@@ -78,4 +78,4 @@ export const sourceParams = {
     since: "0.1",
     brief: "Name server to ask, as ADDRESS:PORT; empty asks as this machine does",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

@@ -1,6 +1,6 @@
 /** Watchdog parameters: membership, consensus, virtual IP and life checks. */
 
-import type { Rows } from "./param.ts";
+import type { ParamDefs } from "./param.ts";
 
 export const watchdogParams = {
   use_watchdog: {
@@ -263,7 +263,7 @@ export const watchdogParams = {
     since: "0.1",
     brief: "Private key of wd_etcd_cert",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const delegateIpParams = {
   delegate_ip: {
@@ -303,7 +303,7 @@ export const delegateIpParams = {
     context: "restart",
     brief: "Command that tells the neighbours who has the address now",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;
 
 export const lifecheckParams = {
   wd_lifecheck_method: {
@@ -416,4 +416,4 @@ export const lifecheckParams = {
     secret: true,
     brief: "Password of wd_lifecheck_user; empty looks in pool_passwd",
   },
-} as const satisfies Rows;
+} as const satisfies ParamDefs;

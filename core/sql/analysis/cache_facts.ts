@@ -9,7 +9,7 @@ import {
   childNode,
   type FunctionName,
   flagField,
-  isReadable,
+  isComparableName,
   isTemporary,
   numberField,
   type RelationName,
@@ -20,9 +20,9 @@ import {
 } from "../syntax/parse_tree.ts";
 import { analyzedBy, readsOnly } from "../syntax/statement.ts";
 import { changedTables } from "./changed_tables.ts";
-import { concernsOwnFunctions } from "./redefines.ts";
-import { isHarmless } from "./session_objects.ts";
-import { findInTree, type TreeFindings, writingTags } from "./tree_findings.ts";
+import { isTempFunctionDdl } from "./redefines.ts";
+import { isReadOnlyBuiltin } from "./session_objects.ts";
+import { scanTree, type TreeScan, writingTags } from "./tree_findings.ts";
 
 /** The cached results that a statement invalidates. Each kind includes the previous ones. */
 export type Changes =
@@ -30,18 +30,18 @@ export type Changes =
   /** Results that read tables of these names, in any schema. */
   | { readonly kind: "tables"; readonly names: readonly string[] }
   /** All results of this database. `isDdl` also invalidates its catalog metadata. */
-  | { readonly kind: "database"; readonly definitions: boolean }
+  | { readonly kind: "database"; readonly isDdl: boolean }
   /** All results, since roles, privileges and databases are cluster-wide. */
   | { readonly kind: "all" };
 
-export type CacheFacts = {
+export type CacheAnalysis = {
   /**
    * Whether this is a single SELECT whose result depends only on tables, settings and privileges, as far as
    * its text shows.
    */
-  readonly mayKeep: boolean;
+  readonly isCacheable: boolean;
   /** Whether this is a single SELECT that can be cached with FORCE QUERY CACHE. */
-  readonly mayForce: boolean;
+  readonly isForceCacheable: boolean;
   /** The tables of such a SELECT, including the names of WITH queries. */
   readonly reads: readonly RelationName[];
   /** The functions that it calls, except those known to use only their arguments. */
@@ -51,56 +51,60 @@ export type CacheFacts = {
   /** What the statement changes, without the functions that a SELECT calls. */
   readonly changes: Changes;
   /** Whether the statement may change a setting, the role or the meaning of names in this session. */
-  readonly unsettles: boolean;
+  readonly mayChangeSession: boolean;
   /** For DECLARE: the changes by each FETCH from the cursor. */
-  readonly declared: Changes;
+  readonly cursorChanges: Changes;
   /** For FETCH and MOVE, which run the query of a cursor. */
   readonly fetches: boolean;
 };
 
 export const noChanges: Changes = { kind: "nothing" };
-const wholeDatabase: Changes = { kind: "database", definitions: false };
-const redefinition: Changes = { kind: "database", definitions: true };
+const wholeDatabase: Changes = { kind: "database", isDdl: false };
+const ddlChange: Changes = { kind: "database", isDdl: true };
 const everything: Changes = { kind: "all" };
 
 const none: readonly never[] = [];
 
-export const blankCacheFacts: CacheFacts = {
-  mayKeep: false,
-  mayForce: false,
+export const emptyCacheAnalysis: CacheAnalysis = {
+  isCacheable: false,
+  isForceCacheable: false,
   reads: none,
   functions: none,
   fieldNames: none,
   changes: noChanges,
-  unsettles: false,
-  declared: noChanges,
+  mayChangeSession: false,
+  cursorChanges: noChanges,
   fetches: false,
 };
 
 /** Unparsable SQL may change anything. */
-export const unknownCacheFacts: CacheFacts = {
-  ...blankCacheFacts,
+export const unknownCacheAnalysis: CacheAnalysis = {
+  ...emptyCacheAnalysis,
   changes: everything,
-  unsettles: true,
+  mayChangeSession: true,
 };
 
 /** `scan` covers the first statement. */
-export function cacheFactsOf(statements: readonly TaggedNode[], below: TreeFindings): CacheFacts {
+export function analyzeForCache(statements: readonly TaggedNode[], scan: TreeScan): CacheAnalysis {
   const [first] = statements;
-  if (first === undefined) return blankCacheFacts;
+  if (first === undefined) return emptyCacheAnalysis;
   const isOneSelect = statements.length === 1 && first.tag === "SelectStmt";
-  const isPlain = isOneSelect && readsOnly(first.node) && below.targets.length === 0;
-  const mayForce = isPlain && !below.locksRows && !below.selectsInto;
-  const functions = isOneSelect ? below.functions.filter(isNoted) : none;
+  const isReadOnly = isOneSelect && readsOnly(first.node) && scan.targets.length === 0;
+  const isForceCacheable = isReadOnly && !scan.locksRows && !scan.selectsInto;
+  const functions = isOneSelect ? scan.functions.filter(needsLookup) : none;
   return {
-    mayKeep: mayForce && below.plainTypesOnly && !below.unsteady && !callsUnsteady(functions),
-    mayForce,
-    reads: mayForce ? below.tables : none,
+    isCacheable:
+      isForceCacheable &&
+      scan.builtinTypesOnly &&
+      !scan.unstable &&
+      !callsDateConversion(functions),
+    isForceCacheable,
+    reads: isForceCacheable ? scan.tables : none,
     functions,
-    fieldNames: mayForce ? below.fieldNames : none,
-    changes: isOneSelect ? changesBySelect(first, below) : changesOfAll(statements, below),
-    unsettles: !isOneSelect && statements.some(unsettles),
-    declared: statements.reduce<Changes>(
+    fieldNames: isForceCacheable ? scan.fieldNames : none,
+    changes: isOneSelect ? changesBySelect(first, scan) : changesOfAll(statements, scan),
+    mayChangeSession: !isOneSelect && statements.some(mayChangeSession),
+    cursorChanges: statements.reduce<Changes>(
       (all, { tag, node }) =>
         tag === "DeclareCursorStmt"
           ? mergedChanges(all, changesWhenRun(anyField(node, "query")))
@@ -111,10 +115,10 @@ export function cacheFactsOf(statements: readonly TaggedNode[], below: TreeFindi
   };
 }
 
-function changesOfAll(statements: readonly TaggedNode[], below: TreeFindings): Changes {
+function changesOfAll(statements: readonly TaggedNode[], scan: TreeScan): Changes {
   let changes = noChanges;
   for (const [index, each] of statements.entries()) {
-    changes = mergedChanges(changes, changesOf(each, index === 0 ? below : findInTree(each.node)));
+    changes = mergedChanges(changes, changesOf(each, index === 0 ? scan : scanTree(each.node)));
     // Prepared statements are not resolved in a multi-statement query.
     if (statements.length > 1 && each.tag === "ExecuteStmt")
       changes = mergedChanges(changes, wholeDatabase);
@@ -127,9 +131,8 @@ export function mergedChanges(a: Changes, b: Changes): Changes {
   if (b.kind === "nothing") return a;
   if (a.kind === "all" || b.kind === "all") return everything;
   if (a.kind === "database" || b.kind === "database") {
-    const definitions =
-      (a.kind === "database" && a.definitions) || (b.kind === "database" && b.definitions);
-    return definitions ? redefinition : wholeDatabase;
+    const isDdl = (a.kind === "database" && a.isDdl) || (b.kind === "database" && b.isDdl);
+    return isDdl ? ddlChange : wholeDatabase;
   }
   const names = [...new Set([...a.names, ...b.names])];
   return names.length > MERGED_TABLES_MAX ? wholeDatabase : { kind: "tables", names };
@@ -142,47 +145,47 @@ const MERGED_TABLES_MAX = 1000;
  * The changes by a SELECT if each function that it calls may write. For modes in which pgpool does not read
  * the catalogs.
  */
-export const changesByCallsToo = ({ changes, functions }: CacheFacts): Changes =>
+export const changesIncludingCalls = ({ changes, functions }: CacheAnalysis): Changes =>
   functions.length === 0 ? changes : mergedChanges(changes, unknownWrite);
 
 /** The changes by an unknown function. */
 export const unknownWrite: Changes = wholeDatabase;
 
-function changesOf(statement: TaggedNode, below: TreeFindings): Changes {
+function changesOf(statement: TaggedNode, scan: TreeScan): Changes {
   const { tag, node } = statement;
-  if (harmless.has(tag)) return noChanges;
+  if (nonModifyingTags.has(tag)) return noChanges;
   if (tag === "SelectStmt")
-    return mergedChanges(changesBySelect(statement, below), changesByCalls(below));
+    return mergedChanges(changesBySelect(statement, scan), changesByCalls(scan));
   if (writingTags.has(tag))
-    return mergedChanges(changesByRows(statement, below), changesByCalls(below));
+    return mergedChanges(changesByRows(statement, scan), changesByCalls(scan));
   switch (tag) {
     case "ExecuteStmt": // these are the calls in its arguments
-      return changesByCalls(below);
+      return changesByCalls(scan);
     case "CopyStmt": {
-      const writes = flagField(node, "is_from") || below.targets.length > 0;
-      const calls = changesByCalls(below);
-      return writes ? mergedChanges(changesByRows(statement, below), calls) : calls;
+      const writes = flagField(node, "is_from") || scan.targets.length > 0;
+      const calls = changesByCalls(scan);
+      return writes ? mergedChanges(changesByRows(statement, scan), calls) : calls;
     }
     case "TruncateStmt":
       // TRUNCATE … CASCADE also empties the tables with foreign keys to these.
       if (textField(node, "behavior") === "DROP_CASCADE") return wholeDatabase;
-      return changesByRows(statement, below);
+      return changesByRows(statement, scan);
     case "ExplainStmt": {
       const inner = analyzedBy(node);
       return inner === undefined ? noChanges : changesWhenRun(anyField(node, "query"));
     }
     case "TransactionStmt":
-      return textField(node, "kind") === "TRANS_STMT_COMMIT_PREPARED" ? redefinition : noChanges;
+      return textField(node, "kind") === "TRANS_STMT_COMMIT_PREPARED" ? ddlChange : noChanges;
     case "CreateStmt":
     case "CreateTableAsStmt": {
-      if (!createsTemporary(tag, node)) return redefinition;
+      if (!createsTemporary(tag, node)) return ddlChange;
       const query = anyField(node, "query");
-      return query === undefined ? changesByCalls(below) : changesWhenRun(query);
+      return query === undefined ? changesByCalls(scan) : changesWhenRun(query);
     }
     case "GrantStmt":
       if (!flagField(node, "is_grant")) return everything;
       // With a new privilege for a schema, names may refer to other objects in the search path.
-      return textField(node, "objtype") === "OBJECT_SCHEMA" ? redefinition : wholeDatabase;
+      return textField(node, "objtype") === "OBJECT_SCHEMA" ? ddlChange : wholeDatabase;
     case "CommentStmt":
       return wholeDatabase;
     case "DeclareCursorStmt":
@@ -190,34 +193,34 @@ function changesOf(statement: TaggedNode, below: TreeFindings): Changes {
       if ((numberField(node, "options") & CURSOR_HOLD) === 0) return noChanges;
       return changesWhenRun(anyField(node, "query"));
     default:
-      if (concernsOwnFunctions(statement)) return noChanges;
-      return shared.has(tag) || concernsDatabase(node) ? everything : redefinition;
+      if (isTempFunctionDdl(statement)) return noChanges;
+      return clusterWideTags.has(tag) || altersSharedObject(node) ? everything : ddlChange;
   }
 }
 
 /** Without the changes by functions. */
-function changesBySelect(select: TaggedNode, below: TreeFindings): Changes {
-  if (below.selectsInto) return redefinition;
-  return below.targets.length === 0 ? noChanges : changesByRows(select, below);
+function changesBySelect(select: TaggedNode, scan: TreeScan): Changes {
+  if (scan.selectsInto) return ddlChange;
+  return scan.targets.length === 0 ? noChanges : changesByRows(select, scan);
 }
 
 /** The changes by each FETCH from a cursor, or by each EXECUTE of a prepared statement. */
 export function changesWhenRun(query: unknown): Changes {
   const statement = tagged(query);
   if (statement === undefined || statement.tag === "ExecuteStmt") return wholeDatabase;
-  return changesOf(statement, findInTree(statement.node));
+  return changesOf(statement, scanTree(statement.node));
 }
 
-function changesByRows(statement: TaggedNode, below: TreeFindings): Changes {
-  const names = changedTables([statement], below.targets);
-  if (names.length === 0 || !names.every(isReadable)) return wholeDatabase;
+function changesByRows(statement: TaggedNode, scan: TreeScan): Changes {
+  const names = changedTables([statement], scan.targets);
+  if (names.length === 0 || !names.every(isComparableName)) return wholeDatabase;
   // A direct write to a catalog may change anything.
   if (names.some((name) => name.startsWith("pg_"))) return everything;
   return { kind: "tables", names };
 }
 
-function changesByCalls({ functions }: TreeFindings): Changes {
-  return functions.some((called) => isNoted(called) && !isHarmless(called))
+function changesByCalls({ functions }: TreeScan): Changes {
+  return functions.some((called) => needsLookup(called) && !isReadOnlyBuiltin(called))
     ? wholeDatabase
     : noChanges;
 }
@@ -226,7 +229,7 @@ function changesByCalls({ functions }: TreeFindings): Changes {
  * Statements that change neither rows nor definitions nor privileges. Some run other statements, which are
  * examined elsewhere.
  */
-const harmless: ReadonlySet<string> = new Set([
+const nonModifyingTags: ReadonlySet<string> = new Set([
   ...["VariableSetStmt", "VariableShowStmt", "DeallocateStmt", "DiscardStmt", "FetchStmt"],
   ...["ListenStmt", "UnlistenStmt", "NotifyStmt", "LockStmt", "ConstraintsSetStmt"],
   ...["PrepareStmt", "CheckPointStmt", "ClosePortalStmt", "VacuumStmt", "ReindexStmt"],
@@ -237,7 +240,7 @@ const harmless: ReadonlySet<string> = new Set([
 const CURSOR_HOLD = 0x20;
 
 /** Statements about roles, privileges and databases, which concern all databases. */
-const shared: ReadonlySet<string> = new Set([
+const clusterWideTags: ReadonlySet<string> = new Set([
   ...["GrantRoleStmt", "CreateRoleStmt", "AlterRoleStmt", "AlterRoleSetStmt"],
   ...["DropRoleStmt", "DropOwnedStmt", "ReassignOwnedStmt", "AlterSystemStmt"],
   ...["CreatedbStmt", "DropdbStmt", "AlterDatabaseStmt", "AlterDatabaseSetStmt"],
@@ -245,7 +248,7 @@ const shared: ReadonlySet<string> = new Set([
 ]);
 
 /** ALTER … RENAME and OWNER TO of roles and databases. */
-function concernsDatabase(node: TreeNode): boolean {
+function altersSharedObject(node: TreeNode): boolean {
   for (const field of ["renameType", "objectType"]) {
     const type = textField(node, field);
     if (type === "OBJECT_DATABASE" || type === "OBJECT_ROLE") return true;
@@ -254,13 +257,13 @@ function concernsDatabase(node: TreeNode): boolean {
 }
 
 function createsTemporary(tag: string, node: TreeNode): boolean {
-  const holder = tag === "CreateStmt" ? node : (childNode(node, "into") ?? node);
-  const relation = childNode(holder, tag === "CreateStmt" ? "relation" : "rel");
+  const parent = tag === "CreateStmt" ? node : (childNode(node, "into") ?? node);
+  const relation = childNode(parent, tag === "CreateStmt" ? "relation" : "rel");
   return relation !== undefined && isTemporary(relation);
 }
 
 /** Whether the statement may change the role, settings or temporary objects of the session. */
-function unsettles({ tag, node }: TaggedNode): boolean {
+function mayChangeSession({ tag, node }: TaggedNode): boolean {
   switch (tag) {
     case "VariableSetStmt":
     case "DiscardStmt":
@@ -276,22 +279,22 @@ function unsettles({ tag, node }: TaggedNode): boolean {
     case "VariableShowStmt":
       return false;
     default:
-      return findInTree(node).functions.some(isNoted);
+      return scanTree(node).functions.some(needsLookup);
   }
 }
 
 /** Whether the body of a function uses only its arguments, so that the result depends only on these. */
-export const looksAtArgumentsAlone = (body: string, { mayKeep, reads, functions }: CacheFacts) =>
-  mayKeep && reads.length === 0 && functions.length === 0 && isSteadyText(body);
+export const isPureBody = (body: string, { isCacheable, reads, functions }: CacheAnalysis) =>
+  isCacheable && reads.length === 0 && functions.length === 0 && isTimeIndependentSql(body);
 
-const isNoted = ({ schema, name }: FunctionName): boolean =>
-  (schema !== undefined && schema !== "pg_catalog") || !ofArgumentsAlone.has(name);
+const needsLookup = ({ schema, name }: FunctionName): boolean =>
+  (schema !== undefined && schema !== "pg_catalog") || !pureFunctions.has(name);
 
 /**
  * Built-in functions that depend only on their arguments and on settings, which are part of the
  * cache key. A catalog lookup detects user functions with the same names.
  */
-export const ofArgumentsAlone: ReadonlySet<string> = new Set([
+export const pureFunctions: ReadonlySet<string> = new Set([
   ...["count", "sum", "avg", "min", "max", "array_agg", "string_agg", "bool_and", "bool_or"],
   ...["every", "stddev", "variance", "stddev_pop", "stddev_samp", "var_pop", "var_samp"],
   ...["row_number", "rank", "dense_rank", "percent_rank", "cume_dist", "ntile", "lag", "lead"],
@@ -323,7 +326,7 @@ const conversions: ReadonlySet<string> = new Set([
   ...["date", "time", "timestamp", "timestamptz", "timetz", "daterange", "tsrange", "tstzrange"],
   ...["datemultirange", "tsmultirange", "tstzmultirange", "abstime"],
 ]);
-const callsUnsteady = (functions: readonly FunctionName[]): boolean =>
+const callsDateConversion = (functions: readonly FunctionName[]): boolean =>
   functions.some(({ name }) => conversions.has(name));
 
 /** Words in a constant that PostgreSQL may read as the current time or date. */
@@ -332,23 +335,23 @@ const clockWords = /(?<![a-z])(?:now|today|tomorrow|yesterday)(?![a-z])/i;
  * Escapes and continued literals can hide such a word. A long comment after a quote also matches,
  * to avoid quadratic time.
  */
-const hidden = /\\|u&['"]|'(?:\s|--[^\n]{0,99}\n)*(?:(?<!')'|--[^\n]{100})/i;
+const obscuredLiteral = /\\|u&['"]|'(?:\s|--[^\n]{0,99}\n)*(?:(?<!')'|--[^\n]{100})/i;
 
 /** A text without these characters has only numeric constants. */
 const quotes = /'|\$\D/;
 
 /** Whether no constant in this statement may mean the current time or date, as 'today' does. */
-export const isSteadyText = (sql: string): boolean =>
-  !quotes.test(sql) || !(clockWords.test(sql) || hidden.test(sql));
+export const isTimeIndependentSql = (sql: string): boolean =>
+  !quotes.test(sql) || !(clockWords.test(sql) || obscuredLiteral.test(sql));
 
 /** The same for values of parameters. */
-export const isSteadyValue = (text: string): boolean => !clockWords.test(text);
+export const isTimeIndependentValue = (text: string): boolean => !clockWords.test(text);
 
 /** Whether the statement may have a constant that is a string. */
 export const mayHaveStrings = (sql: string): boolean => quotes.test(sql);
 
 /** Whether this reported parameter affects how PostgreSQL parses string literals. */
-export const concernsConstants = (parameter: string): boolean =>
+export const affectsLiterals = (parameter: string): boolean =>
   /^(?:TimeZone|DateStyle|IntervalStyle|standard_conforming_strings)$/.test(parameter);
 
 export type CacheHint = "force" | "no" | "none";

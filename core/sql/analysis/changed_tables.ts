@@ -17,18 +17,18 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { analyzedBy } from "../syntax/statement.ts";
-import { findInTree, writingTags } from "./tree_findings.ts";
+import { scanTree, writingTags } from "./tree_findings.ts";
 
 export const noTables: readonly string[] = [];
 
 /** `scannedTargets` are those of the first statement, if already computed. */
 export function changedTables(
   statements: readonly TaggedNode[],
-  below?: readonly RelationName[],
+  scannedTargets?: readonly RelationName[],
 ): readonly string[] {
   let names: Set<string> | undefined;
   for (const [index, { tag, node }] of statements.entries()) {
-    const targets = index === 0 && below !== undefined ? below : undefined;
+    const targets = index === 0 && scannedTargets !== undefined ? scannedTargets : undefined;
     for (const name of changedBy(tag, node, targets)) {
       names ??= new Set();
       names.add(name);
@@ -40,13 +40,14 @@ export function changedTables(
 function changedBy(
   tag: string,
   node: TreeNode,
-  below: readonly RelationName[] | undefined,
+  scannedTargets: readonly RelationName[] | undefined,
 ): readonly string[] {
-  if (writingTags.has(tag)) return [...nameOf(node, "relation"), ...targetsBelow(node, below)];
+  if (writingTags.has(tag))
+    return [...nameOf(node, "relation"), ...nestedTargets(node, scannedTargets)];
   switch (tag) {
     case "SelectStmt": {
       const into = childNode(node, "intoClause");
-      return [...(into ? nameOf(into, "rel") : noTables), ...targetsBelow(node, below)];
+      return [...(into ? nameOf(into, "rel") : noTables), ...nestedTargets(node, scannedTargets)];
     }
     case "CreateTableAsStmt": {
       const into = childNode(node, "into");
@@ -55,14 +56,14 @@ function changedBy(
     case "CopyStmt":
       return anyField(node, "is_from") === true
         ? nameOf(node, "relation")
-        : targetsBelow(node, below);
+        : nestedTargets(node, scannedTargets);
     case "TruncateStmt":
       return childList(node, "relations").flatMap(namesOfRangeVar);
     case "DropStmt":
       return droppedNames(node);
     case "ExplainStmt": {
       const inner = analyzedBy(node);
-      return inner === undefined ? noTables : changedBy(inner.tag, inner.node, below);
+      return inner === undefined ? noTables : changedBy(inner.tag, inner.node, scannedTargets);
     }
     case "RenameStmt":
       return [...nameOf(node, "relation"), ...renamed(node)];
@@ -77,11 +78,11 @@ function changedBy(
   }
 }
 
-function targetsBelow(
+function nestedTargets(
   node: TreeNode,
-  below: readonly RelationName[] | undefined,
+  scannedTargets: readonly RelationName[] | undefined,
 ): readonly string[] {
-  const targets = below ?? findInTree(node).targets;
+  const targets = scannedTargets ?? scanTree(node).targets;
   return targets.length === 0 ? noTables : targets.map(({ name }) => name);
 }
 

@@ -4,7 +4,7 @@
 
 import { anyField, type TaggedNode, tagged } from "../syntax/parse_tree.ts";
 import { type Statement, writesInWith } from "../syntax/statement.ts";
-import type { TreeFindings } from "./tree_findings.ts";
+import type { TreeScan } from "./tree_findings.ts";
 
 /**
  * The nodes that a statement of this kind may go to, before any setting is looked at. `both` is the
@@ -36,23 +36,19 @@ export type KindReason =
   | "prepared_statement"
   | "pgpool_command";
 
-type Decided = { readonly destination: Destination; readonly reason: KindReason };
-const toPrimary = (reason: KindReason): Decided => ({ destination: "primary", reason });
-const toBoth = (reason: KindReason): Decided => ({ destination: "both", reason });
-const toEither: Decided = { destination: "either", reason: "read" };
+type Decision = { readonly destination: Destination; readonly reason: KindReason };
+const toPrimary = (reason: KindReason): Decision => ({ destination: "primary", reason });
+const toBoth = (reason: KindReason): Decision => ({ destination: "both", reason });
+const toEither: Decision = { destination: "either", reason: "read" };
 
-export function destinationOf(
-  first: TaggedNode,
-  statement: Statement,
-  below: TreeFindings,
-): Decided {
+export function destinationOf(first: TaggedNode, statement: Statement, scan: TreeScan): Decision {
   switch (statement.kind) {
     case "select":
     case "prepare":
-      return preparableDestination(statement, first, below);
+      return preparableDestination(statement, first, scan);
     case "copy":
       if (statement.fromClient || !statement.reads) return toPrimary("copy_in");
-      return below.locksRows ? toPrimary("row_lock") : toEither;
+      return scan.locksRows ? toPrimary("row_lock") : toEither;
     case "show":
     case "empty":
       return toEither;
@@ -88,23 +84,19 @@ export function destinationOf(
   }
 }
 
-function preparableDestination(
-  statement: Statement,
-  first: TaggedNode,
-  below: TreeFindings,
-): Decided {
+function preparableDestination(statement: Statement, first: TaggedNode, scan: TreeScan): Decision {
   const query =
     statement.kind === "prepare"
       ? tagged(anyField(first.node, "query"))
       : { tag: first.tag, node: first.node };
   if (query?.tag !== "SelectStmt") return toPrimary("write");
-  if (below.locksRows) return toPrimary("row_lock");
-  if (below.selectsInto) return toPrimary("select_into");
+  if (scan.locksRows) return toPrimary("row_lock");
+  if (scan.selectsInto) return toPrimary("select_into");
   if (writesInWith(query.node)) return toPrimary("writing_with");
   return toEither;
 }
 
-function otherDestination(first: TaggedNode): Decided {
+function otherDestination(first: TaggedNode): Decision {
   switch (first.tag) {
     case "LockStmt": {
       // 1 is ACCESS SHARE, 2 ROW SHARE: a standby grants these too. Routing decides whether it needs them.

@@ -2,7 +2,13 @@
  * Detects statements that may take an ACCESS EXCLUSIVE lock, the only lock that standbys replay. A
  * standby read in the same transaction would block forever.
  */
-import { anyField, childNode, codeOf, flagField, type TaggedNode } from "../syntax/parse_tree.ts";
+import {
+  anyField,
+  childNode,
+  doBlockCode,
+  flagField,
+  type TaggedNode,
+} from "../syntax/parse_tree.ts";
 
 const ACCESS_EXCLUSIVE = 8;
 
@@ -22,7 +28,7 @@ export function locksExclusively({ tag, node }: TaggedNode): boolean {
     case "ViewStmt":
       return flagField(node, "replace");
     case "DoStmt":
-      return codeOf(node).some((code) => lockingCode.test(code));
+      return doBlockCode(node).some((code) => lockingCode.test(code));
     default:
       return lockingTag.test(tag);
   }

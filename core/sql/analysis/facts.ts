@@ -1,7 +1,7 @@
 /** Builds a `StatementAnalysis` from a parse tree. */
 
 import {
-  absent,
+  emptyNode,
   qualifiedName,
   type RawStatement,
   type RelationName,
@@ -13,57 +13,62 @@ import { type PgpoolCommand, pgpoolCommandOf } from "../syntax/pgpool_command.ts
 import {
   readsOnly,
   type Statement,
-  serializedBy,
+  serializableScope,
   statementOf,
   type TransactionControl,
 } from "../syntax/statement.ts";
-import { blankCacheFacts, cacheFactsOf, unknownCacheFacts } from "./cache_facts.ts";
+import { analyzeForCache, emptyCacheAnalysis, unknownCacheAnalysis } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
 import { locksExclusively } from "./exclusive_locks.ts";
-import { holding, holdingFacts, settingsIn } from "./holdings.ts";
-import { keptConnectionFacts, nothingKept } from "./kept_connections.ts";
+import { analyzeStateFlags, stateFlag, unparsedSettingFlags } from "./holdings.ts";
+import { analyzePoolEffects, noPoolEffects } from "./kept_connections.ts";
 import {
-  addedBy,
-  concernsSession,
-  functionsRun,
+  addedStateOf,
+  changesOnlySession,
+  doBlockMentionsRole,
+  doBlockSetsSession,
   isResetAll,
-  leavesOf,
-  namesRoleInCode,
-  outlastsTransaction,
-  setsHereBy,
-  setsLastingByBlock,
+  nodeSettingScopeOf,
+  outlivesTransaction,
+  stateLevelOf,
+  userFunctionsOf,
 } from "./left_in_session.ts";
-import { plainKindOf } from "./plain_kind.ts";
-import { isPlain, isPlainRead } from "./plain_statements.ts";
+import { fastPathKindOf } from "./plain_kind.ts";
+import { isStateless, isStatelessRead } from "./plain_statements.ts";
 import { executedBy, namesOf, preparesOf } from "./prepared_facts.ts";
 import { READ_ALWAYS, readBitsByText, readBitsOf } from "./read_bits.ts";
-import { type Redefines, redefinedBy, worseOf } from "./redefines.ts";
-import { nothingReplicated, replicatedFacts } from "./replicated_facts.ts";
-import { asksSession, needsPrimary, reachesUnnamed, readsLastNumber } from "./session_objects.ts";
+import { type DdlScope, ddlScopeOf, widerScope } from "./redefines.ts";
+import { analyzeForReplication, emptyReplicationAnalysis } from "./replicated_facts.ts";
+import {
+  indirectTempAccess,
+  needsPrimary,
+  readsCurrval,
+  readsSessionState,
+} from "./session_objects.ts";
 import { settingChangesOf } from "./setting_changes.ts";
 import { settingStatementsOf } from "./setting_statements.ts";
-import type { StatementCounter, StatementFacts } from "./statement_facts.ts";
-import { inBlock } from "./transaction_block.ts";
-import { endOf, isChained, undoesPart } from "./transaction_end.ts";
-import { findInTree, pidToFollow, type SetsHere, writingTags } from "./tree_findings.ts";
+import type { StatementAnalysis, StatementCounter } from "./statement_facts.ts";
+import { blockBehavior } from "./transaction_block.ts";
+import { isChained, isRollbackTo, transactionEndOf } from "./transaction_end.ts";
+import { type NodeSettingScope, routingPid, scanTree, writingTags } from "./tree_findings.ts";
 import {
   callsSetConfig,
-  namesRole,
-  seemsToKeepObjects,
-  seemsToSet,
-  seemsToUseSavepoints,
+  mayCreateSessionObjects,
+  maySet,
+  mayUseSavepoints,
+  mentionsRole,
 } from "./unparsed_texts.ts";
 
 export type { FunctionName, RelationName } from "../syntax/parse_tree.ts";
 export type { PgpoolCommand } from "../syntax/pgpool_command.ts";
 export type { Statement, TransactionControl } from "../syntax/statement.ts";
-export type { CacheFacts, Changes } from "./cache_facts.ts";
+export type { CacheAnalysis, Changes } from "./cache_facts.ts";
 export type { Destination, KindReason } from "./destination.ts";
-export type { Leaves } from "./left_in_session.ts";
-export type { Redefines } from "./redefines.ts";
-export type { StatementCounter, StatementFacts } from "./statement_facts.ts";
-export type { SetsHere } from "./tree_findings.ts";
+export type { SessionStateLevel } from "./left_in_session.ts";
+export type { DdlScope } from "./redefines.ts";
+export type { StatementAnalysis, StatementCounter } from "./statement_facts.ts";
+export type { NodeSettingScope } from "./tree_findings.ts";
 
 /** The result of the parser. */
 export type ParseOutcome =
@@ -76,38 +81,48 @@ export type ParseOutcome =
  * `sql` must be the parsed string if the analysis quotes it (PREPARE). Its first byte must match
  * the original query, because it decides whether a SELECT is a read.
  */
-export function factsOf(sql: string, outcome: ParseOutcome): StatementFacts {
-  if (sql === "") return emptyFacts(sql);
+export function analyzeSql(sql: string, outcome: ParseOutcome): StatementAnalysis {
+  if (sql === "") return emptyAnalysis(sql);
   const command = pgpoolCommandOf(sql);
-  if (command !== undefined) return pgpoolFacts(command);
+  if (command !== undefined) return analyzePgpoolCommand(command);
   // A server of another version may accept what this grammar refuses.
   if (outcome.kind === "error") {
-    const sets = seemsToSet(sql);
-    const holdings = { takes: sets ? settingsIn(sql) : holding.nothing, releases: holding.nothing };
-    return { ...unparsable("unparsable", false), setsHere: setsIf(sets), holdings };
+    const sets = maySet(sql);
+    const stateFlags = {
+      acquires: sets ? unparsedSettingFlags(sql) : stateFlag.nothing,
+      releases: stateFlag.nothing,
+    };
+    return {
+      ...unparsable("unparsable", false),
+      nodeSettingScope: settingScopeIf(sets),
+      stateFlags,
+    };
   }
   if (outcome.kind === "not_analysed") {
-    const write = outcome.multiStatement ? undefined : writeByBeginning(sql);
-    const facts = write ?? unparsable("not_analysed", outcome.multiStatement);
-    const sets = write === undefined ? seemsToSet(sql) : callsSetConfig(sql);
-    const leaves = sets || seemsToKeepObjects(sql) ? "state" : "nothing";
-    const savepointsWithin = facts.multiStatement && seemsToUseSavepoints(sql) ? "some" : "none";
-    const setting = { setsHere: setsIf(sets), hidesRole: sets && namesRole(sql) };
-    const takes = leaves === "state" ? holding.other : holding.nothing;
-    const holdings = { takes, releases: holding.nothing };
-    return { ...facts, ...setting, isAnalysed: false, leaves, holdings, savepointsWithin };
+    const write = outcome.multiStatement ? undefined : analyzeWritePrefix(sql);
+    const analysis = write ?? unparsable("not_analysed", outcome.multiStatement);
+    const sets = write === undefined ? maySet(sql) : callsSetConfig(sql);
+    const stateLevel = sets || mayCreateSessionObjects(sql) ? "state" : "nothing";
+    const savepointsWithin = analysis.multiStatement && mayUseSavepoints(sql) ? "some" : "none";
+    const setting = {
+      nodeSettingScope: settingScopeIf(sets),
+      mayChangeRole: sets && mentionsRole(sql),
+    };
+    const acquires = stateLevel === "state" ? stateFlag.other : stateFlag.nothing;
+    const stateFlags = { acquires, releases: stateFlag.nothing };
+    return { ...analysis, ...setting, isAnalysed: false, stateLevel, stateFlags, savepointsWithin };
   }
   const statements = statementsOf(outcome.tree);
   const first = statements[0];
-  if (first === undefined) return emptyFacts(sql);
-  return parsedFacts(sql, first, statements);
+  if (first === undefined) return emptyAnalysis(sql);
+  return analyzeStatements(sql, first, statements);
 }
 
-const setsIf = (sets: boolean): SetsHere => (sets ? "session" : "nothing");
+const settingScopeIf = (sets: boolean): NodeSettingScope => (sets ? "session" : "nothing");
 
 const none: readonly never[] = [];
 
-const blank: StatementFacts = {
+const baseAnalysis: StatementAnalysis = {
   statement: { kind: "empty" },
   destination: "either",
   reason: "read",
@@ -125,56 +140,59 @@ const blank: StatementFacts = {
   writtenTables: none,
   changedTables: noTables,
   signalledPid: undefined,
-  redefines: "nothing",
-  leaves: "nothing",
-  leavesOnlyLocal: false,
-  adds: "anything",
-  holdings: { takes: holding.nothing, releases: holding.nothing },
+  ddlScope: "nothing",
+  stateLevel: "nothing",
+  hasOnlyLocalState: false,
+  addedState: "anything",
+  stateFlags: { acquires: stateFlag.nothing, releases: stateFlag.nothing },
   prepares: none,
   deallocates: none,
   deallocatesAfter: none,
   executesFirst: none,
   changesFirst: none,
-  reachesUnnamed: "nothing",
-  asksSession: false,
-  readsLastNumber: false,
+  indirectTempAccess: "nothing",
+  readsSessionState: false,
+  readsCurrval: false,
   needsPrimary: false,
   executes: undefined,
   lastParameter: 0,
   cursor: undefined,
   controls: none,
   serializes: "nothing",
-  endsWithin: false,
-  endsAfter: 0,
-  undoesFirst: false,
-  closesWithin: false,
+  containsTransactionEnd: false,
+  firstEndIndex: 0,
+  firstEndIsRollback: false,
+  containsClose: false,
   savepointsWithin: "none",
-  copiesWithin: false,
+  containsCopy: false,
   laterWrites: false,
-  setsHere: "nothing",
-  hidesRole: false,
-  setsByBlock: false,
+  nodeSettingScope: "nothing",
+  mayChangeRole: false,
+  setsInDoBlock: false,
   locksExclusively: false,
-  runs: none,
-  ...nothingReplicated,
-  kept: nothingKept,
-  cache: blankCacheFacts,
-  inBlock: "idle",
-  isPlain: false,
-  isPlainRead: false,
-  plainKind: "other",
+  userFunctions: none,
+  ...emptyReplicationAnalysis,
+  poolEffects: noPoolEffects,
+  cache: emptyCacheAnalysis,
+  blockBehavior: "idle",
+  isStateless: false,
+  isStatelessRead: false,
+  fastPathKind: "other",
 };
 
 /**
  * For a query with only whitespace, `;` or comments. Routed like a constant SELECT; the client gets
  * EmptyQueryResponse.
  */
-const emptyFacts = (sql: string): StatementFacts => ({ ...blank, readBits: readBitsByText(sql) });
+const emptyAnalysis = (sql: string): StatementAnalysis => ({
+  ...baseAnalysis,
+  readBits: readBitsByText(sql),
+});
 
 /** In the extended protocol the command may reach the primary, which reports a syntax error. */
-function pgpoolFacts(command: PgpoolCommand): StatementFacts {
+function analyzePgpoolCommand(command: PgpoolCommand): StatementAnalysis {
   return {
-    ...blank,
+    ...baseAnalysis,
     statement: { kind: "pgpool", command },
     destination: "primary",
     reason: "pgpool_command",
@@ -183,37 +201,37 @@ function pgpoolFacts(command: PgpoolCommand): StatementFacts {
 }
 
 /** Unparsable SQL may do anything, so it goes to the primary and invalidates the relation cache. */
-function unparsable(reason: KindReason, multiStatement: boolean): StatementFacts {
+function unparsable(reason: KindReason, multiStatement: boolean): StatementAnalysis {
   return {
-    ...blank,
+    ...baseAnalysis,
     statement: { kind: "unparsable" },
-    inBlock: "refused",
+    blockBehavior: "refused",
     destination: "primary",
     reason,
     readBits: 0,
     multiStatement,
-    redefines: "catalog",
+    ddlScope: "catalog",
     laterWrites: multiStatement,
     locksExclusively: true,
-    cache: unknownCacheFacts,
+    cache: unknownCacheAnalysis,
   };
 }
 
-const named = '("(?:[^"]|"")+"|[\\w$\\x80-\\uffff]+)';
+const identifier = '("(?:[^"]|"")+"|[\\w$\\x80-\\uffff]+)';
 const writePattern = new RegExp(
-  `^(?:\\s|--\\n|/\\*\\*/)*(insert\\s+into|update|delete\\s+from)\\s+(?:only\\s+)?(?:${named}\\s*\\.\\s*)?${named}\\s`,
+  `^(?:\\s|--\\n|/\\*\\*/)*(insert\\s+into|update|delete\\s+from)\\s+(?:only\\s+)?(?:${identifier}\\s*\\.\\s*)?${identifier}\\s`,
   "i",
 );
 const writeVerbs = { i: "insert", u: "update", d: "delete" } as const;
 
 /** Analyzes a single long INSERT, UPDATE or DELETE from its prefix. */
-function writeByBeginning(sql: string): StatementFacts | undefined {
+function analyzeWritePrefix(sql: string): StatementAnalysis | undefined {
   const [, words, schema, name] = writePattern.exec(sql.slice(0, 500)) ?? [];
   if (words === undefined || name === undefined) return undefined;
   const verb = writeVerbs[words.charAt(0).toLowerCase() as keyof typeof writeVerbs];
   const table = qualifiedName(schema === undefined ? undefined : unquoted(schema), unquoted(name));
   return {
-    ...blank,
+    ...baseAnalysis,
     statement: { kind: "write", verb },
     destination: "primary",
     reason: "write",
@@ -222,27 +240,27 @@ function writeByBeginning(sql: string): StatementFacts | undefined {
     lastParameter: undefined,
     writtenTables: [table],
     changedTables: [table.name],
-    inBlock: "refused",
-    cache: unknownCacheFacts,
+    blockBehavior: "refused",
+    cache: unknownCacheAnalysis,
   };
 }
 
 const unquoted = (name: string): string =>
   name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name.toLowerCase();
 
-function parsedFacts(
+function analyzeStatements(
   sql: string,
   first: RawStatement,
   all: readonly RawStatement[],
-): StatementFacts {
+): StatementAnalysis {
   const statement = statementOf(first);
-  const below = findInTree(first.node);
-  const { destination, reason } = destinationOf(first, statement, below);
+  const scan = scanTree(first.node);
+  const { destination, reason } = destinationOf(first, statement, scan);
   const readBits = readBitsOf(sql, first, statement);
-  const examined = examinedFunctions(first, statement);
+  const examined = functionsAffectRouting(first, statement);
   const onlySettings = all.length > 1 && areOnlySettings(all, statement);
-  const setsHere = onlySettings ? "nothing" : setsHereBy(all, below);
-  const facts = {
+  const nodeSettingScope = onlySettings ? "nothing" : nodeSettingScopeOf(all, scan);
+  const analysis = {
     statement,
     destination,
     reason,
@@ -251,56 +269,63 @@ function parsedFacts(
     isAnalysed: true,
     onlySettings,
     resetsAll: onlySettings && all.some(isResetAll),
-    settingChanges: settingChangesOf(all, below),
+    settingChanges: settingChangesOf(all, scan),
     settingStatements: settingStatementsOf(sql, all, onlySettings),
     counter: counterOf(first.tag),
-    readTables: readTablesOf(first, below.tables, readBits),
-    maybeTemporary: readBits !== 0 ? below.tables : none,
-    calledFunctions: examined ? below.functions : none,
-    writtenTables: writtenTablesOf(first, below.tables, readBits),
-    changedTables: changedTables(all, below.targets),
-    signalledPid: first.tag === "SelectStmt" ? pidToFollow(below) : undefined,
-    redefines: all.reduce<Redefines>((worst, each) => worseOf(worst, redefinedBy(each)), "nothing"),
-    leaves: onlySettings ? "settings" : leavesOf(all, all.length === 1),
-    leavesOnlyLocal: setsHere === "transaction" && !all.some(outlastsTransaction),
-    adds: addedBy(all, below),
-    holdings: holdingFacts(all, onlySettings),
+    readTables: readTablesOf(first, scan.tables, readBits),
+    maybeTemporary: readBits !== 0 ? scan.tables : none,
+    calledFunctions: examined ? scan.functions : none,
+    writtenTables: writtenTablesOf(first, scan.tables, readBits),
+    changedTables: changedTables(all, scan.targets),
+    signalledPid: first.tag === "SelectStmt" ? routingPid(scan) : undefined,
+    ddlScope: all.reduce<DdlScope>((worst, each) => widerScope(worst, ddlScopeOf(each)), "nothing"),
+    stateLevel: onlySettings ? "settings" : stateLevelOf(all, all.length === 1),
+    hasOnlyLocalState: nodeSettingScope === "transaction" && !all.some(outlivesTransaction),
+    addedState: addedStateOf(all, scan),
+    stateFlags: analyzeStateFlags(all, onlySettings),
     prepares: preparesOf(sql, all),
     ...namesOf(all),
-    reachesUnnamed:
+    indirectTempAccess:
       readBits === 0 && statement.kind !== "execute"
         ? "nothing"
-        : reachesUnnamed(below.functions, below.plainTypesOnly),
-    asksSession: asksSession(statement, below),
-    readsLastNumber: readsLastNumber(all, below),
-    needsPrimary: needsPrimary(statement, below),
+        : indirectTempAccess(scan.functions, scan.builtinTypesOnly),
+    readsSessionState: readsSessionState(statement, scan),
+    readsCurrval: readsCurrval(all, scan),
+    needsPrimary: needsPrimary(statement, scan),
     executes: executedBy(first),
-    lastParameter: analyzedTags.has(first.tag) ? below.lastParameter : 0,
+    lastParameter: analyzedTags.has(first.tag) ? scan.lastParameter : 0,
     cursor:
       all.length === 1 && cursorTags.has(first.tag)
         ? textField(first.node, "portalname")
         : undefined,
     controls: all.some(isControl) ? all.flatMap(controlOf) : none,
-    serializes: serializedBy(all.length > 1 ? all.map((each) => statementOf(each)) : [statement]),
-    endsWithin: all.length > 1 && all.some(isEnd),
-    endsAfter: Math.max(0, all.findIndex(isEnd)),
-    undoesFirst: all.length > 1 && endOf(statementOf(all.find(isEnd) ?? first)) === "rollback",
-    closesWithin: all.length > 1 && all.some(closesSome),
+    serializes: serializableScope(
+      all.length > 1 ? all.map((each) => statementOf(each)) : [statement],
+    ),
+    containsTransactionEnd: all.length > 1 && all.some(isEnd),
+    firstEndIndex: Math.max(0, all.findIndex(isEnd)),
+    firstEndIsRollback:
+      all.length > 1 && transactionEndOf(statementOf(all.find(isEnd) ?? first)) === "rollback",
+    containsClose: all.length > 1 && all.some(mayClosePortals),
     savepointsWithin: savepointsIn(all),
-    copiesWithin: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
+    containsCopy: all.length > 1 && all.some(({ tag }) => tag === "CopyStmt"),
     laterWrites: all.some((each) => each !== first && mayWrite(each)),
-    setsHere,
-    hidesRole: setsHere === "session" && all.some(namesRoleInCode),
-    setsByBlock: all.some(setsLastingByBlock),
+    nodeSettingScope,
+    mayChangeRole: nodeSettingScope === "session" && all.some(doBlockMentionsRole),
+    setsInDoBlock: all.some(doBlockSetsSession),
     locksExclusively: all.some(locksExclusively),
-    runs: onlySettings ? none : functionsRun(all, below),
-    ...replicatedFacts(all, below),
-    kept: keptConnectionFacts(all),
-    cache: cacheFactsOf(all, below),
-    inBlock: inBlock(all),
+    userFunctions: onlySettings ? none : userFunctionsOf(all, scan),
+    ...analyzeForReplication(all, scan),
+    poolEffects: analyzePoolEffects(all),
+    cache: analyzeForCache(all, scan),
+    blockBehavior: blockBehavior(all),
   };
-  const known = { ...facts, isPlain: isPlain(facts), isPlainRead: isPlainRead(facts, READ_ALWAYS) };
-  return { ...known, plainKind: plainKindOf(known) };
+  const classified = {
+    ...analysis,
+    isStateless: isStateless(analysis),
+    isStatelessRead: isStatelessRead(analysis, READ_ALWAYS),
+  };
+  return { ...classified, fastPathKind: fastPathKindOf(classified) };
 }
 
 /**
@@ -320,7 +345,7 @@ function readTablesOf(
  * Whether the functions of a statement decide on load balancing. This includes COPY: Pgpool-II ignores its
  * functions, and the standby refuses the statement.
  */
-function examinedFunctions(first: TaggedNode, statement: Statement): boolean {
+function functionsAffectRouting(first: TaggedNode, statement: Statement): boolean {
   if (first.tag === "SelectStmt" || statement.kind === "prepare") return true;
   if (statement.kind === "execute" || executedBy(first)?.creates === false) return true;
   if (statement.kind === "copy") return statement.toClient;
@@ -381,8 +406,8 @@ function counterOf(tag: string): StatementCounter {
 function mayWrite(raw: TaggedNode): boolean {
   if (raw.tag === "TransactionStmt" || raw.tag === "VariableShowStmt") return false;
   if (raw.tag !== "SelectStmt") return true;
-  const below = findInTree(raw.node);
-  return below.functions.length > 0 || below.locksRows || !readsOnly(raw.node);
+  const scan = scanTree(raw.node);
+  return scan.functions.length > 0 || scan.locksRows || !readsOnly(raw.node);
 }
 
 /** Statements that PostgreSQL analyzes at Parse rather than at execution. */
@@ -399,13 +424,13 @@ const cursorTags: ReadonlySet<string> = new Set([
 
 /** psqlODBC queries the isolation level after its SETs. */
 function areOnlySettings(all: readonly TaggedNode[], first: Statement): boolean {
-  const isRollback = endOf(first) === "rollback" && !isChained(first);
-  const { tag, node = absent } = all.at(-1) ?? {};
-  const asksLevel =
+  const isRollback = transactionEndOf(first) === "rollback" && !isChained(first);
+  const { tag, node = emptyNode } = all.at(-1) ?? {};
+  const showsIsolation =
     tag === "VariableShowStmt" && textField(node, "name") === "transaction_isolation";
-  const settings = all.slice(isRollback ? 1 : 0, asksLevel ? -1 : undefined);
-  if (asksLevel && settings.some((each) => each.tag !== "VariableSetStmt")) return false;
-  return settings.length > 0 && settings.every(concernsSession);
+  const settings = all.slice(isRollback ? 1 : 0, showsIsolation ? -1 : undefined);
+  if (showsIsolation && settings.some((each) => each.tag !== "VariableSetStmt")) return false;
+  return settings.length > 0 && settings.every(changesOnlySession);
 }
 
 const isControl = ({ tag }: TaggedNode): boolean => tag === "TransactionStmt";
@@ -415,15 +440,15 @@ function controlOf(raw: TaggedNode): readonly TransactionControl[] {
   return statement.kind === "transaction" ? [statement.control] : none;
 }
 
-const isEnd = (raw: TaggedNode): boolean => endOf(statementOf(raw)) !== "none";
+const isEnd = (raw: TaggedNode): boolean => transactionEndOf(statementOf(raw)) !== "none";
 
-function savepointsIn(all: readonly TaggedNode[]): StatementFacts["savepointsWithin"] {
-  if (all.length === 1 || !all.some(concernsSavepoint)) return "none";
-  return all.every(concernsSavepoint) ? "all" : "some";
+function savepointsIn(all: readonly TaggedNode[]): StatementAnalysis["savepointsWithin"] {
+  if (all.length === 1 || !all.some(isSavepointCommand)) return "none";
+  return all.every(isSavepointCommand) ? "all" : "some";
 }
 
-const concernsSavepoint = ({ tag, node }: TaggedNode): boolean =>
+const isSavepointCommand = ({ tag, node }: TaggedNode): boolean =>
   tag === "TransactionStmt" && textField(node, "savepoint_name") !== "";
 
-const closesSome = (raw: TaggedNode): boolean =>
-  raw.tag === "ClosePortalStmt" || undoesPart(statementOf(raw));
+const mayClosePortals = (raw: TaggedNode): boolean =>
+  raw.tag === "ClosePortalStmt" || isRollbackTo(statementOf(raw));

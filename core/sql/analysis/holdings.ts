@@ -3,10 +3,10 @@
  * only if none of it is lost.
  */
 import {
-  absent,
   anyField,
   childList,
   childNode,
+  emptyNode,
   functionOf,
   isTemporary,
   type TaggedNode,
@@ -14,26 +14,26 @@ import {
   textField,
   unwrap,
 } from "../syntax/parse_tree.ts";
-import { redefinedBy } from "./redefines.ts";
+import { ddlScopeOf } from "./redefines.ts";
 import { areOnlyJit, changesOfSet, survivesResetAll } from "./setting_changes.ts";
-import { findInTree, type SettingChange } from "./tree_findings.ts";
-import { namesRole } from "./unparsed_texts.ts";
+import { type SettingChange, scanTree } from "./tree_findings.ts";
+import { mentionsRole } from "./unparsed_texts.ts";
 
 /** A bitmask of `stateFlag` values. */
-export type Holdings = number;
+export type SessionStateFlags = number;
 
-export const holding = {
+export const stateFlag = {
   nothing: 0,
   /** Settings that all nodes have, and that RESET ALL resets. */
   settings: 1 << 0,
   /** SET ROLE on all nodes. */
   role: 1 << 1,
   /** Further settings of all nodes that may survive RESET ALL. */
-  lastingSettings: 1 << 2,
+  persistentSettings: 1 << 2,
   /** Settings that only one node has, and that RESET ALL resets. */
-  settingsOfOne: 1 << 3,
+  nodeSettings: 1 << 3,
   /** Settings that only one node has, and that may survive RESET ALL. */
-  lastingOfOne: 1 << 4,
+  persistentNodeSettings: 1 << 4,
   advisoryLocks: 1 << 5,
   channels: 1 << 6,
   heldCursors: 1 << 7,
@@ -46,86 +46,95 @@ export const holding = {
   localTables: 1 << 11,
 } as const;
 
-export const onAllNodes: Holdings = holding.settings | holding.role | holding.lastingSettings;
-const endsWithTransaction: Holdings = holding.localSettings | holding.localTables;
+export const onAllNodes: SessionStateFlags =
+  stateFlag.settings | stateFlag.role | stateFlag.persistentSettings;
+const endsWithTransaction: SessionStateFlags = stateFlag.localSettings | stateFlag.localTables;
 
-export type HoldingFacts = {
+export type StateFlagChanges = {
   /** State that may outlive the transaction, even after partial execution. */
-  readonly takes: Holdings;
+  readonly acquires: SessionStateFlags;
   /** State released once the whole query commits. */
-  readonly releases: Holdings;
+  readonly releases: SessionStateFlags;
 };
 
 /** `onlySettings`: this multi-statement query runs on all nodes. */
-export function holdingFacts(all: readonly TaggedNode[], onlySettings: boolean): HoldingFacts {
-  const everywhere = onlySettings || all.length === 1;
-  let [takes, releases] = [0, 0];
+export function analyzeStateFlags(
+  all: readonly TaggedNode[],
+  onlySettings: boolean,
+): StateFlagChanges {
+  const runsOnAllNodes = onlySettings || all.length === 1;
+  let [acquires, releases] = [0, 0];
   for (const raw of all) {
-    let taken: Holdings;
-    if (raw.tag === "VariableSetStmt") taken = takenBySettings(changesOfSet(raw), everywhere);
-    else if (onlySettings) taken = takenBySettings(findInTree(raw.node).configured, true);
-    else taken = takenOnOneNode(raw);
-    if (taken === holding.settingsOfOne && setsOnlyJit(raw)) continue;
-    takes |= taken & ~endsWithTransaction;
-    if (everywhere) releases = (releases | releasedBy(raw)) & ~taken;
+    let acquired: SessionStateFlags;
+    if (raw.tag === "VariableSetStmt")
+      acquired = acquiredBySettings(changesOfSet(raw), runsOnAllNodes);
+    else if (onlySettings) acquired = acquiredBySettings(scanTree(raw.node).setConfigCalls, true);
+    else acquired = acquiredOnOneNode(raw);
+    if (acquired === stateFlag.nodeSettings && setsOnlyJit(raw)) continue;
+    acquires |= acquired & ~endsWithTransaction;
+    if (runsOnAllNodes) releases = (releases | releasedBy(raw)) & ~acquired;
   }
-  return { takes, releases };
+  return { acquires, releases };
 }
 
 const setsOnlyJit = ({ tag, node }: TaggedNode): boolean =>
-  tag === "SelectStmt" && areOnlyJit(findInTree(node).configured);
+  tag === "SelectStmt" && areOnlyJit(scanTree(node).setConfigCalls);
 
-function takenBySettings(changes: readonly SettingChange[], everywhere: boolean): Holdings {
-  const takenBy = (change: SettingChange): Holdings => {
+function acquiredBySettings(
+  changes: readonly SettingChange[],
+  runsOnAllNodes: boolean,
+): SessionStateFlags {
+  const acquiredBy = (change: SettingChange): SessionStateFlags => {
     const { name, to, isLocal } = change;
-    if (isLocal) return holding.localSettings;
+    if (isLocal) return stateFlag.localSettings;
     const survives = survivesResetAll(change);
-    if (!everywhere) return survives ? holding.lastingOfOne : holding.settingsOfOne;
-    if (to === "reset") return holding.nothing;
-    if (name === "role") return holding.role;
-    return survives ? holding.lastingSettings : holding.settings;
+    if (!runsOnAllNodes)
+      return survives ? stateFlag.persistentNodeSettings : stateFlag.nodeSettings;
+    if (to === "reset") return stateFlag.nothing;
+    if (name === "role") return stateFlag.role;
+    return survives ? stateFlag.persistentSettings : stateFlag.settings;
   };
-  return changes.reduce((sum, change) => sum | takenBy(change), 0);
+  return changes.reduce((flags, change) => flags | acquiredBy(change), 0);
 }
 
 /** For unparsed SQL that appears to change settings. */
-export const settingsIn = (text: string): Holdings =>
-  namesRole(text) ? holding.lastingOfOne : holding.settingsOfOne;
+export const unparsedSettingFlags = (text: string): SessionStateFlags =>
+  mentionsRole(text) ? stateFlag.persistentNodeSettings : stateFlag.nodeSettings;
 
 /** State that a statement other than SET acquires on the server that runs it. */
-export function takenOnOneNode(raw: TaggedNode): Holdings {
+export function acquiredOnOneNode(raw: TaggedNode): SessionStateFlags {
   const { tag, node } = raw;
   switch (tag) {
     case "ListenStmt":
-      return holding.channels;
+      return stateFlag.channels;
     case "LoadStmt":
-      return holding.other;
+      return stateFlag.other;
     case "DeclareCursorStmt":
-      return takenByCalls(node) | (isHeld(node) ? holding.heldCursors : holding.nothing);
+      return acquiredByCalls(node) | (isWithHold(node) ? stateFlag.heldCursors : stateFlag.nothing);
     case "CreateSeqStmt":
-      return takenByRelation(childNode(node, "sequence"));
+      return acquiredByRelation(childNode(node, "sequence"));
     case "SelectStmt": {
-      const into = childNode(node, "intoClause") ?? absent;
-      return takenByCalls(node) | takenByRelation(childNode(into, "rel"));
+      const into = childNode(node, "intoClause") ?? emptyNode;
+      return acquiredByCalls(node) | acquiredByRelation(childNode(into, "rel"));
     }
     case "CallStmt":
-      return takenByCalls(node);
+      return acquiredByCalls(node);
     case "PrepareStmt": {
       // Each EXECUTE repeats the calls, even after the state was released.
-      const taken = takenByCalls(node);
-      return (taken & ~endsWithTransaction) === 0 ? taken : holding.other;
+      const acquired = acquiredByCalls(node);
+      return (acquired & ~endsWithTransaction) === 0 ? acquired : stateFlag.other;
     }
     case "DiscardStmt":
-      return holding.nothing;
+      return stateFlag.nothing;
     case "CreateFunctionStmt":
     case "DropStmt":
       // Clients that create a pg_temp function, such as Sequelize, drop it immediately.
-      return holding.nothing;
+      return stateFlag.nothing;
     default: {
-      if (setsByUpdate(raw)) return holding.lastingOfOne;
-      if (redefinedBy(raw) !== "temporary") return takenByCalls(node);
-      const created = dropsOnCommit(node) ? holding.localTables : holding.temporaryObjects;
-      return takenByCalls(node) | created;
+      if (updatesPgSettings(raw)) return stateFlag.persistentNodeSettings;
+      if (ddlScopeOf(raw) !== "temporary") return acquiredByCalls(node);
+      const created = dropsOnCommit(node) ? stateFlag.localTables : stateFlag.temporaryObjects;
+      return acquiredByCalls(node) | created;
     }
   }
 }
@@ -135,18 +144,18 @@ export const lockingFunctions: ReadonlySet<string> = new Set([
   ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
 ]);
 
-function takenByCalls(node: TreeNode): Holdings {
-  const { functions, configured } = findInTree(node);
-  let taken = takenBySettings(configured, false);
+function acquiredByCalls(node: TreeNode): SessionStateFlags {
+  const { functions, setConfigCalls } = scanTree(node);
+  let acquired = acquiredBySettings(setConfigCalls, false);
   for (const { name } of functions) {
-    if (lockingFunctions.has(name)) taken |= holding.advisoryLocks;
-    else if (name === "setseed") taken |= holding.other;
+    if (lockingFunctions.has(name)) acquired |= stateFlag.advisoryLocks;
+    else if (name === "setseed") acquired |= stateFlag.other;
   }
-  return taken;
+  return acquired;
 }
 
-const takenByRelation = (relation = absent): Holdings =>
-  isTemporary(relation) ? holding.temporaryObjects : holding.nothing;
+const acquiredByRelation = (relation = emptyNode): SessionStateFlags =>
+  isTemporary(relation) ? stateFlag.temporaryObjects : stateFlag.nothing;
 
 function dropsOnCommit(create: TreeNode): boolean {
   const into = childNode(create, "into");
@@ -157,38 +166,39 @@ function dropsOnCommit(create: TreeNode): boolean {
 /** CURSOR_OPT_HOLD of PostgreSQL's parse tree: the cursor outlives its transaction. */
 const CURSOR_OPT_HOLD = 0x20;
 
-export function isHeld(declare: TreeNode): boolean {
+export function isWithHold(declare: TreeNode): boolean {
   const options = anyField(declare, "options");
   return typeof options === "number" && (options & CURSOR_OPT_HOLD) !== 0;
 }
 
 /** An UPDATE of the view pg_settings changes settings of the session. */
-export const setsByUpdate = ({ tag, node }: TaggedNode): boolean =>
+export const updatesPgSettings = ({ tag, node }: TaggedNode): boolean =>
   tag === "UpdateStmt" && textField(childNode(node, "relation") ?? {}, "relname") === "pg_settings";
 
 /**
  * Only release-all statements count, since individual locks, channels and tables are not tracked.
  */
-function releasedBy(raw: TaggedNode): Holdings {
+function releasedBy(raw: TaggedNode): SessionStateFlags {
   const { tag, node } = raw;
   switch (tag) {
     case "VariableSetStmt": {
       const resets = changesOfSet(raw).filter(({ to, isLocal }) => to === "reset" && !isLocal);
-      if (resets.some(({ name }) => name === "")) return holding.settings | holding.settingsOfOne;
-      return resets.some(({ name }) => name === "role") ? holding.role : holding.nothing;
+      if (resets.some(({ name }) => name === ""))
+        return stateFlag.settings | stateFlag.nodeSettings;
+      return resets.some(({ name }) => name === "role") ? stateFlag.role : stateFlag.nothing;
     }
     case "UnlistenStmt":
-      return textField(node, "conditionname") === "" ? holding.channels : holding.nothing;
+      return textField(node, "conditionname") === "" ? stateFlag.channels : stateFlag.nothing;
     case "ClosePortalStmt":
-      return textField(node, "portalname") === "" ? holding.heldCursors : holding.nothing;
+      return textField(node, "portalname") === "" ? stateFlag.heldCursors : stateFlag.nothing;
     case "DiscardStmt":
       return textField(node, "target") === "DISCARD_TEMP"
-        ? holding.temporaryObjects
-        : holding.nothing;
+        ? stateFlag.temporaryObjects
+        : stateFlag.nothing;
     case "SelectStmt":
-      return unlocksAll(node) ? holding.advisoryLocks : holding.nothing;
+      return unlocksAll(node) ? stateFlag.advisoryLocks : stateFlag.nothing;
     default:
-      return holding.nothing;
+      return stateFlag.nothing;
   }
 }
 
@@ -197,7 +207,7 @@ const bareSelectFields: ReadonlySet<string> = new Set(["targetList", "limitOptio
 
 function unlocksAll(select: TreeNode): boolean {
   const [target, ...others] = childList(select, "targetList");
-  const call = unwrap(anyField(unwrap(target, "ResTarget") ?? absent, "val"), "FuncCall");
+  const call = unwrap(anyField(unwrap(target, "ResTarget") ?? emptyNode, "val"), "FuncCall");
   const { name, schema = "pg_catalog" } = functionOf(call) ?? {};
   if (name !== "pg_advisory_unlock_all" || schema !== "pg_catalog") return false;
   return others.length === 0 && Object.keys(select).every((field) => bareSelectFields.has(field));

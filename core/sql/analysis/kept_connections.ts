@@ -11,24 +11,24 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 
-export type KeptConnectionFacts = {
+export type PoolEffects = {
   /** The databases to which no other client may be connected while the statement runs. */
   readonly vacates: readonly string[];
   /** The statement may change who can log in, or how. */
   readonly altersRoles: boolean;
 };
 
-export const nothingKept: KeptConnectionFacts = { vacates: [], altersRoles: false };
+export const noPoolEffects: PoolEffects = { vacates: [], altersRoles: false };
 
-export function keptConnectionFacts(statements: readonly TaggedNode[]): KeptConnectionFacts {
+export function analyzePoolEffects(statements: readonly TaggedNode[]): PoolEffects {
   // PostgreSQL rejects the others in a multi-statement query.
   const allowed = statements.filter(({ tag }) => statements.length === 1 || tag === "RenameStmt");
-  const vacates = allowed.flatMap((statement) => vacatedBy(statement) ?? []);
+  const vacates = allowed.flatMap((statement) => exclusiveDatabaseOf(statement) ?? []);
   const altersRoles = statements.some(altersRole);
-  return vacates.length === 0 && !altersRoles ? nothingKept : { vacates, altersRoles };
+  return vacates.length === 0 && !altersRoles ? noPoolEffects : { vacates, altersRoles };
 }
 
-function vacatedBy(statement: TaggedNode): string | undefined {
+function exclusiveDatabaseOf(statement: TaggedNode): string | undefined {
   switch (statement.tag) {
     case "DropdbStmt":
       return textField(statement.node, "dbname");

@@ -5,7 +5,7 @@
 
 import {
   childNode,
-  codeOf,
+  doBlockCode,
   type FunctionName,
   qualifiedName,
   type TaggedNode,
@@ -15,41 +15,41 @@ import {
 import { statementOf } from "../syntax/statement.ts";
 import { destinationOf } from "./destination.ts";
 import {
-  type Holdings,
-  holding,
+  acquiredOnOneNode,
   lockingFunctions,
   onAllNodes,
-  setsByUpdate,
-  takenOnOneNode,
+  type SessionStateFlags,
+  stateFlag,
+  updatesPgSettings,
 } from "./holdings.ts";
-import { calledInCode, mayBeCode } from "./session_objects.ts";
+import { calledInCode, possibleUserFunctions } from "./session_objects.ts";
 import { isLocalSet } from "./setting_changes.ts";
-import { findInTree, type SetsHere, type TreeFindings, writingTags } from "./tree_findings.ts";
-import { namesRole, setsInCode, setsLastingInCode } from "./unparsed_texts.ts";
+import { type NodeSettingScope, scanTree, type TreeScan, writingTags } from "./tree_findings.ts";
+import { mentionsRole, setsInCode, setsSessionInCode } from "./unparsed_texts.ts";
 
 /**
  * Session state that a statement creates: none, settings applied on all nodes, or single-server
  * state such as a temporary table. Excludes effects of user functions.
  */
-export type Leaves = "nothing" | "settings" | "state";
+export type SessionStateLevel = "nothing" | "settings" | "state";
 
 /** Whether the statement changes only the session, in the same way on a standby. */
-export function concernsSession(raw: TaggedNode): boolean {
+export function changesOnlySession(raw: TaggedNode): boolean {
   switch (raw.tag) {
     case "VariableSetStmt":
-      return destinationOf(raw, statementOf(raw), findInTree(raw.node)).destination === "both";
+      return destinationOf(raw, statementOf(raw), scanTree(raw.node)).destination === "both";
     case "DiscardStmt":
     case "UnlistenStmt":
       return true;
     case "ClosePortalStmt":
       return textField(raw.node, "portalname") === ""; // only CLOSE ALL: a single cursor is on one node
     case "SelectStmt": {
-      const { functions, tables, targets, locksRows, selectsInto, configured } = findInTree(
+      const { functions, tables, targets, locksRows, selectsInto, setConfigCalls } = scanTree(
         raw.node,
       );
       if (locksRows || selectsInto || targets.length > 0) return false;
       // A standby runs no statement while `serializable` is the default.
-      if (configured.some(({ name }) => name === "default_transaction_isolation")) return false;
+      if (setConfigCalls.some(({ name }) => name === "default_transaction_isolation")) return false;
       return (
         functions.some(({ name }) => settingFunctions.has(name)) &&
         functions.every(({ name }) => settingFunctions.has(name) || readsSettings.has(name)) &&
@@ -75,7 +75,7 @@ export function isResetAll({ tag, node }: TaggedNode): boolean {
  * Upper bound on the state that a query adds, excluding code that it calls: named settings, those
  * plus advisory locks, or anything.
  */
-export type Adds = "named_settings" | "locks" | "anything";
+export type AddedState = "named_settings" | "locks" | "anything";
 
 const addingNoObjects: ReadonlySet<string> = new Set([
   ...["VariableSetStmt", "VariableShowStmt", "TransactionStmt", "SelectStmt", ...writingTags],
@@ -83,76 +83,79 @@ const addingNoObjects: ReadonlySet<string> = new Set([
 ]);
 
 /** `scan` covers the first statement. */
-export function addedBy(all: readonly TaggedNode[], below: TreeFindings): Adds {
-  let adds: Adds = "named_settings";
+export function addedStateOf(all: readonly TaggedNode[], scan: TreeScan): AddedState {
+  let addedState: AddedState = "named_settings";
   for (const raw of all) {
-    if (!addingNoObjects.has(raw.tag) || setsByUpdate(raw)) return "anything";
-    const { functions, selectsInto } = raw === all[0] ? below : findInTree(raw.node);
+    if (!addingNoObjects.has(raw.tag) || updatesPgSettings(raw)) return "anything";
+    const { functions, selectsInto } = raw === all[0] ? scan : scanTree(raw.node);
     if (selectsInto || functions.some(({ name }) => name === "setseed")) return "anything";
-    if (functions.some(({ name }) => lockingFunctions.has(name))) adds = "locks";
+    if (functions.some(({ name }) => lockingFunctions.has(name))) addedState = "locks";
   }
-  return adds;
+  return addedState;
 }
 
-export function leavesOf(all: readonly TaggedNode[], everywhere: boolean): Leaves {
-  let leaves: Leaves = "nothing";
+export function stateLevelOf(
+  all: readonly TaggedNode[],
+  runsOnAllNodes: boolean,
+): SessionStateLevel {
+  let stateLevel: SessionStateLevel = "nothing";
   for (const raw of all) {
-    if (takenOnOneNode(raw) !== holding.nothing) return "state";
-    if (raw.tag === "VariableSetStmt" && !isLocalSet(raw.node)) leaves = "settings";
+    if (acquiredOnOneNode(raw) !== stateFlag.nothing) return "state";
+    if (raw.tag === "VariableSetStmt" && !isLocalSet(raw.node)) stateLevel = "settings";
   }
-  return leaves === "nothing" || everywhere ? leaves : "state";
+  return stateLevel === "nothing" || runsOnAllNodes ? stateLevel : "state";
 }
 
-export function leavesOfHoldings(held: Holdings): Leaves {
-  if (held === holding.nothing) return "nothing";
-  return (held & ~onAllNodes) === 0 ? "settings" : "state";
+export function stateLevelOfFlags(flags: SessionStateFlags): SessionStateLevel {
+  if (flags === stateFlag.nothing) return "nothing";
+  return (flags & ~onAllNodes) === 0 ? "settings" : "state";
 }
 
 /** Whether the statement creates state other than a transaction-local set_config(). */
-export const outlastsTransaction = (raw: TaggedNode): boolean =>
-  (takenOnOneNode(raw) & ~holding.localSettings) !== 0;
+export const outlivesTransaction = (raw: TaggedNode): boolean =>
+  (acquiredOnOneNode(raw) & ~stateFlag.localSettings) !== 0;
 
-export function setsHereBy(all: readonly TaggedNode[], below: TreeFindings): SetsHere {
-  if (all.some(setsByUpdate)) return "session";
-  if (all.length === 1 && all[0]?.tag !== "DoStmt") return below.sets;
-  let sets: SetsHere = "nothing";
+export function nodeSettingScopeOf(all: readonly TaggedNode[], scan: TreeScan): NodeSettingScope {
+  if (all.some(updatesPgSettings)) return "session";
+  if (all.length === 1 && all[0]?.tag !== "DoStmt") return scan.settingScope;
+  let scope: NodeSettingScope = "nothing";
   for (const { tag, node } of all) {
-    const found = setsBy(tag, node);
+    const found = settingScopeOf(tag, node);
     if (found === "session") return found;
-    if (found === "transaction") sets = found;
+    if (found === "transaction") scope = found;
   }
-  return sets;
+  return scope;
 }
 
-function setsBy(tag: TaggedNode["tag"], node: TreeNode): SetsHere {
-  if (tag === "DoStmt" && codeOf(node).some(setsInCode)) return "session";
-  if (tag !== "VariableSetStmt") return findInTree(node).sets;
+function settingScopeOf(tag: TaggedNode["tag"], node: TreeNode): NodeSettingScope {
+  if (tag === "DoStmt" && doBlockCode(node).some(setsInCode)) return "session";
+  if (tag !== "VariableSetStmt") return scanTree(node).settingScope;
   return isLocalSet(node) ? "transaction" : "session";
 }
 
-export function functionsRun(
+export function userFunctionsOf(
   all: readonly TaggedNode[],
-  below: TreeFindings,
+  scan: TreeScan,
 ): readonly FunctionName[] {
   const [only] = all;
   if (all.length === 1 && only?.tag !== "CallStmt" && only?.tag !== "DoStmt") {
-    return below.functions.length === 0 ? below.functions : mayBeCode(below.functions);
+    return scan.functions.length === 0 ? scan.functions : possibleUserFunctions(scan.functions);
   }
-  return all.flatMap(functionsRunBy);
+  return all.flatMap(userFunctionsIn);
 }
 
-export function functionsRunBy({ tag, node }: TaggedNode): readonly FunctionName[] {
+export function userFunctionsIn({ tag, node }: TaggedNode): readonly FunctionName[] {
   if (tag === "DoStmt") {
-    const names = codeOf(node).flatMap(calledInCode);
-    return mayBeCode(names.map((name) => qualifiedName(undefined, name)));
+    const names = doBlockCode(node).flatMap(calledInCode);
+    return possibleUserFunctions(names.map((name) => qualifiedName(undefined, name)));
   }
   // The call has no tag in this tree.
   const call = tag === "CallStmt" ? { FuncCall: childNode(node, "funccall") } : node;
-  return mayBeCode(findInTree(call).functions);
+  return possibleUserFunctions(scanTree(call).functions);
 }
 
-export const setsLastingByBlock = ({ tag, node }: TaggedNode): boolean =>
-  tag === "DoStmt" && codeOf(node).some(setsLastingInCode);
+export const doBlockSetsSession = ({ tag, node }: TaggedNode): boolean =>
+  tag === "DoStmt" && doBlockCode(node).some(setsSessionInCode);
 
-export const namesRoleInCode = ({ tag, node }: TaggedNode): boolean =>
-  tag === "DoStmt" && codeOf(node).some(namesRole);
+export const doBlockMentionsRole = ({ tag, node }: TaggedNode): boolean =>
+  tag === "DoStmt" && doBlockCode(node).some(mentionsRole);

@@ -29,7 +29,7 @@ export const showsServerState = (name: string): boolean =>
   name.startsWith("pg_stat_get_") || functionsOfSystemViews.has(name);
 
 /** Functions that use session state: locks, settings, snapshots or sequence values. */
-export const keepingFunctions: ReadonlySet<string> = new Set([
+export const statefulFunctions: ReadonlySet<string> = new Set([
   ...["pg_advisory_lock", "pg_advisory_lock_shared", "pg_advisory_unlock"],
   ...["pg_advisory_unlock_shared", "pg_advisory_unlock_all", "pg_try_advisory_lock"],
   ...["pg_try_advisory_lock_shared", "pg_advisory_xact_lock", "pg_advisory_xact_lock_shared"],
@@ -38,18 +38,19 @@ export const keepingFunctions: ReadonlySet<string> = new Set([
 ]);
 
 /** These create backend state that pgpool cannot query and DISCARD ALL does not reset. */
-export const lastingFunctions: readonly string[] = [
+export const pinningFunctions: readonly string[] = [
   ...["dblink_connect", "dblink_connect_u", "pg_backup_start", "pg_start_backup"],
   ...["pg_replication_origin_session_setup"],
   ...["pg_create_physical_replication_slot", "pg_create_logical_replication_slot"], // the slot may be temporary
   ...["pg_copy_physical_replication_slot", "pg_copy_logical_replication_slot"],
 ];
 
-export const lastingAmong = (called: readonly { readonly name: string }[]): string | undefined =>
-  called.find(({ name }) => lastingFunctions.includes(name))?.name;
+export const findPinningFunction = (
+  called: readonly { readonly name: string }[],
+): string | undefined => called.find(({ name }) => pinningFunctions.includes(name))?.name;
 
 /** Volatile functions that can run on any server and have no effect on it. */
-export const aimlessFunctions: ReadonlySet<string> = new Set([
+export const sideEffectFreeFunctions: ReadonlySet<string> = new Set([
   ...["random", "random_normal", "clock_timestamp", "timeofday", "gen_random_uuid", "uuidv4"],
   ...["uuidv7", "pg_sleep", "pg_sleep_for", "pg_sleep_until", "current_query", "array_sample"],
   ...["array_shuffle", "pg_database_size", "pg_indexes_size", "pg_relation_size", "pg_table_size"],
@@ -71,8 +72,8 @@ const monitoringFunctions: ReadonlySet<string> = new Set([
 /** Whether the function of this name changes no table. For others the catalog is read. */
 export const changesNoTable = (name: string): boolean =>
   monitoringFunctions.has(name) ||
-  aimlessFunctions.has(name) ||
-  keepingFunctions.has(name) ||
+  sideEffectFreeFunctions.has(name) ||
+  statefulFunctions.has(name) ||
   primaryFunctions.has(name);
 
 /** Volatile functions that run SQL from an argument, or write to the catalogs. */

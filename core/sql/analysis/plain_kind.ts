@@ -1,20 +1,24 @@
 /** Recognises the most frequent statements for native replication (proxy/session/replication/fast_path/plain_statements.ts). */
 import type { Statement } from "../syntax/statement.ts";
-import { endOf, isBegin, isChained } from "./transaction_end.ts";
+import { isBegin, isChained, transactionEndOf } from "./transaction_end.ts";
 
 /** `other`: the statement may need more than to be sent. */
-export type PlainKind = "read" | "write" | "begin" | "commit" | "other";
+export type FastPathKind = "read" | "write" | "begin" | "commit" | "other";
 
-type Telling = {
+type AnalysisFields = {
   readonly statement: Statement;
   readonly multiStatement: boolean;
-  readonly isPlainRead: boolean;
+  readonly isStatelessRead: boolean;
 };
 
-export function plainKindOf({ statement, multiStatement, isPlainRead }: Telling): PlainKind {
-  if (isPlainRead) return "read";
+export function fastPathKindOf({
+  statement,
+  multiStatement,
+  isStatelessRead,
+}: AnalysisFields): FastPathKind {
+  if (isStatelessRead) return "read";
   if (multiStatement) return "other";
   if (statement.kind === "write") return "write";
   if (isBegin(statement)) return "begin";
-  return endOf(statement) === "commit" && !isChained(statement) ? "commit" : "other";
+  return transactionEndOf(statement) === "commit" && !isChained(statement) ? "commit" : "other";
 }

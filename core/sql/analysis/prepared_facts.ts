@@ -3,7 +3,7 @@ import { asDecoded } from "../../wire/encodings.ts";
 import { decodeText } from "../../wire/text.ts";
 import {
   anyField,
-  codeOf,
+  doBlockCode,
   type RawStatement,
   type RelationName,
   type TaggedNode,
@@ -12,21 +12,21 @@ import {
 } from "../syntax/parse_tree.ts";
 import { type Changes, changesWhenRun } from "./cache_facts.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
-import { functionsRunBy } from "./left_in_session.ts";
+import { userFunctionsIn } from "./left_in_session.ts";
 import { writtenBy } from "./replicated_facts.ts";
 
 const none: readonly never[] = [];
 
 /** One PREPARE. `sql` is used to prepare it on another node. */
-export type PreparedFacts = {
+export type PrepareAnalysis = {
   readonly name: string;
   readonly sql: string;
-  /** As `StatementFacts.changedTables`, of each EXECUTE. */
+  /** As `StatementAnalysis.changedTables`, of each EXECUTE. */
   readonly changedTables: readonly string[];
-  /** Both as in `StatementFacts`, for each EXECUTE. */
+  /** Both as in `StatementAnalysis`, for each EXECUTE. */
   readonly fills: readonly RelationName[];
   readonly inserts: readonly RelationName[];
-  /** As `CacheFacts.changes`, of each EXECUTE. */
+  /** As `CacheAnalysis.changes`, of each EXECUTE. */
   readonly changes: Changes;
   /** The number of completed statements once it has run. */
   readonly after: number;
@@ -77,7 +77,7 @@ function changedFirst(all: readonly RawStatement[]): readonly string[] {
   for (const each of all) {
     if (changesNames(each)) names.push(textField(each.node, "name"));
     // The functions of a PREPARE count, as a later statement may execute it.
-    if (functionsRunBy(each).length > 0) break;
+    if (userFunctionsIn(each).length > 0) break;
   }
   return names;
 }
@@ -87,11 +87,11 @@ function namesExecutedBy(raw: RawStatement): Iterable<string> {
   if (raw.tag === "ExecuteStmt") return [textField(raw.node, "name")];
   const executed = executedBy(raw);
   if (executed !== undefined) return [executed.name];
-  const code = raw.tag === "DoStmt" ? codeOf(raw.node).join(" ") : "";
+  const code = raw.tag === "DoStmt" ? doBlockCode(raw.node).join(" ") : "";
   return /\bexecute\b/i.test(code) ? namesIn(code) : none;
 }
 
-export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PreparedFacts[] {
+export function preparesOf(sql: string, all: readonly RawStatement[]): readonly PrepareAnalysis[] {
   if (!all.some((raw) => raw.tag === "PrepareStmt")) return none;
   // Offsets of the parser count bytes of UTF-8, not characters.
   const bytes = new TextEncoder().encode(sql);
@@ -101,7 +101,7 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
     byte = offset;
     return index;
   };
-  return all.flatMap((raw, place) => {
+  return all.flatMap((raw, position) => {
     if (raw.tag !== "PrepareStmt") return [];
     const end = raw.length === 0 ? bytes.length : raw.offset + raw.length;
     // Slice the string, since `bytes` has U+FFFD for invalid UTF-8.
@@ -116,24 +116,24 @@ export function preparesOf(sql: string, all: readonly RawStatement[]): readonly 
       changedTables: changed,
       ...writtenBy(query),
       changes,
-      after: place + 1,
+      after: position + 1,
     };
   });
 }
 
 type NameChanges = {
-  readonly prepares: readonly PreparedFacts[];
+  readonly prepares: readonly PrepareAnalysis[];
   readonly deallocates: readonly string[];
   readonly deallocatesAfter: readonly number[];
 };
 
 /** Statements prepared and not deallocated after the first `completed` statements. */
-export function leftPrepared(
+export function stillPrepared(
   { prepares, deallocates, deallocatesAfter }: NameChanges,
   completed = Number.POSITIVE_INFINITY,
-): readonly PreparedFacts[] {
+): readonly PrepareAnalysis[] {
   if (prepares.length === 0) return prepares;
-  const isRemoved = ({ name, after }: PreparedFacts) =>
+  const isRemoved = ({ name, after }: PrepareAnalysis) =>
     deallocatesAfter.some(
       (later, i) =>
         later >= after && later <= completed && [name, ""].includes(deallocates[i] ?? ""),

@@ -4,12 +4,12 @@
  */
 
 import { statementRanges } from "../syntax/query_string.ts";
-import { TokenText } from "../syntax/tokens.ts";
-import type { StatementFacts } from "./facts.ts";
+import { TokenizedSql } from "../syntax/tokens.ts";
+import type { StatementAnalysis } from "./facts.ts";
 import { mayUseDefaults } from "./replicated_facts.ts";
-import { snapshotPlace } from "./snapshot_place.ts";
+import { snapshotTarget } from "./snapshot_place.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
-import { endOf, isBegin, isChained } from "./transaction_end.ts";
+import { isBegin, isChained, transactionEndOf } from "./transaction_end.ts";
 
 export type QueryPart = {
   /** Indexes in the query string. */
@@ -22,7 +22,7 @@ export type QueryPart = {
 export type PartsContext = {
   /** The transaction status before the string. */
   readonly status: "I" | "T" | "E";
-  factsOf(sql: string): StatementFacts;
+  analyze(sql: string): StatementAnalysis;
 };
 
 /** PostgreSQL parses a whole string first, so these settings must not change how its later statements are read. */
@@ -35,17 +35,18 @@ const lexerSettings =
  * locks before the other nodes run it, and another client's write could overtake it there.
  */
 export function needsParts(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
   status: PartsContext["status"],
 ): boolean {
-  if (!facts.multiStatement || facts.onlySettings || facts.inBlock !== "refused") return false;
+  if (!analysis.multiStatement || analysis.onlySettings || analysis.blockBehavior !== "refused")
+    return false;
   if (lexerSettings.test(sql)) return false;
-  if (facts.endsWithin)
-    return status !== "I" || facts.laterWrites || facts.statement.kind !== "transaction";
-  if (mayOutdateColumns(facts)) return true;
-  const { tellsTime, fills, inserts, executed } = facts;
-  return status !== "T" && (tellsTime || fills.length + inserts.length + executed.length > 0);
+  if (analysis.containsTransactionEnd)
+    return status !== "I" || analysis.laterWrites || analysis.statement.kind !== "transaction";
+  if (mayInvalidateColumns(analysis)) return true;
+  const { usesCurrentTime, fills, inserts, executed } = analysis;
+  return status !== "T" && (usesCurrentTime || fills.length + inserts.length + executed.length > 0);
 }
 
 /**
@@ -53,7 +54,7 @@ export function needsParts(
  * would otherwise take the snapshot of that transaction when it runs the string, and not in the session's turn.
  */
 export function leavesBlockOpen(
-  { multiStatement, controls }: StatementFacts,
+  { multiStatement, controls }: StatementAnalysis,
   sql: string,
   status: PartsContext["status"],
 ): boolean {
@@ -78,11 +79,11 @@ export function queryParts(sql: string, context: PartsContext): readonly QueryPa
   for (const statement of statements) {
     const { from, to, word } = statement;
     const text = sql.slice(from, to);
-    const role = controlWords.has(word) ? roleOf(context.factsOf(text)) : "work";
-    const isLeftAlone = !isInBlock && statement === statements.at(-1) && role !== "begin";
+    const role = controlWords.has(word) ? roleOf(context.analyze(text)) : "work";
+    const isTrailing = !isInBlock && statement === statements.at(-1) && role !== "begin";
     const joins: boolean = isPartOpen
       ? !isInBlock || role === "work"
-      : isLeftAlone && noticesBlock(text, context.factsOf(text));
+      : isTrailing && dependsOnImplicitBlock(text, context.analyze(text));
     const previous = parts.at(-1);
     if (joins && previous !== undefined) previous.to = to;
     else parts.push({ from, to });
@@ -93,29 +94,33 @@ export function queryParts(sql: string, context: PartsContext): readonly QueryPa
 }
 
 /** Whether a statement may change the defaults of a table, or which table a name means. */
-const changesTables = ({ statement, redefines, setsHere }: StatementFacts): boolean =>
-  redefines !== "nothing" || setsHere !== "nothing" || statement.kind === "set";
+const changesTables = ({ statement, ddlScope, nodeSettingScope }: StatementAnalysis): boolean =>
+  ddlScope !== "nothing" || nodeSettingScope !== "nothing" || statement.kind === "set";
 
-const mayOutdateColumns = (facts: StatementFacts): boolean =>
-  facts.multiStatement && mayUseDefaults(facts) && changesTables(facts);
+const mayInvalidateColumns = (analysis: StatementAnalysis): boolean =>
+  analysis.multiStatement && mayUseDefaults(analysis) && changesTables(analysis);
 
 /**
  * Column defaults are looked up before an INSERT is sent. So a query without transaction control is
  * split where INSERT or EXECUTE follows DDL or SET. The parts must run in one block.
  */
-export function partsBehindDefinitions(
+export function splitAfterDdl(
   sql: string,
   whole: QueryPart,
-  factsOf: PartsContext["factsOf"],
+  analyze: PartsContext["analyze"],
 ): readonly QueryPart[] {
   const text = sql.slice(whole.from, whole.to);
-  const facts = factsOf(text);
-  if (!mayOutdateColumns(facts) || facts.inBlock !== "undone" || lexerSettings.test(text))
+  const analysis = analyze(text);
+  if (
+    !mayInvalidateColumns(analysis) ||
+    analysis.blockBehavior !== "undone" ||
+    lexerSettings.test(text)
+  )
     return [whole];
   const starts = [whole.from];
   let isOutdated = false;
   for (const { from, to } of statementRanges(text, true)) {
-    const statement = factsOf(text.slice(from, to));
+    const statement = analyze(text.slice(from, to));
     if (isOutdated && mayUseDefaults(statement)) {
       starts.push(whole.from + from);
       isOutdated = false;
@@ -127,11 +132,11 @@ export function partsBehindDefinitions(
 
 /** Whether the first statements of a query string may have to run before its transaction has a snapshot. */
 export const mayPrecedeSnapshot = (
-  { statement, inBlock }: StatementFacts,
+  { statement, blockBehavior }: StatementAnalysis,
   status: PartsContext["status"],
 ): boolean =>
   (statement.kind === "set" || precedesSnapshot(statement)) &&
-  (status === "T" || (status === "I" && inBlock === "undone"));
+  (status === "T" || (status === "I" && blockBehavior === "undone"));
 
 /**
  * A preceding internal query would take the snapshot, making a leading SET TRANSACTION fail and
@@ -144,7 +149,7 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
   for (const [index, { from, to, word }] of statements.entries()) {
     const text = sql.slice(from, to);
     if ((word !== "set" && word !== "lock") || lexerSettings.test(text)) break;
-    const { statement, reason } = context.factsOf(text);
+    const { statement, reason } = context.analyze(text);
     if (reason === "snapshot_setting") break; // only the main node knows that snapshot
     const setsTransaction = statement.kind === "set" && statement.name.startsWith("transaction");
     if (setsTransaction || word === "lock") count = index + 1;
@@ -162,19 +167,22 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
  */
 export function partsInBlock(
   sql: string,
-  factsOf: PartsContext["factsOf"],
+  analyze: PartsContext["analyze"],
   hasSnapshot: boolean,
 ): readonly QueryPart[] {
   if (lexerSettings.test(sql)) return [];
   const parts: { from: number; to: number }[] = [];
   let followsRead = false;
   for (const { from, to } of statementRanges(sql, true)) {
-    const facts = factsOf(sql.slice(from, to));
-    const { statement } = facts;
-    if (endOf(statement) !== "none" || (statement.kind === "copy" && statement.fromClient))
+    const analysis = analyze(sql.slice(from, to));
+    const { statement } = analysis;
+    if (
+      transactionEndOf(statement) !== "none" ||
+      (statement.kind === "copy" && statement.fromClient)
+    )
       return [...parts, { from, to: sql.length }];
-    if (hasSnapshot && needsWholeText(facts)) return [];
-    const isRead = statement.kind === "select" && snapshotPlace(facts) === "standby";
+    if (hasSnapshot && preventsSplit(analysis)) return [];
+    const isRead = statement.kind === "select" && snapshotTarget(analysis) === "standby";
     const previous = parts.at(-1);
     if (isRead && followsRead && previous !== undefined) previous.to = to;
     else parts.push({ from, to });
@@ -183,12 +191,12 @@ export function partsInBlock(
   return parts;
 }
 
-function needsWholeText(facts: StatementFacts): boolean {
-  const { statement, calledFunctions, leaves, setsHere } = facts;
+function preventsSplit(analysis: StatementAnalysis): boolean {
+  const { statement, calledFunctions, stateLevel, nodeSettingScope } = analysis;
   if (statement.kind === "prepare") return false;
-  if (statement.kind === "select" && snapshotPlace(facts) !== "standby") return false;
+  if (statement.kind === "select" && snapshotTarget(analysis) !== "standby") return false;
   const notifies = calledFunctions.some(({ name }) => name === "pg_notify");
-  return notifies || leaves === "state" || setsHere !== "nothing";
+  return notifies || stateLevel === "state" || nodeSettingScope !== "nothing";
 }
 
 const controlWords: ReadonlySet<string> = new Set([
@@ -198,22 +206,22 @@ const controlWords: ReadonlySet<string> = new Set([
 ]);
 
 /** `control`: forms a separate part in a block and leaves the block open. */
-function roleOf({ statement }: StatementFacts): "begin" | "end" | "control" | "work" {
+function roleOf({ statement }: StatementAnalysis): "begin" | "end" | "control" | "work" {
   if (statement.kind === "set" || precedesSnapshot(statement)) return "control";
   if (statement.kind !== "transaction") return "work";
   if (isBegin(statement)) return "begin";
   const { control } = statement;
   if (control.kind === "two_phase") return control.step === "prepare" ? "end" : "work";
-  return endOf(statement) === "none" || isChained(statement) ? "control" : "end";
+  return transactionEndOf(statement) === "none" || isChained(statement) ? "control" : "end";
 }
 
 /**
  * Whether the statement behaves differently alone than in an implicit transaction block. VACUUM
  * fails only inside one; outside, LOCK fails and SET LOCAL warns.
  */
-function noticesBlock(text: string, { inBlock }: StatementFacts): boolean {
-  if (inBlock === "refused") return true;
-  const tokens = new TokenText(text);
+function dependsOnImplicitBlock(text: string, { blockBehavior }: StatementAnalysis): boolean {
+  if (blockBehavior === "refused") return true;
+  const tokens = new TokenizedSql(text);
   const second = tokens.word(tokens.is(1, "session") ? 2 : 1);
   if (tokens.is(0, "reset")) return second === "transaction" || second === "transaction_isolation";
   return tokens.is(0, "set") && ["local", "transaction", "constraints"].includes(second);

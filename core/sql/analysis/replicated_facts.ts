@@ -16,12 +16,12 @@ import {
   textField,
   walkTree,
 } from "../syntax/parse_tree.ts";
-import { timeSpotOf } from "../syntax/time_of_day.ts";
-import { NameList, type TreeFindings } from "./tree_findings.ts";
+import { timeExpressionOf } from "../syntax/time_of_day.ts";
+import { NameList, type TreeScan } from "./tree_findings.ts";
 
-export type ReplicatedFacts = {
+export type ReplicationAnalysis = {
   /** The statement contains the current time or date, which must be that of the main node. */
-  readonly tellsTime: boolean;
+  readonly usesCurrentTime: boolean;
   /** The tables whose column defaults may be used. Routing reads their columns from the catalogs. */
   readonly fills: readonly WrittenTable[];
   /** The targets of INSERT, which may need insert_lock. Those of a PREPARE are not included. */
@@ -35,8 +35,8 @@ export type ReplicatedFacts = {
 const none: readonly never[] = [];
 const timeTags: ReadonlySet<string> = new Set(["FuncCall", "SQLValueFunction", "TypeCast"]);
 
-export const nothingReplicated: ReplicatedFacts = {
-  tellsTime: false,
+export const emptyReplicationAnalysis: ReplicationAnalysis = {
+  usesCurrentTime: false,
   fills: none,
   inserts: none,
   executed: none,
@@ -44,63 +44,63 @@ export const nothingReplicated: ReplicatedFacts = {
 };
 
 /** `scan` covers the first statement. */
-export function replicatedFacts(
+export function analyzeForReplication(
   statements: readonly TaggedNode[],
-  below: TreeFindings,
-): ReplicatedFacts {
+  scan: TreeScan,
+): ReplicationAnalysis {
   const [first] = statements;
-  if (statements.length === 1 && first?.tag === "SelectStmt" && isPlain(below)) {
-    return nothingReplicated;
+  if (statements.length === 1 && first?.tag === "SelectStmt" && isSingleNodeRead(scan)) {
+    return emptyReplicationAnalysis;
   }
-  const found = nothingFound();
-  for (const statement of statements) look(statement, found);
+  const found = emptyResult();
+  for (const statement of statements) scanStatement(statement, found);
   const isCall = statements.length === 1 && first?.tag === "CallStmt";
   const procedure = isCall ? functionOf(anyField(first.node, "funccall")) : undefined;
   return { ...found, fills: found.fills.names, inserts: found.inserts.names, procedure };
 }
 
 /** Whether a SELECT is never sent to several nodes. */
-const isPlain = ({ functions, targets, selectsInto, locksRows }: TreeFindings): boolean =>
+const isSingleNodeRead = ({ functions, targets, selectsInto, locksRows }: TreeScan): boolean =>
   functions.length === 0 && targets.length === 0 && !selectsInto && !locksRows;
 
-type Found = {
-  tellsTime: boolean;
+type ScanResult = {
+  usesCurrentTime: boolean;
   fills: NameList;
   inserts: NameList;
   executed: string[];
 };
 
-const nothingFound = (): Found => ({
-  tellsTime: false,
+const emptyResult = (): ScanResult => ({
+  usesCurrentTime: false,
   fills: new NameList(),
   inserts: new NameList(),
   executed: [],
 });
 
-function look(statement: TaggedNode, found: Found): void {
+function scanStatement(statement: TaggedNode, found: ScanResult): void {
   const part = rewrittenPart(statement);
   if (part === undefined) return;
   if (part.tag === "ExecuteStmt") found.executed.push(textField(part.node, "name"));
   const query = part.tag === "PrepareStmt" ? tagged(anyField(part.node, "query")) : part;
-  const looked = query && rewrittenPart(query);
-  if (looked !== undefined) lookBelow(looked, found, part.tag === "PrepareStmt");
+  const target = query && rewrittenPart(query);
+  if (target !== undefined) scanSubtree(target, found, part.tag === "PrepareStmt");
 }
 
 /** The tables of the statement that a PREPARE prepares. */
 export function writtenBy(
   query: TaggedNode | undefined,
-): Pick<ReplicatedFacts, "fills" | "inserts"> {
+): Pick<ReplicationAnalysis, "fills" | "inserts"> {
   const part = query && rewrittenPart(query);
-  const found = nothingFound();
-  if (part !== undefined) lookBelow(part, found, false);
+  const found = emptyResult();
+  if (part !== undefined) scanSubtree(part, found, false);
   return { fills: found.fills.names, inserts: found.inserts.names };
 }
 
-function lookBelow(root: TaggedNode, found: Found, prepared: boolean): void {
+function scanSubtree(root: TaggedNode, found: ScanResult, prepared: boolean): void {
   const updated = new NameList();
   let setsDefault = false;
   walkTree(root, (field, child) => {
-    if (timeTags.has(field)) found.tellsTime ||= timeSpotOf(field, child) !== undefined;
+    if (timeTags.has(field)) found.usesCurrentTime ||= timeExpressionOf(field, child) !== undefined;
     else if (field === "SetToDefault") setsDefault = true;
     else if (field === "UpdateStmt") addTarget(updated, child);
     else if (field === "InsertStmt" || field === "MergeStmt") {
@@ -117,14 +117,14 @@ function addTarget(into: NameList, statement: unknown): void {
   if (target !== undefined) into.add(target);
 }
 
-export const mayUseDefaults = ({ fills, executed }: ReplicatedFacts): boolean =>
+export const mayUseDefaults = ({ fills, executed }: ReplicationAnalysis): boolean =>
   fills.length > 0 || executed.length > 0;
 
 /** Whether the statement may need rewriting. This is quick, and nearly always false. */
-export function needsRewriting(facts: ReplicatedFacts, context: RewriteContext): boolean {
-  if (facts.tellsTime) return true;
-  if (facts.executed.some((name) => context.addedTo(name).length > 0)) return true;
-  return facts.fills.some((table) =>
-    context.columnsOf(table)?.columns.some(({ varying }) => varying !== undefined),
+export function needsRewriting(analysis: ReplicationAnalysis, context: RewriteContext): boolean {
+  if (analysis.usesCurrentTime) return true;
+  if (analysis.executed.some((name) => context.addedParameters(name).length > 0)) return true;
+  return analysis.fills.some((table) =>
+    context.columnsOf(table)?.columns.some(({ timeDefault }) => timeDefault !== undefined),
   );
 }

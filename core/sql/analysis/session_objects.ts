@@ -6,10 +6,10 @@
 import type { FunctionName, RelationName, TaggedNode } from "../syntax/parse_tree.ts";
 import type { Statement } from "../syntax/statement.ts";
 import { changesNoTable, primaryFunctions, showsServerState } from "./own_functions.ts";
-import { findInTree, type TreeFindings, tellsRole, writingTags } from "./tree_findings.ts";
+import { revealsServerRole, scanTree, type TreeScan, writingTags } from "./tree_findings.ts";
 
 /** Frequent functions that use only their arguments, the clock or settings. */
-const plainFunctions: ReadonlySet<string> = new Set([
+const statelessFunctions: ReadonlySet<string> = new Set([
   ...["count", "sum", "avg", "min", "max", "array_agg", "string_agg", "bool_and", "bool_or"],
   ...["row_number", "rank", "dense_rank", "lag", "lead", "first_value", "last_value", "ntile"],
   ...["lower", "upper", "length", "char_length", "substring", "substr", "left", "right", "trim"],
@@ -24,13 +24,14 @@ const plainFunctions: ReadonlySet<string> = new Set([
 ]);
 
 /** Whether the name is that of a built-in function that modifies no tables. */
-export const isHarmless = ({ schema, name }: FunctionName): boolean =>
+export const isReadOnlyBuiltin = ({ schema, name }: FunctionName): boolean =>
   (schema === undefined || schema === "pg_catalog") &&
-  (plainFunctions.has(name) || sessionFunctions.has(name) || changesNoTable(name));
+  (statelessFunctions.has(name) || sessionFunctions.has(name) || changesNoTable(name));
 
 /** Functions that may run user code, which can change any session state. */
-export const mayBeCode = (functions: readonly FunctionName[]): readonly FunctionName[] =>
-  functions.filter((called) => !isHarmless(called));
+export const possibleUserFunctions = (
+  functions: readonly FunctionName[],
+): readonly FunctionName[] => functions.filter((called) => !isReadOnlyBuiltin(called));
 
 /** Each name before a parenthesis, in the form of the catalogs. */
 const callInCode = /((?<![\w$])[a-z_][\w$]*|"(?:[^"]|""){1,200}")\s*\(/gi;
@@ -45,14 +46,14 @@ export function calledInCode(code: string): readonly string[] {
 }
 
 /** Names in a statement, other than those of tables, that may refer to temporary objects. */
-export type Unnamed = "nothing" | "functions" | "types";
+export type IndirectTempAccess = "nothing" | "functions" | "types";
 
-export function reachesUnnamed(
+export function indirectTempAccess(
   functions: readonly FunctionName[],
-  plainTypesOnly: boolean,
-): Unnamed {
-  if (!plainTypesOnly) return "types";
-  return functions.some(({ name }) => !plainFunctions.has(name)) ? "functions" : "nothing";
+  builtinTypesOnly: boolean,
+): IndirectTempAccess {
+  if (!builtinTypesOnly) return "types";
+  return functions.some(({ name }) => !statelessFunctions.has(name)) ? "functions" : "nothing";
 }
 
 /** The results of these functions depend on the session of the server. */
@@ -62,11 +63,11 @@ const sessionFunctions: ReadonlySet<string> = new Set([
 const sessionViews: ReadonlySet<string> = new Set(["pg_cursors"]);
 
 /** Whether a read needs the session on the primary: cursors, channels, settings of extensions. */
-export function asksSession(
+export function readsSessionState(
   statement: Statement,
-  { tables, functions, asksAnySetting }: TreeFindings,
+  { tables, functions, readsDynamicSetting }: TreeScan,
 ): boolean {
-  if (asksAnySetting) return true; // such as transaction_read_only, which is always on for a standby
+  if (readsDynamicSetting) return true; // such as transaction_read_only, which is always on for a standby
   if (statement.kind === "show") return statement.name.includes(".");
   if (tables.some(({ name }) => sessionViews.has(name))) return true;
   return functions.some(({ schema, name }) => schema === "pg_temp" || sessionFunctions.has(name));
@@ -76,9 +77,9 @@ export function asksSession(
  * Whether the query calls currval() or lastval() without an earlier write. `scan` covers the first
  * statement.
  */
-export function readsLastNumber(all: readonly TaggedNode[], below: TreeFindings): boolean {
+export function readsCurrval(all: readonly TaggedNode[], scan: TreeScan): boolean {
   for (const raw of all) {
-    const { functions } = raw === all[0] ? below : findInTree(raw.node);
+    const { functions } = raw === all[0] ? scan : scanTree(raw.node);
     if (functions.some(({ name }) => name === "currval" || name === "lastval")) return true;
     if (writingTags.has(raw.tag)) break;
   }
@@ -86,9 +87,12 @@ export function readsLastNumber(all: readonly TaggedNode[], below: TreeFindings)
 }
 
 /** Whether only the primary can run the statement, or returns the right result. */
-export function needsPrimary(statement: Statement, { functions, asksRole }: TreeFindings): boolean {
-  if (asksRole) return true;
-  if (statement.kind === "show") return tellsRole(statement.name);
+export function needsPrimary(
+  statement: Statement,
+  { functions, readsServerRole }: TreeScan,
+): boolean {
+  if (readsServerRole) return true;
+  if (statement.kind === "show") return revealsServerRole(statement.name);
   return functions.some(({ name }) => primaryFunctions.has(name) || showsServerState(name));
 }
 

@@ -3,34 +3,37 @@ import type { Constant } from "../syntax/parse_tree.ts";
 import { quoteName } from "../syntax/quoting.ts";
 
 /** SET quotes each argument of these settings as a name. */
-export const listsOfNames: ReadonlySet<string> = new Set(["search_path", "temp_tablespaces"]);
+export const identifierListSettings: ReadonlySet<string> = new Set([
+  "search_path",
+  "temp_tablespaces",
+]);
 
 /**
  * The equivalent set_config() value. Undefined if only the server knows it or its canonical
  * spelling matters: clients share prepared statements only if their settings are spelled
  * identically.
  */
-export function valueSet(name: string, args: readonly Constant[]): string | undefined {
-  if (listsOfNames.has(name)) {
+export function assignedValue(name: string, args: readonly Constant[]): string | undefined {
+  if (identifierListSettings.has(name)) {
     const names = args.flatMap((each) => (each.kind === "string" ? [each.value] : []));
-    return names.length === args.length ? listOfNames(names) : undefined;
+    return names.length === args.length ? identifierList(names) : undefined;
   }
   const [only] = args;
   if (args.length !== 1 || only === undefined || only.kind === "other") return undefined;
   const value = String(only.value);
-  return (name === "role" || isBesideMeaning(name)) && isPlainText(value) ? value : undefined;
+  return (name === "role" || isParseNeutral(name)) && isSafeAscii(value) ? value : undefined;
 }
 
 /** Whether a setting cannot change what the text of a statement means. */
-export const isBesideMeaning = (name: string): boolean =>
+export const isParseNeutral = (name: string): boolean =>
   name === "application_name" || name.endsWith("_timeout") || name.includes(".");
 
 /** Whether a value is the same with each client_encoding and each standard_conforming_strings. */
-export const isPlainText = (value: string): boolean => !/[^ -~]|\\/.test(value);
+export const isSafeAscii = (value: string): boolean => !/[^ -~]|\\/.test(value);
 
 /** The names as SET joins them. Undefined when the version of the server decides on their quotes. */
-export function listOfNames(names: readonly string[]): string | undefined {
-  if (names.length === 0 || names.some((name) => !isPlainText(name) || keyWords.has(name)))
+export function identifierList(names: readonly string[]): string | undefined {
+  if (names.length === 0 || names.some((name) => !isSafeAscii(name) || keyWords.has(name)))
     return undefined;
   return names.map((name) => (/^[a-z_][a-z0-9_]*$/.test(name) ? name : quoteName(name))).join(", ");
 }

@@ -1,8 +1,8 @@
 /** Finds setting changes made by SET, RESET, DISCARD ALL and set_config(). */
 import {
-  absent,
   childList,
   constantOf,
+  emptyNode,
   flagField,
   type TaggedNode,
   type TreeNode,
@@ -10,13 +10,13 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { statementOf } from "../syntax/statement.ts";
-import { valueSet } from "./set_values.ts";
+import { assignedValue } from "./set_values.ts";
 import {
-  findInTree,
   isTransactionMode,
   type SettingChange,
+  scanTree,
   settingName,
-  type TreeFindings,
+  type TreeScan,
 } from "./tree_findings.ts";
 
 const none: readonly never[] = [];
@@ -24,13 +24,13 @@ const none: readonly never[] = [];
 /** In statement order. `scan` covers the first statement. */
 export function settingChangesOf(
   all: readonly TaggedNode[],
-  below: TreeFindings,
+  scan: TreeScan,
 ): readonly SettingChange[] {
   const changes = all.flatMap((raw, index) => {
     if (raw.tag === "VariableSetStmt") return changesOfSet(raw);
     // PostgreSQL rejects DISCARD ALL in a multi-statement query.
     if (raw.tag === "DiscardStmt") return all.length === 1 ? changesOfDiscard(raw) : none;
-    return (index === 0 ? below : findInTree(raw.node)).configured;
+    return (index === 0 ? scan : scanTree(raw.node)).setConfigCalls;
   });
   return changes.length === 0 ? none : changes;
 }
@@ -40,11 +40,11 @@ export const isLocalSet = (set: TreeNode): boolean =>
   flagField(set, "is_local") || isTransactionMode(settingName(textField(set, "name")));
 
 /** Undefined stands for a name that is computed. */
-const lastingNames: ReadonlySet<string | undefined> = new Set([
+const noResetAllNames: ReadonlySet<string | undefined> = new Set([
   ...["role", "session_authorization", "seed", undefined],
 ]);
 
-export const survivesResetAll = ({ name }: SettingChange): boolean => lastingNames.has(name);
+export const survivesResetAll = ({ name }: SettingChange): boolean => noResetAllNames.has(name);
 
 /** A computed name may be that of the role. */
 export const mayBeRole = ({ name }: SettingChange): boolean =>
@@ -63,8 +63,8 @@ export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const isReset = form === "reset" || form === "reset_all" || form === "default";
   const to = isReset ? "reset" : "value";
   const args = childList(raw.node, "args");
-  const value = valueSet(name, args.map(constantOf));
-  return settingsBehind(name, args).map((each) => ({ name: each, to, isLocal, value }));
+  const value = assignedValue(name, args.map(constantOf));
+  return affectedSettings(name, args).map((each) => ({ name: each, to, isLocal, value }));
 }
 
 function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
@@ -76,8 +76,10 @@ function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {
 const identity = ["session_authorization", "role"];
 
 /** The settings that a SET of this name changes. */
-function settingsBehind(name: string, args: readonly unknown[]): readonly string[] {
+function affectedSettings(name: string, args: readonly unknown[]): readonly string[] {
   if (name === "session_authorization") return identity;
   if (name !== "session characteristics") return [name];
-  return args.map((mode) => `default_${textField(unwrap(mode, "DefElem") ?? absent, "defname")}`);
+  return args.map(
+    (mode) => `default_${textField(unwrap(mode, "DefElem") ?? emptyNode, "defname")}`,
+  );
 }

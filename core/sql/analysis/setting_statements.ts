@@ -2,7 +2,7 @@
 import { decodeText, encodeText } from "../../wire/text.ts";
 import { type RawStatement, textField } from "../syntax/parse_tree.ts";
 import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
-import { findInTree } from "./tree_findings.ts";
+import { scanTree } from "./tree_findings.ts";
 
 export type SettingStatement = {
   /** A later statement with the same key replaces the effect of this one. */
@@ -43,7 +43,7 @@ const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
  * equivalent SET, so that the analysis routes the call to all nodes and replays it on new
  * connections. The result is never sent. Undefined for other queries.
  */
-export function withEqualSet(sql: string): string | undefined {
+export function withEquivalentSet(sql: string): string | undefined {
   const [, zone] = timeZoneCall.exec(sql) ?? [];
   return zone && `${sql}; SET TimeZone = ${zone}`;
 }
@@ -55,17 +55,17 @@ function setIn(set: RawStatement, text: string | undefined): readonly SettingSta
   // The same seed would give the same random numbers again, and FROM CURRENT may take the value of a SET LOCAL.
   const isRepeatable = names !== "seed" && textField(set.node, "kind") !== "VAR_SET_CURRENT";
   // With this search_path each new table is a temporary one, which the new connection would lack.
-  const makesTemporaries = names === "search_path" && /^pg_temp\b/.test(changes[0]?.value ?? "");
+  const createsTempTables = names === "search_path" && /^pg_temp\b/.test(changes[0]?.value ?? "");
   // A value of DateStyle may name only the format or only the order, and keeps the other.
   const key = names === "datestyle" ? `${names} ${text}` : names;
-  const sql = isRepeatable && !makesTemporaries ? text : undefined;
+  const sql = isRepeatable && !createsTempTables ? text : undefined;
   return [{ key, survivesResetAll: changes.some(survivesResetAll), sql }];
 }
 
 /** Not replayable: the arguments may be computed, and the call may never be evaluated. */
 const callsIn = ({ node }: RawStatement): readonly SettingStatement[] =>
-  findInTree(node)
-    .configured.filter(({ isLocal }) => !isLocal)
+  scanTree(node)
+    .setConfigCalls.filter(({ isLocal }) => !isLocal)
     .map((change) => ({
       key: change.name || "a computed name",
       survivesResetAll: survivesResetAll(change),

@@ -1,8 +1,8 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
-import type { StatementFacts } from "./facts.ts";
+import type { StatementAnalysis } from "./facts.ts";
 
 /** `both`: it changes a setting needed on the primary and on that standby. */
-export type SnapshotPlace = "standby" | "primary" | "both";
+export type SnapshotTarget = "standby" | "primary" | "both";
 
 /** Functions that a standby refuses, or that concern the session on the primary. */
 const primaryOnly: ReadonlySet<string> = new Set([
@@ -11,14 +11,24 @@ const primaryOnly: ReadonlySet<string> = new Set([
 ]);
 
 /** Other clients take their advisory locks on the primary. */
-const concernsLock = /^pg_(?:try_)?advisory_/;
+const advisoryLockFunction = /^pg_(?:try_)?advisory_/;
 
-export function snapshotPlace(facts: StatementFacts): SnapshotPlace {
-  const { calledFunctions: called, leaves, setsHere, multiStatement, readTables, runs } = facts;
-  if (facts.needsPrimary || called.some(({ name }) => concernsLock.test(name))) return "primary";
+export function snapshotTarget(analysis: StatementAnalysis): SnapshotTarget {
+  const {
+    calledFunctions: called,
+    stateLevel,
+    nodeSettingScope,
+    multiStatement,
+    readTables,
+    userFunctions,
+  } = analysis;
+  if (analysis.needsPrimary || called.some(({ name }) => advisoryLockFunction.test(name)))
+    return "primary";
   const callsPrimaryOnly = called.some(({ name }) => primaryOnly.has(name));
-  if (leaves === "state")
-    return setsHere === "nothing" || multiStatement || callsPrimaryOnly ? "primary" : "both";
-  const mayReadTables = readTables.length > 0 || runs.length > 0;
+  if (stateLevel === "state")
+    return nodeSettingScope === "nothing" || multiStatement || callsPrimaryOnly
+      ? "primary"
+      : "both";
+  const mayReadTables = readTables.length > 0 || userFunctions.length > 0;
   return callsPrimaryOnly && !mayReadTables ? "primary" : "standby";
 }

@@ -6,7 +6,7 @@
 import {
   anyField,
   childList,
-  codeOf,
+  doBlockCode,
   flagField,
   isNode,
   type TaggedNode,
@@ -14,15 +14,15 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import type { Statement } from "../syntax/statement.ts";
-import { isHeld } from "./holdings.ts";
-import { concernsSession } from "./left_in_session.ts";
+import { isWithHold } from "./holdings.ts";
+import { changesOnlySession } from "./left_in_session.ts";
 
 /**
  * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures
  * that commit, partitioned tables of REINDEX and CLUSTER. The list also has the statements that
  * begin or end a block.
  */
-const refused: ReadonlySet<string> = new Set([
+const preventedInBlockTags: ReadonlySet<string> = new Set([
   "TransactionStmt",
   "VacuumStmt",
   "CreatedbStmt",
@@ -43,7 +43,7 @@ const refused: ReadonlySet<string> = new Set([
  * Statements with nothing to undo, or with a warning outside of a block that the client must get. If the
  * text has only such statements, it is run without a block.
  */
-const pointless: ReadonlySet<string> = new Set([
+const noBlockNeededTags: ReadonlySet<string> = new Set([
   "CheckPointStmt",
   "ClosePortalStmt",
   "ConstraintsSetStmt",
@@ -61,20 +61,20 @@ const pointless: ReadonlySet<string> = new Set([
 ]);
 
 /**
- * `refused`: fails inside a block, or must fail outside one. `idle`: a block makes no difference.
+ * `preventedInBlockTags`: fails inside a block, or must fail outside one. `idle`: a block makes no difference.
  * `undone`: all changes can be rolled back.
  */
-export type InBlock = "refused" | "idle" | "undone";
+export type BlockBehavior = "refused" | "idle" | "undone";
 
 /** These alone are an error outside of a block, which the client must get. */
 const needsBlock = ({ tag, node }: TaggedNode): boolean =>
-  tag === "LockStmt" || (tag === "DeclareCursorStmt" && !isHeld(node));
+  tag === "LockStmt" || (tag === "DeclareCursorStmt" && !isWithHold(node));
 
-export function inBlock(statements: readonly TaggedNode[]): InBlock {
+export function blockBehavior(statements: readonly TaggedNode[]): BlockBehavior {
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
   if (isAlone ? isRefused(first) || needsBlock(first) : areRefused(statements)) return "refused";
-  return statements.some(({ tag }) => !pointless.has(tag)) ? "undone" : "idle";
+  return statements.some(({ tag }) => !noBlockNeededTags.has(tag)) ? "undone" : "idle";
 }
 
 /**
@@ -84,17 +84,19 @@ export function inBlock(statements: readonly TaggedNode[]): InBlock {
  */
 function areRefused(statements: readonly TaggedNode[]): boolean {
   if (statements.some(({ tag }) => tag === "TransactionStmt")) return true;
-  return statements.some(({ tag }) => tag === "DiscardStmt") && statements.every(concernsSession);
+  return (
+    statements.some(({ tag }) => tag === "DiscardStmt") && statements.every(changesOnlySession)
+  );
 }
 
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
-export const ENDING_WORDS = "(?:spi_)?(?:commit|rollback|call)";
-const endingWords = new RegExp(`\\b${ENDING_WORDS}\\b`, "i");
+export const TRANSACTION_END_WORDS = "(?:spi_)?(?:commit|rollback|call)";
+const endingWords = new RegExp(`\\b${TRANSACTION_END_WORDS}\\b`, "i");
 
 function isRefused({ tag, node }: TaggedNode): boolean {
-  if (refused.has(tag)) return true;
+  if (preventedInBlockTags.has(tag)) return true;
   if (tag === "DiscardStmt") return textField(node, "target") === "DISCARD_ALL";
-  if (tag === "DoStmt") return codeOf(node).some((code) => endingWords.test(code));
+  if (tag === "DoStmt") return doBlockCode(node).some((code) => endingWords.test(code));
   if (tag === "IndexStmt" || tag === "DropStmt") return flagField(node, "concurrent");
   if (tag !== "AlterTableStmt") return false;
   return childList(node, "cmds").some((each) => {

@@ -8,7 +8,7 @@ type TransactionEnd = "none" | "commit" | "rollback" | "two_phase";
  * How a statement ends the transaction when it is the only one in its text. With AND CHAIN a COMMIT
  * or ROLLBACK also begins the next one: see `isChained`.
  */
-export function endOf(statement: Statement): TransactionEnd {
+export function transactionEndOf(statement: Statement): TransactionEnd {
   if (statement.kind !== "transaction") return "none";
   const { kind } = statement.control;
   switch (kind) {
@@ -28,14 +28,14 @@ export function endOf(statement: Statement): TransactionEnd {
 export const isChained = (statement: Statement): boolean =>
   statement.kind === "transaction" && "chain" in statement.control && statement.control.chain;
 
-export const undoesPart = (statement: Statement): boolean =>
+export const isRollbackTo = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "rollback_to";
 
 /** BEGIN, START TRANSACTION. */
 export const isBegin = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "begin";
 
-export function endsFailure(statement: Statement): boolean {
-  const end = endOf(statement);
-  return end === "commit" || end === "rollback" || undoesPart(statement);
+export function runsInFailedTransaction(statement: Statement): boolean {
+  const end = transactionEndOf(statement);
+  return end === "commit" || end === "rollback" || isRollbackTo(statement);
 }

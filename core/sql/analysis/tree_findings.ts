@@ -4,12 +4,12 @@
 
 import { withItem } from "../../base/shared_empty.ts";
 import {
-  absent,
   anyField,
   type Constant,
   childList,
   childNode,
   constantOf,
+  emptyNode,
   type FunctionName,
   flagField,
   functionOf,
@@ -24,7 +24,7 @@ import {
 } from "../syntax/parse_tree.ts";
 
 /** Lifetime of a setting applied only on the server that runs the statement. */
-export type SetsHere = "nothing" | "transaction" | "session";
+export type NodeSettingScope = "nothing" | "transaction" | "session";
 
 /** What a statement, or a call of set_config(), does to a setting. */
 export type SettingChange = {
@@ -51,7 +51,7 @@ const transactionModes: ReadonlySet<string> = new Set([
 /** Whether a SET of this name ends with its transaction even without LOCAL. transaction_timeout does not. */
 export const isTransactionMode = (name: string): boolean => transactionModes.has(name);
 
-export type TreeFindings = {
+export type TreeScan = {
   /** Every table reference, in no particular order and without repetition. */
   readonly tables: readonly RelationName[];
   readonly functions: readonly FunctionName[];
@@ -66,21 +66,21 @@ export type TreeFindings = {
   /** The constant first argument of a pg_terminate_backend(pid[, timeout]) or pg_cancel_backend(pid). */
   readonly signalledPid: number | undefined;
   /** set_config() calls and their widest scope. */
-  readonly configured: readonly SettingChange[];
-  readonly sets: SetsHere;
+  readonly setConfigCalls: readonly SettingChange[];
+  readonly settingScope: NodeSettingScope;
   /** Whether current_setting() is called for a name that is not a constant. */
-  readonly asksAnySetting: boolean;
+  readonly readsDynamicSetting: boolean;
   /** Whether it is called for a setting that distinguishes a primary from a standby. */
-  readonly asksRole: boolean;
+  readonly readsServerRole: boolean;
   /** The highest `$n`; 0 without parameters. */
   readonly lastParameter: number;
   /** Other types may be row types of tables. */
-  readonly plainTypesOnly: boolean;
+  readonly builtinTypesOnly: boolean;
   /**
    * Whether the result may change although no table has: CURRENT_DATE and the like, TABLESAMPLE, system
    * columns (ctid, xmin, …), and texts that are converted to dates, as they may be 'today'.
    */
-  readonly unsteady: boolean;
+  readonly unstable: boolean;
 };
 
 /** Distinct names. Builds an index only for long lists. */
@@ -129,7 +129,7 @@ const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
  * so this can only route more to the primary. Iterative, so that deep expressions cannot overflow
  * the stack.
  */
-export function findInTree(root: TreeNode): TreeFindings {
+export function scanTree(root: TreeNode): TreeScan {
   const tables = new NameList();
   const functions = new NameList();
   let fieldNames: Set<string> | undefined;
@@ -138,11 +138,11 @@ export function findInTree(root: TreeNode): TreeFindings {
   let selectsInto = false;
   let signalledPid: number | undefined;
   let lastParameter = 0;
-  let plainTypesOnly = true;
-  let unsteady = false;
-  let configured: SettingChange[] | undefined;
-  let asksAnySetting = false;
-  let asksRole = false;
+  let builtinTypesOnly = true;
+  let unstable = false;
+  let setConfigCalls: SettingChange[] | undefined;
+  let readsDynamicSetting = false;
+  let readsServerRole = false;
   // `walkTree` would take three times as long, as it calls a function for each field.
   const pending: unknown[] = [root];
   while (pending.length > 0) {
@@ -161,24 +161,24 @@ export function findInTree(root: TreeNode): TreeFindings {
       else if (field === "FuncCall") {
         addFunction(functions, child);
         signalledPid ??= pidSignalledBy(child);
-        const change = changeBy(child);
-        if (change !== undefined) configured = withItem(configured, change);
-        const setting = settingAsked(child);
-        asksAnySetting ||= setting?.kind === "other";
-        asksRole ||= setting?.kind === "string" && tellsRole(setting.value);
+        const change = setConfigChange(child);
+        if (change !== undefined) setConfigCalls = withItem(setConfigCalls, change);
+        const setting = currentSettingArgument(child);
+        readsDynamicSetting ||= setting?.kind === "other";
+        readsServerRole ||= setting?.kind === "string" && revealsServerRole(setting.value);
       } else if (field === "typeName") {
-        plainTypesOnly &&= isPlainType(typeNameOf(child));
-        unsteady ||= readsClock(value, child);
+        builtinTypesOnly &&= isBuiltinType(typeNameOf(child));
+        unstable ||= readsClock(value, child);
       } else if (field === "ColumnRef" && isNode(child)) {
         const parts = nameParts(childList(child, "fields"));
         const name = parts.at(-1) ?? "";
-        unsteady ||= systemColumns.has(name);
+        unstable ||= systemColumns.has(name);
         if (parts.length > 1) fieldNames = withName(fieldNames, name);
       } else if (field === "A_Indirection" && isNode(child)) {
         for (const name of nameParts(childList(child, "indirection")))
           fieldNames = withName(fieldNames, name);
       } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
-      else if (unsteadyTags.has(field)) unsteady = true;
+      else if (unstableTags.has(field)) unstable = true;
       else if (bareRelationFields.has(field)) addRelation(tables, child);
       else if (writingTags.has(field)) targets = withTarget(targets, child);
       pending.push(child);
@@ -192,19 +192,19 @@ export function findInTree(root: TreeNode): TreeFindings {
     locksRows,
     selectsInto,
     signalledPid,
-    configured: configured ?? noChanges,
-    sets: longestOf(configured),
-    asksAnySetting,
-    asksRole,
+    setConfigCalls: setConfigCalls ?? noChanges,
+    settingScope: widestScopeOf(setConfigCalls),
+    readsDynamicSetting,
+    readsServerRole,
     lastParameter,
-    plainTypesOnly,
-    unsteady,
+    builtinTypesOnly,
+    unstable,
   };
 }
 
 const parameterOf = (child: object): number => (isNode(child) ? numberField(child, "number") : 0);
 
-const unsteadyTags: ReadonlySet<string> = new Set([
+const unstableTags: ReadonlySet<string> = new Set([
   "SQLValueFunction",
   "RangeTableSample",
   "CurrentOfExpr",
@@ -221,14 +221,14 @@ const zonedTypes: ReadonlySet<string> = new Set(["timetz", "timestamptz"]);
 
 /**
  * Whether a cast to this type may use the current time, as 'now'::timestamp does. The text of constants is
- * checked elsewhere (`isSteadyText`).
+ * checked elsewhere (`isTimeIndependentSql`).
  */
-function readsClock(holder: TreeNode, type: object): boolean {
+function readsClock(parent: TreeNode, type: object): boolean {
   const name = typeNameOf(type).at(-1) ?? "";
   if (zonedTypes.has(name)) return true;
   if (!clockTypes.has(name)) return false;
-  const what = tagged(anyField(holder, "arg"))?.tag;
-  return what !== "A_Const" && what !== "ParamRef";
+  const argumentTag = tagged(anyField(parent, "arg"))?.tag;
+  return argumentTag !== "A_Const" && argumentTag !== "ParamRef";
 }
 
 const typeNameOf = (value: unknown): string[] =>
@@ -247,7 +247,7 @@ function addFunction(into: NameList, value: unknown): void {
 const noChanges: readonly SettingChange[] = [];
 
 /** Undefined unless this is a call of set_config(). */
-function changeBy(call: unknown): SettingChange | undefined {
+function setConfigChange(call: unknown): SettingChange | undefined {
   if (!isNode(call) || nameParts(childList(call, "funcname")).at(-1) !== "set_config")
     return undefined;
   const [first, value, last] = childList(call, "args");
@@ -264,16 +264,16 @@ function changeBy(call: unknown): SettingChange | undefined {
 /** The constant, also below a cast. */
 function bareConstant(value: unknown): TreeNode {
   const cast = unwrap(value, "TypeCast");
-  return unwrap(cast === undefined ? value : anyField(cast, "arg"), "A_Const") ?? absent;
+  return unwrap(cast === undefined ? value : anyField(cast, "arg"), "A_Const") ?? emptyNode;
 }
 
-function longestOf(changes: readonly SettingChange[] | undefined): SetsHere {
+function widestScopeOf(changes: readonly SettingChange[] | undefined): NodeSettingScope {
   if (changes === undefined) return "nothing";
   return changes.every(({ isLocal }) => isLocal) ? "transaction" : "session";
 }
 
 /** The name of the setting in a call of current_setting(). */
-function settingAsked(call: unknown): Constant | undefined {
+function currentSettingArgument(call: unknown): Constant | undefined {
   if (!isNode(call)) return undefined;
   if (nameParts(childList(call, "funcname")).at(-1) !== "current_setting") return undefined;
   return constantOf(childList(call, "args")[0]);
@@ -283,7 +283,7 @@ function settingAsked(call: unknown): Constant | undefined {
  * The pid that selects the node for the SELECT; undefined if it may write. As in Pgpool-II,
  * pg_terminate_backend() takes precedence over other functions.
  */
-export function pidToFollow(found: TreeFindings): number | undefined {
+export function routingPid(found: TreeScan): number | undefined {
   const { functions, targets, locksRows, selectsInto } = found;
   if (targets.length > 0 || locksRows || selectsInto) return undefined;
   const terminates = functions.some(({ name }) => name === "pg_terminate_backend");
@@ -303,7 +303,7 @@ function pidSignalledBy(call: unknown): number | undefined {
 }
 
 /** Any other name may be the row type of a table. */
-const plainTypes: ReadonlySet<string> = new Set([
+const builtinTypes: ReadonlySet<string> = new Set([
   ...["bool", "bytea", "char", "name", "text", "varchar", "bpchar", "bit", "varbit", "uuid"],
   ...["int2", "int4", "int8", "float4", "float8", "numeric", "money", "oid", "xid", "cid", "tid"],
   ...["date", "time", "timetz", "timestamp", "timestamptz", "interval", "inet", "cidr", "macaddr"],
@@ -313,10 +313,10 @@ const plainTypes: ReadonlySet<string> = new Set([
 ]);
 
 /** Parts of a type's name as the parse tree has them: `int` is pg_catalog.int4 there. */
-function isPlainType(parts: readonly string[]): boolean {
+function isBuiltinType(parts: readonly string[]): boolean {
   const name = parts.at(-1) ?? "";
   const schema = parts.at(-2);
-  return (schema === undefined || schema === "pg_catalog") && plainTypes.has(name);
+  return (schema === undefined || schema === "pg_catalog") && builtinTypes.has(name);
 }
 
 /**
@@ -327,4 +327,5 @@ const roleSettings: ReadonlySet<string> = new Set([
   ...["transaction_read_only", "default_transaction_read_only", "in_hot_standby"],
 ]);
 
-export const tellsRole = (setting: string): boolean => roleSettings.has(setting.toLowerCase());
+export const revealsServerRole = (setting: string): boolean =>
+  roleSettings.has(setting.toLowerCase());

@@ -1,11 +1,11 @@
 /** Finds the tables that a PL/pgSQL trigger function writes. Anything ambiguous yields unknown. */
-import { cutBytes } from "../../base/cut.ts";
+import { truncateBytes } from "../../base/cut.ts";
 import { qualifiedName } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
-import { isHarmless } from "./session_objects.ts";
+import { isReadOnlyBuiltin } from "./session_objects.ts";
 
 /** They may write anything, or read views that do. */
-const unknowable: ReadonlySet<string> = new Set([
+const opaqueKeywords: ReadonlySet<string> = new Set([
   ...["execute", "call", "copy", "merge", "truncate", "create", "alter", "drop", "grant", "revoke"],
   ...["refresh", "comment", "security", "reassign", "import", "reindex", "cluster", "load"],
   ...["from", "join", "table", "language"],
@@ -15,7 +15,7 @@ const unknowable: ReadonlySet<string> = new Set([
 const beforeStatement: ReadonlySet<string> = new Set([";", "begin", "then", "else", "loop"]);
 
 /** Keywords that can precede a parenthesis without being a call. */
-const notCalled: ReadonlySet<string> = new Set([
+const nonCallKeywords: ReadonlySet<string> = new Set([
   ...["if", "elsif", "elseif", "while", "when", "then", "else", "case", "return", "and", "or"],
   ...["not", "in", "any", "some", "all", "as", "is", "row", "values", "conflict", "returning"],
   ...["set", "by", "where", "on", "between", "like", "ilike", "coalesce", "nullif", "cast"],
@@ -40,22 +40,23 @@ export function tablesWrittenBy(code: string): readonly string[] | undefined {
     const text = at(i);
     if (text === ";") isRaise = false;
     if (changesSetting(text, at(i - 1))) return undefined;
-    const isPart = at(i - 1) === ".";
-    const target = isPart ? undefined : targetBehind(i, at);
+    const isQualified = at(i - 1) === ".";
+    const target = isQualified ? undefined : targetIndex(i, at);
     if (target !== undefined) {
       i = target;
       while (at(i + 1) === ".") i += 2;
       const name = nameOf(at(i));
       if (name === undefined) return undefined;
       written.add(name);
-    } else if (!isPart && text === "raise") isRaise = true;
-    else if (!isPart && text === "using" && !isRaise) return undefined;
-    else if (!isPart && unknowable.has(text) && at(i - 1) !== "distinct") return undefined;
+    } else if (!isQualified && text === "raise") isRaise = true;
+    else if (!isQualified && text === "using" && !isRaise) return undefined;
+    else if (!isQualified && opaqueKeywords.has(text) && at(i - 1) !== "distinct") return undefined;
     // DO with a block of code, and not ON CONFLICT DO.
-    else if (!isPart && text === "do" && at(i + 1) === "") return undefined;
+    else if (!isQualified && text === "do" && at(i + 1) === "") return undefined;
     else if (at(i + 1) === "(" && /^[\w"\u0080-\uffff]/.test(text)) {
-      if (!isPart && notCalled.has(text)) continue;
-      if (!isHarmless(qualifiedName(isPart ? at(i - 2) : undefined, text))) return undefined;
+      if (!isQualified && nonCallKeywords.has(text)) continue;
+      if (!isReadOnlyBuiltin(qualifiedName(isQualified ? at(i - 2) : undefined, text)))
+        return undefined;
     }
   }
   return [...written];
@@ -65,16 +66,16 @@ const changesSetting = (word: string, before: string): boolean =>
   word === "set_config" || ((word === "set" || word === "reset") && beforeStatement.has(before));
 
 /** Token index of the target table of the statement that starts at `i`. */
-function targetBehind(i: number, at: (index: number) => string): number | undefined {
-  const isOnly = (index: number): number => (at(index) === "only" ? index + 1 : index);
+function targetIndex(i: number, at: (index: number) => string): number | undefined {
+  const skipOnly = (index: number): number => (at(index) === "only" ? index + 1 : index);
   switch (at(i)) {
     case "insert":
       return at(i + 1) === "into" ? i + 2 : undefined;
     case "delete":
-      return at(i + 1) === "from" ? isOnly(i + 2) : undefined;
+      return at(i + 1) === "from" ? skipOnly(i + 2) : undefined;
     case "update":
       // ON CONFLICT DO UPDATE SET. After FOR it is the statement of a cursor, as FOR UPDATE needs a FROM.
-      return at(i - 1) === "do" ? undefined : isOnly(i + 1);
+      return at(i - 1) === "do" ? undefined : skipOnly(i + 1);
     default:
       return undefined;
   }
@@ -88,5 +89,5 @@ function nameOf(text: string): string | undefined {
   const isQuoted = text.startsWith('"');
   if (!isQuoted && !/^[a-z_][\w$]*$/.test(text)) return undefined;
   const name = isQuoted ? text.slice(1, -1).replaceAll('""', '"') : text;
-  return cutBytes(name, NAME_SIZE_MAX) === name ? name : undefined;
+  return truncateBytes(name, NAME_SIZE_MAX) === name ? name : undefined;
 }

@@ -2,7 +2,7 @@
  * Heuristics for session state created by unparsed SQL, such as very long queries and DO blocks.
  * Words inside literals may match. All searches take linear time.
  */
-import { TokenText } from "../syntax/tokens.ts";
+import { TokenizedSql } from "../syntax/tokens.ts";
 
 const setWord = /\b(?:re)?set\s+(?!\s|(?:local|transaction|constraints)\s)/gi;
 const doBlock = /\bdo\s*(?:\$|E?'|language\b)/i;
@@ -21,7 +21,7 @@ const setInCode = new RegExp(
 const blockBeginning = /(?:\$|\b(?:begin|then|else|loop))$/i;
 /** pgpool looks back through this many characters of comments. */
 const COMMENTS_MAX = 2000;
-const lastingObject =
+const sessionObject =
   /\bpg_(?:try_)?advisory_lock|\bcreate\s+(?:local\s+)?temp(?:orary)?\s|(?:^|;)\s*listen\s/i;
 
 /** A single write can change a setting only by this function. */
@@ -30,11 +30,11 @@ export const callsSetConfig = (sql: string): boolean => /\bset_config\s*\(/i.tes
 export const hasDoBlock = (sql: string): boolean => doBlock.test(sql);
 
 /** Whether any statement of the text seems to change a setting for the session. */
-export const seemsToSet = (sql: string): boolean =>
-  hasDoBlock(sql) ? setsInCode(sql) : setsPlainly(sql);
+export const maySet = (sql: string): boolean =>
+  hasDoBlock(sql) ? setsInCode(sql) : setsDirectly(sql);
 
 /** The same for the code of a DO block. */
-export const setsInCode = (code: string): boolean => setsPlainly(code) || setInCode.test(code);
+export const setsInCode = (code: string): boolean => setsDirectly(code) || setInCode.test(code);
 
 /** A transaction-local SET. Also used as a PostgreSQL regex. */
 export const LOCAL_SET = String.raw`set\s+(?:local(?=\s)|(?:constraints|transaction)(?=\s+[\w"]))`;
@@ -43,18 +43,18 @@ export const LOCAL_SET = String.raw`set\s+(?:local(?=\s)|(?:constraints|transact
  * characters is slow, so quotes are bounded instead.
  */
 export const SET_CLAUSE = String.raw`'\s*(?:update|alter)\s[^;']*(?:'[^;']*){0,10}\|\|\s*'\s*set\s`;
-const notLasting = new RegExp(`${LOCAL_SET}|${SET_CLAUSE}`, "gi");
+const nonSessionSet = new RegExp(`${LOCAL_SET}|${SET_CLAUSE}`, "gi");
 const beforeCall = /(?=set_config\s*\()/i;
 const callInString = /^set_config\s*\(\s*''\w/i;
 
 /** Whether the code of a DO block seems to change a setting beyond its transaction. */
-export const setsLastingInCode = (code: string): boolean =>
-  setsInCode(code.split(beforeCall).map(withoutLocalCall).join("").replace(notLasting, ""));
+export const setsSessionInCode = (code: string): boolean =>
+  setsInCode(code.split(beforeCall).map(withoutLocalCall).join("").replace(nonSessionSet, ""));
 
 /** Removes a call of set_config() at the beginning of the code, if its last argument is plainly `true`. */
 function withoutLocalCall(code: string): string {
   // Quotes are doubled inside an EXECUTE string. The space preserves offsets.
-  const text = new TokenText(callInString.test(code) ? code.replaceAll("''", "' ") : code);
+  const text = new TokenizedSql(callInString.test(code) ? code.replaceAll("''", "' ") : code);
   if (!text.is(0, "set_config") || !text.is(1, "(")) return code;
   const close = text.close(1);
   const last = text.is(close - 2, "::") ? close - 3 : close - 1;
@@ -63,16 +63,16 @@ function withoutLocalCall(code: string): string {
 }
 
 /** Whether a text that sets something may set the role, which RESET ALL leaves as it is. */
-export const namesRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);
+export const mentionsRole = (sql: string): boolean => /\brole\b|authorization\b/i.test(sql);
 
 /** Detects session advisory locks, temporary objects and LISTEN. */
-export const seemsToKeepObjects = (sql: string): boolean => lastingObject.test(sql);
+export const mayCreateSessionObjects = (sql: string): boolean => sessionObject.test(sql);
 
 /** Whether the text seems to have a SAVEPOINT, a RELEASE or a ROLLBACK TO. */
-export const seemsToUseSavepoints = (sql: string): boolean =>
+export const mayUseSavepoints = (sql: string): boolean =>
   /(?:^|;|\*\/|\n)[ \t]*(?:savepoint|release|rollback\s+(?:\w+\s+)?to)\s/i.test(sql);
 
-function setsPlainly(sql: string): boolean {
+function setsDirectly(sql: string): boolean {
   if (callsSetConfig(sql)) return true;
   for (const { index } of sql.matchAll(setWord)) if (mayBeginStatement(sql, index)) return true;
   return false;
@@ -81,14 +81,14 @@ function setsPlainly(sql: string): boolean {
 /** Whether the word at `at` starts the query or follows a semicolon, ignoring comments. */
 function mayBeginStatement(sql: string, at: number): boolean {
   let before = sql.slice(Math.max(0, at - COMMENTS_MAX), at);
-  for (let isBehindComment = false; ; isBehindComment = true) {
+  for (let isAfterComment = false; ; isAfterComment = true) {
     const text = before.trimEnd();
     if (text === "" || text.endsWith(";")) return true;
     const endsLine = before.includes("\n", text.length);
     const dashes = endsLine ? commentOfLastLine(text) : -1;
     if (dashes >= 0) before = text.slice(0, dashes);
     else if (text.endsWith("*/")) before = text.slice(0, Math.max(0, text.lastIndexOf("/*")));
-    else return isBehindComment && blockBeginning.test(text.slice(-6));
+    else return isAfterComment && blockBeginning.test(text.slice(-6));
   }
 }
 

@@ -10,15 +10,15 @@ export const DEFAULT_TREE = "COALESCE(d.adbin, t.typdefaultbin)";
 const fromUsed = (fields: string): string =>
   `FROM pg_catalog.regexp_matches(${DEFAULT_TREE}::pg_catalog.text, ':${fields} ([0-9]{5,})', 'g') AS used (oid)`;
 
-/** An expression for `PrintedWith`. It avoids pg_proc, because some users may not read that catalog. */
-export const printedWithSql =
+/** An expression for `DeparseContext`. It avoids pg_proc, because some users may not read that catalog. */
+export const deparseContextSql =
   "pg_catalog.json_build_object('strings', pg_catalog.current_setting('standard_conforming_strings'), " +
   `'hasOperator', ${DEFAULT_TREE}::pg_catalog.text OPERATOR(pg_catalog.~) ':opno [0-9]{5}', ` +
   `'types', ARRAY(SELECT pg_catalog.format_type(used.oid[1]::pg_catalog.oid, -1) ${fromUsed("[a-z_]*type(?:id)?")}), ` +
   "'schemas', (SELECT pg_catalog.json_object_agg(used.oid[1]::pg_catalog.regproc, (pg_catalog.pg_identify_object(" +
   `'pg_catalog.pg_proc'::pg_catalog.regclass, used.oid[1]::pg_catalog.oid, 0)).schema) ${fromUsed("funcid")}))`;
 
-export type PrintedWith = {
+export type DeparseContext = {
   /** The value of standard_conforming_strings. */
   readonly strings?: string;
   /** The default has a user's operator. */
@@ -35,7 +35,7 @@ export type PrintedWith = {
 /** A string, a cast, or a name with its leading dot and trailing parenthesis. */
 const stringOrName = /'(?:[^']|'')*'|::\w+(?: varying)?|\.?(?:"(?:[^"]|"")*"|\w+)\(?/g;
 
-export const forAnySession = (text: string, { strings, schemas }: PrintedWith): string =>
+export const toPortableSql = (text: string, { strings, schemas }: DeparseContext): string =>
   text.replace(stringOrName, (token) => {
     if (token.startsWith("'") && token.includes("\\"))
       return `E${strings === "off" ? token : token.replaceAll("\\", "\\\\")}`;
@@ -55,15 +55,15 @@ const namedObject = / COLLATE |'::"?reg/;
 /**
  * Whether the result of `toPortableSql`, cast to this type, still depends on the current settings.
  */
-export function dependsOnSettings(text: string, type: string, printed: PrintedWith): boolean {
+export function dependsOnSettings(text: string, type: string, context: DeparseContext): boolean {
   if (
-    printed.hasOperator ||
+    context.hasOperator ||
     [styledDate, styledInterval, namedObject].some((each) => each.test(text))
   )
     return true;
-  if (printed.types?.some((name) => `${text}::${type}`.includes(`::${name}`))) return true;
+  if (context.types?.some((name) => `${text}::${type}`.includes(`::${name}`))) return true;
   // An overloaded function cannot get its schema, as the text may also call another one of its name.
-  return Object.entries(printed.schemas ?? {}).some(
+  return Object.entries(context.schemas ?? {}).some(
     ([name, schema]) => name.startsWith(`${schema}.`) && !text.includes(`${name}(`),
   );
 }

@@ -10,13 +10,13 @@ import {
   tagged,
   unwrap,
 } from "../syntax/parse_tree.ts";
-import type { TokenText } from "../syntax/tokens.ts";
+import type { TokenizedSql } from "../syntax/tokens.ts";
 
 /** The tokens from index `from` up to `to`, which is not included. */
 export type Span = { readonly from: number; readonly to: number };
 
 /** A source of rows. A UNION has several. */
-export type Leaf =
+export type RowSource =
   | { readonly kind: "values"; readonly rows: readonly (readonly unknown[])[] }
   | { readonly kind: "select"; readonly targets: readonly unknown[] };
 
@@ -24,13 +24,13 @@ export type Leaf =
  * `rows` has the tokens within the parentheses of each row. `end` is the token after the last column. `query` becomes
  * the subquery of a SELECT with the further columns.
  */
-export type Place =
+export type InsertionPoint =
   | { readonly kind: "around"; readonly query: Span }
   | { readonly kind: "values"; readonly rows: readonly Span[] }
   | { readonly kind: "select"; readonly end: number };
 
-export function leavesOf(select: TreeNode): readonly Leaf[] {
-  const leaves: Leaf[] = [];
+export function rowSourcesOf(select: TreeNode): readonly RowSource[] {
+  const sources: RowSource[] = [];
   const pending: TreeNode[] = [select];
   while (pending.length > 0) {
     const node = pending.pop() ?? {};
@@ -39,10 +39,10 @@ export function leavesOf(select: TreeNode): readonly Leaf[] {
     if (left !== undefined && right !== undefined) pending.push(left, right);
     else if (childList(node, "valuesLists").length > 0) {
       const lists = childList(node, "valuesLists").map((list) => unwrap(list, "List") ?? {});
-      leaves.push({ kind: "values", rows: lists.map((list) => childList(list, "items")) });
-    } else leaves.push({ kind: "select", targets: childList(node, "targetList") });
+      sources.push({ kind: "values", rows: lists.map((list) => childList(list, "items")) });
+    } else sources.push({ kind: "select", targets: childList(node, "targetList") });
   }
-  return leaves;
+  return sources;
 }
 
 /** Whether PostgreSQL gives the values the types of the table's columns. It does not where VALUES is part of a query. */
@@ -61,7 +61,7 @@ export const mayCompareRows = (select: TreeNode): boolean =>
   childList(select, "distinctClause").some((item) => tagged(item) === undefined);
 
 /** The tokens of the INSERT's query. `at` is the token after the table name and column list. */
-export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
+export function queryAt(text: TokenizedSql, at: number, insert: TreeNode): Span {
   const from = text.is(at, "overriding") ? at + 3 : at;
   const conflict = childNode(insert, "onConflictClause");
   const to = conflict && text.tokenAtByte(numberField(conflict, "location"));
@@ -69,29 +69,32 @@ export function queryAt(text: TokenText, at: number, insert: TreeNode): Span {
 }
 
 /** The column count; undefined with `*`, which needs the catalogs. */
-export function widthOf(leaves: readonly Leaf[]): number | undefined {
-  const widths = leaves.map((leaf) => {
-    if (leaf.kind === "values") return leaf.rows[0]?.length;
-    const stars = leaf.targets.some((target) => {
+export function widthOf(sources: readonly RowSource[]): number | undefined {
+  const widths = sources.map((source) => {
+    if (source.kind === "values") return source.rows[0]?.length;
+    const stars = source.targets.some((target) => {
       const column = unwrap(anyField(unwrap(target, "ResTarget") ?? {}, "val"), "ColumnRef");
       const last = column && childList(column, "fields").at(-1);
       return unwrap(last, "A_Star") !== undefined;
     });
-    return stars ? undefined : leaf.targets.length;
+    return stars ? undefined : source.targets.length;
   });
   const [first] = widths;
   return widths.every((width) => width === first) ? first : undefined;
 }
 
 /** Undefined if the tokens do not match the tree. */
-export function placeOf(text: TokenText, leaf: Leaf): Place | undefined {
-  if (leaf.kind === "select") {
-    const [first] = leaf.targets;
+export function insertionPointOf(
+  text: TokenizedSql,
+  source: RowSource,
+): InsertionPoint | undefined {
+  if (source.kind === "select") {
+    const [first] = source.targets;
     const target = unwrap(first, "ResTarget");
     const from = target && text.tokenAtByte(numberField(target, "location"));
     return from === undefined ? undefined : { kind: "select", end: endAt(text, from, clauseWords) };
   }
-  const byte = firstLocation(leaf.rows[0]);
+  const byte = firstLocation(source.rows[0]);
   let at = byte === undefined ? undefined : text.tokenAtByte(byte);
   while (at !== undefined && at > 0 && !text.is(at, "values")) at--;
   if (at === undefined || !text.is(at, "values")) return undefined;
@@ -102,7 +105,7 @@ export function placeOf(text: TokenText, leaf: Leaf): Place | undefined {
     at = close + 1;
     if (!text.is(at, ",")) break;
   }
-  return rows.length === leaf.rows.length ? { kind: "values", rows } : undefined;
+  return rows.length === source.rows.length ? { kind: "values", rows } : undefined;
 }
 
 /** The first location in a row, in bytes. */
@@ -132,7 +135,7 @@ const clauseWords: ReadonlySet<string> = new Set([
 const returning: ReadonlySet<string> = new Set(["returning"]);
 
 /** The first of these words outside of parentheses, or the end of the statement. */
-function endAt(text: TokenText, from: number, words: ReadonlySet<string>): number {
+function endAt(text: TokenizedSql, from: number, words: ReadonlySet<string>): number {
   let at = from;
   for (; at < text.tokens.length; at++) {
     if (text.is(at, "(") || text.is(at, "[")) at = text.close(at);

@@ -18,22 +18,22 @@ export const functionIdsSql =
 export const lockSql = (table: string): string => `LOCK TABLE ${table} IN SHARE ROW EXCLUSIVE MODE`;
 
 /** pg_largeobject_metadata includes empty objects, whose OIDs Pgpool-II would reuse. */
-export const nextNumberSql =
+export const nextOidSql =
   "SELECT COALESCE(pg_catalog.max(oid)::pg_catalog.int8, 0) OPERATOR(pg_catalog.+) 1 " +
   "FROM pg_catalog.pg_largeobject_metadata";
 
 const OID_MAX = 0xffff_ffff;
 
 /** Replaces the client's lo_creat with lo_create(oid); undefined for an invalid OID. */
-export function createWithNumber(
+export function createWithOid(
   call: FunctionCall,
   loCreate: number,
-  answer: string | null,
+  value: string | null,
 ): Uint8Array | undefined {
-  const number = Number(answer);
-  if (!Number.isInteger(number) || number <= 0 || number > OID_MAX) return undefined;
+  const oid = Number(value);
+  if (!Number.isInteger(oid) || oid <= 0 || oid > OID_MAX) return undefined;
   const argument = new Uint8Array(4);
-  new DataView(argument.buffer).setUint32(0, number);
+  new DataView(argument.buffer).setUint32(0, oid);
   return encodeFrontend({
     kind: "FunctionCall",
     functionId: loCreate,

@@ -26,7 +26,7 @@ export type RewriteContext = {
   /** Undefined, or without columns, when the table is unknown. */
   columnsOf(table: RelationName): TableColumns | undefined;
   /** The values that pgpool has added to the prepared statement, as expressions for the main node. */
-  addedTo(statement: string): readonly string[];
+  addedParameters(statement: string): readonly string[];
 };
 
 /** Literal SQL, an index into `expressions`, or a parameter of a PREPARE. */
@@ -40,49 +40,50 @@ export type Edit = {
 };
 
 /** `first` is the number of the first added parameter. */
-export type PrepareMore = {
+export type PrepareParameters = {
   readonly name: string;
-  readonly asked: readonly string[];
+  readonly expressions: readonly string[];
   readonly first: number;
 };
 
 export type Rewriting = {
   /** Expressions of type text. */
-  readonly asked: readonly string[];
+  readonly expressions: readonly string[];
   /** In the order of the text. They do not overlap. */
   readonly edits: readonly Edit[];
   /**
    * The PREPAREs in the text to which parameters were added. Their values are computed before each EXECUTE.
    */
-  readonly prepares: readonly PrepareMore[];
+  readonly prepares: readonly PrepareParameters[];
   readonly literalsOnly: boolean;
   /**
    * Whether all values are the start time of the transaction, in a single statement. Then the main node may
    * run the original text, after it has returned the time for the other nodes.
    */
-  readonly steady: boolean;
+  readonly stable: boolean;
   /** Whether the edits are the same for all texts that differ only in constants. */
-  readonly general: boolean;
+  readonly reusable: boolean;
   /** The highest parameter number in the original text. */
   readonly parametersMax: number;
 };
 
 /** The query for the main node. */
-export const askedSql = (asked: readonly string[]): string => `SELECT ${asked.join(", ")}`;
+export const valuesQuery = (expressions: readonly string[]): string =>
+  `SELECT ${expressions.join(", ")}`;
 
 /** Returns the text for the value with this index. */
-type Filling = (index: number) => string;
+type ValueRenderer = (index: number) => string;
 
-/** `row` is the result of `askedSql`. */
+/** `row` is the result of `valuesQuery`. */
 export const literals =
-  (row: readonly (string | null)[]): Filling =>
+  (row: readonly (string | null)[]): ValueRenderer =>
   (index) => {
     const value = row[index] ?? null;
     return value === null ? "NULL" : literal(value);
   };
 
 const parametersFrom =
-  (first: number): Filling =>
+  (first: number): ValueRenderer =>
   (index) =>
     `$${first + index}`;
 
@@ -91,11 +92,11 @@ export const withLiterals = (
   sql: string,
   { edits }: Rewriting,
   row: readonly (string | null)[],
-): string => edited(sql, edits, literals(row));
+): string => applyEdits(sql, edits, literals(row));
 
 type Parameterised = {
   readonly sql: string;
-  readonly filling: Filling;
+  readonly renderValue: ValueRenderer;
   /** The number of the first added parameter. */
   readonly first: number;
 };
@@ -103,25 +104,25 @@ type Parameterised = {
 /** The text with parameters for the values. `declared` is the number of types in the Parse message. */
 export function withParameters(sql: string, rewriting: Rewriting, declared: number): Parameterised {
   const first = Math.max(declared, rewriting.parametersMax) + 1;
-  const filling = parametersFrom(first);
-  return { sql: edited(sql, rewriting.edits, filling), filling, first };
+  const renderValue = parametersFrom(first);
+  return { sql: applyEdits(sql, rewriting.edits, renderValue), renderValue, first };
 }
 
-function edited(sql: string, edits: readonly Edit[], filling: Filling): string {
+function applyEdits(sql: string, edits: readonly Edit[], renderValue: ValueRenderer): string {
   const parts: string[] = [];
   let at = 0;
   for (const { from, to, pieces } of edits) {
-    parts.push(sql.slice(at, from), filled(pieces, filling));
+    parts.push(sql.slice(at, from), renderPieces(pieces, renderValue));
     at = to;
   }
   parts.push(sql.slice(at));
   return parts.join("");
 }
 
-function filled(pieces: readonly Piece[], filling: Filling): string {
+function renderPieces(pieces: readonly Piece[], renderValue: ValueRenderer): string {
   const texts = pieces.map((piece) => {
     if (typeof piece === "string") return piece;
-    return "value" in piece ? filling(piece.value) : `$${piece.parameter}`;
+    return "value" in piece ? renderValue(piece.value) : `$${piece.parameter}`;
   });
   return texts.join("");
 }
@@ -130,21 +131,21 @@ function filled(pieces: readonly Piece[], filling: Filling): string {
  * Converts the position in an error (field P, in characters from 1) from the rewritten text to the client's
  * text. A position within inserted text becomes that of the insertion.
  */
-export function placeBefore(
+export function originalPosition(
   sql: string,
   { edits }: Rewriting,
-  filling: Filling,
-  place: number,
+  renderValue: ValueRenderer,
+  position: number,
 ): number {
-  let left = place - 1;
+  let remaining = position - 1;
   let at = 0;
   for (const { from, to, pieces } of edits) {
-    const kept = characterCount(sql.slice(at, from));
-    if (left < kept) break;
-    const put = characterCount(filled(pieces, filling));
-    if (left < kept + put) return characterCount(sql.slice(0, from)) + 1;
-    left -= kept + put;
+    const unchanged = characterCount(sql.slice(at, from));
+    if (remaining < unchanged) break;
+    const inserted = characterCount(renderPieces(pieces, renderValue));
+    if (remaining < unchanged + inserted) return characterCount(sql.slice(0, from)) + 1;
+    remaining -= unchanged + inserted;
     at = to;
   }
-  return characterCount(sql.slice(0, at)) + left + 1;
+  return characterCount(sql.slice(0, at)) + remaining + 1;
 }

@@ -4,7 +4,7 @@
  */
 
 import { isDigit } from "../syntax/text_pattern.ts";
-import type { TokenText } from "../syntax/tokens.ts";
+import type { TokenizedSql } from "../syntax/tokens.ts";
 import type { Rewriting } from "./rewrite.ts";
 
 /** The beginning or the end of a token, which is given by its index. */
@@ -17,12 +17,12 @@ export class RewritingPattern {
   readonly #edges: readonly { readonly from: Edge; readonly to: Edge }[];
 
   /** `rewriting` belongs to `text`; undefined when nothing is changed. */
-  constructor(text: TokenText, rewriting: Rewriting | undefined) {
+  constructor(text: TokenizedSql, rewriting: Rewriting | undefined) {
     this.tokenCount = text.tokens.length;
     this.#rewriting = rewriting;
     this.#edges = (rewriting?.edits ?? []).map(({ from, to }) => {
-      const first = beginning(text, from);
-      return { from: first, to: from === to ? first : ending(text, to) };
+      const first = startEdge(text, from);
+      return { from: first, to: from === to ? first : endEdge(text, to) };
     });
   }
 
@@ -31,13 +31,13 @@ export class RewritingPattern {
   }
 
   /** The edits for another text with the same number and kinds of tokens. */
-  appliedTo(text: TokenText): Rewriting | undefined {
+  appliedTo(text: TokenizedSql): Rewriting | undefined {
     const rewriting = this.#rewriting;
     if (rewriting === undefined) return undefined;
-    const placeOf = ({ token, end }: Edge) => (end ? text.toOf(token) : text.fromOf(token));
+    const positionOf = ({ token, end }: Edge) => (end ? text.toOf(token) : text.fromOf(token));
     const edits = rewriting.edits.map(({ pieces }, i) => {
       const { from, to } = this.#edges[i] as { from: Edge; to: Edge };
-      return { from: placeOf(from), to: placeOf(to), pieces };
+      return { from: positionOf(from), to: positionOf(to), pieces };
     });
     return { ...rewriting, edits };
   }
@@ -47,36 +47,36 @@ export class RewritingPattern {
  * Translates edits from `sample` to `text`, which has the same TextPattern. Much faster than
  * tokenizing.
  */
-export function editsAlike(rewriting: Rewriting, like: string, text: string): Rewriting {
+export function translateEdits(rewriting: Rewriting, sample: string, text: string): Rewriting {
   let before = 0;
   let at = 0;
   /** Maps an offset in `sample` to `text`. Offsets must not decrease between calls. */
-  const placeOf = (place: number): number => {
-    while (before < place) {
-      const isNumber = isDigit(like.charCodeAt(before)) && isDigit(text.charCodeAt(at));
+  const positionOf = (position: number): number => {
+    while (before < position) {
+      const isNumber = isDigit(sample.charCodeAt(before)) && isDigit(text.charCodeAt(at));
       before++;
       at++;
       if (!isNumber) continue;
-      while (isDigit(like.charCodeAt(before))) before++;
+      while (isDigit(sample.charCodeAt(before))) before++;
       while (isDigit(text.charCodeAt(at))) at++;
     }
     return at;
   };
   const edits = rewriting.edits.map(({ from, to, pieces }) => ({
-    from: placeOf(from),
-    to: placeOf(to),
+    from: positionOf(from),
+    to: positionOf(to),
     pieces,
   }));
   return { ...rewriting, edits };
 }
 
 /** Between two adjacent tokens this is the second one. */
-function beginning(text: TokenText, at: number): Edge {
+function startEdge(text: TokenizedSql, at: number): Edge {
   const token = text.tokenAt(at);
-  return token === undefined ? ending(text, at) : { token, end: false };
+  return token === undefined ? endEdge(text, at) : { token, end: false };
 }
 
-function ending(text: TokenText, at: number): Edge {
+function endEdge(text: TokenizedSql, at: number): Edge {
   const token = text.tokensBefore(at) - 1;
   return text.tokens[token]?.to === at
     ? { token, end: true }

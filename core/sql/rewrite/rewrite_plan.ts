@@ -22,24 +22,24 @@ import {
 } from "../syntax/parse_tree.ts";
 import { quoteName } from "../syntax/quoting.ts";
 import { analyzedBy } from "../syntax/statement.ts";
-import { timeConstant, timeSpotOf } from "../syntax/time_of_day.ts";
-import type { TokenText } from "../syntax/tokens.ts";
+import { timeConstant, timeExpressionOf } from "../syntax/time_of_day.ts";
+import type { TokenizedSql } from "../syntax/tokens.ts";
 import {
+  type InsertionPoint,
+  insertionPointOf,
   isBareValues,
-  type Leaf,
-  leavesOf,
   mayCompareRows,
-  type Place,
-  placeOf,
   queryAt,
+  type RowSource,
+  rowSourcesOf,
   type Span,
   widthOf,
 } from "./inserted_rows.ts";
-import type { Edit, Piece, PrepareMore, RewriteContext, Rewriting } from "./rewrite.ts";
+import type { Edit, Piece, PrepareParameters, RewriteContext, Rewriting } from "./rewrite.ts";
 import {
   type Column,
   defaultSql,
-  nameMeant,
+  resolveName,
   sqlFor,
   type TableColumns,
   typeInQuery,
@@ -83,7 +83,7 @@ function executeIn(explain: TreeNode): TaggedNode | undefined {
 
 /** Undefined when nothing has to be changed. `statements` has all statements of the text, in order. */
 export function planRewriting(
-  text: TokenText,
+  text: TokenizedSql,
   statements: readonly (TaggedNode & { readonly offset: number })[],
   context: RewriteContext,
 ): Rewriting | undefined {
@@ -94,7 +94,7 @@ export function planRewriting(
 
 /** The values for the text, or for one PREPARE in it. */
 type Values = {
-  readonly asked: string[];
+  readonly valueSql: string[];
   /**
    * The number of the first added parameter in a PREPARE; undefined when the values are inserted as
    * literals.
@@ -103,21 +103,21 @@ type Values = {
 };
 
 class Plan {
-  readonly #text: TokenText;
+  readonly #text: TokenizedSql;
   readonly #context: RewriteContext;
   /** Keyed by position, because a parse tree may contain a location twice. */
   readonly #edits = new Map<number, Edit>();
   readonly #insertions = new Map<number, Edit>();
-  readonly #prepares: PrepareMore[] = [];
+  readonly #prepares: PrepareParameters[] = [];
   /** Values added to earlier PREPAREs of this query, which the session has not recorded yet. */
-  readonly #addedHere = new Map<string, readonly string[]>();
-  readonly #outer: Values = { asked: [], firstParameter: undefined };
+  readonly #addedParameters = new Map<string, readonly string[]>();
+  readonly #outer: Values = { valueSql: [], firstParameter: undefined };
   #values: Values = this.#outer;
   #literalsOnly = false;
-  #steady = true;
-  #general = true;
+  #stable = true;
+  #reusable = true;
 
-  constructor(text: TokenText, context: RewriteContext) {
+  constructor(text: TokenizedSql, context: RewriteContext) {
     this.#text = text;
     this.#context = context;
   }
@@ -128,12 +128,12 @@ class Plan {
     const edits = [...this.#insertions.values(), ...this.#edits.values()];
     edits.sort((a, b) => a.from - b.from || a.to - b.to);
     return {
-      asked: this.#outer.asked,
+      expressions: this.#outer.valueSql,
       edits,
       prepares: this.#prepares,
       literalsOnly: this.#literalsOnly || statements.length > 1,
-      steady: this.#steady && statements.length === 1,
-      general: this.#general,
+      stable: this.#stable && statements.length === 1,
+      reusable: this.#reusable,
       parametersMax: Math.max(0, ...statements.map(parametersMax)),
     };
   }
@@ -148,8 +148,8 @@ class Plan {
     if (part.tag === "ExecuteStmt") this.#execute(part.node, offset);
     // The grammar does not allow parameters in these statements.
     if (part.tag === "ExecuteStmt" || part.tag === "CopyStmt") this.#literalsOnly = true;
-    if (part.tag === "CopyStmt") this.#steady = false; // during a COPY the main node cannot run a query
-    this.#below(part);
+    if (part.tag === "CopyStmt") this.#stable = false; // during a COPY the main node cannot run a query
+    this.#walk(part);
   }
 
   #prepare(statement: TaggedNode): void {
@@ -157,30 +157,30 @@ class Plan {
     const query = tagged(anyField(node, "query"));
     const part = query && rewrittenPart(query);
     if (part === undefined) return;
-    this.#steady = false;
-    const given = Math.max(childList(node, "argtypes").length, parametersMax(statement));
-    this.#values = { asked: [], firstParameter: given + 1 };
-    this.#below(part);
-    const { asked } = this.#values;
-    const first = given + 1;
+    this.#stable = false;
+    const declared = Math.max(childList(node, "argtypes").length, parametersMax(statement));
+    this.#values = { valueSql: [], firstParameter: declared + 1 };
+    this.#walk(part);
+    const { valueSql } = this.#values;
+    const first = declared + 1;
     const name = textField(node, "name");
-    if (asked.length > 0) this.#prepares.push({ name, asked, first });
-    this.#addedHere.set(name, asked);
+    if (valueSql.length > 0) this.#prepares.push({ name, expressions: valueSql, first });
+    this.#addedParameters.set(name, valueSql);
     this.#values = this.#outer;
   }
 
   /** The values of the added parameters follow the client's arguments. */
   #execute(node: TreeNode, offset: number): void {
     const name = textField(node, "name");
-    const added = this.#addedHere.get(name) ?? this.#context.addedTo(name);
+    const added = this.#addedParameters.get(name) ?? this.#context.addedParameters(name);
     if (added.length === 0) return;
-    this.#steady = false;
+    this.#stable = false;
     const text = this.#text;
     let at = text.tokenAtByte(offset) ?? text.tokens.length;
     const begins = (index: number) => text.is(index, "execute") && isName(text, index + 1, name);
     while (at < text.tokens.length && !begins(at)) at++;
     if (at === text.tokens.length) return;
-    const values = separated(added.map((asked) => this.#hole(asked)));
+    const values = separated(added.map((valueSql) => this.#placeholder(valueSql)));
     if (text.is(at + 2, "(")) {
       const close = text.close(at + 2);
       const before = close === at + 3 ? [] : [", "];
@@ -190,10 +190,10 @@ class Plan {
 
   // ------------------------------------------------------------ edits
 
-  #hole(asked: string): Piece {
-    const { asked: all, firstParameter } = this.#values;
-    let index = all.indexOf(asked);
-    if (index < 0) index = all.push(asked) - 1;
+  #placeholder(valueSql: string): Piece {
+    const { valueSql: all, firstParameter } = this.#values;
+    let index = all.indexOf(valueSql);
+    if (index < 0) index = all.push(valueSql) - 1;
     return firstParameter === undefined ? { value: index } : { parameter: firstParameter + index };
   }
 
@@ -207,7 +207,7 @@ class Plan {
 
   // ------------------------------------------------------------ the tree
 
-  #below(root: TaggedNode): void {
+  #walk(root: TaggedNode): void {
     walkTree(root, (field, child) => {
       if (isNode(child)) return this.#visit(field, child);
       if (field === "targetList" || field === "exprs") this.#nameTargets(child);
@@ -221,7 +221,7 @@ class Plan {
       case "FuncCall":
       case "SQLValueFunction":
       case "TypeCast":
-        return !this.#timeSpot(field, node, []);
+        return !this.#rewriteTime(field, node, []);
       case "RangeFunction":
         this.#nameFunction(node);
         return true;
@@ -229,7 +229,7 @@ class Plan {
         this.#insertStatement(node);
         return true;
       case "UpdateStmt":
-        this.#defaultsSet(childList(node, "targetList"), this.#columnsOf(node));
+        this.#rewriteSetDefaults(childList(node, "targetList"), this.#columnsOf(node));
         return true;
       case "MergeStmt":
         this.#mergeStatement(node);
@@ -250,23 +250,23 @@ class Plan {
    * Rewrites a current-time expression and appends `after`, such as an alias. Returns whether the
    * node is one, even if already rewritten.
    */
-  #timeSpot(tag: string, node: TreeNode, behind: readonly Piece[], before = ""): boolean {
-    const spot = timeSpotOf(tag, node);
-    if (spot === undefined) return false;
+  #rewriteTime(tag: string, node: TreeNode, after: readonly Piece[], before = ""): boolean {
+    const timeExpr = timeExpressionOf(tag, node);
+    if (timeExpr === undefined) return false;
     const text = this.#text;
-    const isConstant = spot.form === "constant";
+    const isConstant = timeExpr.form === "constant";
     const constant = isConstant ? timeConstant(node) : undefined;
     const first = text.tokenAtByte(numberField(constant ?? node, "location"));
     if (first === undefined) return false;
     const from = text.fromOf(first);
     if (this.#edits.has(from)) return true;
-    if (!spot.steady) this.#steady = false;
-    if (spot.precise) this.#general = false;
-    const moment: Piece[] = [this.#hole(spot.asked), "::pg_catalog.text"];
-    if (isConstant) this.#timeConstant(node, first, moment);
+    if (!timeExpr.stable) this.#stable = false;
+    if (timeExpr.hasPrecision) this.#reusable = false;
+    const timestamp: Piece[] = [this.#placeholder(timeExpr.valueSql), "::pg_catalog.text"];
+    if (isConstant) this.#timeConstant(node, first, timestamp);
     else {
-      const to = spot.form === "call" ? callEnd(text, first) : keywordEnd(text, first);
-      const pieces = [before, "CAST(", ...moment, ` AS ${spot.type})`, ...behind];
+      const to = timeExpr.form === "call" ? callEnd(text, first) : keywordEnd(text, first);
+      const pieces = [before, "CAST(", ...timestamp, ` AS ${timeExpr.type})`, ...after];
       this.#replace(
         from,
         to,
@@ -276,17 +276,17 @@ class Plan {
     return true;
   }
 
-  #timeConstant(cast: TreeNode, constant: number, moment: readonly Piece[]): void {
+  #timeConstant(cast: TreeNode, constant: number, timestamp: readonly Piece[]): void {
     const text = this.#text;
     const location = anyField(cast, "location");
     const type = text.tokenAtByte(numberField(childNode(cast, "typeName") ?? {}, "location"));
     // In TIMESTAMP 'now' the cast has no location in the parse tree, since the type comes first.
     if (location === -1 && type !== undefined && type < constant) {
       const name = text.sql.slice(text.fromOf(type), text.toOf(constant - 1));
-      this.#general = false;
-      const pieces = ["CAST(", ...moment, ` AS ${name})`];
+      this.#reusable = false;
+      const pieces = ["CAST(", ...timestamp, ` AS ${name})`];
       this.#replace(text.fromOf(type), text.toOf(constant), pieces);
-    } else this.#replace(text.fromOf(constant), text.toOf(constant), moment);
+    } else this.#replace(text.fromOf(constant), text.toOf(constant), timestamp);
   }
 
   /** A result column without an alias has the name of its expression, which the rewritten one must keep. */
@@ -296,11 +296,11 @@ class Plan {
       if (target === undefined || textField(target, "name") !== "") continue;
       const value = tagged(anyField(target, "val"));
       const naming = value && namingNode(value);
-      const spot = naming && timeSpotOf(naming.tag, naming.node);
-      if (naming === undefined || spot === undefined || spot.form === "constant") continue;
-      const alias = ` AS ${quoteName(spot.name)}`;
-      if (naming.node === value?.node) this.#timeSpot(naming.tag, naming.node, [alias]);
-      else this.#timeSpot(naming.tag, naming.node, [`${alias})`], "(SELECT ");
+      const timeExpr = naming && timeExpressionOf(naming.tag, naming.node);
+      if (naming === undefined || timeExpr === undefined || timeExpr.form === "constant") continue;
+      const alias = ` AS ${quoteName(timeExpr.name)}`;
+      if (naming.node === value?.node) this.#rewriteTime(naming.tag, naming.node, [alias]);
+      else this.#rewriteTime(naming.tag, naming.node, [`${alias})`], "(SELECT ");
     }
   }
 
@@ -310,25 +310,26 @@ class Plan {
     const first = unwrap(functions[0], "List");
     const call = first && tagged(childList(first, "items")[0]);
     if (functions.length !== 1 || call === undefined || childNode(node, "alias")) return;
-    const spot = timeSpotOf(call.tag, call.node);
-    if (spot !== undefined && !flagField(node, "ordinality")) {
-      this.#timeSpot(call.tag, call.node, [` AS ${quoteName(spot.name)}`]);
+    const timeExpr = timeExpressionOf(call.tag, call.node);
+    if (timeExpr !== undefined && !flagField(node, "ordinality")) {
+      this.#rewriteTime(call.tag, call.node, [` AS ${quoteName(timeExpr.name)}`]);
     }
   }
 
   // ------------------------------------------------------------ defaults
 
   #defaultValue(column: Column): Piece {
-    this.#steady = false; // the default may contain more than the time, and may have changed
-    return this.#hole(defaultSql(column));
+    this.#stable = false; // the default may contain more than the time, and may have changed
+    return this.#placeholder(defaultSql(column));
   }
 
   /** Replaces `SET column = DEFAULT`, also within a row of values. */
-  #defaultsSet(targets: readonly unknown[], table: TableColumns | undefined): void {
+  #rewriteSetDefaults(targets: readonly unknown[], table: TableColumns | undefined): void {
     if (table === undefined) return;
     for (const item of targets) {
       const target = unwrap(item, "ResTarget");
-      const column = target && varyingColumn(table, nameMeant(table, textField(target, "name")));
+      const column =
+        target && timeDefaultColumn(table, resolveName(table, textField(target, "name")));
       if (target === undefined || column === undefined) continue;
       if (childList(target, "indirection").length > 0) continue;
       const set = defaultOf(anyField(target, "val"));
@@ -345,20 +346,20 @@ class Plan {
   #insertStatement(node: TreeNode): void {
     const table = this.#columnsOf(node);
     const conflict = childNode(node, "onConflictClause");
-    if (conflict !== undefined) this.#defaultsSet(childList(conflict, "targetList"), table);
+    if (conflict !== undefined) this.#rewriteSetDefaults(childList(conflict, "targetList"), table);
     const relation = childNode(node, "relation");
     if (table === undefined || relation === undefined) return;
     const text = this.#text;
     const first = text.tokenAtByte(numberField(relation, "location"));
     if (first === undefined) return;
-    let behind = text.nameEnd(first);
-    if (text.is(behind, "as")) behind += 2;
+    let after = text.nameEnd(first);
+    if (text.is(after, "as")) after += 2;
     const source = childNode(childNode(node, "selectStmt") ?? {}, "SelectStmt");
     const named = namesOf(childList(node, "cols"));
-    const start = named.length > 0 ? text.close(behind) + 1 : behind;
+    const start = named.length > 0 ? text.close(after) + 1 : after;
     const query = source && mayCompareRows(source) ? queryAt(text, start, node) : undefined;
     const needsCasts = source && !isBareValues(source);
-    this.#fill(table, named, behind, source && leavesOf(source), needsCasts, query);
+    this.#addDefaults(table, named, after, source && rowSourcesOf(source), needsCasts, query);
   }
 
   #mergeStatement(node: TreeNode): void {
@@ -371,14 +372,14 @@ class Plan {
       const clause = unwrap(item, "MergeWhenClause");
       if (clause === undefined) continue;
       const kind = textField(clause, "commandType");
-      if (kind === "CMD_UPDATE") this.#defaultsSet(childList(clause, "targetList"), table);
+      if (kind === "CMD_UPDATE") this.#rewriteSetDefaults(childList(clause, "targetList"), table);
       if (kind !== "CMD_INSERT") continue;
       while (at < text.tokens.length && !(text.is(at, "then") && text.is(at + 1, "insert"))) at++;
       at += 2;
       const values = childList(clause, "values");
       const source =
         values.length === 0 ? undefined : [{ kind: "values" as const, rows: [values] }];
-      this.#fill(table, namesOf(childList(clause, "targetList")), at, source);
+      this.#addDefaults(table, namesOf(childList(clause, "targetList")), at, source);
     }
   }
 
@@ -387,50 +388,52 @@ class Plan {
    * DEFAULT VALUES. `needsCasts`: the rows come from a query. `query`: its tokens, if it must be
    * wrapped instead of extended.
    */
-  #fill(
+  #addDefaults(
     table: TableColumns,
     named: readonly string[],
-    behind: number,
-    leaves: readonly Leaf[] | undefined,
+    after: number,
+    sources: readonly RowSource[] | undefined,
     needsCasts = false,
     query?: Span,
   ): void {
     const text = this.#text;
-    if (leaves?.[0] === undefined) {
-      this.#defaultValues(table, behind);
+    if (sources?.[0] === undefined) {
+      this.#defaultValues(table, after);
       return;
     }
-    const width = widthOf(leaves);
+    const width = widthOf(sources);
     const list =
       named.length > 0
-        ? named.map((name) => nameMeant(table, name))
+        ? named.map((name) => resolveName(table, name))
         : table.columns.slice(0, width).map(({ name }) => name);
     if (list.length === 0) return;
-    const place: Place | undefined = query ? { kind: "around", query } : placeOf(text, leaves[0]);
+    const point: InsertionPoint | undefined = query
+      ? { kind: "around", query }
+      : insertionPointOf(text, sources[0]);
     const missing = table.columns.filter(
-      ({ name, varying }) => varying !== undefined && !list.includes(name),
+      ({ name, timeDefault }) => timeDefault !== undefined && !list.includes(name),
     );
-    if (place?.kind === "values") this.#defaultsInRows(table, list, place.rows);
+    if (point?.kind === "values") this.#defaultsInRows(table, list, point.rows);
     const areColumnsKnown = named.length > 0 || width !== undefined;
-    if (missing.length === 0 || !areColumnsKnown || place === undefined) return;
+    if (missing.length === 0 || !areColumnsKnown || point === undefined) return;
     const added = missing.map(({ name }) => name);
     if (named.length > 0)
-      this.#insert(text.fromOf(text.close(behind)), [`, ${listOf(table, added)}`]);
-    else this.#insert(text.toOf(behind - 1), [` (${listOf(table, [...list, ...added])})`]);
-    this.#append(missing, place, needsCasts);
+      this.#insert(text.fromOf(text.close(after)), [`, ${listOf(table, added)}`]);
+    else this.#insert(text.toOf(after - 1), [` (${listOf(table, [...list, ...added])})`]);
+    this.#append(missing, point, needsCasts);
   }
 
-  #defaultValues(table: TableColumns, behind: number): void {
+  #defaultValues(table: TableColumns, after: number): void {
     const text = this.#text;
-    const varying = table.columns.filter((column) => column.varying !== undefined);
-    let at = behind;
-    while (at < behind + 4 && !text.is(at, "default")) at++;
-    if (varying.length === 0 || !text.is(at, "default") || !text.is(at + 1, "values")) return;
+    const timeColumns = table.columns.filter((column) => column.timeDefault !== undefined);
+    let at = after;
+    while (at < after + 4 && !text.is(at, "default")) at++;
+    if (timeColumns.length === 0 || !text.is(at, "default") || !text.is(at + 1, "values")) return;
     const names = listOf(
       table,
-      varying.map(({ name }) => name),
+      timeColumns.map(({ name }) => name),
     );
-    const values = separated(varying.map((column) => this.#defaultValue(column)));
+    const values = separated(timeColumns.map((column) => this.#defaultValue(column)));
     this.#replace(text.fromOf(at), text.toOf(at + 1), [`(${names}) VALUES (`, ...values, ")"]);
   }
 
@@ -439,30 +442,30 @@ class Plan {
     for (const row of rows) {
       for (const [index, item] of text.items(row.from, row.to).entries()) {
         if (item.to - item.from !== 1 || !text.is(item.from, "default")) continue;
-        const column = varyingColumn(table, list[index] ?? "");
+        const column = timeDefaultColumn(table, list[index] ?? "");
         if (column !== undefined) this.#replaceToken(item.from, this.#defaultValue(column));
       }
     }
   }
 
   /** Adds values at the end of each row, or after the last column of a SELECT. */
-  #append(missing: readonly Column[], place: Place, needsCasts: boolean): void {
+  #append(missing: readonly Column[], point: InsertionPoint, needsCasts: boolean): void {
     const text = this.#text;
     // Otherwise the column is named after its type, which ORDER BY could match.
-    const alias = place.kind === "select" ? ' AS "?column?"' : "";
+    const alias = point.kind === "select" ? ' AS "?column?"' : "";
     const values = missing.flatMap((column) => {
       const value = this.#defaultValue(column);
       return needsCasts ? [", CAST(", value, ` AS ${typeInQuery(column)})${alias}`] : [", ", value];
     });
-    if (place.kind === "select") this.#insert(text.toOf(place.end - 1), values);
-    else if (place.kind === "values")
-      for (const { to } of place.rows) this.#insert(text.fromOf(to), values);
+    if (point.kind === "select") this.#insert(text.toOf(point.end - 1), values);
+    else if (point.kind === "values")
+      for (const { to } of point.rows) this.#insert(text.fromOf(to), values);
     else {
       // The list of columns may be inserted at the same position, and must come first.
-      const from = text.fromOf(place.query.from);
-      const space = text.toOf(place.query.from - 1) === from ? " " : "";
+      const from = text.fromOf(point.query.from);
+      const space = text.toOf(point.query.from - 1) === from ? " " : "";
       this.#replace(from, from, [`${space}SELECT *`, ...values, " FROM ("]);
-      this.#insert(text.toOf(place.query.to - 1), [") AS inserted "]);
+      this.#insert(text.toOf(point.query.to - 1), [") AS inserted "]);
     }
   }
 }
@@ -470,8 +473,8 @@ class Plan {
 const listOf = (table: TableColumns, names: readonly string[]): string =>
   sqlFor(table, names.map(quoteName).join(", "));
 
-const varyingColumn = (table: TableColumns, name: string): Column | undefined =>
-  table.columns.find((column) => column.name === name && column.varying !== undefined);
+const timeDefaultColumn = (table: TableColumns, name: string): Column | undefined =>
+  table.columns.find((column) => column.name === name && column.timeDefault !== undefined);
 
 /** The DEFAULT in a value, alone or in a row. */
 function defaultOf(value: unknown): TreeNode | undefined {
@@ -488,7 +491,7 @@ function defaultOf(value: unknown): TreeNode | undefined {
 function namingNode(value: TaggedNode): TaggedNode | undefined {
   let at: TaggedNode | undefined = value;
   for (let depth = 0; at !== undefined && depth < 100; depth++) {
-    if (timeSpotOf(at.tag, at.node) !== undefined) return at;
+    if (timeExpressionOf(at.tag, at.node) !== undefined) return at;
     if (at.tag === "TypeCast" || at.tag === "CollateClause") at = tagged(anyField(at.node, "arg"));
     else if (at.tag === "CaseExpr") at = tagged(anyField(at.node, "defresult"));
     else return undefined;
@@ -496,17 +499,17 @@ function namingNode(value: TaggedNode): TaggedNode | undefined {
   return undefined;
 }
 
-function callEnd(text: TokenText, first: number): number {
+function callEnd(text: TokenizedSql, first: number): number {
   return text.toOf(text.close(text.nameEnd(first)));
 }
 
 /** CURRENT_TIMESTAMP or CURRENT_TIMESTAMP(3). */
-function keywordEnd(text: TokenText, first: number): number {
+function keywordEnd(text: TokenizedSql, first: number): number {
   return text.toOf(text.is(first + 1, "(") ? text.close(first + 1) : first);
 }
 
 /** The parser truncates names to 63 bytes at a character boundary. */
-function isName(text: TokenText, index: number, name: string): boolean {
+function isName(text: TokenizedSql, index: number, name: string): boolean {
   const written = asDecoded(nameOf(text.sql.slice(text.fromOf(index), text.toOf(index))));
   return written === name || (Buffer.byteLength(name) >= 60 && written.startsWith(name));
 }

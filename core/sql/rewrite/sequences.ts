@@ -6,24 +6,24 @@
 import { literal, quoteName } from "../syntax/quoting.ts";
 import { type InsertLock, regclassOf } from "./insert_lock.ts";
 
-type SequenceLevel = {
+type SequenceValue = {
   /** Quoted, with its schema. */
   readonly name: string;
   /** Its last value, in decimal digits. */
   readonly last: string;
 };
 
-type SequenceLevels = {
-  readonly levels: readonly SequenceLevel[];
+type SequenceValues = {
+  readonly values: readonly SequenceValue[];
   /** The sequences whose last value cannot be read, with the reason. */
-  readonly unsure: readonly string[];
+  readonly unreadable: readonly string[];
 };
 
 /**
  * Queries all sequences of the locked tables, for `parseSequenceValues`. A user without USAGE can
  * insert into an identity column but cannot read its last value.
  */
-export function sequenceLevelsSql(locks: readonly InsertLock[]): string {
+export function sequenceValuesSql(locks: readonly InsertLock[]): string {
   const oids = `ARRAY[${locks.map(regclassOf).join(", ")}]::pg_catalog.oid[]`;
   const classOf = (name: string) => `'pg_catalog.${name}'::pg_catalog.regclass`;
   // A column default depends on its sequence, but the sequence of an identity column depends on the table.
@@ -47,37 +47,38 @@ export function sequenceLevelsSql(locks: readonly InsertLock[]): string {
   );
 }
 
-/** Reads the value of `sequenceLevelsSql`. */
-export function readSequenceLevels(value: string | null | undefined): SequenceLevels {
+/** Reads the value of `sequenceValuesSql`. */
+export function parseSequenceValues(value: string | null | undefined): SequenceValues {
   const found: unknown = JSON.parse(value ?? "null");
-  const levels: SequenceLevel[] = [];
-  const unsure: string[] = [];
+  const values: SequenceValue[] = [];
+  const unreadable: string[] = [];
   for (const row of Array.isArray(found) ? found : []) {
-    const [schema, sequence, cached, may, last] = row as readonly unknown[];
+    const [schema, sequence, cached, hasUsage, last] = row as readonly unknown[];
     const name = `${quoteName(String(schema))}.${quoteName(String(sequence))}`;
-    if (may !== true) unsure.push(`permission denied for sequence ${name}`);
-    else if (Number(cached) > 1) unsure.push(`sequence ${name} gives ${cached} numbers at a time`);
-    else if (typeof last === "string") levels.push({ name, last });
+    if (hasUsage !== true) unreadable.push(`permission denied for sequence ${name}`);
+    else if (Number(cached) > 1)
+      unreadable.push(`sequence ${name} gives ${cached} numbers at a time`);
+    else if (typeof last === "string") values.push({ name, last });
   }
-  return { levels, unsure };
+  return { values, unreadable };
 }
 
 /**
  * Calls nextval() until the sequences have these values, which needs only USAGE. No other session may use
  * them meanwhile.
  */
-export function catchUpSql(levels: readonly SequenceLevel[]): string {
-  const rows = levels.map(
+export function catchUpSql(values: readonly SequenceValue[]): string {
+  const rows = values.map(
     ({ name, last }) => `(pg_catalog.to_regclass(${literal(name)}), '${last}'::pg_catalog.int8)`,
   );
   // An unused sequence may begin with any number, so its first value is needed.
-  const own =
+  const localValue =
     "(SELECT COALESCE(pg_catalog.pg_sequence_last_value(v.id), pg_catalog.nextval(v.id)) OFFSET 0)";
-  const behind = "(v.last OPERATOR(pg_catalog.-) o.last) OPERATOR(pg_catalog./) s.seqincrement";
+  const lag = "(v.last OPERATOR(pg_catalog.-) o.last) OPERATOR(pg_catalog./) s.seqincrement";
   return (
     `SELECT pg_catalog.count(pg_catalog.nextval(v.id)) FROM (VALUES ${rows.join(", ")}) AS v (id, last) ` +
     "JOIN pg_catalog.pg_sequence AS s ON s.seqrelid OPERATOR(pg_catalog.=) v.id::pg_catalog.oid " +
-    `CROSS JOIN LATERAL ${own} AS o (last) ` +
-    `CROSS JOIN LATERAL pg_catalog.generate_series('1'::pg_catalog.int8, ${behind})`
+    `CROSS JOIN LATERAL ${localValue} AS o (last) ` +
+    `CROSS JOIN LATERAL pg_catalog.generate_series('1'::pg_catalog.int8, ${lag})`
   );
 }

@@ -9,10 +9,10 @@ import type { RelationName } from "../syntax/parse_tree.ts";
 import { nameLiteral, quoteName } from "../syntax/quoting.ts";
 import {
   DEFAULT_TREE,
+  type DeparseContext,
+  deparseContextSql,
   dependsOnSettings,
-  forAnySession,
-  type PrintedWith,
-  printedWithSql,
+  toPortableSql,
 } from "./default_text.ts";
 import type { WrittenTable } from "./written_table.ts";
 
@@ -28,7 +28,7 @@ export type Column = {
   /** The type's letter in pg_type.typcategory: `D` for dates and times, `S` for strings. */
   readonly category: string;
   /** The default expression, if it depends on the current time. */
-  readonly varying: string | undefined;
+  readonly timeDefault: string | undefined;
 };
 
 export type TableColumns = {
@@ -43,7 +43,7 @@ export type TableColumns = {
   /** The texts here are Unicode, but the session's encoding is not. */
   readonly needsEscapes?: boolean | undefined;
   /** The name in `columns` for each of the statement's `encodedNames`. */
-  readonly namesMeant?: ReadonlyMap<string, string> | undefined;
+  readonly resolvedNames?: ReadonlyMap<string, string> | undefined;
 };
 
 /**
@@ -53,8 +53,8 @@ export type TableColumns = {
 export const sqlFor = (table: Pick<TableColumns, "needsEscapes">, sql: string): string =>
   table.needsEscapes === true ? withUnicodeEscapes(sql) : sql;
 
-export const nameMeant = (table: TableColumns, written: string): string =>
-  table.namesMeant?.get(written) ?? written;
+export const resolveName = (table: TableColumns, written: string): string =>
+  table.resolvedNames?.get(written) ?? written;
 
 /** The value for a table that does not exist. */
 export const noTable: TableColumns = {
@@ -64,14 +64,14 @@ export const noTable: TableColumns = {
   hasLockTable: false,
 };
 
-export type ColumnsAnswer = {
+export type ColumnsInfo = {
   /** The table, or `noTable` when it does not exist. */
   readonly table: TableColumns;
   /**
    * Valid only for this session: the name is ambiguous, the table is temporary, or a default
    * depends on settings.
    */
-  readonly ownOnly: boolean;
+  readonly sessionOnly: boolean;
 };
 
 /**
@@ -125,7 +125,7 @@ const IS_TEMPORARY = "n.oid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema(
 
 /** FROM and WHERE for all tables that the name could mean, with pg_class as `c` and pg_namespace as `n`. */
 export function tablesNamed({ schema, name }: RelationName): string {
-  const place =
+  const schemaFilter =
     schema === undefined
       ? `(n.nspname OPERATOR(pg_catalog.!~) '^pg_temp_' OR ${IS_TEMPORARY})`
       : schema === "pg_temp"
@@ -134,14 +134,14 @@ export function tablesNamed({ schema, name }: RelationName): string {
   return (
     "FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n " +
     "ON n.oid OPERATOR(pg_catalog.=) c.relnamespace " +
-    `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${place} ` +
+    `WHERE c.relname OPERATOR(pg_catalog.=) ${nameLiteral(name)} AND ${schemaFilter} ` +
     "AND c.relkind OPERATOR(pg_catalog.=) ANY (ARRAY['r', 'p', 'v', 'f']::pg_catalog.\"char\"[])"
   );
 }
 
 function tablesSql(table: WrittenTable, mayLock: boolean): string {
   const { schema, encodedNames } = table;
-  const meant =
+  const resolved =
     encodedNames && `, ARRAY[${encodedNames.map(nameLiteral).join(", ")}]::pg_catalog.name[]`;
   const attribute = (field: string) =>
     `COALESCE(pg_catalog.to_json(a) OPERATOR(pg_catalog.->>) '${field}', '')`;
@@ -154,7 +154,7 @@ function tablesSql(table: WrittenTable, mayLock: boolean): string {
     "pg_catalog.json_build_array(a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), " +
     `${text}, ${attribute("attgenerated")}, ${attribute("attidentity")}, t.typcategory, ` +
     `CASE WHEN t.typtype OPERATOR(pg_catalog.=) 'd' THEN ${BASE_TYPE} END, ` +
-    `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${printedWithSql} END, ` +
+    `t.oid, CASE WHEN ${text} IS NOT NULL THEN ${deparseContextSql} END, ` +
     `CASE WHEN ${text} IS NOT NULL THEN ${BUILT_IN_TYPE} END)`;
   const columns =
     `(SELECT pg_catalog.json_agg(${column} ORDER BY a.attnum) FROM pg_catalog.pg_attribute AS a ` +
@@ -167,45 +167,47 @@ function tablesSql(table: WrittenTable, mayLock: boolean): string {
   return (
     "(SELECT pg_catalog.json_agg(pg_catalog.json_build_array(n.nspname, c.relname, " +
     `${IS_TEMPORARY}, pg_catalog.pg_table_is_visible(c.oid), ${wanted}, ` +
-    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${meant ?? ""}))::pg_catalog.text ` +
+    `pg_catalog.to_regclass('pgpool_catalog.insert_lock') IS NOT NULL${resolved ?? ""}))::pg_catalog.text ` +
     `${tablesNamed(table)})`
   );
 }
 
 /** Reads the value of `columnsSql`; null when no table has that name. */
-export function readColumns(written: WrittenTable, value: string | null): ColumnsAnswer {
+export function readColumns(written: WrittenTable, value: string | null): ColumnsInfo {
   const decoded = fromHex(value);
   const found: unknown = JSON.parse(decoded ?? value ?? "[]");
   const tables = rowsIn(found);
-  const ownOnly =
+  const sessionOnly =
     tables.length > 1 ||
     tables.some(
-      ([, , temporary, , columns]) => temporary === true || rowsIn(columns).some(isOwnDefault),
+      ([, , temporary, , columns]) => temporary === true || rowsIn(columns).some(isSessionDefault),
     );
-  const meant =
+  const resolved =
     written.schema === undefined && tables.length > 1
       ? tables.find(([, , , visible]) => visible === true)
       : tables[0];
-  const table = meant === undefined ? noTable : tableOf(meant, written, decoded !== undefined);
-  return { table, ownOnly };
+  const table =
+    resolved === undefined ? noTable : tableOf(resolved, written, decoded !== undefined);
+  return { table, sessionOnly };
 }
 
 const rowsIn = (list: unknown): readonly (readonly unknown[])[] =>
   Array.isArray(list) ? list.filter(Array.isArray) : [];
 
-const printedWith = (value: unknown): PrintedWith => value ?? {};
+const deparseContext = (value: unknown): DeparseContext => value ?? {};
 
-const isOwnDefault = ([, type, text, , , , baseType, , printed]: readonly unknown[]): boolean =>
-  varies(text) && dependsOnSettings(String(text), String(baseType ?? type), printedWith(printed));
+const isSessionDefault = ([, type, text, , , , baseType, , printed]: readonly unknown[]): boolean =>
+  isTimeDependent(text) &&
+  dependsOnSettings(String(text), String(baseType ?? type), deparseContext(printed));
 
 function tableOf(
   found: readonly unknown[],
   { encodedNames }: WrittenTable,
   needsEscapes: boolean,
 ): TableColumns {
-  const [schema, name, temporary, , columns, hasLockTable, meant] = found;
+  const [schema, name, temporary, , columns, hasLockTable, resolved] = found;
   const sqlOf = (text: unknown) => sqlFor({ needsEscapes }, String(text));
-  const names = Array.isArray(meant) ? meant : [];
+  const names = Array.isArray(resolved) ? resolved : [];
   const rows = rowsIn(columns);
   return {
     columns: rows.map(
@@ -216,9 +218,9 @@ function tableOf(
         builtInType: typeof builtIn === "string" ? builtIn : undefined,
         typeOid: Number(oid),
         category: String(category),
-        varying:
-          generated === "" && varies(expression)
-            ? sqlOf(forAnySession(String(expression), printedWith(printed)))
+        timeDefault:
+          generated === "" && isTimeDependent(expression)
+            ? sqlOf(toPortableSql(String(expression), deparseContext(printed)))
             : undefined,
       }),
     ),
@@ -229,7 +231,8 @@ function tableOf(
     qualified: `${quoteName(String(schema))}.${quoteName(String(name))}`,
     hasLockTable: hasLockTable === true,
     needsEscapes,
-    namesMeant: encodedNames && new Map(encodedNames.map((name, at) => [name, String(names[at])])),
+    resolvedNames:
+      encodedNames && new Map(encodedNames.map((name, at) => [name, String(names[at])])),
   };
 }
 
@@ -240,11 +243,11 @@ const isSerial = (expression: unknown): boolean =>
  * The current time or date in any form, in the text of a default. A default that also uses a sequence
  * cannot be computed by one node alone.
  */
-const timeOfDay =
+const currentTimePattern =
   /\b(?:now|transaction_timestamp|statement_timestamp|clock_timestamp|timeofday)"?\(|\b(?:CURRENT_DATE|CURRENT_TIME|CURRENT_TIMESTAMP|LOCALTIME|LOCALTIMESTAMP)\b|'(?:now|today|tomorrow|yesterday)'::/;
 
-const varies = (expression: unknown): boolean =>
-  typeof expression === "string" && timeOfDay.test(expression) && !isSerial(expression);
+const isTimeDependent = (expression: unknown): boolean =>
+  typeof expression === "string" && currentTimePattern.test(expression) && !isSerial(expression);
 
 /**
  * The SQL with which the main node computes the default of such a column, as text. Equal SQL shares a parameter, which
@@ -254,8 +257,8 @@ export const defaultSql = (column: Column): string =>
   valueSql(column) + (column.typeOid === undefined ? "" : ` /* ${column.typeOid} */`);
 
 function valueSql(column: Column): string {
-  const { type, baseType = type, builtInType, category, varying = "NULL" } = column;
-  const converted = `CAST((${varying}) AS ${baseType})`;
+  const { type, baseType = type, builtInType, category, timeDefault = "NULL" } = column;
+  const converted = `CAST((${timeDefault}) AS ${baseType})`;
   // In JSON a date or time has the ISO format with any DateStyle.
   if (category === "D") return `pg_catalog.to_json(${converted}) OPERATOR(pg_catalog.#>>) '{}'`;
   // The text of a float depends on extra_float_digits. to_char() has 17 digits, but none for Infinity and NaN.
@@ -264,10 +267,10 @@ function valueSql(column: Column): string {
   // Arrays, rows, geometric types and ranges may contain times and floats. A cast to the column
   // type would need schema privileges and would truncate strings that INSERT rejects.
   if (/[ACGR]/.test(category))
-    return exactText(builtInType ? `CAST((${varying}) AS ${builtInType})` : `(${varying})`);
+    return exactText(builtInType ? `CAST((${timeDefault}) AS ${builtInType})` : `(${timeDefault})`);
   // An INSERT rounds a number for its column, but not the text of one.
   const isNumber = /^(?:smallint|integer|bigint|numeric|real|double precision)\b/.test(baseType);
-  return `CAST(${isNumber ? converted : `(${varying})`} AS pg_catalog.text)`;
+  return `CAST(${isNumber ? converted : `(${timeDefault})`} AS pg_catalog.text)`;
 }
 
 /**

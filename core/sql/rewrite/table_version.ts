@@ -24,11 +24,11 @@ const columnRows =
 
 /** An SQL expression for the version in angle brackets. It is null when the session finds no such table. */
 export function versionSql(table: RelationName): string {
-  const isMeant = table.schema === undefined ? "pg_catalog.pg_table_is_visible(c.oid)" : "true";
-  const meant = `pg_catalog.max(pg_catalog.concat(c.oid, ${columnRows})) FILTER (WHERE ${isMeant})`;
+  const isTarget = table.schema === undefined ? "pg_catalog.pg_table_is_visible(c.oid)" : "true";
+  const resolved = `pg_catalog.max(pg_catalog.concat(c.oid, ${columnRows})) FILTER (WHERE ${isTarget})`;
   return (
-    `(SELECT pg_catalog.concat('<', pg_catalog.count(*), ' ', ${meant}, ${settings}, '>') ` +
-    `${tablesNamed(table)} HAVING pg_catalog.bool_or(${isMeant}))`
+    `(SELECT pg_catalog.concat('<', pg_catalog.count(*), ' ', ${resolved}, ${settings}, '>') ` +
+    `${tablesNamed(table)} HAVING pg_catalog.bool_or(${isTarget}))`
   );
 }
 
@@ -37,23 +37,23 @@ const isUpdated = (catalog: string, row: string): string =>
   `pg_catalog.currtid2('pg_catalog.${catalog}', ${row}.ctid) OPERATOR(pg_catalog.<>) ${row}.ctid`;
 
 /** to_regclass() finds the table that the name means now, whatever the isolation level is. */
-function presentOid({ schema, name }: RelationName): string {
+function currentOidSql({ schema, name }: RelationName): string {
   const parts = schema === undefined ? [name] : [schema, name];
   const quoted = parts.map((part) => `pg_catalog.quote_ident(${nameLiteral(part)})`);
   return `pg_catalog.to_regclass(pg_catalog.concat_ws('.', ${quoted.join(", ")}))::pg_catalog.oid`;
 }
 
 /** An SQL condition: this transaction has the lock that it takes when it creates the table or alters its columns. */
-export const isLockedHereSql = (table: RelationName): string =>
+export const holdsExclusiveLockSql = (table: RelationName): string =>
   "EXISTS (SELECT 1 FROM pg_catalog.pg_locks AS l WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() " +
-  `AND l.mode OPERATOR(pg_catalog.=) 'AccessExclusiveLock' AND l.relation OPERATOR(pg_catalog.=) ${presentOid(table)})`;
+  `AND l.mode OPERATOR(pg_catalog.=) 'AccessExclusiveLock' AND l.relation OPERATOR(pg_catalog.=) ${currentOidSql(table)})`;
 
 /**
  * An SQL condition: another transaction has created or changed the table, or a domain of it, since this one's snapshot.
  * It is false for a temporary table.
  */
 export function changedSinceSnapshotSql(table: RelationName): string {
-  const present = presentOid(table);
+  const currentOid = currentOidSql(table);
   const updates = [
     isUpdated("pg_class", "c"),
     isUpdated("pg_attribute", "a"),
@@ -64,7 +64,7 @@ export function changedSinceSnapshotSql(table: RelationName): string {
     `COALESCE((SELECT pg_catalog.bool_or(${isChanged}) FROM pg_catalog.pg_class AS c ` +
     "JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) c.oid " +
     "JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid " +
-    `WHERE c.oid OPERATOR(pg_catalog.=) ${present}), ${present} IS NOT NULL)`
+    `WHERE c.oid OPERATOR(pg_catalog.=) ${currentOid}), ${currentOid} IS NOT NULL)`
   );
 }
 

@@ -20,8 +20,8 @@ function withTokens(sql: string, replace: (token: string) => string): string {
  * Has the server convert each `nameLiteral` that is not in the session's encoding. Such a name was written with `U&`, or
  * its statement was prepared before the encoding changed.
  */
-export const withNamesFor = (encoding: string, question: string): string =>
-  withTokens(question, (constant) => {
+export const convertNames = (encoding: string, query: string): string =>
+  withTokens(query, (constant) => {
     const tagLength = constant.indexOf("$", 1) + 1;
     const name = constant.slice(tagLength, -tagLength);
     const source = encodingOf(name) ?? encoding;
@@ -36,7 +36,7 @@ export const withNamesFor = (encoding: string, question: string): string =>
 const escaped = (text: string, prefix: string): string =>
   text.replace(
     /[^\0-\x7f]/gu,
-    (letter) => prefix + (letter.codePointAt(0) ?? 0).toString(16).padStart(6, "0"),
+    (character) => prefix + (character.codePointAt(0) ?? 0).toString(16).padStart(6, "0"),
   );
 
 /** Uses Unicode escapes in quoted names and strings. Before PostgreSQL 13 only a database in UTF8 accepts those. */

@@ -30,7 +30,7 @@ export function bytePatternOf(
   const parts = text.split(tokens);
   const isPlain = (part: string, at: number) =>
     at % 2 === 1 || !hidesStrings.test(parts[at + 1]?.[0] === "'" ? part : `${part} `);
-  const filled = (number: string | undefined, string: string | undefined) =>
+  const substitute = (number: string | undefined, string: string | undefined) =>
     parts
       .map((part, at) => {
         if (at % 2 === 0 || part[0] === '"') return part;
@@ -38,13 +38,16 @@ export function bytePatternOf(
         return string === undefined ? part : `'${string}'`;
       })
       .join("");
-  const hasNumbers = isSame(filled("8", undefined)) && isSame(filled("902345671", undefined));
+  const hasNumbers =
+    isSame(substitute("8", undefined)) && isSame(substitute("902345671", undefined));
   const hasStrings =
-    parts.every(isPlain) && isSame(filled(undefined, "one")) && isSame(filled(undefined, "other"));
-  const kept = filled(hasNumbers ? "" : undefined, hasStrings ? "" : undefined);
-  if (/\P{ASCII}/u.test(kept) || text.includes("\0")) return undefined;
+    parts.every(isPlain) &&
+    isSame(substitute(undefined, "one")) &&
+    isSame(substitute(undefined, "other"));
+  const fixedText = substitute(hasNumbers ? "" : undefined, hasStrings ? "" : undefined);
+  if (/\P{ASCII}/u.test(fixedText) || text.includes("\0")) return undefined;
   const [number, string] = [NUMBER, STRING].map((byte) => String.fromCharCode(byte));
-  const pattern = filled(hasNumbers ? number : undefined, hasStrings ? string : undefined);
+  const pattern = substitute(hasNumbers ? number : undefined, hasStrings ? string : undefined);
   return Uint8Array.from(pattern, (character) => character.charCodeAt(0));
 }
 

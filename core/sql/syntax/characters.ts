@@ -14,24 +14,24 @@ export const isWord = (code: number): boolean =>
   code === 0x24 || kindOf(code) === charKind.letter || kindOf(code) === charKind.digit;
 
 /** What `#skim` does with each ASCII character; beyond ASCII all are words. */
-export const skim = { stop: 0, pass: 1, space: 2, word: 3, look: 4 } as const;
-export const skims = Uint8Array.from({ length: 128 }, (_, code) => {
+export const skim = { stop: 0, pass: 1, space: 2, word: 3, peek: 4 } as const;
+export const skimActions = Uint8Array.from({ length: 128 }, (_, code) => {
   if (kinds[code] === charKind.space) return skim.space;
   if (kinds[code] === charKind.letter) return skim.word;
   if (kinds[code] === charKind.digit) return skim.stop;
   const sign = String.fromCharCode(code);
-  if (".-/(".includes(sign)) return skim.look;
+  if (".-/(".includes(sign)) return skim.peek;
   return "'\"$;".includes(sign) ? skim.stop : skim.pass;
 });
-export const words = Uint8Array.from({ length: 128 }, (_, code) => (isWord(code) ? 1 : 0));
+export const wordChars = Uint8Array.from({ length: 128 }, (_, code) => (isWord(code) ? 1 : 0));
 const QUOTE = 0x27;
 
 /** Whether the character after a letter makes it a prefix: `'`, or `&` of U&. */
 export const isPrefixed = (next: number): boolean => next === QUOTE || next === 0x26;
 
 /** Whether a space, `.`, `-`, `/` or `(` has no special meaning given what follows. */
-export function staysAlone(code: number, sql: string, behind: number): boolean {
-  const next = sql.charCodeAt(behind);
+export function isOrdinaryChar(code: number, sql: string, after: number): boolean {
+  const next = sql.charCodeAt(after);
   switch (code) {
     case 0x2e: // .
       return kindOf(next) !== charKind.digit;
@@ -41,7 +41,7 @@ export function staysAlone(code: number, sql: string, behind: number): boolean {
       return next !== 0x2a;
     case 0x28: // ( before a name, `*` or `)` begins no list of constants
       if (next === 0x2a || next === 0x29) return true;
-      return kindOf(next) === charKind.letter && sql.charCodeAt(behind + 1) !== QUOTE;
+      return kindOf(next) === charKind.letter && sql.charCodeAt(after + 1) !== QUOTE;
     default:
       return kindOf(next) !== charKind.space;
   }
@@ -54,7 +54,7 @@ export const INT_DIGITS_MIN = 10;
  * PostgreSQL's grammar distinguishes int4 from other numbers. Undefined if the class is not
  * obvious.
  */
-export function numberShape(digits: string): string | undefined {
+export function normalizeNumber(digits: string): string | undefined {
   // A number that begins with a point may directly follow a word.
   if (digits.startsWith(".")) return ".5";
   if (/[.eE]/.test(digits)) return "1.5";

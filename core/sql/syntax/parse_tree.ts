@@ -9,7 +9,7 @@ export type TreeNode = { readonly [field: string]: unknown };
 /** One statement of a text: its tag, such as `SelectStmt`, and its fields. */
 export type TaggedNode = { readonly tag: string; readonly node: TreeNode };
 
-export const absent: TreeNode = {};
+export const emptyNode: TreeNode = {};
 
 export function isNode(value: unknown): value is TreeNode {
   return typeof value === "object" && value !== null && !Array.isArray(value);
@@ -46,7 +46,7 @@ export function numberField(node: TreeNode, field: string): number {
 /** `{"SelectStmt": {…}}` as a tag and its fields; undefined for anything else. */
 export function tagged(value: unknown): TaggedNode | undefined {
   if (!isNode(value)) return undefined;
-  for (const tag in value) return { tag, node: childNode(value, tag) ?? absent };
+  for (const tag in value) return { tag, node: childNode(value, tag) ?? emptyNode };
   return undefined;
 }
 
@@ -95,7 +95,7 @@ export type FunctionName = RelationName;
  * Whether the name is comparable across clients. Unless client_encoding is UTF8, only ASCII names
  * are.
  */
-export const isReadable = (name: string): boolean =>
+export const isComparableName = (name: string): boolean =>
   name.isWellFormed() && !name.includes("\ufffd");
 
 export function qualifiedName(schema: string | undefined, name: string): RelationName {
@@ -166,7 +166,7 @@ export function statementsOf(tree: unknown): readonly RawStatement[] {
 }
 
 /** The code of a DO block, without the name of its language. */
-export const codeOf = (block: TreeNode): readonly string[] =>
+export const doBlockCode = (block: TreeNode): readonly string[] =>
   childList(block, "args").flatMap((option) => {
     const element = unwrap(option, "DefElem") ?? {};
     const code = constantOfText(anyField(element, "arg"));

@@ -14,12 +14,12 @@ export type PgpoolCommand =
   /** `sql` is the statement to explain. */
   | { readonly kind: "explain_route"; readonly sql: string };
 
-const blank = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)`;
-const introduction = new RegExp(`^${blank}*pgpool(?=\\s|/\\*|--)`, "i");
-const explainRoute = new RegExp(`^${blank}+explain${blank}+route(?![\\w$])\\s*`, "i");
+const whitespace = String.raw`(?:\s|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)`;
+const commandPrefix = new RegExp(`^${whitespace}*pgpool(?=\\s|/\\*|--)`, "i");
+const explainRoute = new RegExp(`^${whitespace}+explain${whitespace}+route(?![\\w$])\\s*`, "i");
 /** A word, a quoted identifier, a string, a number or one of `= , ;`. */
 const tokenPattern = new RegExp(
-  `${blank}*(?:("(?:[^"]|"")*")|('(?:[^']|'')*')|([A-Za-z_][\\w$.]*|[+-]?[\\d.]+\\w*)|([=,;]))`,
+  `${whitespace}*(?:("(?:[^"]|"")*")|('(?:[^']|'')*')|([A-Za-z_][\\w$.]*|[+-]?[\\d.]+\\w*)|([=,;]))`,
   "y",
 );
 
@@ -33,7 +33,7 @@ const COMMAND_LENGTH_MAX = 16 * 1024;
 /** Undefined when the text is not such a command, or has a syntax error. */
 export function pgpoolCommandOf(sql: string): PgpoolCommand | undefined {
   const head = sql.length > COMMAND_LENGTH_MAX ? sql.slice(0, COMMAND_LENGTH_MAX) : sql;
-  const start = introduction.exec(head);
+  const start = commandPrefix.exec(head);
   if (start === null) return undefined;
   const rest = head.slice(start[0].length);
   const explained = explainRoute.exec(rest);
@@ -64,8 +64,8 @@ function tokensOf(text: string): readonly Token[] | undefined {
   return tokens;
 }
 
-const blankOnly = new RegExp(`^${blank}*(?:--[^\\n]*)?$`);
-const isBlank = (text: string): boolean => blankOnly.test(text);
+const whitespaceOnly = new RegExp(`^${whitespace}*(?:--[^\\n]*)?$`);
+const isBlank = (text: string): boolean => whitespaceOnly.test(text);
 
 function unquote(text: string, quote: string): string {
   return text.slice(1, -1).replaceAll(quote + quote, quote);

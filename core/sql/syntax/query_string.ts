@@ -1,5 +1,5 @@
 /** Finds the statements of a query string by its tokens, so the grammar need not accept all of them. */
-import { TokenText } from "./tokens.ts";
+import { TokenizedSql } from "./tokens.ts";
 
 /** Indexes in the text. A statement includes the comments around it, and not its semicolon. */
 type StatementRange = {
@@ -11,7 +11,7 @@ type StatementRange = {
 
 /** Non-empty statements. Semicolons inside CREATE RULE and BEGIN ATOMIC are not separators. */
 export function statementRanges(sql: string, standardStrings: boolean): readonly StatementRange[] {
-  const text = new TokenText(sql, standardStrings);
+  const text = new TokenizedSql(sql, standardStrings);
   const ranges: StatementRange[] = [];
   for (let first = 0; first < text.tokens.length; ) {
     const end = statementEnd(text, first);
@@ -23,7 +23,7 @@ export function statementRanges(sql: string, standardStrings: boolean): readonly
 }
 
 /** Token index of the statement's semicolon, or past the last token. */
-function statementEnd(text: TokenText, first: number): number {
+function statementEnd(text: TokenizedSql, first: number): number {
   const isRoutine = createsRoutine(text, first);
   let at = first;
   for (; at < text.tokens.length && !text.is(at, ";"); at++) {
@@ -34,7 +34,7 @@ function statementEnd(text: TokenText, first: number): number {
   return at;
 }
 
-function createsRoutine(text: TokenText, first: number): boolean {
+function createsRoutine(text: TokenizedSql, first: number): boolean {
   if (!text.is(first, "create")) return false;
   const kind = text.word(first + (text.is(first + 1, "or") ? 3 : 1));
   return kind === "function" || kind === "procedure";
@@ -44,7 +44,7 @@ function createsRoutine(text: TokenText, first: number): boolean {
  * Token index of the body's END, which appears at the start of a statement. Elsewhere END closes a
  * CASE or names a column. PostgreSQL rejects CREATE inside a body.
  */
-function bodyEnd(text: TokenText, first: number): number {
+function bodyEnd(text: TokenizedSql, first: number): number {
   let at = first;
   while (at < text.tokens.length && !(text.is(at, "end") && (at === first || text.is(at - 1, ";"))))
     at++;

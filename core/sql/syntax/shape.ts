@@ -10,18 +10,18 @@
 import {
   charKind,
   INT_DIGITS_MIN,
+  isOrdinaryChar,
   isPrefixed,
   isWord,
   kindOf,
-  numberShape,
+  normalizeNumber,
   skim,
-  skims,
-  staysAlone,
-  words,
+  skimActions,
+  wordChars,
 } from "./characters.ts";
 import { isTimeWord } from "./time_of_day.ts";
 
-export type Shape = {
+export type NormalizedQuery = {
   readonly text: string;
   /**
    * Whether all queries with this normalized form have the same analysis. False if it depends on
@@ -47,10 +47,10 @@ const shareableVerbs: ReadonlySet<string> = new Set([
 ]);
 
 /** PostgreSQL's grammar distinguishes list lengths only up to three. */
-const KEPT_MAX = 3;
+const LIST_ITEMS_MAX = 3;
 
-export function shapeOf(sql: string): Shape {
-  return new ShapeReader(sql, false).read();
+export function normalizeQuery(sql: string): NormalizedQuery {
+  return new QueryNormalizer(sql, false).read();
 }
 
 /** Token limit for a long query: about 20 ms of CPU. */
@@ -60,10 +60,10 @@ const TOKENS_MAX = 250_000;
  * Also shortens parameter lists and drops parameter numbers. Undefined if the token limit is
  * reached.
  */
-export function condensedShapeOf(sql: string): Shape | undefined {
-  const reader = new ShapeReader(sql, true);
-  const shape = reader.read();
-  return reader.isWhole ? shape : undefined;
+export function normalizeLongQuery(sql: string): NormalizedQuery | undefined {
+  const reader = new QueryNormalizer(sql, true);
+  const normalized = reader.read();
+  return reader.isComplete ? normalized : undefined;
 }
 
 const TERMINATE_LENGTH = "pg_terminate_backend".length;
@@ -87,7 +87,7 @@ const plainCast =
  * Whitespace and line comments followed by a quote continue a literal. Comments are matched whole
  * to avoid exponential backtracking on dashes.
  */
-const goesOn = /(?:\s|--[^\n\r]*(?![^\n\r]))*'/y;
+const stringContinuation = /(?:\s|--[^\n\r]*(?![^\n\r]))*'/y;
 
 type ConstantList = {
   /** Normalized output: "(" and up to three constants. */
@@ -102,7 +102,7 @@ type ConstantList = {
   readonly after: boolean;
 };
 
-class ShapeReader {
+class QueryNormalizer {
   readonly #sql: string;
   readonly #condenses: boolean;
   #tokensLeft = TOKENS_MAX;
@@ -127,14 +127,14 @@ class ShapeReader {
     this.#condenses = condenses;
   }
 
-  get isWhole(): boolean {
+  get isComplete(): boolean {
     return this.#tokensLeft > 0;
   }
 
-  read(): Shape {
+  read(): NormalizedQuery {
     const sql = this.#sql;
     while (this.#condenses && this.#at < sql.length && --this.#tokensLeft > 0) this.#token();
-    while (this.#at < sql.length && this.isWhole) {
+    while (this.#at < sql.length && this.isComplete) {
       if (this.#statementOpen && this.#list === undefined && this.#row === undefined) this.#skim();
       if (this.#at < sql.length) this.#token();
     }
@@ -154,12 +154,12 @@ class ShapeReader {
     let at = this.#at;
     while (at < end) {
       const code = sql.charCodeAt(at);
-      const what = code < 128 ? skims[code] : skim.word;
-      if (what === skim.word) {
+      const action = code < 128 ? skimActions[code] : skim.word;
+      if (action === skim.word) {
         let to = at + 1;
         for (; to < end; to++) {
           const next = sql.charCodeAt(to);
-          if (next < 128 && words[next] === 0) break;
+          if (next < 128 && wordChars[next] === 0) break;
         }
         // Stop at literal prefixes and at the four functions whose constants matter.
         const length = to - at;
@@ -171,9 +171,9 @@ class ShapeReader {
         this.#wordFrom = at;
         this.#wordTo = to;
         at = to;
-      } else if (what === skim.pass) {
+      } else if (action === skim.pass) {
         at++;
-      } else if (what === skim.stop || !staysAlone(code, sql, at + 1)) {
+      } else if (action === skim.stop || !isOrdinaryChar(code, sql, at + 1)) {
         break;
       } else {
         at++;
@@ -195,11 +195,11 @@ class ShapeReader {
         this.#number();
         return;
       default:
-        this.#sign(code);
+        this.#punctuation(code);
     }
   }
 
-  #sign(code: number): void {
+  #punctuation(code: number): void {
     const next = this.#sql.charCodeAt(this.#at + 1);
     switch (code) {
       case 0x27: // '
@@ -221,28 +221,28 @@ class ShapeReader {
         this.#comma();
         return;
       case 0x3b: // ;
-        this.#plain();
+        this.#copyChar();
         this.#statementOpen = false;
         return;
       case 0x2e: // .
         if (kindOf(next) === charKind.digit) this.#number();
-        else this.#plain();
+        else this.#copyChar();
         return;
       case 0x2d: // -
         if (next === 0x2d) this.#lineComment();
-        else this.#plain();
+        else this.#copyChar();
         return;
       case 0x2f: // /
         if (next === 0x2a) this.#blockComment();
-        else this.#plain();
+        else this.#copyChar();
         return;
       default:
-        this.#plain();
+        this.#copyChar();
     }
   }
 
   /** Copies a character, ending any constant list. */
-  #plain(): void {
+  #copyChar(): void {
     this.#significant("");
     this.#at++;
   }
@@ -310,12 +310,12 @@ class ShapeReader {
       else if (two === 0x2f2a) depth++;
       end += two === 0x2a2f || two === 0x2f2a ? 2 : 1;
     }
-    if (depth > 0) this.#giveUp();
+    if (depth > 0) this.#unterminated();
     else this.#replace(end, "/**/");
   }
 
   /** Leaves the rest unchanged; the parser reports the error. */
-  #giveUp(): void {
+  #unterminated(): void {
     this.#shareable = false;
     this.#begin("");
     this.#at = this.#sql.length;
@@ -325,7 +325,7 @@ class ShapeReader {
     this.#significant("");
     const end = this.#quotedEnd(this.#at, '"');
     if (end === undefined) {
-      this.#giveUp();
+      this.#unterminated();
       return;
     }
     const name = this.#sql.slice(this.#at, end);
@@ -374,7 +374,7 @@ class ShapeReader {
   #string(quote: number, escapes: boolean): void {
     const end = escapes ? this.#escapedEnd(quote) : this.#quotedEnd(quote, "'");
     if (end === undefined) {
-      this.#giveUp();
+      this.#unterminated();
       return;
     }
     const prefix = this.#sql.slice(this.#at, quote);
@@ -386,12 +386,12 @@ class ShapeReader {
         this.#at = end;
       } else this.#replace(end, `${prefix}''`);
       // The prefix also applies to a continuation on the next line.
-      goesOn.lastIndex = end;
-      if (goesOn.test(this.#sql)) this.#shareable = false;
+      stringContinuation.lastIndex = end;
+      if (stringContinuation.test(this.#sql)) this.#shareable = false;
       return;
     }
-    const tellsTime = isTimeWord(this.#sql, quote + 1, end - 1);
-    this.#constant(end, tellsTime ? this.#sql.slice(quote, end) : "''");
+    const isTimeLiteral = isTimeWord(this.#sql, quote + 1, end - 1);
+    this.#constant(end, isTimeLiteral ? this.#sql.slice(quote, end) : "''");
   }
 
   #escapedEnd(open: number): number | undefined {
@@ -427,21 +427,21 @@ class ShapeReader {
     const close = sql.indexOf(tag, this.#at + tag.length);
     if (close < 0) {
       this.#significant("");
-      this.#giveUp();
+      this.#unterminated();
       return;
     }
     const end = close + tag.length;
-    const tellsTime = isTimeWord(sql, this.#at + tag.length, close);
-    this.#constant(end, tellsTime ? sql.slice(this.#at, end) : "$$$$");
+    const isTimeLiteral = isTimeWord(sql, this.#at + tag.length, close);
+    this.#constant(end, isTimeLiteral ? sql.slice(this.#at, end) : "$$$$");
   }
 
   #number(): void {
     const sql = this.#sql;
     let stop = this.#at;
     while (kindOf(sql.charCodeAt(stop)) === charKind.digit) stop++;
-    const behind = sql.charCodeAt(stop);
+    const after = sql.charCodeAt(stop);
     const short = stop > this.#at && stop - this.#at < INT_DIGITS_MIN;
-    if (short && behind !== 0x2e && !isWord(behind) && !this.#followsFloat()) {
+    if (short && after !== 0x2e && !isWord(after) && !this.#followsFloat()) {
       this.#constant(stop, "1");
     } else this.#unusualNumber();
   }
@@ -458,7 +458,7 @@ class ShapeReader {
     const digits = numberPattern.exec(sql)?.[0] ?? "";
     const end = this.#at + digits.length;
     const next = sql.charCodeAt(end);
-    const plain = numberShape(digits);
+    const plain = normalizeNumber(digits);
     if (plain === undefined || isWord(next) || next === 0x2e || this.#followsFloat()) {
       this.#significant("");
       let stop = end;
@@ -471,16 +471,16 @@ class ShapeReader {
 
   // ------------------------------------------------------------ lists of constants
 
-  #constant(behind: number, text: string): void {
+  #constant(after: number, text: string): void {
     const list = this.#list;
-    const end = this.#condenses ? this.#behindCast(behind) : behind;
+    const end = this.#condenses ? this.#skipCast(after) : after;
     this.#begin("");
     if (list === undefined || (list.count > 0 && !list.comma)) {
       this.#breakList();
       this.#replace(end, text);
       return;
     }
-    if (list.count < KEPT_MAX) list.group += list.count === 0 ? text : `,${text}`;
+    if (list.count < LIST_ITEMS_MAX) list.group += list.count === 0 ? text : `,${text}`;
     list.count++;
     list.last = text;
     list.comma = false;
@@ -489,7 +489,7 @@ class ShapeReader {
   }
 
   /** Drops casts that do not affect the analysis. Some drivers add one to each parameter. */
-  #behindCast(end: number): number {
+  #skipCast(end: number): number {
     plainCast.lastIndex = end;
     return plainCast.test(this.#sql) ? plainCast.lastIndex : end;
   }
@@ -517,12 +517,12 @@ class ShapeReader {
   #close(): void {
     const list = this.#list;
     if (list === undefined || list.count === 0 || list.comma) {
-      this.#plain();
+      this.#copyChar();
       return;
     }
     const text = `${list.group})`;
     const repeats = list.after && this.#row?.text === text ? this.#row.repeats + 1 : 1;
-    if (repeats <= KEPT_MAX) this.#out += list.after ? `,${text}` : text;
+    if (repeats <= LIST_ITEMS_MAX) this.#out += list.after ? `,${text}` : text;
     this.#at++;
     this.#from = this.#at;
     this.#list = undefined;
@@ -537,7 +537,7 @@ class ShapeReader {
     if (list === undefined) return;
     const before = list.after ? `,${list.group}` : list.group;
     // The last constant may be a string continued on the next line.
-    this.#out += list.count > KEPT_MAX ? `${before},${list.last}` : before;
+    this.#out += list.count > LIST_ITEMS_MAX ? `${before},${list.last}` : before;
     this.#from = list.gapAt;
   }
 }

@@ -231,12 +231,14 @@ function setOf(node: TreeNode): Statement {
 }
 
 /** What the statements set to SERIALIZABLE. The default also counts for the current transaction. */
-export function serializedBy(
+export function serializableScope(
   statements: readonly Statement[],
 ): "nothing" | "transaction" | "default" {
   const naming = statements.filter(namesSerializable);
   if (naming.length === 0) return "nothing";
-  return naming.some((each) => defaultLevelSet(each) === "level") ? "default" : "transaction";
+  return naming.some((each) => defaultIsolationChange(each) === "level")
+    ? "default"
+    : "transaction";
 }
 
 function namesSerializable(statement: Statement): boolean {
@@ -248,7 +250,7 @@ function namesSerializable(statement: Statement): boolean {
 /**
  * Whether the statement sets the session's default isolation level or resets it to the login value.
  */
-export function defaultLevelSet(statement: Statement): "level" | "reset" | undefined {
+export function defaultIsolationChange(statement: Statement): "level" | "reset" | undefined {
   if (statement.kind === "discard") return statement.target === "all" ? "reset" : undefined;
   if (statement.kind !== "set" || statement.local) return undefined;
   const { name, form, isolation } = statement;

@@ -23,8 +23,8 @@ export class TextPattern {
   static of(text: string, isSame: (other: string) => boolean): TextPattern | undefined {
     const parts = text.split(integers);
     if (parts.length < 2) return undefined;
-    const doNotMatter = isSame(parts.join("8")) && isSame(parts.join("902345671"));
-    return doNotMatter ? new TextPattern(parts) : undefined;
+    const areInterchangeable = isSame(parts.join("8")) && isSame(parts.join("902345671"));
+    return areInterchangeable ? new TextPattern(parts) : undefined;
   }
 
   matches(text: string): boolean {
@@ -49,17 +49,17 @@ export const isDigit = (code: number): boolean => code >= 48 && code <= 57;
 
 const SLOTS = 128;
 /** Misses in a slot before a new pattern evicts the older one. */
-const PATIENCE = 16;
+const MISSES_PER_REPLACEMENT = 16;
 
-type Known<V> = { readonly pattern: TextPattern; readonly value: V };
+type Entry<V> = { readonly pattern: TextPattern; readonly value: V };
 
 /**
  * Cache for queries that differ only in integers. Each slot has two entries, since negative numbers
  * give a statement a second pattern.
  */
-export class PatternMemory<V> {
-  readonly #newer: (Known<V> | undefined)[] = new Array(SLOTS).fill(undefined);
-  readonly #older: (Known<V> | undefined)[] = new Array(SLOTS).fill(undefined);
+export class PatternCache<V> {
+  readonly #newer: (Entry<V> | undefined)[] = new Array(SLOTS).fill(undefined);
+  readonly #older: (Entry<V> | undefined)[] = new Array(SLOTS).fill(undefined);
   readonly #misses = new Uint8Array(SLOTS);
 
   get(text: string): V | undefined {
@@ -73,11 +73,11 @@ export class PatternMemory<V> {
   /**
    * Adds a text that `get` did not find. `value` is right for all texts for which `isSame` returns true.
    */
-  learn(text: string, value: V, isSame: (other: string) => boolean): void {
+  add(text: string, value: V, isSame: (other: string) => boolean): void {
     const slot = slotOf(text);
     const misses = this.#misses[slot] as number;
     this.#misses[slot] = misses + 1;
-    if (misses % PATIENCE !== 0) return;
+    if (misses % MISSES_PER_REPLACEMENT !== 0) return;
     const pattern = TextPattern.of(text, isSame);
     if (pattern === undefined) return;
     this.#older[slot] = this.#newer[slot];
@@ -87,6 +87,6 @@ export class PatternMemory<V> {
 
 /** Samples a few characters that usually differ between an application's statements. */
 function slotOf(text: string): number {
-  const letters = text.charCodeAt(8) * 31 + text.charCodeAt(15);
-  return (letters * 31 + text.charCodeAt(22)) & (SLOTS - 1); // NaN counts as 0
+  const hash = text.charCodeAt(8) * 31 + text.charCodeAt(15);
+  return (hash * 31 + text.charCodeAt(22)) & (SLOTS - 1); // NaN counts as 0
 }

@@ -17,25 +17,25 @@ import {
   unwrap,
 } from "./parse_tree.ts";
 
-type TimeSpot = {
+type TimeExpression = {
   readonly form: "call" | "keyword" | "constant";
   /** The SQL that the main node runs for the value, which has the type text. */
-  readonly asked: string;
+  readonly valueSql: string;
   /** The type of the expression, for a CAST. */
   readonly type: string;
   /** The name that PostgreSQL gives to a column with this expression. */
   readonly name: string;
   /** The value stays the same throughout a transaction, even if settings change. */
-  readonly steady: boolean;
+  readonly stable: boolean;
   /** The type was given a precision. */
-  readonly precise: boolean;
+  readonly hasPrecision: boolean;
 };
 
 /**
  * Converts a time to a text that every server reads as the same time, with any DateStyle. A date or a time
  * of day can be read from it too.
  */
-const momentSql = (expression: string): string =>
+const timestampSql = (expression: string): string =>
   `pg_catalog.to_char(${expression}, 'YYYY-MM-DD HH24:MI:SS.USOF')`;
 
 /** PostgreSQL counts time from the year 2000. */
@@ -45,7 +45,7 @@ let lastSecond = { second: Number.NaN, text: "" };
 /**
  * The same format in UTC, from a binary timestamptz. Consecutive calls usually share the second.
  */
-export function momentText(microseconds: number): string {
+export function timestampText(microseconds: number): string {
   const second = Math.floor(microseconds / 1e6);
   if (second !== lastSecond.second) {
     const iso = new Date(EPOCH_MS + 1000 * second).toISOString();
@@ -54,17 +54,17 @@ export function momentText(microseconds: number): string {
   return `${lastSecond.text}.${String(microseconds - 1e6 * second).padStart(6, "0")}+00`;
 }
 
-const now = momentSql("pg_catalog.now()");
+const now = timestampSql("pg_catalog.now()");
 const timestamptz = "pg_catalog.timestamptz";
 
-const calls: ReadonlyMap<string, Pick<TimeSpot, "asked" | "type" | "steady">> = new Map([
-  ["now", { asked: now, type: timestamptz, steady: true }],
-  ["transaction_timestamp", { asked: now, type: timestamptz, steady: true }],
+const calls: ReadonlyMap<string, Pick<TimeExpression, "valueSql" | "type" | "stable">> = new Map([
+  ["now", { valueSql: now, type: timestamptz, stable: true }],
+  ["transaction_timestamp", { valueSql: now, type: timestamptz, stable: true }],
   ...["statement_timestamp", "clock_timestamp"].map((name) => {
-    const asked = momentSql(`pg_catalog.${name}()`);
-    return [name, { asked, type: timestamptz, steady: false }] as const;
+    const valueSql = timestampSql(`pg_catalog.${name}()`);
+    return [name, { valueSql, type: timestamptz, stable: false }] as const;
   }),
-  ["timeofday", { asked: "pg_catalog.timeofday()", type: "pg_catalog.text", steady: false }],
+  ["timeofday", { valueSql: "pg_catalog.timeofday()", type: "pg_catalog.text", stable: false }],
 ]);
 
 const keywordTypes: ReadonlyMap<string, string> = new Map([
@@ -107,7 +107,7 @@ export function mayBeTimeWord(bytes: Uint8Array, from: number, to: number): bool
 }
 
 /** The expression in the node with this tag, if it is the current time or date. */
-export function timeSpotOf(tag: string, node: unknown): TimeSpot | undefined {
+export function timeExpressionOf(tag: string, node: unknown): TimeExpression | undefined {
   if (!isNode(node)) return undefined;
   switch (tag) {
     case "FuncCall":
@@ -121,33 +121,33 @@ export function timeSpotOf(tag: string, node: unknown): TimeSpot | undefined {
   }
 }
 
-function callOf(node: TreeNode): TimeSpot | undefined {
+function callOf(node: TreeNode): TimeExpression | undefined {
   const parts = nameParts(childList(node, "funcname"));
   const name = parts.at(-1) ?? "";
   const call = calls.get(name);
   if (call === undefined || childList(node, "args").length > 0) return undefined;
   if (parts.length > 1 && parts.at(-2) !== "pg_catalog") return undefined;
-  return { form: "call", name, precise: false, ...call };
+  return { form: "call", name, hasPrecision: false, ...call };
 }
 
 /** With a precision the operator's name ends in _N. */
-function keywordOf(node: TreeNode): TimeSpot | undefined {
-  const [, word = "", precise] = /^SVFOP_(.*?)(_N)?$/.exec(textField(node, "op")) ?? [];
+function keywordOf(node: TreeNode): TimeExpression | undefined {
+  const [, word = "", hasPrecision] = /^SVFOP_(.*?)(_N)?$/.exec(textField(node, "op")) ?? [];
   const type = keywordTypes.get(word);
   if (type === undefined) return undefined;
-  const precision = precise === undefined ? "" : `(${numberField(node, "typmod")})`;
+  const precision = hasPrecision === undefined ? "" : `(${numberField(node, "typmod")})`;
   return {
     form: "keyword",
-    asked: now,
+    valueSql: now,
     type: `pg_catalog.${type}${precision}`,
     name: word.toLowerCase(),
-    steady: type === "timestamptz",
-    precise: precise !== undefined,
+    stable: type === "timestamptz",
+    hasPrecision: hasPrecision !== undefined,
   };
 }
 
 /** `'now'::date`, `TIMESTAMP 'now'`, `'now'::text::time` and the like. */
-function constantOf(node: TreeNode): TimeSpot | undefined {
+function constantOf(node: TreeNode): TimeExpression | undefined {
   const type = nameParts(childList(childNode(node, "typeName") ?? {}, "names"));
   const name = type.at(-1) ?? "";
   if (!timeTypes.has(name) || (type.length > 1 && type.at(-2) !== "pg_catalog")) return undefined;
@@ -155,9 +155,16 @@ function constantOf(node: TreeNode): TimeSpot | undefined {
   const text = textField(childNode(constant ?? {}, "sval") ?? {}, "sval");
   if (!isTimeWord(text)) return undefined;
   const word = text.trim().toLowerCase();
-  const asked = word === "now" ? now : momentSql(`CAST('${word}' AS ${timestamptz})`);
-  const steady = name === "timestamptz" && word === "now";
-  return { form: "constant", asked, type: `pg_catalog.${name}`, name, steady, precise: false };
+  const valueSql = word === "now" ? now : timestampSql(`CAST('${word}' AS ${timestamptz})`);
+  const stable = name === "timestamptz" && word === "now";
+  return {
+    form: "constant",
+    valueSql,
+    type: `pg_catalog.${name}`,
+    name,
+    stable,
+    hasPrecision: false,
+  };
 }
 
 /** The operand of a time cast, looking through one cast to text. */

@@ -10,7 +10,7 @@ type Token = {
   readonly to: number;
 };
 
-const blanks = /(?:\s|--[^\n\r]*)+/y;
+const whitespace = /(?:\s|--[^\n\r]*)+/y;
 const word = /[A-Za-z_\u0080-\uffff][\w$\u0080-\uffff]*/y;
 const number = /0[xXoObB][\da-fA-F_]+|(?:\d[\d_]*(?:\.(?!\.)[\d_]*)?|\.\d[\d_]*)(?:[eE][+-]?\d+)?/y;
 const parameter = /\$\d+/y;
@@ -32,12 +32,12 @@ function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined 
 }
 
 /** Also skips comments. */
-function skipBlank(sql: string, from: number): number {
+function skipWhitespace(sql: string, from: number): number {
   let at = from;
   for (;;) {
-    const behind = matchEnd(blanks, sql, at) ?? at;
-    if (!sql.startsWith("/*", behind)) return behind;
-    at = commentEnd(sql, behind);
+    const after = matchEnd(whitespace, sql, at) ?? at;
+    if (!sql.startsWith("/*", after)) return after;
+    at = commentEnd(sql, after);
   }
 }
 
@@ -100,10 +100,10 @@ function tokenAt(sql: string, at: number, standardStrings: boolean): Token {
 /** The tokens of a text without syntax errors. For other texts the result has no meaning. */
 export function tokensOf(sql: string, standardStrings = true): readonly Token[] {
   const tokens: Token[] = [];
-  for (let at = skipBlank(sql, 0); at < sql.length; ) {
+  for (let at = skipWhitespace(sql, 0); at < sql.length; ) {
     const token = tokenAt(sql, at, standardStrings);
     tokens.push(token);
-    at = skipBlank(sql, token.to);
+    at = skipWhitespace(sql, token.to);
   }
   return tokens;
 }
@@ -112,7 +112,7 @@ export function tokensOf(sql: string, standardStrings = true): readonly Token[] 
  * The tokens of a text, with functions for rewriting. Locations in the parse tree are in bytes of UTF-8;
  * here they are indexes of tokens or of the text.
  */
-export class TokenText {
+export class TokenizedSql {
   readonly sql: string;
   readonly tokens: readonly Token[];
   /**

@@ -4,15 +4,15 @@
  */
 import { writeSync } from "node:fs";
 import { createInterface } from "node:readline";
-import type { PamQuestion } from "../../../core/auth/pam.ts";
+import type { PamRequest } from "../../../core/auth/pam.ts";
 import { converse } from "./library.ts";
 
 /** Not stdout, since PAM modules may print there. */
-export const ANSWER_DESCRIPTOR = 3;
+export const RESPONSE_DESCRIPTOR = 3;
 
-export async function answerForPam(): Promise<void> {
+export async function runPamHelper(): Promise<void> {
   for await (const line of createInterface({ input: process.stdin })) {
-    const answer = converse(JSON.parse(line) as PamQuestion);
-    writeSync(ANSWER_DESCRIPTOR, `${JSON.stringify(answer)}\n`);
+    const response = converse(JSON.parse(line) as PamRequest);
+    writeSync(RESPONSE_DESCRIPTOR, `${JSON.stringify(response)}\n`);
   }
 }

@@ -4,16 +4,16 @@
  */
 import { type ChildProcess, spawn } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
-import type { PamAnswer, PamQuestion } from "../../../core/auth/pam.ts";
+import type { PamRequest, PamResponse } from "../../../core/auth/pam.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
-import { ANSWER_DESCRIPTOR } from "./helper.ts";
+import { RESPONSE_DESCRIPTOR } from "./helper.ts";
 
 /** The command that runs helper.ts. */
 type HelperProgram = { readonly file: string; readonly args: readonly string[] };
 
 /** Maximum concurrent conversations. */
 const HELPERS_MAX = 16;
-const IDLE_MS = 30_000;
+const IDLE_TIMEOUT_MS = 30_000;
 
 export class PamHelpers {
   readonly #program: HelperProgram;
@@ -28,41 +28,41 @@ export class PamHelpers {
   }
 
   /** Rejects on failure, with a reason meant for the log. */
-  async ask(question: PamQuestion, limitMs: number): Promise<void> {
-    const end = performance.now() + limitMs;
-    const helper = await this.#take(limitMs);
-    const answer = await helper.ask(question, end - performance.now());
+  async authenticate(request: PamRequest, timeoutMs: number): Promise<void> {
+    const end = performance.now() + timeoutMs;
+    const helper = await this.#acquire(timeoutMs);
+    const response = await helper.authenticate(request, end - performance.now());
     this.#release(helper);
-    if (answer.ok) return;
-    await delay(answer.delayMs, undefined, { ref: false });
-    throw new Error(answer.reason);
+    if (response.ok) return;
+    await delay(response.delayMs, undefined, { ref: false });
+    throw new Error(response.reason);
   }
 
   close(): void {
     for (const helper of this.#all) helper.end();
   }
 
-  #take(limitMs: number): Promise<Helper> | Helper {
+  #acquire(timeoutMs: number): Promise<Helper> | Helper {
     const idle = this.#idle.pop();
     if (idle !== undefined) return idle;
     if (this.#all.size < HELPERS_MAX) return this.#start();
     return new Promise((resolve, reject) => {
-      const give = (helper: Helper) => {
+      const onAcquired = (helper: Helper) => {
         clearTimeout(timer);
         resolve(helper);
       };
       const timer = setTimeout(() => {
-        this.#waiting.delete(give);
+        this.#waiting.delete(onAcquired);
         reject(new Error(`PAM is busy with ${HELPERS_MAX} other clients`));
-      }, clampDelay(limitMs));
-      this.#waiting.add(give);
+      }, clampDelay(timeoutMs));
+      this.#waiting.add(onAcquired);
     });
   }
 
   #start(): Helper {
     const helper = new Helper(this.#program, () => {
       this.#all.delete(helper);
-      this.#forgetIdle(helper);
+      this.#removeIdle(helper);
       if (this.#waiting.size > 0) this.#release(this.#start());
     });
     this.#all.add(helper);
@@ -77,13 +77,13 @@ export class PamHelpers {
       return;
     }
     this.#idle.push(helper);
-    helper.rest(IDLE_MS, () => {
-      this.#forgetIdle(helper);
+    helper.setTimer(IDLE_TIMEOUT_MS, () => {
+      this.#removeIdle(helper);
       helper.end();
     });
   }
 
-  #forgetIdle(helper: Helper): void {
+  #removeIdle(helper: Helper): void {
     const at = this.#idle.indexOf(helper);
     if (at >= 0) this.#idle.splice(at, 1);
   }
@@ -92,7 +92,7 @@ export class PamHelpers {
 /** One process, handling one request at a time. */
 class Helper {
   readonly #child: ChildProcess;
-  #answer: PromiseWithResolvers<PamAnswer> | undefined;
+  #response: PromiseWithResolvers<PamResponse> | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #text = "";
 
@@ -105,38 +105,40 @@ class Helper {
     });
     const end = (how: string) => {
       clearTimeout(this.#timer);
-      this.#answer?.reject(new Error(`the process that speaks to PAM ${how}`));
+      this.#response?.reject(new Error(`the process that speaks to PAM ${how}`));
       onEnd();
     };
     this.#child.once("exit", (code, signal) => end(`has ended with ${signal ?? code}`));
     this.#child.once("error", ({ message }) => end(`does not start: ${message}`));
     this.#child.stdin?.on("error", () => {}); // reported by the "exit" event
-    this.#child.stdio[ANSWER_DESCRIPTOR]?.on("data", (chunk: Buffer) => this.#hear(String(chunk)));
+    this.#child.stdio[RESPONSE_DESCRIPTOR]?.on("data", (chunk: Buffer) =>
+      this.#onData(String(chunk)),
+    );
   }
 
-  ask(question: PamQuestion, limitMs: number): Promise<PamAnswer> {
-    const answer = Promise.withResolvers<PamAnswer>();
-    this.#answer = answer;
-    this.rest(limitMs, () => {
-      answer.reject(new Error("PAM does not answer in time"));
+  authenticate(request: PamRequest, timeoutMs: number): Promise<PamResponse> {
+    const response = Promise.withResolvers<PamResponse>();
+    this.#response = response;
+    this.setTimer(timeoutMs, () => {
+      response.reject(new Error("PAM does not answer in time"));
       this.end();
     });
-    this.#child.stdin?.write(`${JSON.stringify(question)}\n`);
-    return answer.promise;
+    this.#child.stdin?.write(`${JSON.stringify(request)}\n`);
+    return response.promise;
   }
 
-  #hear(text: string): void {
+  #onData(text: string): void {
     this.#text += text;
     if (!this.#text.endsWith("\n")) return;
     clearTimeout(this.#timer);
-    this.#answer?.resolve(JSON.parse(this.#text) as PamAnswer);
+    this.#response?.resolve(JSON.parse(this.#text) as PamResponse);
     this.#text = "";
   }
 
   /** Replaces the current request or idle timer. */
-  rest(ms: number, wake: () => void): void {
+  setTimer(ms: number, onTimeout: () => void): void {
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(wake, clampDelay(ms));
+    this.#timer = setTimeout(onTimeout, clampDelay(ms));
     this.#timer.unref();
   }
 

@@ -3,7 +3,7 @@
  * helper process.
  */
 import type { Pointer } from "bun:ffi";
-import type { PamAnswer, PamQuestion } from "../../../core/auth/pam.ts";
+import type { PamRequest, PamResponse } from "../../../core/auth/pam.ts";
 
 type Ffi = typeof import("bun:ffi");
 
@@ -59,21 +59,21 @@ function openPam() {
 }
 
 /** Runs one conversation. It blocks this process. */
-export function converse(question: PamQuestion): PamAnswer {
+export function converse(request: PamRequest): PamResponse {
   opened ??= openPam();
   const pam = opened;
-  const password = Buffer.from(question.password, "base64");
-  const replies = new Replies(pam, password);
+  const password = Buffer.from(request.password, "base64");
+  const replies = new Conversation(pam, password);
   const delay = new FailDelay(pam);
   const conversation = new BigUint64Array([BigInt(replies.address), 0n]);
   const handle = new BigUint64Array(1);
-  const [service, user] = [cString(question.service), cString(question.user)];
+  const [service, user] = [cString(request.service), cString(request.user)];
   const started = pam.pam_start(service, user, conversation, handle);
   if (started !== PAM_SUCCESS) {
-    return refusal(`PAM service "${question.service}" cannot be used (error ${started})`, 0);
+    return refusal(`PAM service "${request.service}" cannot be used (error ${started})`, 0);
   }
   const pamh = Number(handle[0]) as Pointer;
-  const host = question.host === undefined ? undefined : cString(question.host);
+  const host = request.host === undefined ? undefined : cString(request.host);
   const steps: readonly (readonly [string, () => number])[] = [
     ["the host", () => (host ? pam.pam_set_item(pamh, PAM_RHOST, host) : PAM_SUCCESS)],
     ["the delay", () => pam.pam_set_item(pamh, PAM_FAIL_DELAY, delay.address)],
@@ -82,11 +82,11 @@ export function converse(question: PamQuestion): PamAnswer {
   ];
   let status = PAM_SUCCESS;
   try {
-    for (const [step, take] of steps) {
-      status = take();
+    for (const [step, run] of steps) {
+      status = run();
       if (status === PAM_SUCCESS) continue;
-      const why = [String(pam.pam_strerror(pamh, status)), ...replies.errors].join("; ");
-      return refusal(`PAM service "${question.service}", ${step}: ${why}`, delay.ms);
+      const reason = [String(pam.pam_strerror(pamh, status)), ...replies.errors].join("; ");
+      return refusal(`PAM service "${request.service}", ${step}: ${reason}`, delay.ms);
     }
     return { ok: true };
   } finally {
@@ -97,12 +97,12 @@ export function converse(question: PamQuestion): PamAnswer {
   }
 }
 
-const refusal = (reason: string, delayMs: number): PamAnswer => ({ ok: false, reason, delayMs });
+const refusal = (reason: string, delayMs: number): PamResponse => ({ ok: false, reason, delayMs });
 
 const cString = (text: string): Buffer => Buffer.from(`${text}\0`);
 
 /** Responds to each prompt with the password, as PostgreSQL does. */
-class Replies {
+class Conversation {
   /** PAM error messages, with the password redacted. */
   readonly errors: string[] = [];
   readonly #pam: Pam;
@@ -130,31 +130,31 @@ class Replies {
 
   #reply(count: number, messages: Pointer, replies: Pointer): number {
     const { read, toArrayBuffer, CString } = this.#pam.ffi;
-    const asked = Array.from({ length: count }, (_, i) => {
+    const prompts = Array.from({ length: count }, (_, i) => {
       const message = read.ptr(messages, i * POINTER_SIZE) as Pointer;
       const text = read.ptr(message, POINTER_SIZE) as Pointer;
       return { style: read.i32(message, 0), text: text ? String(new CString(text)) : "" };
     });
-    for (const { style, text } of asked) {
-      if (style === PAM_ERROR_MSG) this.#note(text);
+    for (const { style, text } of prompts) {
+      if (style === PAM_ERROR_MSG) this.#recordError(text);
       else if (style !== PAM_PROMPT_ECHO_OFF && style !== PAM_TEXT_INFO) {
         this.errors.push(`it asks for more than a password: "${text}"`);
         return PAM_CONV_ERR;
       }
     }
-    const answers = this.#pam.calloc(count, RESPONSE_SIZE);
-    if (answers === null) return PAM_BUF_ERR;
-    const memory = new DataView(toArrayBuffer(answers, 0, count * RESPONSE_SIZE));
-    for (const [i, { style }] of asked.entries()) {
+    const responses = this.#pam.calloc(count, RESPONSE_SIZE);
+    if (responses === null) return PAM_BUF_ERR;
+    const memory = new DataView(toArrayBuffer(responses, 0, count * RESPONSE_SIZE));
+    for (const [i, { style }] of prompts.entries()) {
       if (style !== PAM_PROMPT_ECHO_OFF) continue;
       const copy = this.#pam.strdup(this.#password);
       memory.setBigUint64(i * RESPONSE_SIZE, BigInt(copy ?? 0), true);
     }
-    new DataView(toArrayBuffer(replies, 0, POINTER_SIZE)).setBigUint64(0, BigInt(answers), true);
+    new DataView(toArrayBuffer(replies, 0, POINTER_SIZE)).setBigUint64(0, BigInt(responses), true);
     return PAM_SUCCESS;
   }
 
-  #note(text: string): void {
+  #recordError(text: string): void {
     const password = this.#password.subarray(0, -1).toString();
     this.errors.push(password === "" ? text : text.replaceAll(password, "…"));
   }
@@ -166,10 +166,10 @@ class FailDelay {
   readonly #callback;
 
   constructor({ ffi: { JSCallback, FFIType: T } }: Pam) {
-    const take = (status: number, microseconds: number) => {
+    const run = (status: number, microseconds: number) => {
       if (status !== PAM_SUCCESS) this.ms = Math.ceil(microseconds / 1000);
     };
-    this.#callback = new JSCallback(take, { args: [T.i32, T.u32, T.ptr], returns: T.void });
+    this.#callback = new JSCallback(run, { args: [T.i32, T.u32, T.ptr], returns: T.void });
   }
 
   get address(): Pointer {

@@ -17,20 +17,20 @@ const SELECT_TAG = Buffer.from("SELECT ");
  * Returns undefined if they contain a notice, an error or another statement's result, or exceed
  * `bytesMax` without the ReadyForQuery.
  */
-export function keepable(
-  pieces: readonly Uint8Array[],
+export function cacheableResponse(
+  chunks: readonly Uint8Array[],
   size: number,
   bytesMax: number,
 ): Uint8Array | undefined {
-  const bytes = joined(pieces, size);
-  const end = endOfAnswer(bytes);
+  const bytes = joined(chunks, size);
+  const end = endOfResponse(bytes);
   if (end === undefined || end - READY_SIZE > bytesMax) return undefined;
   bytes[end - 1] = IDLE;
   return end === size ? bytes : bytes.slice(0, end);
 }
 
 /** The offset just past ReadyForQuery. */
-function endOfAnswer(bytes: Uint8Array): number | undefined {
+function endOfResponse(bytes: Uint8Array): number | undefined {
   let at = 0;
   let isComplete = false;
   while (at + 5 <= bytes.length) {

@@ -3,71 +3,73 @@
  * statement's tables and functions. On a miss it queries a server, and the session retries the
  * statement afterwards.
  */
-import { walPositionOf } from "../../../core/cluster/timeline.ts";
+import { parseWalPosition } from "../../../core/cluster/timeline.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_facts.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import {
-  type CacheQuestion,
+  type CacheLookup,
   cacheSql,
-  databaseAnswer,
-  decodedAnswer,
-  endedProcesses,
-  functionNature,
+  decodeColumn,
+  exitedProcesses,
   mayReadDatabase,
-  relationNature,
+  parseDatabaseInfo,
+  parseFunctionEffect,
+  parseRelationTraits,
   settingsKey,
 } from "../../cache/cache_questions.ts";
-import type { CachedDatabase, DatabaseCatalog, Verdict } from "../../cache/cached_database.ts";
+import type { Cacheability, CachedDatabase, DatabaseCatalog } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
-import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
 import { RETRY_AFTER_MS } from "../routing/catalog_questions.ts";
-import type { BackgroundQuestions } from "./commit_questions.ts";
+import type { BackgroundQueries } from "./commit_questions.ts";
 import type { CachedSession } from "./session_changes.ts";
 
 /**
  * Runs an internal query on the session's connection to one node. Client input is paused meanwhile.
  */
-export type AskRow = (
+export type QueryRow = (
   link: NodeLink,
   sql: string,
   protocol: Protocol,
-  answered: (values: readonly (string | null)[] | undefined) => void,
+  onResult: (values: readonly (string | null)[] | undefined) => void,
   fallback: () => void,
 ) => false;
 
-export type Asker = {
-  readonly row: AskRow;
-  readonly catalog: (questions: readonly CatalogQuestion[], protocol: Protocol) => false;
-  readonly aside: BackgroundQuestions;
+export type LookupRunner = {
+  readonly row: QueryRow;
+  readonly catalog: (lookups: readonly CatalogLookup[], protocol: Protocol) => false;
+  readonly background: BackgroundQueries;
 };
 
 /** Cached session settings expire because the server may reload its configuration. */
-const SETTINGS_LIFE_MS = 30_000;
+const SETTINGS_TTL_MS = 30_000;
 
 /** Whether the effects of all called functions are cached, as `SessionCache.onSent` needs them. */
-const knows = (catalog: DatabaseCatalog | undefined, { cache }: StatementFacts): boolean =>
-  cache.functions.every(({ key }) => catalog?.functions.get(key) !== undefined);
+const hasFunctionInfo = (
+  catalog: DatabaseCatalog | undefined,
+  { cache }: StatementAnalysis,
+): boolean => cache.functions.every(({ key }) => catalog?.functions.get(key) !== undefined);
 
 /** Lookups per query. Each is a result column. */
-const QUESTIONS_MAX = 500;
+const LOOKUPS_MAX = 500;
 
-export class CacheKnowledge {
+export class CacheMetadata {
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
   readonly #session: CachedSession;
-  readonly #ask: Asker;
+  readonly #runner: LookupRunner;
   readonly #serverOf: (link: NodeLink) => ServerKey;
   #positionFailedAt = Number.NEGATIVE_INFINITY;
   /** The result namespace for each node. */
   readonly spaces: (
     | {
         readonly space: ResultSpace | undefined;
-        readonly until: number;
-        readonly mayRenew: boolean;
+        readonly expiresAt: number;
+        readonly mayRefresh: boolean;
       }
     | undefined
   )[] = [];
@@ -76,14 +78,14 @@ export class CacheKnowledge {
     cache: QueryCache,
     database: CachedDatabase,
     session: CachedSession,
-    ask: Asker,
+    runner: LookupRunner,
     serverOf: (link: NodeLink) => ServerKey,
   ) {
     this.#serverOf = serverOf;
     this.#cache = cache;
     this.#database = database;
     this.#session = session;
-    this.#ask = ask;
+    this.#runner = runner;
   }
 
   /** False for a while after a query for a WAL position has failed. Other roles may still have the privilege. */
@@ -93,19 +95,19 @@ export class CacheKnowledge {
 
   /** Undefined when nothing may be stored. */
   spaceOf(link: NodeLink): ResultSpace | "unknown" | undefined {
-    const known = this.spaces[link.id];
-    if (known === undefined || this.#cache.coarseNow >= known.until) return "unknown";
-    return known.space;
+    const cached = this.spaces[link.id];
+    if (cached === undefined || this.#cache.coarseNow >= cached.expiresAt) return "unknown";
+    return cached.space;
   }
 
   /** Whether this session must reload the database's metadata. */
-  mustRenew(link: NodeLink): boolean {
+  mustRefresh(link: NodeLink): boolean {
     const { catalog } = this.#database;
     return (
       catalog !== undefined &&
-      this.spaces[link.id]?.mayRenew === true &&
+      this.spaces[link.id]?.mayRefresh === true &&
       !this.#session.router.catalog.catalogAccess.isSuspended &&
-      this.#cache.mustRenew(catalog)
+      this.#cache.claimRefresh(catalog)
     );
   }
 
@@ -113,11 +115,11 @@ export class CacheKnowledge {
    * Whether a temporary table of the session may hide the table that other sessions see under the same
    * name.
    */
-  isShadowed(facts: StatementFacts, protocol: Protocol): false | "pass" | "stall" {
+  isShadowed(analysis: StatementAnalysis, protocol: Protocol): false | "pass" | "stall" {
     const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
-    let unknown: CatalogQuestion[] | undefined;
-    for (const { name } of facts.cache.reads) {
+    let unknown: CatalogLookup[] | undefined;
+    for (const { name } of analysis.cache.reads) {
       const temporary = catalog.temporary(name);
       if (temporary === true) return "pass";
       if (temporary === undefined) {
@@ -125,11 +127,11 @@ export class CacheKnowledge {
         unknown.push({ kind: "temporary", name });
       }
     }
-    return unknown === undefined ? false : this.#ask.catalog(unknown, protocol) || "stall";
+    return unknown === undefined ? false : this.#runner.catalog(unknown, protocol) || "stall";
   }
 
   /** Like `isShadowed`, without querying a server. */
-  mayBeShadowed({ cache }: StatementFacts): boolean {
+  mayBeShadowed({ cache }: StatementAnalysis): boolean {
     const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
     return cache.reads.some(({ name }) => catalog.temporary(name) !== false);
@@ -139,66 +141,76 @@ export class CacheKnowledge {
    * Returns the tables that the result depends on, "never" if it is uncacheable, or "stall" if a
    * lookup was sent.
    */
-  verdict(facts: StatementFacts, hint: CacheHint, protocol: Protocol): Verdict | "stall" {
+  cacheability(
+    analysis: StatementAnalysis,
+    hint: CacheHint,
+    protocol: Protocol,
+  ): Cacheability | "stall" {
     if (this.#cache.isReloadDelayed(this.#database)) return "never";
     const { catalog } = this.#database;
     const pids = this.#cache.orphans();
-    const known = catalog?.verdicts[hint].get(facts);
-    if (known !== undefined && pids === undefined && knows(catalog, facts)) return known;
-    const missing = this.#missing(facts, hint, pids);
+    const cached = catalog?.cacheability[hint].get(analysis);
+    if (cached !== undefined && pids === undefined && hasFunctionInfo(catalog, analysis))
+      return cached;
+    const missing = this.#missingLookups(analysis, hint, pids);
     const { isGranted, lacksRelations } = this.#session.router.catalog.catalogAccess;
     if (isGranted === undefined && missing.length > 0)
-      return this.askAll([{ kind: "catalog_access" }], protocol);
+      return this.runLookups([{ kind: "catalog_access" }], protocol);
     const readsProc = missing.some(({ kind }) => kind === "database" || kind === "function");
     if (lacksRelations || (!isGranted && readsProc)) return "never";
-    if (catalog === undefined || missing.length > 0) return this.askAll(missing, protocol);
-    const verdict = this.#judge(facts, hint, catalog);
-    catalog.verdicts[hint].set(facts, verdict);
-    return verdict;
+    if (catalog === undefined || missing.length > 0) return this.runLookups(missing, protocol);
+    const cacheability = this.#checkCacheability(analysis, hint, catalog);
+    catalog.cacheability[hint].set(analysis, cacheability);
+    return cacheability;
   }
 
   /**
    * The lookups needed to decide whether the result is cacheable, or whether the statement changes
    * nothing.
    */
-  #missing(
-    facts: StatementFacts,
+  #missingLookups(
+    analysis: StatementAnalysis,
     hint: CacheHint,
     pids: readonly number[] | undefined,
-  ): readonly CacheQuestion[] {
-    const { reads, functions } = facts.cache;
+  ): readonly CacheLookup[] {
+    const { reads, functions } = analysis.cache;
     const { catalog } = this.#database;
-    const questions: CacheQuestion[] = [];
-    if (catalog === undefined) questions.push({ kind: "database" });
+    const lookups: CacheLookup[] = [];
+    if (catalog === undefined) lookups.push({ kind: "database" });
     for (const relation of reads) {
       if (hint !== "force" && this.#cache.isUnsafe(relation)) continue;
       if (catalog?.relations.get(relation.key) === undefined) {
-        questions.push({ kind: "relation", relation });
+        lookups.push({ kind: "relation", relation });
       }
     }
     for (const called of functions) {
       if (catalog?.functions.get(called.key) === undefined) {
-        questions.push({ kind: "function", function: called });
+        lookups.push({ kind: "function", function: called });
       }
     }
-    if (pids !== undefined) questions.push({ kind: "processes", pids });
-    return questions.length > QUESTIONS_MAX ? questions.slice(0, QUESTIONS_MAX) : questions;
+    if (pids !== undefined) lookups.push({ kind: "processes", pids });
+    return lookups.length > LOOKUPS_MAX ? lookups.slice(0, LOOKUPS_MAX) : lookups;
   }
 
-  #judge({ cache }: StatementFacts, hint: CacheHint, catalog: DatabaseCatalog): Verdict {
+  #checkCacheability(
+    { cache }: StatementAnalysis,
+    hint: CacheHint,
+    catalog: DatabaseCatalog,
+  ): Cacheability {
     const isForced = hint === "force";
-    if (hint === "no" || !(isForced ? cache.mayForce : cache.mayKeep)) return "never";
+    if (hint === "no" || !(isForced ? cache.isForceCacheable : cache.isCacheable)) return "never";
     const names = new Set<string>();
     for (const relation of cache.reads) {
-      const nature = catalog.relations.get(relation.key);
-      if (nature === undefined) return "never";
-      const mayKeep = !this.#cache.isUnsafe(relation) && this.#cache.mayKeep(relation, nature);
-      if (!isForced && !mayKeep) return "never";
+      const traits = catalog.relations.get(relation.key);
+      if (traits === undefined) return "never";
+      const isCacheable =
+        !this.#cache.isUnsafe(relation) && this.#cache.isCacheable(relation, traits);
+      if (!isForced && !isCacheable) return "never";
       names.add(relation.name);
-      for (const name of nature.names) names.add(name);
+      for (const name of traits.names) names.add(name);
     }
     if (!isForced) {
-      if (catalog.isOdd || catalog.mayCallByField(cache)) return "never";
+      if (catalog.overridesBuiltins || catalog.mayCallByField(cache)) return "never";
       for (const { key } of cache.functions) {
         if (catalog.functions.get(key) !== "plain") return "never";
       }
@@ -207,80 +219,84 @@ export class CacheKnowledge {
   }
 
   /** Uses the primary by default, since a standby may lack recent DDL. */
-  askAll(
-    questions: readonly CacheQuestion[],
+  runLookups(
+    lookups: readonly CacheLookup[],
     protocol: Protocol,
     link = this.#session.primaryLink,
   ): "stall" {
     const { generation } = this.#database;
     const version = this.#cache.versions.now;
-    const sql = cacheSql(questions, this.#session.router.encoding);
-    const answered = (values: readonly (string | null)[] | undefined) => {
+    const sql = cacheSql(lookups, this.#session.router.encoding);
+    const onResult = (values: readonly (string | null)[] | undefined) => {
       if (values === undefined) return; // connection lost; the lookup will be retried
-      for (const [index, question] of questions.entries()) {
-        this.#learn(question, values?.[index], { generation, version, link });
+      for (const [index, lookup] of lookups.entries()) {
+        this.#applyResult(lookup, values?.[index], { generation, version, link });
       }
     };
-    this.#ask.row(link, sql, protocol, answered, () => this.#failed(questions, link));
+    this.#runner.row(link, sql, protocol, onResult, () => this.#onFailed(lookups, link));
     return "stall";
   }
 
-  #failed([first]: readonly CacheQuestion[], link: NodeLink): void {
+  #onFailed([first]: readonly CacheLookup[], link: NodeLink): void {
     const now = this.#cache.coarseNow;
     if (first?.kind === "position" || first?.kind === "replayed") this.#positionFailedAt = now;
     else if (first?.kind === "settings")
-      this.spaces[link.id] = { space: undefined, until: now + RETRY_AFTER_MS, mayRenew: false };
-    else this.#session.router.questions.suspend();
+      this.spaces[link.id] = {
+        space: undefined,
+        expiresAt: now + RETRY_AFTER_MS,
+        mayRefresh: false,
+      };
+    else this.#session.router.lookups.suspend();
   }
 
-  #learn(
-    question: CacheQuestion,
+  #applyResult(
+    lookup: CacheLookup,
     column: string | null | undefined,
     { generation, version, link }: { generation: number; version: number; link: NodeLink },
   ): void {
     const database = this.#database;
-    const answer = decodedAnswer(column);
-    switch (question.kind) {
+    const result = decodeColumn(column);
+    switch (lookup.kind) {
       case "settings": {
-        const key = settingsKey(answer);
+        const key = settingsKey(result);
         const space = key === undefined ? undefined : this.#cache.space(database, key);
-        const until = this.#cache.coarseNow + SETTINGS_LIFE_MS;
-        this.spaces[link.id] = { space, until, mayRenew: mayReadDatabase(answer) };
+        const expiresAt = this.#cache.coarseNow + SETTINGS_TTL_MS;
+        this.spaces[link.id] = { space, expiresAt, mayRefresh: mayReadDatabase(result) };
         return;
       }
       case "database": {
-        const known = databaseAnswer(answer) ?? {
+        const cached = parseDatabaseInfo(result) ?? {
           odd: true,
           wild: [],
           kin: [],
           follows: [],
           rowFunctions: [],
         };
-        this.#cache.learn(database, known, generation);
+        this.#cache.updateCatalog(database, cached, generation);
         return;
       }
       case "relation":
         if (database.generation !== generation) return;
-        database.catalog?.relations.set(question.relation.key, relationNature(answer));
+        database.catalog?.relations.set(lookup.relation.key, parseRelationTraits(result));
         return;
       case "function":
         if (database.generation !== generation) return;
         database.catalog?.functions.set(
-          question.function.key,
-          functionNature(answer, (sql) => this.#session.router.facts(sql)),
+          lookup.function.key,
+          parseFunctionEffect(result, (sql) => this.#session.router.analysis(sql)),
         );
         return;
       case "catalog_access":
-        this.#session.router.catalog.catalogAccess.note(answer);
+        this.#session.router.catalog.catalogAccess.record(result);
         return;
       case "position":
-        this.#cache.standbys.notePosition(version, walPositionOf(answer));
+        this.#cache.standbys.recordPosition(version, parseWalPosition(result));
         return;
       case "replayed":
-        this.#cache.standbys.noteReplayed(this.#serverOf(link), walPositionOf(answer));
+        this.#cache.standbys.recordReplayed(this.#serverOf(link), parseWalPosition(result));
         return;
       case "processes":
-        this.#cache.orphansGone(endedProcesses(question.pids, answer));
+        this.#cache.onOrphansExited(exitedProcesses(lookup.pids, result));
         return;
     }
   }

@@ -5,29 +5,29 @@
  * The WAL position lets the next read know what a standby must have replayed. Orphaned writer
  * processes are also checked here, since a write-only workload has no read to trigger that check.
  */
-import { walPositionOf } from "../../../core/cluster/timeline.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
-import { cacheSql, endedProcesses } from "../../cache/cache_questions.ts";
+import { parseWalPosition } from "../../../core/cluster/timeline.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
+import { cacheSql, exitedProcesses } from "../../cache/cache_questions.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
-import { begins, mayHoldSeveral } from "../protocol/effects.ts";
+import { beginsTransaction, mayBeMultiStatement } from "../protocol/effects.ts";
 import type { CachedSession, SessionChanges } from "./session_changes.ts";
 
 const positionSql = cacheSql([{ kind: "position" }]);
 
 /** Sends an internal query that neither the client nor the session waits for. */
-export interface BackgroundQuestions {
-  along(
+export interface BackgroundQueries {
+  piggyback(
     link: NodeLink,
     sql: string,
     end: number,
-    answered: (values: readonly (string | null)[] | undefined) => void,
+    onResult: (values: readonly (string | null)[] | undefined) => void,
   ): void;
-  left(link: NodeLink): void;
+  markLeftover(link: NodeLink): void;
 }
 
-type Asked = {
+type PositionQuery = {
   readonly link: NodeLink;
   /** The database version and the session's commit count when the query was sent. */
   readonly version: number;
@@ -36,14 +36,14 @@ type Asked = {
   position: string | null | undefined;
 };
 
-export class CommitQuestions {
+export class PostCommitQueries {
   readonly #cache: QueryCache;
   readonly #session: CachedSession;
   readonly #changes: SessionChanges;
-  readonly #questions: BackgroundQuestions;
-  #asked: Asked | undefined;
+  readonly #queries: BackgroundQueries;
+  #positionQuery: PositionQuery | undefined;
   /** The node with a pending check for orphaned writers. */
-  #askedForWriters: NodeLink | undefined;
+  #orphanCheckLink: NodeLink | undefined;
   /**
    * The messages sent may leave a transaction open, and an internal query could then take its
    * snapshot.
@@ -54,25 +54,26 @@ export class CommitQuestions {
     cache: QueryCache,
     session: CachedSession,
     changes: SessionChanges,
-    questions: BackgroundQuestions,
+    queries: BackgroundQueries,
   ) {
     this.#cache = cache;
     this.#session = session;
     this.#changes = changes;
-    this.#questions = questions;
+    this.#queries = queries;
   }
 
   /** Call before sending a statement. */
-  sent(facts: StatementFacts): void {
-    const { statement } = facts;
-    if (mayHoldSeveral(facts) || begins(facts) || isChained(statement)) this.#mayBeOpen = true;
-    else if (endOf(statement) === "commit") this.#mayBeOpen = false;
+  onSent(analysis: StatementAnalysis): void {
+    const { statement } = analysis;
+    if (mayBeMultiStatement(analysis) || beginsTransaction(analysis) || isChained(statement))
+      this.#mayBeOpen = true;
+    else if (transactionEndOf(statement) === "commit") this.#mayBeOpen = false;
   }
 
   /** Whether the last thing sent to `links` was a commit, so that an internal query may follow. */
   mayFollow(links: readonly NodeLink[]): boolean {
     if (!this.#changes.areCommitting || this.#mayBeOpen) return false;
-    if (this.#asked !== undefined || this.#askedForWriters !== undefined) return false;
+    if (this.#positionQuery !== undefined || this.#orphanCheckLink !== undefined) return false;
     const { primaryLink } = this.#session;
     return links.includes(primaryLink) && !primaryLink.lost;
   }
@@ -81,31 +82,31 @@ export class CommitQuestions {
    * Returns false if no check is needed now. `end` is the end offset of the client's message in its
    * chunk.
    */
-  askForWriters(end: number): boolean {
+  checkOrphans(end: number): boolean {
     const { primaryLink, router } = this.#session;
     const pids = primaryLink.id === router.primary ? this.#cache.orphans() : undefined;
     if (pids === undefined) return false;
-    this.#askedForWriters = primaryLink;
-    this.#questions.along(primaryLink, cacheSql([{ kind: "processes", pids }]), end, (values) => {
-      this.#askedForWriters = undefined;
-      this.#cache.orphansGone(endedProcesses(pids, values?.[0]));
+    this.#orphanCheckLink = primaryLink;
+    this.#queries.piggyback(primaryLink, cacheSql([{ kind: "processes", pids }]), end, (values) => {
+      this.#orphanCheckLink = undefined;
+      this.#cache.onOrphansExited(exitedProcesses(pids, values?.[0]));
     });
     return true;
   }
 
   /** `end` is the end offset of the client's message in its chunk. */
-  askPosition(end: number): void {
+  queryWalPosition(end: number): void {
     const { primaryLink } = this.#session;
-    this.#cache.standbys.askedWithCommit();
-    const asked: Asked = {
+    this.#cache.standbys.recordCommitQuery();
+    const query: PositionQuery = {
       link: primaryLink,
       version: this.#cache.versions.now,
       commits: this.#changes.commits,
       position: undefined,
     };
-    this.#asked = asked;
-    this.#questions.along(primaryLink, positionSql, end, (values) => {
-      asked.position = values?.[0] ?? null;
+    this.#positionQuery = query;
+    this.#queries.piggyback(primaryLink, positionSql, end, (values) => {
+      query.position = values?.[0] ?? null;
     });
   }
 
@@ -113,32 +114,32 @@ export class CommitQuestions {
    * Called when no responses are pending. `isIdle`: no transaction is open, so the changes are
    * committed.
    */
-  drained(isOver: boolean): void {
-    this.#mayBeOpen = !isOver;
-    if (this.#askedForWriters === this.#session.primaryLink)
-      this.#questions.left(this.#askedForWriters);
-    this.#askedForWriters = undefined;
-    const asked = this.#asked;
-    if (asked === undefined) this.#changes.drained(isOver);
+  onDrained(isIdle: boolean): void {
+    this.#mayBeOpen = !isIdle;
+    if (this.#orphanCheckLink === this.#session.primaryLink)
+      this.#queries.markLeftover(this.#orphanCheckLink);
+    this.#orphanCheckLink = undefined;
+    const query = this.#positionQuery;
+    if (query === undefined) this.#changes.onDrained(isIdle);
     else {
-      this.#asked = undefined;
-      this.#learn(asked, isOver);
+      this.#positionQuery = undefined;
+      this.#applyResult(query, isIdle);
     }
   }
 
-  #learn(asked: Asked, isOver: boolean): void {
+  #applyResult(query: PositionQuery, isIdle: boolean): void {
     const { versions, standbys } = this.#cache;
     // Other sessions may have committed past this position in the meantime.
-    const isLast = versions.committed <= asked.version;
-    this.#changes.drained(isOver);
-    if (asked.link !== this.#session.primaryLink) return;
-    if (asked.position === undefined) {
-      this.#questions.left(asked.link);
+    const isLast = versions.committed <= query.version;
+    this.#changes.onDrained(isIdle);
+    if (query.link !== this.#session.primaryLink) return;
+    if (query.position === undefined) {
+      this.#queries.markLeftover(query.link);
       return;
     }
-    const position = walPositionOf(asked.position);
-    const isWhole = isLast && asked.commits === this.#changes.commits && this.#changes.none;
-    if (isWhole) standbys.notePosition(versions.now, position);
-    else standbys.noteCommitted(asked.version, position);
+    const position = parseWalPosition(query.position);
+    const coversAll = isLast && query.commits === this.#changes.commits && this.#changes.isClean;
+    if (coversAll) standbys.recordPosition(versions.now, position);
+    else standbys.recordCommitted(query.version, position);
   }
 }

@@ -3,8 +3,8 @@
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
-import type { DueResponse, NodeLink } from "../protocol/due_response.ts";
-import { keepable } from "./answer_frames.ts";
+import type { NodeLink, PendingResponse } from "../protocol/due_response.ts";
+import { cacheableResponse } from "./answer_frames.ts";
 
 /** A read whose result may be stored. */
 type Candidate = {
@@ -17,14 +17,14 @@ type Candidate = {
 };
 
 /** Response bytes that do not count toward the result size. */
-const MESSAGES_BESIDE = 16;
+const OVERHEAD_BYTES = 16;
 
-export class RecordedAnswer {
+export class ResponseRecorder {
   readonly #cache: QueryCache;
   readonly #read: Candidate;
-  readonly #pieces: Uint8Array[] = [];
+  readonly #chunks: Uint8Array[] = [];
   #size = 0;
-  #due: DueResponse | undefined;
+  #pending: PendingResponse | undefined;
 
   constructor(cache: QueryCache, read: Candidate) {
     this.#cache = cache;
@@ -35,32 +35,32 @@ export class RecordedAnswer {
    * The first call sets the pending response that ends the recording. Returns false unless it comes
    * from the read's node alone.
    */
-  follow(due: DueResponse): boolean {
-    if (this.#due !== undefined) return true;
-    this.#due = due;
-    return due.main === this.#read.link && due.asked <= 1;
+  track(pending: PendingResponse): boolean {
+    if (this.#pending !== undefined) return true;
+    this.#pending = pending;
+    return pending.main === this.#read.link && pending.nodeCount <= 1;
   }
 
-  endsWith(due: DueResponse): boolean {
-    return this.#due === due;
+  endsWith(pending: PendingResponse): boolean {
+    return this.#pending === pending;
   }
 
   /** Returns false if the response is too large to cache. */
   add(bytes: Uint8Array): boolean {
     this.#size += bytes.length;
-    if (this.#size > this.#cache.resultMax + MESSAGES_BESIDE) return false;
-    this.#pieces.push(bytes.slice());
+    if (this.#size > this.#cache.resultMax + OVERHEAD_BYTES) return false;
+    this.#chunks.push(bytes.slice());
     return true;
   }
 
   /** Caches the response if it is a single result and its tables are unchanged. */
   store(): void {
     const cache = this.#cache;
-    const bytes = keepable(this.#pieces, this.#size, cache.resultMax);
+    const bytes = cacheableResponse(this.#chunks, this.#size, cache.resultMax);
     if (bytes === undefined) return;
     const { space, key, mark, stamps } = this.#read;
-    if (stamps === undefined) cache.keep(space, key, bytes, mark);
-    else if (cache.versions.holds(mark)) {
+    if (stamps === undefined) cache.put(space, key, bytes, mark);
+    else if (cache.versions.isValid(mark)) {
       space.used = true;
       void cache.shared?.store(cache.sharedKey(space, key), mark.reads.dependencies, stamps, bytes);
     }

@@ -5,24 +5,24 @@
  */
 
 import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/analysis/cache_facts.ts";
-import type { Changes, StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { isHarmless } from "../../../core/sql/analysis/session_objects.ts";
-import type { CachedDatabase, Versioned } from "../../cache/cached_database.ts";
+import type { Changes, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { isReadOnlyBuiltin } from "../../../core/sql/analysis/session_objects.ts";
+import type { CachedDatabase, VersionedDependency } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
-import type { Flux } from "../../cache/table_versions.ts";
+import type { PendingCommit } from "../../cache/table_versions.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import type { QuestionWaits } from "../../stats/question_waits.ts";
-import type { Replies } from "../forwarding/replies.ts";
+import type { InternalQueryWaits } from "../../stats/question_waits.ts";
+import type { Responses } from "../forwarding/replies.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 
 /** The session as the query cache sees it. */
 export interface CachedSession {
-  readonly ports: { readonly notes: { readonly waits: QuestionWaits } };
+  readonly ports: { readonly recorder: { readonly waits: InternalQueryWaits } };
   readonly router: SessionRouter;
-  readonly replies: Replies;
+  readonly responses: Responses;
   readonly primaryLink: NodeLink;
   readonly transaction: ClientTransaction;
   /** Retries a stalled message that was waiting for something other than a node. */
@@ -30,35 +30,42 @@ export interface CachedSession {
 }
 
 /** The changes of the session that may not be committed yet. */
-type Work =
+type ChangeState =
   | { readonly kind: "clean" }
   /** No statement was sent yet that may commit the changes. */
   | { readonly kind: "held"; readonly changes: Changes }
   /** A ROLLBACK was sent after the changes, and nothing since. */
   | { readonly kind: "undoing"; readonly changes: Changes }
   /** A statement was sent that may commit the changes. */
-  | { readonly kind: "committing"; readonly changes: Changes; readonly flux: Flux };
+  | {
+      readonly kind: "committing";
+      readonly changes: Changes;
+      readonly pendingWrite: PendingCommit;
+    };
 
 /** The tables in shared memory for which the session is registered as a writer. */
-type Counted = { readonly versions: readonly Versioned[]; readonly changes: Changes };
+type WriterRegistration = {
+  readonly versions: readonly VersionedDependency[];
+  readonly changes: Changes;
+};
 
-const clean: Work = { kind: "clean" };
-const notCounted: Counted = { versions: [], changes: noChanges };
+const clean: ChangeState = { kind: "clean" };
+const unregistered: WriterRegistration = { versions: [], changes: noChanges };
 
 export class SessionChanges {
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
   readonly #session: CachedSession;
-  #work: Work = clean;
+  #state: ChangeState = clean;
   /** A message was sent that may end the transaction. */
   #mayEnd = false;
   /** The changes that a FETCH from a cursor of this session may make. */
   #cursorChanges: Changes = noChanges;
-  #counted: Counted = notCounted;
+  #registration: WriterRegistration = unregistered;
   /** The functions that the transaction has called and the tables that it has written, which may have run DDL. */
   #names: Set<string> | undefined;
-  #isCounting = false;
-  #isOver = false;
+  #isRegistering = false;
+  #isClosed = false;
 
   constructor(cache: QueryCache, database: CachedDatabase, session: CachedSession) {
     this.#cache = cache;
@@ -67,13 +74,13 @@ export class SessionChanges {
   }
 
   /** Whether the session has no uncommitted changes. */
-  get none(): boolean {
-    return this.#work.kind === "clean";
+  get isClean(): boolean {
+    return this.#state.kind === "clean";
   }
 
   /** The uncommitted changes. */
   get uncommitted(): Changes {
-    return this.#work.kind === "clean" ? noChanges : this.#work.changes;
+    return this.#state.kind === "clean" ? noChanges : this.#state.changes;
   }
 
   /** The number of sent statements that may commit a change. */
@@ -81,76 +88,79 @@ export class SessionChanges {
 
   /** Whether a statement that may commit a change is pending. */
   get areCommitting(): boolean {
-    return this.#work.kind === "committing";
+    return this.#state.kind === "committing";
   }
 
   /** Whether a transaction is open that no running statement ends. */
   get #commitsLater(): boolean {
-    return this.#session.transaction.told === "T" && !this.#mayEnd;
+    return this.#session.transaction.reportedStatus === "T" && !this.#mayEnd;
   }
 
   /**
    * Whether a statement may be sent now. With a shared cache the session first registers as a
    * writer, then retries the message. Undefined means unknown effects.
    */
-  mayGo(facts: StatementFacts | undefined): boolean {
+  maySend(analysis: StatementAnalysis | undefined): boolean {
     const { shared } = this.#cache;
     if (shared === undefined) return true;
-    if (this.#isCounting) return false;
-    const own: Changes = facts === undefined ? { kind: "all" } : this.#changesWithViews(facts);
-    const changes = mergedChanges(this.uncommitted, own);
-    if (changes.kind === "nothing" || covers(this.#counted.changes, changes)) return true;
-    const end = facts === undefined ? "may" : commitOf(facts);
+    if (this.#isRegistering) return false;
+    const statementChanges: Changes =
+      analysis === undefined ? { kind: "all" } : this.#changesWithViews(analysis);
+    const changes = mergedChanges(this.uncommitted, statementChanges);
+    if (changes.kind === "nothing" || covers(this.#registration.changes, changes)) return true;
+    const end = analysis === undefined ? "may" : commitOf(analysis);
     if (end === "rollback" || (end === "none" && this.#commitsLater)) return true;
     if (!shared.isReady) return true;
-    this.#countIn(shared, changes);
+    this.#registerWriter(shared, changes);
     return false;
   }
 
-  #countIn(shared: SharedResults, changes: Changes): void {
+  #registerWriter(shared: SharedResults, changes: Changes): void {
     const { versions } = this.#cache;
     const database = this.#database;
-    this.#isCounting = true;
+    this.#isRegistering = true;
     const targets = () => versions.targetsOf(database, changes);
-    void shared.countIn(versions.commonOf(database), targets).then((more) => {
-      this.#isCounting = false;
-      this.#counted = {
-        versions: [...this.#counted.versions, ...more],
-        changes: mergedChanges(this.#counted.changes, changes),
+    void shared.registerWriter(versions.commonOf(database), targets).then((more) => {
+      this.#isRegistering = false;
+      this.#registration = {
+        versions: [...this.#registration.versions, ...more],
+        changes: mergedChanges(this.#registration.changes, changes),
       };
-      if (this.#isOver) this.#countOut();
+      if (this.#isClosed) this.#unregisterWriter();
       else this.#session.resume();
     });
   }
 
-  #countOut(): void {
-    const { versions } = this.#counted;
-    if (versions.length > 0) void this.#cache.shared?.countOut(versions);
-    this.#counted = notCounted;
+  #unregisterWriter(): void {
+    const { versions } = this.#registration;
+    if (versions.length > 0) void this.#cache.shared?.unregisterWriter(versions);
+    this.#registration = unregistered;
   }
 
   /** A statement will be sent. `mayWrite`: it goes to the primary. */
-  sent(facts: StatementFacts, mayWrite: boolean): void {
-    const { declared } = facts.cache;
-    if (declared.kind !== "nothing") {
-      this.#cursorChanges = mergedChanges(this.#cursorChanges, declared);
+  onSent(analysis: StatementAnalysis, mayWrite: boolean): void {
+    const { cursorChanges } = analysis.cache;
+    if (cursorChanges.kind !== "nothing") {
+      this.#cursorChanges = mergedChanges(this.#cursorChanges, cursorChanges);
     }
-    if (mayWrite) this.#recordNames(facts);
-    const own = mayWrite ? this.#changesWithViews(facts) : this.#changesOf(facts);
-    const changes = mergedChanges(this.uncommitted, own);
-    const end = commitOf(facts);
+    if (mayWrite) this.#recordNames(analysis);
+    const statementChanges = mayWrite
+      ? this.#changesWithViews(analysis)
+      : this.#changesOf(analysis);
+    const changes = mergedChanges(this.uncommitted, statementChanges);
+    const end = commitOf(analysis);
     if (end !== "none") this.#mayEnd = true;
-    if (changes.kind !== "nothing") this.#work = this.#workAfter(changes, end === "rollback");
+    if (changes.kind !== "nothing") this.#state = this.#nextState(changes, end === "rollback");
   }
 
-  #recordNames({ runs, changedTables, executed }: StatementFacts): void {
-    if (runs.length + changedTables.length + executed.length === 0) return;
+  #recordNames({ userFunctions, changedTables, executed }: StatementAnalysis): void {
+    if (userFunctions.length + changedTables.length + executed.length === 0) return;
     this.#names ??= new Set();
-    for (const { name } of runs) this.#names.add(name);
+    for (const { name } of userFunctions) this.#names.add(name);
     for (const name of changedTables) this.#names.add(name);
     for (const each of executed) {
-      const { setting, changes } = this.#session.router.statements.known(each) ?? {};
-      for (const { name } of setting?.runs ?? []) this.#names.add(name);
+      const { setting, changes } = this.#session.router.statements.infoOf(each) ?? {};
+      for (const { name } of setting?.userFunctions ?? []) this.#names.add(name);
       if (changes?.kind === "tables") for (const name of changes.names) this.#names.add(name);
     }
   }
@@ -161,73 +171,73 @@ export class SessionChanges {
   }
 
   /** A function will be called by its OID. */
-  sentUnknown(): void {
-    this.#work = this.#workAfter({ kind: "all" }, false);
+  onFunctionCall(): void {
+    this.#state = this.#nextState({ kind: "all" }, false);
   }
 
-  #workAfter(changes: Changes, rollsBack: boolean): Work {
-    const work = this.#work;
+  #nextState(changes: Changes, rollsBack: boolean): ChangeState {
+    const state = this.#state;
     if (!rollsBack && !this.#commitsLater) return this.#committing(changes);
-    if (work.kind === "committing") return { ...work, changes };
+    if (state.kind === "committing") return { ...state, changes };
     return { kind: rollsBack ? "undoing" : "held", changes };
   }
 
-  #committing(changes: Changes): Work {
+  #committing(changes: Changes): ChangeState {
     this.commits++;
-    const before = this.#work.kind === "committing" ? this.#work.flux : undefined;
+    const before = this.#state.kind === "committing" ? this.#state.pendingWrite : undefined;
     if (before !== undefined && covers(before.changes, changes)) {
-      return { kind: "committing", changes, flux: before };
+      return { kind: "committing", changes, pendingWrite: before };
     }
-    const flux = this.#cache.versions.beginFlux(this.#database, changes);
-    if (before !== undefined) this.#cache.versions.endFlux(this.#database, before);
-    return { kind: "committing", changes, flux };
+    const pendingWrite = this.#cache.versions.beginCommit(this.#database, changes);
+    if (before !== undefined) this.#cache.versions.endCommit(this.#database, before);
+    return { kind: "committing", changes, pendingWrite };
   }
 
   /** Whether the statement may run code with unknown effects: a function, a trigger or a rule. */
-  mayRunCode(facts: StatementFacts): boolean {
-    const changes = this.#writesByView(facts) ? unknownWrite : this.#allChangesOf(facts);
+  mayRunCode(analysis: StatementAnalysis): boolean {
+    const changes = this.#writesByView(analysis) ? unknownWrite : this.#allChangesOf(analysis);
     if (changes.kind !== "tables") return changes.kind !== "nothing";
     return this.#cache.versions.targetsOf(this.#database, changes).includes(this.#database);
   }
 
   /** The changes that invalidate cached results. */
-  #changesOf(facts: StatementFacts): Changes {
-    const changes = this.#allChangesOf(facts);
-    return this.#cache.heedsWrites || concernsDefinitions(changes) ? changes : noChanges;
+  #changesOf(analysis: StatementAnalysis): Changes {
+    const changes = this.#allChangesOf(analysis);
+    return this.#cache.invalidatesOnWrite || includesDdl(changes) ? changes : noChanges;
   }
 
   /** Like `#changesOf`, including functions called by views. */
-  #changesWithViews(facts: StatementFacts): Changes {
-    return this.#writesByView(facts) ? unknownWrite : this.#changesOf(facts);
+  #changesWithViews(analysis: StatementAnalysis): Changes {
+    return this.#writesByView(analysis) ? unknownWrite : this.#changesOf(analysis);
   }
 
-  #allChangesOf(facts: StatementFacts): Changes {
-    const { cache, statement } = facts;
+  #allChangesOf(analysis: StatementAnalysis): Changes {
+    const { cache, statement } = analysis;
     let { changes } = cache;
-    if (this.natureOf(facts) === "writes") changes = mergedChanges(changes, unknownWrite);
+    if (this.functionEffect(analysis) === "writes") changes = mergedChanges(changes, unknownWrite);
     if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
-    if (statement.kind === "execute" && !facts.multiStatement) {
-      const known = this.#session.router.statements.known(statement.name);
-      changes = mergedChanges(changes, known?.changes ?? unknownWrite);
+    if (statement.kind === "execute" && !analysis.multiStatement) {
+      const cached = this.#session.router.statements.infoOf(statement.name);
+      changes = mergedChanges(changes, cached?.changes ?? unknownWrite);
     }
     return changes;
   }
 
   /** Whether a view in the statement calls a function that may write, as far as routing knows. */
-  #writesByView({ cache }: StatementFacts): boolean {
+  #writesByView({ cache }: StatementAnalysis): boolean {
     if (cache.reads.length === 0) return false;
     const { catalog } = this.#session.router;
     return cache.reads.some((each) => catalog.relation(each)?.callsVolatile === true);
   }
 
   /** The strongest effect of the functions that the statement calls. */
-  natureOf({ cache }: StatementFacts): "writes" | "runs" | "reads" {
-    const known = this.#database.catalog?.functions;
+  functionEffect({ cache }: StatementAnalysis): "writes" | "runs" | "reads" {
+    const cached = this.#database.catalog?.functions;
     let worst: "runs" | "reads" = "reads";
     for (const called of cache.functions) {
-      const nature = known?.get(called.key) ?? (isHarmless(called) ? "reads" : "writes");
-      if (nature === "writes") return "writes";
-      if (nature === "runs") worst = "runs";
+      const effect = cached?.get(called.key) ?? (isReadOnlyBuiltin(called) ? "reads" : "writes");
+      if (effect === "writes") return "writes";
+      if (effect === "runs") worst = "runs";
     }
     return worst;
   }
@@ -236,44 +246,51 @@ export class SessionChanges {
    * Called when no responses are pending. `isIdle`: the transaction has ended, so its changes are
    * committed.
    */
-  drained(isOver: boolean): void {
-    const work = this.#work;
-    if (work.kind === "committing") {
-      this.#cache.versions.endFlux(this.#database, work.flux);
-    } else if (work.kind === "held" && isOver) {
-      this.#cache.versions.forget(this.#database, work.changes, "write");
+  onDrained(isIdle: boolean): void {
+    const state = this.#state;
+    if (state.kind === "committing") {
+      this.#cache.versions.endCommit(this.#database, state.pendingWrite);
+    } else if (state.kind === "held" && isIdle) {
+      this.#cache.versions.invalidate(this.#database, state.changes, "write");
     }
-    if (work.kind === "committing" || isOver) this.#invalidateIfDdl();
-    if (isOver) this.#names = undefined;
+    if (state.kind === "committing" || isIdle) this.#invalidateIfDdl();
+    if (isIdle) this.#names = undefined;
     // The session may also be registered for a statement that an error has skipped.
-    if (work.kind === "committing" || isOver) this.#countOut();
-    this.#work = isOver || work.kind === "clean" ? clean : { kind: "held", changes: work.changes };
+    if (state.kind === "committing" || isIdle) this.#unregisterWriter();
+    this.#state =
+      isIdle || state.kind === "clean" ? clean : { kind: "held", changes: state.changes };
     this.#mayEnd = false;
   }
 
   /** The result is unknown until this server process has ended. */
-  abandoned(pid: number): void {
-    const work = this.#work;
-    if (work.kind !== "committing") return;
-    this.#work = { kind: "held", changes: work.changes };
-    this.#cache.abandon(this.#database, work.flux, this.#counted.versions, pid, this.#names);
-    this.#counted = notCounted;
+  onAbandoned(pid: number): void {
+    const state = this.#state;
+    if (state.kind !== "committing") return;
+    this.#state = { kind: "held", changes: state.changes };
+    this.#cache.abandon(
+      this.#database,
+      state.pendingWrite,
+      this.#registration.versions,
+      pid,
+      this.#names,
+    );
+    this.#registration = unregistered;
   }
 
-  ended(): void {
-    this.#isOver = true;
-    this.#countOut();
+  onClosed(): void {
+    this.#isClosed = true;
+    this.#unregisterWriter();
   }
 }
 
-const concernsDefinitions = (changes: Changes): boolean =>
-  changes.kind === "all" || (changes.kind === "database" && changes.definitions);
+const includesDdl = (changes: Changes): boolean =>
+  changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
 
 /** Whether the first changes include the second. */
 function covers(wide: Changes, narrow: Changes): boolean {
   if (wide === narrow || wide.kind === "all") return true;
   if (narrow.kind === "all") return false;
-  if (wide.kind === "database") return wide.definitions || !concernsDefinitions(narrow);
+  if (wide.kind === "database") return wide.isDdl || !includesDdl(narrow);
   if (wide.kind !== "tables" || narrow.kind !== "tables") return false;
   return narrow.names.every((name) => wide.names.includes(name));
 }

@@ -2,19 +2,19 @@
 
 import type { SessionContext } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
-import { closeComplete, endOfText, noEndOfText } from "../protocol/messages.ts";
+import { closeComplete, cstringEnd, invalidString } from "../protocol/messages.ts";
 import type { ClientNames, Named } from "../statements/client_names.ts";
-import type { OwnRequests } from "./own_requests.ts";
-import { pipelineBehindClose } from "./pipeline_starts.ts";
+import type { InternalRequests } from "./own_requests.ts";
+import { pipelineAfterClose } from "./pipeline_starts.ts";
 import type { ReservedNames } from "./prepared/reserved_names.ts";
-import type { StatementPlaces } from "./prepared/statement_places.ts";
+import type { StatementLocations } from "./prepared/statement_places.ts";
 import { observe } from "./sync.ts";
 
-interface Parts {
+interface ExtendedDeps {
   readonly names: ClientNames;
-  readonly places: StatementPlaces;
+  readonly locations: StatementLocations;
   readonly reserved: ReservedNames;
-  readonly ownRequests: OwnRequests;
+  readonly internalRequests: InternalRequests;
 }
 
 /**
@@ -23,44 +23,45 @@ interface Parts {
  */
 export function handleClose(
   session: SessionContext,
-  extended: Parts,
+  extended: ExtendedDeps,
   bytes: Uint8Array,
   at: number,
   end: number,
 ): boolean {
   const target = extended.names.named(bytes, at, end);
-  if (target === undefined) return session.violation(noEndOfText);
+  if (target === undefined) return session.protocolViolation(invalidString);
   const { portal, name, kind } = target;
-  const { nodes, ports, replies, segment } = session;
-  if (extended.names.owns(kind, name)) return extended.ownRequests.message(bytes, at, end);
+  const { nodes, ports, responses, segment } = session;
+  if (extended.names.isInternal(kind, name))
+    return extended.internalRequests.message(bytes, at, end);
   const holders = holdersOf(session, extended, target);
-  if (holders.length === 0 && replies.empty && !replies.clientFull && isValid(bytes, at, end)) {
-    extended.names.settled(extended.names.close(kind, name), holders, "good");
-    return extended.ownRequests.answer(closeComplete);
+  if (holders.length === 0 && responses.empty && !responses.clientFull && isValid(bytes, at, end)) {
+    extended.names.resolve(extended.names.close(kind, name), holders, "good");
+    return extended.internalRequests.reply(closeComplete);
   }
   // Only the active server knows whether an error skips the Close. Closing an unknown name is not
   // an error.
-  let links = holders.length > 0 ? holders : (replies.nextToAnswer?.alone ?? nodes.write);
+  let links = holders.length > 0 ? holders : (responses.nextToRespond?.asList ?? nodes.primaryOnly);
   // The primary responds to all pipelined Closes, so that losing a standby cannot fail one before a
   // write.
-  const followsCloses = replies.pipeline?.hasOnlyCloses === true;
-  if (followsCloses) links = linksAmong(replies.links, [...links, nodes.primaryLink]);
+  const followsCloses = responses.pipeline?.hasOnlyCloses === true;
+  if (followsCloses) links = linksAmong(responses.links, [...links, nodes.primaryLink]);
   const main = nodes.mainOf(links);
   if (!followsCloses && !nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
-  if (main === nodes.primaryLink && bytes.length > end) pipelineBehindClose(session);
+  if (main === nodes.primaryLink && bytes.length > end) pipelineAfterClose(session);
   // A WITH HOLD cursor may be what pins the connection.
-  if (kind === "P" && portal === undefined && ports.leases?.left === "state")
+  if (kind === "P" && portal === undefined && ports.leases?.stateLevel === "state")
     ports.leases.ranUnknown(main.id);
   segment.join(links);
   observe(session, links, "C message");
-  replies.expect("Close", main, links, extended.names.close(kind, name, segment.number));
-  session.out.passAll(links, at, end);
+  responses.expect("Close", main, links, extended.names.close(kind, name, segment.number));
+  session.out.forwardAll(links, at, end);
   return true;
 }
 
 /** PostgreSQL rejects a Close with an invalid target type or trailing bytes. */
 const isValid = (bytes: Uint8Array, at: number, end: number): boolean =>
-  (bytes[at + 5] === 0x53 || bytes[at + 5] === 0x50) && endOfText(bytes, at + 6, end) === end - 1;
+  (bytes[at + 5] === 0x53 || bytes[at + 5] === 0x50) && cstringEnd(bytes, at + 6, end) === end - 1;
 
 const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeLink[]) =>
   all.filter((link) => link !== undefined && some.includes(link)) as NodeLink[];
@@ -70,13 +71,13 @@ const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeL
  * connection to it. Shared statements stay open for other clients.
  */
 function holdersOf(
-  { nodes, ports, replies }: SessionContext,
-  { places, reserved }: Parts,
+  { nodes, ports, responses }: SessionContext,
+  { locations, reserved }: ExtendedDeps,
   { statement, portal, name, kind }: Named,
 ): readonly NodeLink[] {
-  const named = kind === "S" ? (statement?.named ?? places.preparedBySql(name)) : undefined;
+  const named = kind === "S" ? (statement?.named ?? locations.preparedBySql(name)) : undefined;
   const known = named ? [...named, ...reserved.linksOf(name)] : (portal?.links ?? []);
-  const holders = linksAmong(replies.links, known);
+  const holders = linksAmong(responses.links, known);
   if (holders.length > 0 || statement?.shared !== undefined) return holders;
-  return ports.leases?.isFree(nodes.primaryLink.id) === true ? holders : nodes.write;
+  return ports.leases?.isFree(nodes.primaryLink.id) === true ? holders : nodes.primaryOnly;
 }

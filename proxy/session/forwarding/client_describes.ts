@@ -3,7 +3,7 @@
 import type { SessionContext } from "../handler/ports.ts";
 import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
-import { noEndOfText, transactionFailed } from "../protocol/messages.ts";
+import { invalidString, transactionFailed } from "../protocol/messages.ts";
 import type { Named } from "../statements/client_names.ts";
 import { parametersByName } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
@@ -22,13 +22,13 @@ export function handleDescribe(
 ): boolean {
   const { names } = extended;
   const target = names.named(bytes, at, end);
-  if (target === undefined) return session.violation(noEndOfText);
-  const earlier = session.replies.size;
+  if (target === undefined) return session.protocolViolation(invalidString);
+  const earlier = session.responses.size;
   const isDone = describe(session, extended, target, bytes, at, end);
   if (target.kind === "P") return isDone;
   // PostgreSQL sends ParameterDescription before it revalidates the statement.
-  for (const due of session.replies.shownErrorsFrom(earlier))
-    due.beforeError = parametersByName(names.statements, target.name);
+  for (const pending of session.responses.errorOnlyFrom(earlier))
+    pending.beforeError = parametersByName(names.statements, target.name);
   return isDone;
 }
 
@@ -40,20 +40,20 @@ function describe(
   at: number,
   end: number,
 ): boolean {
-  const { nodes, replies, segment } = session;
-  const { descriptions, names, parses, placement, places } = extended;
-  if (names.owns(kind, name)) return extended.ownRequests.message(bytes, at, end);
+  const { nodes, responses, segment } = session;
+  const { descriptions, names, parses, placement, locations } = extended;
+  if (names.isInternal(kind, name)) return extended.internalRequests.message(bytes, at, end);
   if (statement !== undefined) {
-    if (parses.isDoubtful(statement)) return session.waitDrained();
-    const link = placement.describing(statement);
+    if (parses.isUnconfirmed(statement)) return session.waitDrained();
+    const link = placement.forDescribe(statement);
     if (link === "wait") return session.waitDrained();
-    const known = statement.on.includes(link) ? undefined : descriptions.of(statement);
-    if (known !== undefined) return extended.ownRequests.answer(known);
+    const cached = statement.on.includes(link) ? undefined : descriptions.of(statement);
+    if (cached !== undefined) return extended.internalRequests.reply(cached);
     // An EXECUTE has the columns of its statement, and none on a node that lacks it.
-    const { facts, sql } = statement;
+    const { analysis, sql } = statement;
     if (
-      facts.statement.kind === "execute" &&
-      !places.prepareUsed(facts, sql, "extended", link.alone)
+      analysis.statement.kind === "execute" &&
+      !locations.prepareUsed(analysis, sql, "extended", link.asList)
     )
       return session.waitDrained();
     return send(session, extended, statement, link, bytes, at, end);
@@ -62,8 +62,8 @@ function describe(
   if (portal === undefined || portal.isOpen === "no")
     return sendUnknown(session, "Describe", kind, name, at, end);
   // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
-  const isDoubtful = !portal.isAnswered && portal.segment !== segment.number;
-  if (isDoubtful && !replies.empty) return session.waitDrained();
+  const isUnconfirmed = !portal.isComplete && portal.segment !== segment.number;
+  if (isUnconfirmed && !responses.empty) return session.waitDrained();
   return send(session, extended, portal, nodes.mainOf(nodes.alive(portal.links)), bytes, at, end);
 }
 
@@ -75,21 +75,21 @@ function describeBySql(
   at: number,
   end: number,
 ): boolean {
-  const { names, places } = extended;
-  if (!session.replies.empty && names.mayBeReopened(name)) return session.waitDrained();
-  if (places.isNowhere(name)) {
-    const known = names.statements.bySql(name)?.descriptionWithoutColumns;
-    if (known !== undefined) return extended.ownRequests.answer(known);
-    if (!places.prepareForBind(name)) return places.waitToPrepare();
+  const { names, locations } = extended;
+  if (!session.responses.empty && names.mayBeReopened(name)) return session.waitDrained();
+  if (locations.isOnNoNode(name)) {
+    const cached = names.statements.bySql(name)?.descriptionWithoutColumns;
+    if (cached !== undefined) return extended.internalRequests.reply(cached);
+    if (!locations.prepareForBind(name)) return locations.waitToPrepare();
   }
-  const links = places.preparedBySql(name);
+  const links = locations.preparedBySql(name);
   if (links === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
-  if (places.hasChanged(name)) return places.refuseChanged(name, name);
+  if (locations.hasChanged(name)) return locations.rejectChanged(name, name);
   const link = session.nodes.mainOf(links);
   // This node may be outside the aborted transaction, in which PostgreSQL rejects a Describe of a
   // statement that returns rows. Only such statements are prepared on standbys.
-  if (session.transaction.refusesStatements && link.status === IDLE)
-    return extended.ownRequests.refuse(transactionFailed);
+  if (session.transaction.rejectsStatements && link.status === IDLE)
+    return extended.internalRequests.reject(transactionFailed);
   return sendUnknownTo(session, link, "Describe", at, end);
 }
 
@@ -102,31 +102,32 @@ function send(
   at: number,
   end: number,
 ): boolean {
-  const { nodes, out, replies, segment } = session;
-  const { places } = extended;
+  const { nodes, out, responses, segment } = session;
+  const { locations } = extended;
   const isPortal = subject instanceof Portal;
   const statement = isPortal ? subject.statement : subject;
-  const { facts, name, shared, sql } = statement;
+  const { analysis, name, shared, sql } = statement;
   // PostgreSQL rejects a Describe of an EXECUTE whose result type has changed, after sending
   // ParameterDescription.
-  const changed = facts.statement.kind === "execute" ? places.changedFor(facts) : undefined;
-  if (changed !== undefined) return places.refuseChanged(changed, isPortal ? undefined : name);
+  const changed =
+    analysis.statement.kind === "execute" ? locations.changedFor(analysis) : undefined;
+  if (changed !== undefined) return locations.rejectChanged(changed, isPortal ? undefined : name);
   // The Describe may follow a Parse or Bind that is pending on several nodes.
-  const isThere = isPortal || statement.on.includes(link);
-  const followsAll = isThere && !replies.isOnlyDueFrom(link) && subject.links.includes(link);
-  if (!nodes.mayFollow(followsAll ? subject.links : link.alone, link, facts))
+  const isOnNode = isPortal || statement.on.includes(link);
+  const followsAll = isOnNode && !responses.isOnlyPendingOn(link) && subject.links.includes(link);
+  if (!nodes.mayFollow(followsAll ? subject.links : link.asList, link, analysis))
     return session.waitDrained();
   // The node with the statement may be gone.
-  const refused = isPortal ? undefined : extended.columns.prepareOrRefuse(statement, link, true);
-  if (refused !== undefined) return refused;
-  segment.join(link.alone);
-  observe(session, link.alone, "D message");
-  const due = replies.expect("Describe", link, link.alone, subject);
-  due.cannotFail = !mayReturnRows(facts, sql);
+  const rejected = isPortal ? undefined : extended.columns.prepareOrReject(statement, link, true);
+  if (rejected !== undefined) return rejected;
+  segment.join(link.asList);
+  observe(session, link.asList, "D message");
+  const pending = responses.expect("Describe", link, link.asList, subject);
+  pending.cannotFail = !mayReturnRows(analysis, sql);
   // Not cached for the unnamed statement, which is rarely reused after a Sync.
   if (name !== "" && (isPortal ? statement.columns : statement.description) === undefined)
-    due.collect = extended.columns.remembering(statement, link, isPortal);
-  if (isPortal || shared === undefined) out.pass(link, at, end);
-  else out.put(link.alone, renamed(bytes.subarray(at, end), 6, shared.name), end);
+    pending.collect = extended.columns.collector(statement, link, isPortal);
+  if (isPortal || shared === undefined) out.forward(link, at, end);
+  else out.substitute(link.asList, renamed(bytes.subarray(at, end), 6, shared.name), end);
   return true;
 }

@@ -3,19 +3,19 @@
  * messages are passed on before it is certain that a COPY reads them, since PostgreSQL ignores them
  * otherwise. Other messages must wait until it is certain.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { type DueResponse, type NodeLink, noLinks } from "../protocol/due_response.ts";
-import { mayHoldSeveral, mayReadCopyData } from "../protocol/effects.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { type NodeLink, noLinks, type PendingResponse } from "../protocol/due_response.ts";
+import { mayBeMultiStatement, mayReadCopyData } from "../protocol/effects.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Replies } from "./replies.ts";
+import type { Responses } from "./replies.ts";
 import type { Segment } from "./segment.ts";
 
 const emptyQuery = queryMessage("");
 
-interface Session {
-  readonly replies: Replies;
+interface SessionDeps {
+  readonly responses: Responses;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
   readonly segment: Segment;
@@ -23,19 +23,19 @@ interface Session {
 }
 
 export class CopyIn {
-  readonly #session: Session;
+  readonly #session: SessionDeps;
   /** The nodes for the client's data; empty when no COPY can be reading. */
   links: readonly NodeLink[] = noLinks;
   /** The pending response of the COPY statement. */
-  #due: DueResponse | undefined;
+  #pending: PendingResponse | undefined;
   /** The query string has several statements, so another COPY may follow. */
-  #several = false;
+  #isMultiStatement = false;
   #begun = 0;
   #ended = 0;
   /** Response to an empty query that tests whether COPY is still reading. */
-  #probe: DueResponse | undefined;
+  #probe: PendingResponse | undefined;
 
-  constructor(session: Session) {
+  constructor(session: SessionDeps) {
     this.#session = session;
   }
 
@@ -50,42 +50,42 @@ export class CopyIn {
   }
 
   /** Whether the COPY that has ended may have been the last one of the query string. */
-  get mayBeOver(): boolean {
-    return this.#several && !this.reading;
+  get mayBeDone(): boolean {
+    return this.#isMultiStatement && !this.reading;
   }
 
   /** Expects data for `links` if the statement that was just sent may read some. */
-  expect(due: DueResponse, facts: StatementFacts, links: readonly NodeLink[]): void {
-    if (!mayReadCopyData(facts)) return;
+  expect(pending: PendingResponse, analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    if (!mayReadCopyData(analysis)) return;
     this.links = links;
-    this.#due = due;
-    this.#several = mayHoldSeveral(facts);
+    this.#pending = pending;
+    this.#isMultiStatement = mayBeMultiStatement(analysis);
     this.#begun = 0;
     this.#ended = 0;
   }
 
   /** The server has sent CopyInResponse. Returns false when no statement was expected to read data. */
-  began(due: DueResponse): boolean {
-    if (due !== this.#due) return false;
+  onStarted(pending: PendingResponse): boolean {
+    if (pending !== this.#pending) return false;
     this.#begun++;
     return true;
   }
 
   /** Forwards CopyData. PostgreSQL ignores it outside COPY. */
-  pass(at: number, end: number): void {
-    if (this.mayRead) this.#session.out.passAll(this.links, at, end);
+  forward(at: number, end: number): void {
+    if (this.mayRead) this.#session.out.forwardAll(this.links, at, end);
   }
 
   /** Forwards CopyDone, CopyFail or a message that COPY rejects. */
   end(at: number, end: number): void {
-    this.pass(at, end);
+    this.forward(at, end);
     this.#ended++;
-    if (!this.#several) this.links = noLinks;
+    if (!this.#isMultiStatement) this.links = noLinks;
   }
 
-  settled(due: DueResponse): void {
-    if (due !== this.#due) return;
-    this.#due = undefined;
+  onComplete(pending: PendingResponse): void {
+    if (pending !== this.#pending) return;
+    this.#pending = undefined;
     this.links = noLinks;
     this.#begun = 0;
   }
@@ -101,13 +101,13 @@ export class CopyIn {
    * already failed. The simple protocol skips nothing after an error, so an empty query probes
    * first whether COPY is still reading.
    */
-  misplaced(type: number, at: number, end: number): boolean {
-    const { replies, out, nodes, segment } = this.#session;
+  unexpectedInCopy(type: number, at: number, end: number): boolean {
+    const { responses, out, nodes, segment } = this.#session;
     if (this.probing) return false;
     if (!this.reading) return this.#session.waitDrained();
-    if (this.#due?.kind === "Query") {
-      this.#probe = replies.expect("Query", nodes.mainOf(this.links), this.links, undefined);
-      this.#probe.shows = "nothing";
+    if (this.#pending?.kind === "Query") {
+      this.#probe = responses.expect("Query", nodes.mainOf(this.links), this.links, undefined);
+      this.#probe.visibility = "nothing";
       this.#probedType = type;
       for (const link of this.links) out.send(link, emptyQuery);
       return false;
@@ -123,16 +123,16 @@ export class CopyIn {
    * Returns true if COPY failed by reading the probe, which then gets no response. Rewrites `frame`
    * to name the client's message type.
    */
-  probeRead(due: DueResponse, frame: Uint8Array): boolean {
+  consumedProbe(pending: PendingResponse, frame: Uint8Array): boolean {
     const probe = this.#probe;
-    if (probe === undefined || due !== this.#due || !renameType(frame, this.#probedType)) {
+    if (probe === undefined || pending !== this.#pending || !renameType(frame, this.#probedType)) {
       return false;
     }
     probe.isRead = "no";
     return true;
   }
 
-  drained(): void {
+  onDrained(): void {
     this.#probe = undefined;
   }
 }

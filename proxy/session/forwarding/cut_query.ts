@@ -2,13 +2,13 @@
  * Splits a multi-statement query into separate Query messages, run in order. Its statements may
  * need different nodes when a standby holds the transaction's snapshot or one of its portals.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { partsInBlock, type QueryPart } from "../../../core/sql/analysis/query_parts.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import type { DueResponse } from "../protocol/due_response.ts";
+import type { PendingResponse } from "../protocol/due_response.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 
-export class CutQuery {
+export class SplitQuery {
   /** The original query string. */
   readonly sql: string;
   readonly #parts: readonly QueryPart[];
@@ -31,36 +31,36 @@ export class CutQuery {
   }
 
   /** Advances to the next part. */
-  takePart(): DueResponse["part"] {
+  takePart(): PendingResponse["part"] {
     const before = this.sql.slice(0, this.#parts[this.sent++]?.from);
     return { before, isLast: this.isSent };
   }
 }
 
-const cursorWords = /\b(?:fetch|move|close)\b/i;
+const cursorKeywords = /\b(?:fetch|move|close)\b/i;
 
 /** Returns undefined if no split is needed. */
-export function cutForStandby(
+export function splitForStandby(
   session: SessionContext,
   { portals, statements }: ClientNames,
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   sql: string,
-): CutQuery | undefined {
-  const { multiStatement, isAnalysed, onlySettings, savepointsWithin } = facts;
+): SplitQuery | undefined {
+  const { multiStatement, isAnalysed, onlySettings, savepointsWithin } = analysis;
   if (!multiStatement || !isAnalysed || onlySettings || savepointsWithin === "all")
     return undefined;
   const { router, transaction, primaryLink } = session;
   if (transaction.status === "I") return undefined;
   const concernsPortal =
     portals.hasNamed &&
-    (savepointsWithin === "some" || cursorWords.test(sql)) &&
+    (savepointsWithin === "some" || cursorKeywords.test(sql)) &&
     [...portals.values()].some(
       ({ name, isOpen, links }) => name !== "" && isOpen !== "no" && !links.includes(primaryLink),
     );
   const hasSnapshot = router.snapshotNode !== undefined;
   if (!hasSnapshot && !concernsPortal) return undefined;
   // Internal statement names are reserved on the nodes only for an unsplit query string.
-  if (statements.ownNamesIn(facts).length > 0) return undefined;
-  const parts = partsInBlock(sql, (part) => router.facts(part), hasSnapshot);
-  return parts.length > 1 ? new CutQuery(sql, parts) : undefined;
+  if (statements.internalNamesIn(analysis).length > 0) return undefined;
+  const parts = partsInBlock(sql, (part) => router.analysis(part), hasSnapshot);
+  return parts.length > 1 ? new SplitQuery(sql, parts) : undefined;
 }

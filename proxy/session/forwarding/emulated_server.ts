@@ -1,12 +1,12 @@
 /** Generates synthetic responses in place of a server. */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
-import type { ByteSink, DueResponse, NodeLink } from "../protocol/due_response.ts";
+import type { ByteSink, NodeLink, PendingResponse } from "../protocol/due_response.ts";
 import {
-  bareStatement,
   bindComplete,
   closeComplete,
+  emptyDescription,
   noData,
   parseComplete,
 } from "../protocol/messages.ts";
@@ -16,14 +16,14 @@ const begun = commandComplete("BEGIN");
 const started = commandComplete("START TRANSACTION");
 
 /** The CommandComplete of BEGIN or START TRANSACTION. */
-export function completionOfBegin({ statement }: StatementFacts): Uint8Array {
+export function beginComplete({ statement }: StatementAnalysis): Uint8Array {
   const control = statement.kind === "transaction" ? statement.control : undefined;
   return control?.kind === "begin" && control.isStart ? started : begun;
 }
 
 /** The success response to a Parse, Bind, Describe or Close. Describe reports no columns. */
-export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
-  if (kind === "Describe") return subject instanceof Prepared ? bareStatement : noData;
+export function ackOf({ kind, subject }: PendingResponse): Uint8Array {
+  if (kind === "Describe") return subject instanceof Prepared ? emptyDescription : noData;
   if (kind === "Close") return closeComplete;
   return kind === "Parse" ? parseComplete : bindComplete;
 }
@@ -32,12 +32,12 @@ export function acceptanceOf({ kind, subject }: DueResponse): Uint8Array {
  * Determines whether a response can be emulated: the statement's analysis, "nothing" for Sync and
  * Close, or undefined if a real server is required.
  */
-export type Need = StatementFacts | "nothing" | undefined;
+export type ServerNeed = StatementAnalysis | "nothing" | undefined;
 
 /** Only a server can validate a BEGIN or COMMIT with parameters or non-ASCII characters. */
-export function needOf(facts: StatementFacts, sql: string, parameterCount = 0): Need {
-  if (facts.statement.kind !== "transaction") return facts;
-  return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? facts : undefined;
+export function needOf(analysis: StatementAnalysis, sql: string, parameterCount = 0): ServerNeed {
+  if (analysis.statement.kind !== "transaction") return analysis;
+  return parameterCount === 0 && !/\P{ASCII}/u.test(sql) ? analysis : undefined;
 }
 
 export interface EmulationOptions {
@@ -62,7 +62,7 @@ export abstract class EmulatedServer implements ByteSink {
   }
 
   /** Returns undefined to delay the response until the next `schedule`. */
-  protected abstract answerTo(due: DueResponse): Uint8Array | undefined;
+  protected abstract responseTo(pending: PendingResponse): Uint8Array | undefined;
 
   send(_bytes: Uint8Array): boolean {
     this.schedule();
@@ -84,21 +84,21 @@ export abstract class EmulatedServer implements ByteSink {
     this.#scheduled = true;
     this.#soon(() => {
       this.#scheduled = false;
-      this.answerAll(this.#deliver);
+      this.respondAll(this.#deliver);
     });
   }
 
   /** Delivers all responses that are ready. */
-  answerAll(deliver: (bytes: Uint8Array) => void): void {
+  respondAll(deliver: (bytes: Uint8Array) => void): void {
     const { link } = this;
     const { queue } = link;
-    while (!this.#paused && link.held === undefined && link.sink === this) {
-      const due = queue.peek();
-      const answer = due && this.answerTo(due);
-      if (answer === undefined) return;
+    while (!this.#paused && link.buffered === undefined && link.sink === this) {
+      const pending = queue.peek();
+      const response = pending && this.responseTo(pending);
+      if (response === undefined) return;
       const before = queue.size;
-      deliver(answer);
-      if (queue.size === before && queue.peek() === due) return; // the session has ended
+      deliver(response);
+      if (queue.size === before && queue.peek() === pending) return; // the session has ended
     }
   }
 }

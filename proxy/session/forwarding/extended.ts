@@ -4,94 +4,98 @@
  * client sees only errors from that Parse.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { OwnAnswers } from "../handler/own_answers.ts";
+import { InternalResponses } from "../handler/own_answers.ts";
 import type { SessionContext } from "../handler/ports.ts";
 import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import {
   anyWriteSql,
-  begins,
-  forgets,
-  looksLate,
-  mindsReads,
+  beginsTransaction,
+  mayDropNames,
+  maySetTransactionMode,
   readsCopyData,
+  resolvesAtExecute,
 } from "../protocol/effects.ts";
-import { endOfText, noEndOfText, text } from "../protocol/messages.ts";
+import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
 import { closeOf, syncMessage } from "../protocol/own_messages.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
-import { mayCommitByItself, mayFollowFailure } from "../protocol/transaction_ends.ts";
+import { isAllowedWhenAborted, mayCommitInternally } from "../protocol/transaction_ends.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { alreadyOpen } from "../statements/own_statements.ts";
-import { miscountError } from "../statements/parameters.ts";
+import { parameterCountError } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { ClientParses } from "./client_parses.ts";
 import { needOf } from "./emulated_server.ts";
-import { PlainRequests } from "./fast_path/plain_requests.ts";
-import { OwnRequests } from "./own_requests.ts";
-import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
+import { StatelessRequests } from "./fast_path/plain_requests.ts";
+import { InternalRequests } from "./own_requests.ts";
+import { onCompleteStatement, pipelineAfter } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { ColumnCheck } from "./prepared/column_check.ts";
 import { Descriptions } from "./prepared/descriptions.ts";
-import { RepeatedParses } from "./prepared/repeated_parses.ts";
+import { Repreparer } from "./prepared/repeated_parses.ts";
 import { ReservedNames } from "./prepared/reserved_names.ts";
-import { StatementPlaces } from "./prepared/statement_places.ts";
-import { Questions } from "./questions.ts";
-import { restoreBehind } from "./restoring.ts";
-import { beginLate } from "./unbegun_nodes.ts";
+import { StatementLocations } from "./prepared/statement_places.ts";
+import { InternalQueries } from "./questions.ts";
+import { restoreParameters } from "./restoring.ts";
+import { deferBegin } from "./unbegun_nodes.ts";
 import { sendUnknown } from "./unknown_names.ts";
 
-const forgetStatement = closeOf("");
+const closeUnnamed = closeOf("");
 
 export class Extended {
-  readonly questions: Questions;
+  readonly internalQueries: InternalQueries;
   readonly names: ClientNames;
   readonly reserved: ReservedNames;
-  readonly places: StatementPlaces;
+  readonly locations: StatementLocations;
   readonly placement: Placement;
-  readonly repeatedParses: RepeatedParses;
+  readonly repreparer: Repreparer;
   readonly descriptions: Descriptions;
   readonly parses: ClientParses;
   readonly #session: SessionContext;
-  readonly plain: PlainRequests;
+  readonly stateless: StatelessRequests;
 
   constructor(session: SessionContext) {
     this.#session = session;
     this.names = new ClientNames(session.router.statements);
-    this.questions = new Questions(session);
-    this.plain = new PlainRequests(session, this.names, this.questions);
-    const { names, questions } = this;
+    this.internalQueries = new InternalQueries(session);
+    this.stateless = new StatelessRequests(session, this.names, this.internalQueries);
+    const { names, internalQueries } = this;
     this.reserved = new ReservedNames(session);
-    this.repeatedParses = new RepeatedParses(session, names, this.reserved);
+    this.repreparer = new Repreparer(session, names, this.reserved);
     this.descriptions = new Descriptions(session);
-    this.places = new StatementPlaces(
+    this.locations = new StatementLocations(
       session,
       names,
-      questions,
-      this.repeatedParses,
+      internalQueries,
+      this.repreparer,
       this.reserved,
     );
-    this.placement = new Placement(session, names, this.places, questions);
+    this.placement = new Placement(session, names, this.locations, internalQueries);
     this.parses = new ClientParses(session, this);
   }
 
   // Most sessions never need the next three objects.
 
-  get own(): OwnAnswers {
-    this.#own ??= ownAnswers(this.#session, this.names, this.placement);
-    return this.#own;
+  get internal(): InternalResponses {
+    this.#internal ??= createInternalResponses(this.#session, this.names, this.placement);
+    return this.#internal;
   }
-  #own: OwnAnswers | undefined;
+  #internal: InternalResponses | undefined;
 
-  get ownRequests(): OwnRequests {
-    this.#ownRequests ??= new OwnRequests(this.#session, this.own, this.questions);
-    return this.#ownRequests;
+  get internalRequests(): InternalRequests {
+    this.#internalRequests ??= new InternalRequests(
+      this.#session,
+      this.internal,
+      this.internalQueries,
+    );
+    return this.#internalRequests;
   }
-  #ownRequests: OwnRequests | undefined;
+  #internalRequests: InternalRequests | undefined;
 
   get columns(): ColumnCheck {
-    this.#columnCheck ??= new ColumnCheck(this.#session, this.repeatedParses);
+    this.#columnCheck ??= new ColumnCheck(this.#session, this.repreparer);
     return this.#columnCheck;
   }
   #columnCheck: ColumnCheck | undefined;
@@ -99,35 +103,35 @@ export class Extended {
   // ---------------------------------------------------------------- messages
 
   /** Whether the message can be handled before its end has arrived. */
-  knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean {
+  canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean {
     if (type === FRONTEND.Query || type === FRONTEND.FunctionCall) return true;
     if (type !== FRONTEND.Parse && type !== FRONTEND.Bind) return false;
-    const firstEnd = endOfText(bytes, at + 5, end);
+    const firstEnd = cstringEnd(bytes, at + 5, end);
     if (firstEnd < 0) return false;
     if (type === FRONTEND.Parse) return true;
-    const nameEnd = endOfText(bytes, firstEnd + 1, end);
+    const nameEnd = cstringEnd(bytes, firstEnd + 1, end);
     if (nameEnd < 0) return false;
-    return !this.names.owns("S", text(bytes, firstEnd + 1, nameEnd));
+    return !this.names.isInternal("S", text(bytes, firstEnd + 1, nameEnd));
   }
 
   bind(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
-    const portalEnd = endOfText(bytes, at + 5, end);
-    const nameEnd = endOfText(bytes, portalEnd + 1, end);
-    if (nameEnd < 0) return session.violation(noEndOfText);
+    const portalEnd = cstringEnd(bytes, at + 5, end);
+    const nameEnd = cstringEnd(bytes, portalEnd + 1, end);
+    if (nameEnd < 0) return session.protocolViolation(invalidString);
     const portal = text(bytes, at + 5, portalEnd);
     const name = text(bytes, portalEnd + 1, nameEnd);
-    if (this.names.owns("S", name)) return this.ownRequests.message(bytes, at, end);
-    this.names.own?.forgetPortal(portal);
-    if (this.places.hasChanged(name)) return this.places.refuseChanged(name);
-    if (!this.places.prepareForBind(name)) return this.places.waitToPrepare();
-    if (!session.replies.empty && this.names.mayBeReopened(name)) return session.waitDrained();
-    const statement = this.names.statements.parsed(name) ?? this.#madeBySql(name);
+    if (this.names.isInternal("S", name)) return this.internalRequests.message(bytes, at, end);
+    this.names.internal?.deletePortal(portal);
+    if (this.locations.hasChanged(name)) return this.locations.rejectChanged(name);
+    if (!this.locations.prepareForBind(name)) return this.locations.waitToPrepare();
+    if (!session.responses.empty && this.names.mayBeReopened(name)) return session.waitDrained();
+    const statement = this.names.statements.parsed(name) ?? this.#preparedBySql(name);
     if (statement === undefined) return sendUnknown(session, "Bind", "S", name, at, end);
-    if (this.parses.isDoubtful(statement)) return session.waitDrained();
-    if (statement.facts.readsLastNumber && session.ports.leases?.willReadLastNumber() === "wait")
+    if (this.parses.isUnconfirmed(statement)) return session.waitDrained();
+    if (statement.analysis.readsCurrval && session.ports.leases?.beforeCurrval() === "wait")
       return session.waitDrained();
-    const miscount = miscountError(bytes, nameEnd + 1, end, statement);
+    const miscount = parameterCountError(bytes, nameEnd + 1, end, statement);
     // PostgreSQL checks the parameter count before the portal name. Any node with the statement can
     // report it.
     const isMiscounted = portal !== "" && miscount !== undefined;
@@ -136,131 +140,142 @@ export class Extended {
     if (
       !isMiscounted &&
       this.placement.isOpenInFailure(portal) &&
-      mayFollowFailure(statement.facts)
+      isAllowedWhenAborted(statement.analysis)
     ) {
-      return this.ownRequests.refuse(alreadyOpen(portal));
+      return this.internalRequests.reject(alreadyOpen(portal));
     }
     const holders = isMiscounted ? undefined : this.placement.holdersOf(portal, "extended");
     if (holders === "wait") return session.waitDrained();
     // PostgreSQL on the portal's node will report that the portal exists, if that node knows the statement.
-    const tells = holders !== undefined && this.placement.knowAll(holders, statement);
+    const holderReports = holders !== undefined && this.placement.isAvailableOn(holders, statement);
     // The other node may not be able to parse the statement.
-    if (tells && this.names.portals.get(portal) && !statement.isOnAll(holders))
-      return this.ownRequests.refuse(alreadyOpen(portal));
-    const links = tells ? holders : this.placement.forBind(statement);
+    if (holderReports && this.names.portals.get(portal) && !statement.isOnAll(holders))
+      return this.internalRequests.reject(alreadyOpen(portal));
+    const links = holderReports ? holders : this.placement.forBind(statement);
     if (links === undefined) return false;
     const main = session.nodes.mainOf(links);
-    beginLate(session, statement.facts, links, bytes, at);
+    deferBegin(session, statement.analysis, links, bytes, at);
     // A Bind with the wrong parameter count must reach a server to be rejected.
-    const { facts, sql, parameterCount } = statement;
-    const need = tells || miscount !== undefined ? undefined : needOf(facts, sql, parameterCount);
-    if (!session.replies.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
-      noteWhole(session, statement.facts, links, name);
+    const { analysis, sql, parameterCount } = statement;
+    const need =
+      holderReports || miscount !== undefined ? undefined : needOf(analysis, sql, parameterCount);
+    if (!session.responses.empty && statement.isOnAll(links) && isStatementAt(bytes, at))
+      onCompleteStatement(session, statement.analysis, links, name);
     if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
     // Must come last: if the message had to wait, pending responses could change the route.
-    if (!tells && !this.placement.isPlaced(statement)) {
+    if (!holderReports && !this.placement.isPlaced(statement)) {
       statement.links = links;
-      statement.why = this.placement.why;
+      statement.why = this.placement.reason;
       statement.segment = session.segment.number;
       statement.epoch = session.segment.epoch;
     }
     for (const link of links) {
-      if (statement.on.includes(link) && this.#columnCheck?.isAsking !== true) continue;
-      const earlier = session.replies.size;
-      const refused = this.columns.prepareOrRefuse(statement, link, false);
+      if (statement.on.includes(link) && this.#columnCheck?.isPending !== true) continue;
+      const earlier = session.responses.size;
+      const rejected = this.columns.prepareOrReject(statement, link, false);
       // PostgreSQL also checks the parameter count before it revalidates the statement.
       if (miscount)
-        for (const due of session.replies.shownErrorsFrom(earlier)) due.insteadOfError = miscount;
-      if (refused !== undefined) return refused;
+        for (const pending of session.responses.errorOnlyFrom(earlier))
+          pending.errorOverride = miscount;
+      if (rejected !== undefined) return rejected;
     }
-    if (!tells) this.places.reserveNames();
-    if (!tells && holders?.includes(main) === false && this.placement.isOpenPortal(portal))
+    if (!holderReports) this.locations.reserveNames();
+    if (!holderReports && holders?.includes(main) === false && this.placement.isOpenPortal(portal))
       this.reserved.reservePortal(main, portal);
-    session.segment.binds(statement.facts, links);
-    const { why } = statement;
+    session.segment.onBind(statement.analysis, links);
+    const { why: reason } = statement;
     const bound = this.names.bind(
-      new Portal(portal, statement, links, why, session.segment.number),
+      new Portal(portal, statement, links, reason, session.segment.number),
     );
-    session.nodes.note(links, (link) =>
-      session.ports.notes.sent(link, "Bind", statement.sql, statement.facts, why),
+    session.nodes.whenSent(links, (link) =>
+      session.ports.recorder.sent(link, "Bind", statement.sql, statement.analysis, reason),
     );
-    this.plain.bound();
-    session.replies.expect("Bind", main, links, bound);
-    if (statement.shared === undefined) session.out.passAll(links, at, end);
+    this.stateless.bound();
+    session.responses.expect("Bind", main, links, bound);
+    if (statement.shared === undefined) session.out.forwardAll(links, at, end);
     else {
-      const renamedBind = renamed(bytes.subarray(at, end), portalEnd + 1 - at, statement.nameThere);
-      session.out.put(links, renamedBind, end);
+      const renamedBind = renamed(
+        bytes.subarray(at, end),
+        portalEnd + 1 - at,
+        statement.serverName,
+      );
+      session.out.substitute(links, renamedBind, end);
     }
     return true;
   }
 
   execute(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
-    const nameEnd = endOfText(bytes, at + 5, end - 4); // the row limit follows the name
-    if (nameEnd < 0) return session.violation(noEndOfText);
+    const nameEnd = cstringEnd(bytes, at + 5, end - 4); // the row limit follows the name
+    if (nameEnd < 0) return session.protocolViolation(invalidString);
     const name = text(bytes, at + 5, nameEnd);
-    if (this.names.owns("P", name)) return this.ownRequests.message(bytes, at, end);
+    if (this.names.isInternal("P", name)) return this.internalRequests.message(bytes, at, end);
     const portal = this.names.portals.get(name);
     if (portal === undefined || portal.isOpen === "no")
       return sendUnknown(session, "Execute", "P", name, at, end);
-    const isDoubtful = portal.segment !== session.segment.number || portal.isOpen !== "yes";
-    if (isDoubtful && readsCopyData(portal.statement.facts)) {
+    const isUnconfirmed = portal.segment !== session.segment.number || portal.isOpen !== "yes";
+    if (isUnconfirmed && readsCopyData(portal.statement.analysis)) {
       // It must be certain whether the client sends data next. The portal may have been closed with its
       // transaction.
-      if (!session.replies.empty) return session.waitDrained();
+      if (!session.responses.empty) return session.waitDrained();
       if (!session.transaction.isOpen) return sendUnknown(session, "Execute", "P", name, at, end);
     }
     const { statement } = portal;
-    const { facts, sql } = statement;
+    const { analysis, sql } = statement;
     const bound = session.nodes.alive(portal.links);
-    if (looksLate(facts) && !this.places.prepareUsed(facts, sql, "extended", bound))
+    if (
+      resolvesAtExecute(analysis) &&
+      !this.locations.prepareUsed(analysis, sql, "extended", bound)
+    )
       return session.waitDrained();
-    const changed = this.places.changedFor(facts);
-    if (changed !== undefined) return this.places.refuseChanged(changed);
-    if (session.cache?.mayGo(facts) === false) return false;
+    const changed = this.locations.changedFor(analysis);
+    if (changed !== undefined) return this.locations.rejectChanged(changed);
+    if (session.cache?.maySend(analysis) === false) return false;
     const main = session.nodes.mainOf(bound);
-    if (!session.nodes.mayFollow(bound, main, facts)) return session.waitDrained();
-    session.nodes.unbegun?.executes();
+    if (!session.nodes.mayFollow(bound, main, analysis)) return session.waitDrained();
+    session.nodes.deferred?.onExecute();
     // The nodes have not yet confirmed a transaction that began in this segment.
     const isNew = main.status === IDLE;
-    const links = isNew ? bound : session.nodeTransactions.targetsOf(facts, bound, main);
+    const links = isNew ? bound : session.nodeTransactions.targetsOf(analysis, bound, main);
     const { staysOnPrimary } = session.segment;
-    const isNextBegin = begins(facts) && session.replies.pipeline?.hasEnded === true;
-    session.nodeTransactions.noteSent(facts);
-    pipelineBehind(session, facts, links, bytes.length > end + syncMessage.length);
-    session.segment.executes(facts, links);
-    session.ports.notes.statement(sql);
-    session.nodes.note(links, (link) =>
-      session.ports.notes.sent(link, "Execute", sql, facts, portal.why),
+    const isNextBegin =
+      beginsTransaction(analysis) && session.responses.pipeline?.hasEnded === true;
+    session.nodeTransactions.onSent(analysis);
+    pipelineAfter(session, analysis, links, bytes.length > end + syncMessage.length);
+    session.segment.onExecute(analysis, links);
+    session.ports.recorder.statement(sql);
+    session.nodes.whenSent(links, (link) =>
+      session.ports.recorder.sent(link, "Execute", sql, analysis, portal.why),
     );
     // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
-    if (!facts.endsWithin) session.router.noteSent(facts);
-    session.nodeTransactions.showReads(facts, links, "extended");
+    if (!analysis.containsTransactionEnd) session.router.onSent(analysis);
+    session.nodeTransactions.propagateReads(analysis, links, "extended");
     if (session.cache !== undefined) {
-      session.cache.sent(facts, session.nodes.begun(links));
-      statement.sentUnder = session.cache.definitions;
+      session.cache.onSent(analysis, session.nodes.begun(links));
+      statement.sentDdlGeneration = session.cache.ddlGeneration;
     }
-    this.parses.ran(facts);
+    this.parses.onExecute(analysis);
     this.names.executeSent(name);
-    if (isNew && mayCommitByItself(facts)) this.names.portals.doubtOthers(portal);
-    this.places.reserveOwnNames(facts, links);
-    const due = session.replies.expect("Execute", main, links, statement);
-    due.joinsWork = staysOnPrimary && begins(facts);
-    session.out.passAll(links, at, end);
+    if (isNew && mayCommitInternally(analysis)) this.names.portals.markOthersMaybeClosed(portal);
+    this.locations.reserveInternalNames(analysis, links);
+    const pending = session.responses.expect("Execute", main, links, statement);
+    pending.joinsWork = staysOnPrimary && beginsTransaction(analysis);
+    session.out.forwardAll(links, at, end);
     const ending = bytes[end] === FRONTEND.Sync ? "sync" : "later";
-    restoreBehind(session, this.names.statements.settingRunBy(facts), links, ending);
+    restoreParameters(session, this.names.statements.settingRunBy(analysis), links, ending);
     // This may fail on the primary only, and the other nodes must abort before their Sync. Earlier
     // work cannot fail the first statement of the next transaction.
-    const isBehindWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;
-    if (isBehindWork && links.length > 1 && mindsReads(facts)) session.nodes.holdNext("all");
-    else if (forgets(facts)) session.nodes.holdNext();
-    session.copyIn.expect(due, facts, links);
+    const followsWork = (staysOnPrimary || session.transaction.isOpen) && !isNextBegin;
+    if (followsWork && links.length > 1 && maySetTransactionMode(analysis))
+      session.nodes.blockNext("all");
+    else if (mayDropNames(analysis)) session.nodes.blockNext();
+    session.copyIn.expect(pending, analysis, links);
     return true;
   }
 
-  querySent(facts: StatementFacts): void {
-    this.parses.ran(facts);
-    this.names.querySent(facts, this.#session.transaction.told === "E");
+  querySent(analysis: StatementAnalysis): void {
+    this.parses.onExecute(analysis);
+    this.names.querySent(analysis, this.#session.transaction.reportedStatus === "E");
   }
 
   /**
@@ -268,30 +283,30 @@ export class Extended {
    * this client's names.
    */
   released(link: NodeLink): boolean {
-    this.#session.nodeTransactions.noteExamined(link);
-    const hadReserved = this.reserved.take(link);
-    const hasQuestion = this.questions.released(link);
-    return this.names.statements.moveAway(link) || hadReserved || hasQuestion;
+    this.#session.nodeTransactions.onInspected(link);
+    const hadReserved = this.reserved.release(link);
+    const hasInternalStatement = this.internalQueries.released(link);
+    return this.names.statements.evictFrom(link) || hadReserved || hasInternalStatement;
   }
 
   /**
    * An internal query replaced the unnamed statement. On the primary, that query inspects the
    * client's settings.
    */
-  queried(link: NodeLink): void {
-    this.#session.nodeTransactions.noteExamined(link);
-    this.names.statements.parsed("")?.moveAway(link);
+  onInternalQuery(link: NodeLink): void {
+    this.#session.nodeTransactions.onInspected(link);
+    this.names.statements.parsed("")?.evictFrom(link);
   }
 
   /** A statement of this name that only the primary may know, and that may write. */
-  #madeBySql(name: string): Prepared | undefined {
+  #preparedBySql(name: string): Prepared | undefined {
     if (name === "") return undefined;
     const statement = new Prepared({
       name,
       sql: this.names.statements.bySql(name)?.sql ?? "",
-      facts: this.#session.router.facts(anyWriteSql),
-      message: forgetStatement,
-      links: this.#session.nodes.write,
+      analysis: this.#session.router.analysis(anyWriteSql),
+      message: closeUnnamed,
+      links: this.#session.nodes.primaryOnly,
       why: "prepared_statement",
       segment: this.#session.segment.number,
     });
@@ -301,15 +316,15 @@ export class Extended {
   }
 }
 
-function ownAnswers(
+function createInternalResponses(
   { ports, router }: SessionContext,
   names: ClientNames,
   placement: Placement,
-): OwnAnswers {
-  return new OwnAnswers({
+): InternalResponses {
+  return new InternalResponses({
     ports,
     router,
     names,
-    targetsOf: (facts, route, protocol) => placement.targetsOf(facts, route, protocol),
+    targetsOf: (analysis, route, protocol) => placement.targetsOf(analysis, route, protocol),
   });
 }

@@ -7,34 +7,34 @@
  * while they go to the same node, and once a segment (messages up to a Sync, one implicit
  * transaction) reaches the primary, it stays there.
  */
-import type { Leaves, StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import type { Holdings } from "../../../core/sql/analysis/holdings.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { SessionStateFlags } from "../../../core/sql/analysis/holdings.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { type CacheWorld, SessionCache } from "../cache/session_cache.ts";
+import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
-import { runInOwnGuard } from "../handler/guarded.ts";
+import { runIsolated } from "../handler/guarded.ts";
 import type { Observer, SessionContext, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
-import type { ByteSink, DueResponse, NodeLink } from "../protocol/due_response.ts";
+import type { ByteSink, NodeLink, PendingResponse } from "../protocol/due_response.ts";
 import { sendSync } from "../protocol/own_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { Answers } from "./answers.ts";
-import { KeptAnswers } from "./cached/kept_answers.ts";
+import { ResponseEffects } from "./answers.ts";
+import { CachedResponses } from "./cached/kept_answers.ts";
 import { handleClose } from "./client_closes.ts";
 import { handleDescribe } from "./client_describes.ts";
 import { CopyIn } from "./copy_in.ts";
-import type { ReplyEvents } from "./due_order.ts";
+import type { ResponseEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
-import { LeavingNodes } from "./failover/leaving_nodes.ts";
-import { Losses } from "./failover/losses.ts";
-import { adopt, examineBeforeLeaving, followPrimary } from "./failover/node_changes.ts";
-import { Unanswered } from "./failover/unanswered.ts";
-import type { RequestRelay } from "./fast_path/request_relay.ts";
+import { RetiringNodes } from "./failover/leaving_nodes.ts";
+import { ConnectionLosses } from "./failover/losses.ts";
+import { adopt, followPrimary, inspectBeforeSwitch } from "./failover/node_changes.ts";
+import { RetryBuffer } from "./failover/unanswered.ts";
+import type { FastPath } from "./fast_path/request_relay.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
-import { DUE_MAX, Replies } from "./replies.ts";
+import { PENDING_MAX, Responses } from "./replies.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { StreamedSql } from "./streamed_sql.ts";
@@ -42,28 +42,28 @@ import { flush, sync } from "./sync.ts";
 import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
 import { WaitingMessage } from "./waiting_message.ts";
 
-export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionContext {
+export class ForwardedRequests implements RequestHandler, ResponseEvents, SessionContext {
   readonly #session: HandledSession;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
-  readonly replies: Replies;
+  readonly responses: Responses;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
   readonly transaction: ClientTransaction;
   readonly nodeTransactions: NodeTransactions;
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
-  readonly answers: Answers;
+  readonly effects: ResponseEffects;
   readonly #extended: Extended;
   /** Undefined when `cache` is. */
-  readonly #kept: KeptAnswers | undefined;
+  readonly #cached: CachedResponses | undefined;
   readonly #queries: SimpleQueries;
   readonly #waiting: WaitingMessage;
-  readonly #losses: Losses;
+  readonly #losses: ConnectionLosses;
   /** Created lazily. */
-  #leaving: LeavingNodes | undefined;
-  readonly unanswered = new Unanswered();
-  readonly keepsMessages = false;
+  #retiring: RetiringNodes | undefined;
+  readonly retryBuffer = new RetryBuffer();
+  readonly retainsMessages = false;
   /** Undefined while the query cache is off. */
   readonly cache: SessionCache | undefined;
   readonly #transparent: boolean;
@@ -75,39 +75,40 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     this.ports = ports;
     this.router = router;
     this.transaction = router.transaction;
-    this.replies = new Replies(ports.client, this, this.transaction);
+    this.responses = new Responses(ports.client, this, this.transaction);
     this.out = new Outbound(session);
-    for (const node of options.nodes) this.replies.attach(node.id, node.sink);
-    const primaryLink = this.replies.links[options.primary];
+    for (const node of options.nodes) this.responses.attach(node.id, node.sink);
+    const primaryLink = this.responses.links[options.primary];
     if (primaryLink === undefined) throw new Error(`no connection to node ${options.primary}`);
-    this.replies.primaryLink = primaryLink;
-    this.#losses = new Losses(this, session);
-    this.nodes = new SessionNodes(this.replies, ports, this.#losses, router);
+    this.responses.primaryLink = primaryLink;
+    this.#losses = new ConnectionLosses(this, session);
+    this.nodes = new SessionNodes(this.responses, ports, this.#losses, router);
     this.nodeTransactions = new NodeTransactions(this);
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
     this.#extended = new Extended(this);
-    this.#kept = options.cache && new KeptAnswers(this, this.#extended);
-    this.#queries = new SimpleQueries(this, this.#extended, this.#kept);
+    this.#cached = options.cache && new CachedResponses(this, this.#extended);
+    this.#queries = new SimpleQueries(this, this.#extended, this.#cached);
     this.#waiting = new WaitingMessage(this, this.#extended, this.#queries);
-    this.answers = new Answers(this, this.#extended, this.#losses);
+    this.effects = new ResponseEffects(this, this.#extended, this.#losses);
     this.cache = options.cache && this.#newCache(options.cache);
-    this.replies.tellsReads = this.cache !== undefined;
+    this.responses.reportsReads = this.cache !== undefined;
     router.requests = this;
-    router.statements.places = this.#extended.places;
+    router.statements.locator = this.#extended.locations;
   }
 
-  get mustKeepNode(): boolean {
-    const isUnderWay = !this.replies.empty || this.transaction.isOpen || this.primaryLink.inSegment;
-    return isUnderWay || this.nodes.awaitsExamination;
+  get isPinnedToNode(): boolean {
+    const isUnderWay =
+      !this.responses.empty || this.transaction.isOpen || this.primaryLink.inSegment;
+    return isUnderWay || this.nodes.awaitsInspection;
   }
 
-  #newCache(world: CacheWorld): SessionCache {
-    const { questions } = this.#extended;
-    const cache = new SessionCache(world, this, {
-      row: (...asked) => questions.row(...asked),
-      catalog: (asked, protocol) => questions.catalog(asked, protocol, true),
-      aside: questions,
+  #newCache(deps: CacheDeps): SessionCache {
+    const { internalQueries } = this.#extended;
+    const cache = new SessionCache(deps, this, {
+      row: (...args) => internalQueries.row(...args),
+      catalog: (args, protocol) => internalQueries.catalog(args, protocol, true),
+      background: internalQueries,
     });
     this.router.freshness = cache.freshness;
     return cache;
@@ -118,40 +119,40 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
   set observer(observer: Observer | undefined) {
     this.#observer = observer;
-    this.replies.observer = observer;
+    this.responses.observer = observer;
   }
   #observer: Observer | undefined;
 
   get links(): readonly (NodeLink | undefined)[] {
-    return this.replies.links;
+    return this.responses.links;
   }
 
   get primaryLink(): NodeLink {
-    return this.replies.primaryLink;
+    return this.responses.primaryLink;
   }
 
   get busy(): boolean {
-    return !this.replies.empty;
+    return !this.responses.empty;
   }
 
   get ended(): boolean {
     return this.#session.ended;
   }
 
-  get refusesBlocks(): boolean {
-    return this.ports.leases?.refusesBlocks === true;
+  get rejectsBlocks(): boolean {
+    return this.ports.leases?.rejectsBlocks === true;
   }
 
-  get left(): Leaves {
-    return this.#session.left;
+  get stateLevel(): SessionStateLevel {
+    return this.#session.stateLevel;
   }
 
-  get settingsHeld(): Holdings {
-    return this.#session.settingsHeld;
+  get activeSettings(): SessionStateFlags {
+    return this.#session.activeSettings;
   }
 
   get settings(): NodeSettings | undefined {
-    return this.answers.settings;
+    return this.effects.settings;
   }
 
   get expects(): Expected {
@@ -166,49 +167,49 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return this.#session.stream;
   }
 
-  relay(relay: RequestRelay): void {
-    this.#session.relayed = relay;
+  useFastPath(useFastPath: FastPath): void {
+    this.#session.fastPath = useFastPath;
   }
 
-  get hasRelayedOnlyBegin(): boolean {
-    return this.#session.relayed?.hasOnlyBegun === true;
+  get hasOnlyFastPathBegin(): boolean {
+    return this.#session.fastPath?.hasOnlyBegun === true;
   }
 
-  beginIsDue(): void {
-    this.#session.relayed?.catchUp();
+  onBeginTimeout(): void {
+    this.#session.fastPath?.catchUp();
     // A BEGIN that waits for the next primary would start the timer again each time that it is read.
     if (!this.stream.isBusy) this.nodesChanged();
   }
 
-  forgetRequests(): void {
-    this.#session.relayed = undefined;
-    this.#extended.plain.forget();
-    this.router.plain.forgetOwn();
-    this.replies.forgetSpares();
+  clearRequestCache(): void {
+    this.#session.fastPath = undefined;
+    this.#extended.stateless.clear();
+    this.router.stateless.clearPrivate();
+    this.responses.clearSpares();
   }
 
-  repeats(chunk: Uint8Array): boolean {
-    return this.cache?.keepsResults === true && this.#kept?.repeated.answer(chunk) === true;
+  respondFromCache(chunk: Uint8Array): boolean {
+    return this.cache?.cachesResults === true && this.#cached?.repeated.respond(chunk) === true;
   }
 
   received(chunk: Uint8Array): boolean {
     if (this.#transparent) this.out.send(this.primaryLink, chunk);
-    else if (this.replies.empty) followPrimary(this);
-    else this.replies.takeApart();
+    else if (this.responses.empty) followPrimary(this);
+    else this.responses.splitBatch();
     return this.#transparent || this.ended;
   }
 
   begin(bytes: Uint8Array): void {
-    const { replies } = this;
-    this.#session.relayed = undefined;
-    replies.isSteady = false;
+    const { responses } = this;
+    this.#session.fastPath = undefined;
+    responses.isSteady = false;
     this.out.open(bytes);
-    if (!replies.empty) {
-      replies.takeApart(); // these bytes may use the portal of the request before them
+    if (!responses.empty) {
+      responses.splitBatch(); // these bytes may use the portal of the request before them
       return;
     }
-    replies.isMidRequest = false;
-    this.unanswered.begin(!this.segment.isOpen);
+    responses.isMidRequest = false;
+    this.retryBuffer.begin(!this.segment.isOpen);
   }
 
   flush(bytes: Uint8Array, from: number, to: number): void {
@@ -216,70 +217,72 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     // The client may learn of a commit before it sends its next bytes.
     if (this.router.freshness !== undefined || this.router.rules.tracksWrites) this.segment.epoch++;
     if (to === from) return;
-    const link = this.replies.nextToAnswer;
-    if (link === this.primaryLink) this.unanswered.spoil();
-    else if (link !== undefined) this.unanswered.add(bytes, from, to);
-    if (this.replies.size > DUE_MAX) this.#awaitAnswers();
+    const link = this.responses.nextToRespond;
+    if (link === this.primaryLink) this.retryBuffer.invalidate();
+    else if (link !== undefined) this.retryBuffer.add(bytes, from, to);
+    if (this.responses.size > PENDING_MAX) this.#awaitResponses();
   }
 
   /** Pauses the client, unless a server may need more input before it responds. */
-  #awaitAnswers(): void {
+  #awaitResponses(): void {
     const { stream } = this.#session;
     if (!stream.isReading || stream.isMidMessage || this.copyIn.mayRead) return;
     this.waitDrained();
     stream.pauseForNodes();
-    this.replies.onCaughtUp = () => stream.nodeDrained();
+    this.responses.onCaughtUp = () => stream.nodeDrained();
   }
 
-  knowsByBeginning(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
+  canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
     this.#streamed = undefined;
     if (type === 0x64) return true; // CopyData
     const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
-    if (!mayRead) return this.#extended.knowsByBeginning(type, bytes, at, end);
+    if (!mayRead) return this.#extended.canStream(type, bytes, at, end);
     // The pending response will show whether the statement is a COPY.
     this.waitDrained();
     return "wait";
   }
 
-  analyseStreamed(beginning: string): StatementFacts {
-    this.#streamed = new StreamedSql(this.router.factsOfBeginning(beginning));
-    return this.#streamed.facts;
+  analyseStreamed(prefix: string): StatementAnalysis {
+    this.#streamed = new StreamedSql(this.router.analyzePrefix(prefix));
+    return this.#streamed.analysis;
   }
 
-  hasRest(bytes: Uint8Array, at: number): boolean {
-    this.unanswered.spoil();
+  beginStreaming(bytes: Uint8Array, at: number): boolean {
+    this.retryBuffer.invalidate();
     const isRead = this.out.beginMessage(bytes.length);
     if (isRead && this.#streamed) this.#scan(this.#streamed, bytes.subarray(at), false);
     return isRead;
   }
 
-  passRest(bytes: Uint8Array, isLast: boolean): void {
+  forwardRest(bytes: Uint8Array, isLast: boolean): void {
     if (this.#streamed) this.#scan(this.#streamed, bytes, isLast);
     if (isLast) this.#streamed = undefined;
-    this.out.passRest(bytes.length, isLast);
+    this.out.forwardRest(bytes.length, isLast);
   }
 
   #scan(streamed: StreamedSql, bytes: Uint8Array, isLast: boolean): void {
     const sql = streamed.scan(bytes, isLast);
     // As for a Parse, only the names of settings are recorded. The execution is recorded separately.
     if (sql !== undefined)
-      this.ports.leases?.note(this.primaryLink.id, "Parse", sql, streamed.facts);
+      this.ports.leases?.recordStatement(this.primaryLink.id, "Parse", sql, streamed.analysis);
   }
 
   // ---------------------------------------------------------------- the client's messages
 
-  query(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
-    return isWhole ? this.#queries.query(bytes, at, end) : this.#queries.begun(bytes, at, end);
+  query(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+    return isComplete
+      ? this.#queries.query(bytes, at, end)
+      : this.#queries.streamedQuery(bytes, at, end);
   }
 
-  parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
-    const sent = isWhole ? this.#unit(bytes, at, end) : undefined;
-    return sent ?? this.#extended.parses.parse(bytes, at, end, isWhole);
+  parse(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+    const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
+    return sent ?? this.#extended.parses.parse(bytes, at, end, isComplete);
   }
 
-  bind(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean {
-    const sent = isWhole ? this.#unit(bytes, at, end) : undefined;
+  bind(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+    const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
     return sent ?? this.#extended.bind(bytes, at, end);
   }
 
@@ -287,12 +290,13 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
    * Handles one statement's messages up to Sync as a batch. Returns undefined if they are
    * incomplete or not eligible.
    */
-  #unit(bytes: Uint8Array, at: number, end: number): boolean | undefined {
-    const way = this.#kept && this.cache?.keepsResults ? this.#kept : this.#extended.plain;
-    switch (way.unit(bytes, at)) {
+  #batch(bytes: Uint8Array, at: number, end: number): boolean | undefined {
+    const handler =
+      this.#cached && this.cache?.cachesResults ? this.#cached : this.#extended.stateless;
+    switch (handler.batch(bytes, at)) {
       case "sent":
-        this.#session.stream.skip(way.end - end);
-        if (way.end < bytes.length) this.replies.takeApart();
+        this.#session.stream.skip(handler.end - end);
+        if (handler.end < bytes.length) this.responses.splitBatch();
         return true;
       case "waits":
         return this.waitDrained();
@@ -316,7 +320,7 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   sync(_: Uint8Array, at: number, end: number): boolean {
-    if (!this.transaction.isOpen) this.#extended.names.own?.clearPortals();
+    if (!this.transaction.isOpen) this.#extended.names.internal?.clearPortals();
     return sync(this, at, end);
   }
 
@@ -326,8 +330,8 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
 
   skipped(bytes: Uint8Array, at: number, end: number): void {
     if (!this.primaryLink.lost) return;
-    const facts = skippedIn(bytes.subarray(at, end), this.router, this.#extended.names);
-    if (facts !== undefined) this.#losses.skipped(facts);
+    const analysis = skippedIn(bytes.subarray(at, end), this.router, this.#extended.names);
+    if (analysis !== undefined) this.#losses.skipped(analysis);
   }
 
   functionCall(_: Uint8Array, at: number, end: number): boolean {
@@ -335,46 +339,46 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   terminate(): boolean {
-    const { copyIn, replies } = this;
+    const { copyIn, responses } = this;
     if (copyIn.mayRead) {
-      const mayBeOver = copyIn.mayBeOver && !replies.empty;
-      return mayBeOver ? this.waitDrained() : this.#session.leftInCopy();
+      const mayBeOver = copyIn.mayBeDone && !responses.empty;
+      return mayBeOver ? this.waitDrained() : this.#session.abortCopy();
     }
     this.#session.endLater({ kind: "terminate" });
-    this.#session.stream.leave();
-    this.segment.abandon();
-    if (replies.empty) this.#session.answered();
+    this.#session.stream.beginClose();
+    this.segment.abort();
+    if (responses.empty) this.#session.onIdle();
     return true;
   }
 
   // ---------------------------------------------------------------- COPY
 
   copyData(_: Uint8Array, at: number, end: number): void {
-    this.copyIn.pass(at, end);
+    this.copyIn.forward(at, end);
   }
 
   copyEnd(_: Uint8Array, at: number, end: number): void {
     this.copyIn.end(at, end);
   }
 
-  misplaced(type: number, at: number, end: number): boolean {
-    return this.copyIn.misplaced(type, at, end);
+  unexpectedInCopy(type: number, at: number, end: number): boolean {
+    return this.copyIn.unexpectedInCopy(type, at, end);
   }
 
   // ---------------------------------------------------------------- waiting
 
   waitDrained(): false {
-    this.segment.flushDue(); // or the server would buffer its responses
+    this.segment.flushPending(); // or the server would buffer its responses
     return false;
   }
 
   dropStalled(): void {
-    this.#queries.forgetParts();
+    this.#queries.clearParts();
     this.#session.stream.dropStalled();
   }
 
   get #mayLackConnection(): boolean {
-    return this.replies.empty && (this.primaryLink.lost || this.nodes.areShared);
+    return this.responses.empty && (this.primaryLink.lost || this.nodes.isPooled);
   }
 
   waitingBegin(chunks: readonly Uint8Array[]): WaitingBegin {
@@ -382,93 +386,93 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     return beginIn(chunks, this.router, this.#extended.names);
   }
 
-  refuseWaiting(type: number, error: Uint8Array): boolean {
-    return this.#mayLackConnection && this.#waiting.refuse(type, error);
+  rejectWaiting(type: number, error: Uint8Array): boolean {
+    return this.#mayLackConnection && this.#waiting.reject(type, error);
   }
 
-  noteCancel(sending: Promise<unknown> | undefined): void {
-    this.#waiting.noteCancel(sending);
+  onCancel(sending: Promise<unknown> | undefined): void {
+    this.#waiting.onCancel(sending);
   }
 
   /** No responses are pending, so the waiting message is retried. */
-  drained(): void {
-    this.#extended.plain.drained();
-    this.cache?.drained();
-    this.nodes.drained();
-    this.#extended.parses.drained();
-    this.copyIn.drained();
-    this.#leaving?.drop();
+  onDrained(): void {
+    this.#extended.stateless.onDrained();
+    this.cache?.onDrained();
+    this.nodes.onDrained();
+    this.#extended.parses.onDrained();
+    this.copyIn.onDrained();
+    this.#retiring?.drop();
     if (this.ended) return;
     const { waitingType } = this.#session.stream;
-    this.#waiting.refuseIfCancelled();
-    this.#extended.places.drained();
+    this.#waiting.rejectIfCancelled();
+    this.#extended.locations.onDrained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);
     if (this.ended) return;
-    this.nodeTransactions.drained();
-    if (!this.replies.empty) return;
-    if (waitingType === undefined) this.#session.answered();
-    else examineBeforeLeaving(this, this.#session);
+    this.nodeTransactions.onDrained();
+    if (!this.responses.empty) return;
+    if (waitingType === undefined) this.#session.onIdle();
+    else inspectBeforeSwitch(this, this.#session);
   }
 
   resume(): void {
-    if (!this.ended) runInOwnGuard(this.ports, () => this.#session.stream.goOn());
+    if (!this.ended) runIsolated(this.ports, () => this.#session.stream.resume());
   }
 
   // ---------------------------------------------------------------- server messages
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     if (this.#transparent) {
-      this.replies.toClient(chunk);
+      this.responses.toClient(chunk);
       return;
     }
-    this.replies.receive(link, chunk);
-    if (!this.replies.isSteady) this.nodes.unbegun?.heard();
+    this.responses.receive(link, chunk);
+    if (!this.responses.isSteady) this.nodes.deferred?.onResponse();
   }
 
-  noteLeft(facts: StatementFacts): void {
-    this.#session.noteLeft(facts);
+  recordState(analysis: StatementAnalysis): void {
+    this.#session.recordState(analysis);
   }
 
-  noteCommitted(facts: StatementFacts): void {
-    this.#session.noteCommitted(facts);
+  onCommitted(analysis: StatementAnalysis): void {
+    this.#session.onCommitted(analysis);
   }
 
-  takenApart(): void {
-    this.#extended.plain.takenApart();
+  onBatchSplit(): void {
+    this.#extended.stateless.onBatchSplit();
   }
 
-  answeredPlainly(): void {
-    this.#extended.plain.answered();
+  onStatelessResponse(): void {
+    this.#extended.stateless.onResponse();
   }
 
   diverged(link: NodeLink, hasFailed: boolean): void {
-    this.#leaving ??= new LeavingNodes(this);
-    this.#leaving.diverged(link);
+    this.#retiring ??= new RetiringNodes(this);
+    this.#retiring.diverged(link);
     if (hasFailed) this.#losses.diverged(link);
   }
 
-  retire(link: NodeLink, atLeisure: boolean): void {
-    this.replies.isSteady = false;
-    this.#leaving ??= new LeavingNodes(this);
-    this.#leaving.retire(link, atLeisure);
+  retire(link: NodeLink, graceful: boolean): void {
+    this.responses.isSteady = false;
+    this.#retiring ??= new RetiringNodes(this);
+    this.#retiring.retire(link, graceful);
   }
 
-  broken(link: NodeLink): void {
-    const why = "invalid message length from backend";
+  onInvalidMessage(link: NodeLink): void {
+    const reason = "invalid message length from backend";
     // The server's state is unknown after an invalid message, so it cannot be emulated.
-    if (link === this.primaryLink) this.#losses.end(link, why, link.fatal);
-    else this.#session.nodeLost(link, why);
+    if (link === this.primaryLink) this.#losses.terminate(link, reason, link.fatal);
+    else this.#session.nodeLost(link, reason);
   }
 
-  farewell(link: NodeLink, frame: Uint8Array): boolean {
+  shutdownError(link: NodeLink, frame: Uint8Array): boolean {
     if (this.#transparent) return false;
-    this.#losses.farewell(link, frame);
+    this.#losses.shutdownError(link, frame);
     return true;
   }
 
-  copyBegan(due: DueResponse): void {
-    if (this.copyIn.began(due)) this.#session.stream.goOn();
+  onCopyIn(pending: PendingResponse): void {
+    if (this.copyIn.onStarted(pending)) this.#session.stream.resume();
   }
 
   // ---------------------------------------------------------------- node changes
@@ -477,20 +481,20 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
     if (!this.ended) this.#losses.lost(link, message);
   }
 
-  verdict(link: NodeLink, isAlive: boolean): void {
-    this.#losses.verdict(link, isAlive);
+  onShutdownChecked(link: NodeLink, isAlive: boolean): void {
+    this.#losses.onShutdownChecked(link, isAlive);
   }
 
   nodesChanged(): void {
     const { stream } = this.#session;
-    if (!this.replies.empty) this.replies.isSteady = false; // `onDrained` must follow the response
-    if (this.ended || !this.replies.empty || stream.isReading) return;
+    if (!this.responses.empty) this.responses.isSteady = false; // `onDrained` must follow the response
+    if (this.ended || !this.responses.empty || stream.isReading) return;
     // A drain may have been waiting for settings to be inspected.
-    if (this.nodes.areShared && !this.segment.isOpen) this.#leaving?.drop();
+    if (this.nodes.isPooled && !this.segment.isOpen) this.#retiring?.drop();
     if (!this.ended) followPrimary(this);
     if (this.ended) return;
-    stream.goOn();
-    if (!stream.isBusy) this.nodes.unbegun?.nodesChanged();
+    stream.resume();
+    if (!stream.isBusy) this.nodes.deferred?.nodesChanged();
   }
 
   adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
@@ -498,48 +502,48 @@ export class ForwardedRequests implements RequestHandler, ReplyEvents, SessionCo
   }
 
   dependsOn(link: NodeLink): boolean {
-    if (this.#transparent || this.nodes.unbegun?.has(link) === true) return false;
+    if (this.#transparent || this.nodes.deferred?.has(link) === true) return false;
     return link === this.primaryLink || this.#losses.endsAtTimeout(link);
   }
 
   syncIdle(links: readonly NodeLink[]): boolean {
     if (this.segment.isOpen || this.expects !== "request") return false;
-    this.unanswered.spoil();
+    this.retryBuffer.invalidate();
     for (const link of links) sendSync(this, link);
     return true;
   }
 
   released(link: NodeLink): boolean {
-    link.touched = false;
+    link.dirty = false;
     if (link.fatal) this.#losses.released(link);
     return this.#extended.released(link);
   }
 
-  queried(link: NodeLink): void {
-    this.#extended.queried(link);
+  onInternalQuery(link: NodeLink): void {
+    this.#extended.onInternalQuery(link);
   }
 
   // ---------------------------------------------------------------- the session
 
   clientDrained(): void {
-    this.replies.clientDrained();
+    this.responses.clientDrained();
   }
 
-  aside(frame: Uint8Array): void {
-    this.replies.aside(frame);
+  sendAsync(frame: Uint8Array): void {
+    this.responses.sendAsync(frame);
   }
 
-  violation(message: string): true {
-    return this.#session.violation(message);
+  protocolViolation(message: string): true {
+    return this.#session.protocolViolation(message);
   }
 
-  leave(error: Uint8Array | undefined): boolean {
-    if (error !== undefined && !this.replies.midMessage) this.replies.toClient(error);
+  prepareToEnd(error: Uint8Array | undefined): boolean {
+    if (error !== undefined && !this.responses.midMessage) this.responses.toClient(error);
     return true;
   }
 
   finished(): void {
-    this.cache?.ended();
+    this.cache?.onClosed();
     this.out.flush();
   }
 }

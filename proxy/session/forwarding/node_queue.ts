@@ -1,29 +1,29 @@
 /** Tracks a server's progress through its pending messages, including those it skips. */
-import type { DueResponse, NodeLink, ResponseKind } from "../protocol/due_response.ts";
+import type { NodeLink, PendingResponse, ResponseKind } from "../protocol/due_response.ts";
 
 /** The node's current pending response. Skips Syncs ignored by COPY, which get no response. */
-export function headOf(link: NodeLink): DueResponse | undefined {
-  let due = link.queue.peek();
-  while (due?.isRead === "no") {
+export function headOf(link: NodeLink): PendingResponse | undefined {
+  let pending = link.queue.peek();
+  while (pending?.isRead === "no") {
     link.queue.shift();
-    due.left--;
-    due = link.queue.peek();
+    pending.remaining--;
+    pending = link.queue.peek();
   }
-  return due;
+  return pending;
 }
 
-export function noteAnswered(link: NodeLink, due: DueResponse): void {
+export function markComplete(link: NodeLink, pending: PendingResponse): void {
   link.queue.shift();
-  due.left--;
+  pending.remaining--;
   headOf(link); // drop ignored messages now, since no more responses may arrive
 }
 
 /**
  * Handles the message at [at, end) as part of `pending`. Not for ErrorResponse or ReadyForQuery.
  */
-export function followAnswer(
+export function trackResponse(
   link: NodeLink,
-  due: DueResponse,
+  pending: PendingResponse,
   type: number,
   bytes: Uint8Array,
   at: number,
@@ -31,19 +31,19 @@ export function followAnswer(
 ): void {
   switch (type) {
     case 0x44: // DataRow
-      due.collect?.(bytes.subarray(at, end));
+      pending.collect?.(bytes.subarray(at, end));
       break;
     case 0x43: // CommandComplete
-      if (due.main === link) due.completed++;
-      else due.ranElsewhere = true;
+      if (pending.main === link) pending.completed++;
+      else pending.ranElsewhere = true;
       break;
     case 0x74: // ParameterDescription
     case 0x54: // RowDescription
     case 0x6e: // NoData
       // `LostServer` knows no columns.
-      if (due.kind === "Describe" && !link.lost) due.collect?.(bytes.subarray(at, end));
+      if (pending.kind === "Describe" && !link.lost) pending.collect?.(bytes.subarray(at, end));
   }
-  if (completes(type, due.kind)) noteAnswered(link, due);
+  if (completes(type, pending.kind)) markComplete(link, pending);
 }
 
 /** Whether this message type completes a successful extended-protocol response. */
@@ -70,9 +70,9 @@ function completes(type: number, kind: ResponseKind): boolean {
 /** After an error PostgreSQL reads and discards messages until Sync (manual: "Extended Query"). */
 export function skipToSync(link: NodeLink): void {
   const failing = link.queue.peek();
-  for (let due = headOf(link); due && due.kind !== "Sync"; due = headOf(link)) {
-    if (due.main === link) due.outcome = due === failing ? "failed" : "skipped";
-    noteAnswered(link, due);
+  for (let pending = headOf(link); pending && pending.kind !== "Sync"; pending = headOf(link)) {
+    if (pending.main === link) pending.outcome = pending === failing ? "failed" : "skipped";
+    markComplete(link, pending);
   }
 }
 

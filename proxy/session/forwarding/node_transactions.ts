@@ -4,54 +4,64 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { endOf, isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
-import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
-import type { Protocol } from "../../routing/route.ts";
-import { isForSession, noteSavepointsOnPrimary } from "../../routing/session_routing.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import {
-  type DueResponse,
+  isChained,
+  isRollbackTo,
+  transactionEndOf,
+} from "../../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
+import type { Protocol } from "../../routing/route.ts";
+import { recordSavepointsOnPrimary, setsSessionScope } from "../../routing/session_routing.ts";
+import {
   endsRequest,
   FAILED,
-  FAILING,
+  FORCED_ABORT,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
+  type PendingResponse,
 } from "../protocol/due_response.ts";
-import { begins, isSavepoint, mayHoldSeveral, maySet, mindsReads } from "../protocol/effects.ts";
+import {
+  beginsTransaction,
+  isSavepoint,
+  mayBeMultiStatement,
+  maySet,
+  maySetTransactionMode,
+} from "../protocol/effects.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import {
   BEFORE_QUERY,
-  OWN_NAME,
+  closeAndRun,
+  closeAndRunKinds,
+  INTERNAL_NAME,
   parseOf,
-  runAnew,
-  runAnewKinds,
   sendSync,
 } from "../protocol/own_messages.ts";
 import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { factsRunBy, isEndDue } from "./due_statements.ts";
+import { executedAnalysis, isEndPending } from "./due_statements.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Replies } from "./replies.ts";
-import { UnexaminedSettings } from "./unexamined_settings.ts";
+import type { Responses } from "./replies.ts";
+import { UninspectedSettings } from "./unexamined_settings.ts";
 
 /** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */
-const failingMessage = parseOf(OWN_NAME, "pgpool: this transaction has failed on another node");
+const abortMessage = parseOf(INTERNAL_NAME, "pgpool: this transaction has failed on another node");
 const endMessages = { commit: queryMessage("COMMIT"), rollback: queryMessage("ROLLBACK") } as const;
 const anyQuery = queryMessage("SELECT 1");
 const queryKinds = ["Query"] as const;
-const runMessages = runAnew("SELECT 1");
+const runMessages = closeAndRun("SELECT 1");
 
 interface Leases {
-  readonly refusesBlocks: boolean;
-  refuseBlock(): void;
+  readonly rejectsBlocks: boolean;
+  rejectBlock(): void;
 }
 
-interface Session {
+interface SessionDeps {
   readonly ports: { readonly leases?: Leases | undefined };
-  readonly replies: Replies;
+  readonly responses: Responses;
   readonly out: Outbound;
   readonly router: SessionRouter;
   readonly transaction: ClientTransaction;
@@ -60,13 +70,13 @@ interface Session {
   readonly cache: { takeUnseen(): boolean } | undefined;
   readonly observer: { toNode(node: NodeId, statement: string): void } | undefined;
   /** An internal query destroyed the unnamed statement on this node. */
-  queried(link: NodeLink): void;
+  onInternalQuery(link: NodeLink): void;
 }
 
 export class NodeTransactions {
-  readonly #session: Session;
+  readonly #session: SessionDeps;
 
-  constructor(session: Session) {
+  constructor(session: SessionDeps) {
     this.#session = session;
   }
 
@@ -79,34 +89,36 @@ export class NodeTransactions {
   mayHaveSavepoint = false;
 
   /** Called when a client statement is sent for execution. */
-  noteSent(facts: StatementFacts): void {
-    this.mayHaveSet ||= isForSession(facts);
-    this.mayHaveSavepoint ||= facts.multiStatement || isSavepoint(facts);
-    if (this.#session.ports.leases?.refusesBlocks === true)
-      this.#mayBeRefused ||=
-        begins(facts) || mayHoldSeveral(facts) || facts.statement.kind === "execute";
+  onSent(analysis: StatementAnalysis): void {
+    this.mayHaveSet ||= setsSessionScope(analysis);
+    this.mayHaveSavepoint ||= analysis.multiStatement || isSavepoint(analysis);
+    if (this.#session.ports.leases?.rejectsBlocks === true)
+      this.#mayBeRejected ||=
+        beginsTransaction(analysis) ||
+        mayBeMultiStatement(analysis) ||
+        analysis.statement.kind === "execute";
   }
   /** Whether the request may leave a transaction block open under statement pooling. */
-  #mayBeRefused = false;
+  #mayBeRejected = false;
 
   /**
    * Called after a client Query or Sync. Blocks messages that could run in a rejected transaction
    * block.
    */
   requestSent(): void {
-    if (this.#mayBeRefused) this.#session.nodes.holdNext("all");
-    this.#mayBeRefused = false;
+    if (this.#mayBeRejected) this.#session.nodes.blockNext("all");
+    this.#mayBeRejected = false;
   }
 
   /**
    * The flags persist while a segment is open, since a BEGIN would make its statements part of a
    * block.
    */
-  drained(): void {
+  onDrained(): void {
     const { ports, segment, transaction } = this.#session;
     if (transaction.isOpen) {
-      if (ports.leases?.refusesBlocks === true) ports.leases.refuseBlock();
-      else if (this.#goesOnWithoutSnapshot && !segment.isOpen) this.failOnPrimary();
+      if (ports.leases?.rejectsBlocks === true) ports.leases.rejectBlock();
+      else if (this.#hasLostSnapshot && !segment.isOpen) this.failOnPrimary();
       return;
     }
     if (!segment.isOpen) this.mayHaveSet = this.mayHaveSavepoint = false;
@@ -114,23 +126,23 @@ export class NodeTransactions {
   }
 
   /** Whether ROLLBACK TO has repaired a transaction whose snapshot was on a lost node. */
-  get #goesOnWithoutSnapshot(): boolean {
-    const { replies, router, transaction } = this.#session;
+  get #hasLostSnapshot(): boolean {
+    const { responses, router, transaction } = this.#session;
     const node = this.mayHaveSavepoint ? router.snapshotNode : undefined;
-    if (node === undefined || replies.links[node] !== undefined) return false;
-    return replies.empty && transaction.told === "T";
+    if (node === undefined || responses.links[node] !== undefined) return false;
+    return responses.empty && transaction.reportedStatus === "T";
   }
 
   /**
    * The main node rejected or skipped a message that `link` ran. Returns whether their settings now
    * differ permanently.
    */
-  hasOtherSettings(due: DueResponse, link: NodeLink): boolean {
-    const facts = factsRunBy(due);
-    if (facts === undefined) return false;
-    if (discardsAll(facts.statement)) return true;
-    if (endOf(facts.statement) === "commit") return this.mayHaveSet;
-    return due.kind === "Query" && link.status === IDLE && isForSession(facts);
+  hasDivergedSettings(pending: PendingResponse, link: NodeLink): boolean {
+    const analysis = executedAnalysis(pending);
+    if (analysis === undefined) return false;
+    if (discardsAll(analysis.statement)) return true;
+    if (transactionEndOf(analysis.statement) === "commit") return this.mayHaveSet;
+    return pending.kind === "Query" && link.status === IDLE && setsSessionScope(analysis);
   }
 
   // ---------------------------------------------------------------- failing
@@ -141,17 +153,17 @@ export class NodeTransactions {
    * and portals stay, even the unnamed ones.
    */
   fail(link: NodeLink): void {
-    const { replies, out } = this.#session;
-    replies.expectOwn("Parse", link, FAILING);
-    out.send(link, failingMessage);
+    const { responses, out } = this.#session;
+    responses.expectInternal("Parse", link, FORCED_ABORT);
+    out.send(link, abortMessage);
     link.skipping = true;
-    if (!link.inSegment) sendSync(this.#session, link, FAILING);
+    if (!link.inSegment) sendSync(this.#session, link, FORCED_ABORT);
   }
 
   /** A part of the transaction has failed without the primary: on a lost node, or in pgpool. */
   failOnPrimary(): void {
     const { router, nodes } = this.#session;
-    router.noteError("elsewhere", true);
+    router.onError("elsewhere", true);
     this.fail(nodes.primaryLink);
   }
 
@@ -160,20 +172,20 @@ export class NodeTransactions {
    * client receives `error` first.
    */
   failSegment(error: Uint8Array): void {
-    const { replies, out, nodes } = this.#session;
-    const due = replies.expectOwn("Parse", nodes.primaryLink);
-    due.shows = "errors";
-    due.insteadOfError = error;
-    out.send(nodes.primaryLink, failingMessage);
+    const { responses, out, nodes } = this.#session;
+    const pending = responses.expectInternal("Parse", nodes.primaryLink);
+    pending.visibility = "errors";
+    pending.errorOverride = error;
+    out.send(nodes.primaryLink, abortMessage);
   }
 
   /** Aborts the transaction on all other nodes after an error at `where`. */
-  failEverywhere(where: FailurePlace): void {
-    const { router, replies } = this.#session;
-    router.noteError(where, true);
-    for (const link of replies.links) {
+  failEverywhere(where: FailureOrigin): void {
+    const { router, responses } = this.#session;
+    router.onError(where, true);
+    for (const link of responses.links) {
       if (link?.status !== IN_TRANSACTION || link.skipping) continue;
-      if (!isEndDue(replies, link)) this.fail(link);
+      if (!isEndPending(responses, link)) this.fail(link);
     }
   }
 
@@ -181,7 +193,7 @@ export class NodeTransactions {
    * Only a statement that ends the failed transaction can succeed in it. The next ReadyForQuery shows the
    * new status.
    */
-  noteFailureEnded(links: readonly NodeLink[]): void {
+  onRecovered(links: readonly NodeLink[]): void {
     for (const link of links) {
       if (link.status === FAILED && !link.skipping) link.status = IN_TRANSACTION;
     }
@@ -191,30 +203,30 @@ export class NodeTransactions {
   // pooling
 
   /** Created when a node first misses a SET. */
-  #unexamined: UnexaminedSettings | undefined;
+  #uninspected: UninspectedSettings | undefined;
 
-  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
+  onSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
     // No SET or SAVEPOINT is pipelined to several nodes after AND CHAIN.
-    if (isChained(facts.statement) && !facts.multiStatement)
+    if (isChained(analysis.statement) && !analysis.multiStatement)
       this.mayHaveSet = this.mayHaveSavepoint = false;
     const { nodes, router } = this.#session;
-    const { areShared, primaryLink: link } = nodes;
-    if (!areShared) return;
-    if (isForSession(facts) && links.length < router.cluster.nodes.length) {
-      this.#unexamined ??= new UnexaminedSettings(router);
-      this.#unexamined.noteSet(links);
+    const { isPooled, primaryLink: link } = nodes;
+    if (!isPooled) return;
+    if (setsSessionScope(analysis) && links.length < router.cluster.nodes.length) {
+      this.#uninspected ??= new UninspectedSettings(router);
+      this.#uninspected.onSet(links);
     }
-    if (link.unexamined === "committed") return;
-    if (maySet(facts) && links.includes(link)) link.unexamined = "uncommitted";
-    if (link.unexamined === "nothing") return;
-    if (commitOf(facts) === "rollback") link.unexamined = "nothing";
-    else if (mayEnd(facts)) this.noteOver();
+    if (link.uninspected === "committed") return;
+    if (maySet(analysis) && links.includes(link)) link.uninspected = "uncommitted";
+    if (link.uninspected === "nothing") return;
+    if (commitOf(analysis) === "rollback") link.uninspected = "nothing";
+    else if (mayEnd(analysis)) this.onTransactionEnd();
   }
 
   /** The client's transaction has ended, and may have committed what was set in it. */
-  noteOver(): void {
+  onTransactionEnd(): void {
     const link = this.#session.nodes.primaryLink;
-    if (link.unexamined === "uncommitted") link.unexamined = "committed";
+    if (link.uninspected === "uncommitted") link.uninspected = "committed";
   }
 
   /**
@@ -222,28 +234,32 @@ export class NodeTransactions {
    * `onSuccess` has not seen because they are still pending on another node.
    */
   hasUnknownSettings(link: NodeLink): boolean {
-    const { nodes, replies } = this.#session;
-    if (link.unexamined === "committed") return true;
-    if (!nodes.areShared) return false;
-    let hasSet = link.unexamined === "uncommitted";
-    const unanswered = link.held === undefined ? link.queue.peek() : undefined;
-    for (let i = 0, due = replies.at(0); due && due !== unanswered; due = replies.at(++i)) {
-      if (due.failed || !due.links.includes(link)) continue;
-      const facts = factsRunBy(due);
-      if (facts !== undefined) {
-        hasSet = (hasSet || maySet(facts)) && commitOf(facts) !== "rollback";
+    const { nodes, responses } = this.#session;
+    if (link.uninspected === "committed") return true;
+    if (!nodes.isPooled) return false;
+    let hasSet = link.uninspected === "uncommitted";
+    const firstPending = link.buffered === undefined ? link.queue.peek() : undefined;
+    for (
+      let i = 0, pending = responses.at(0);
+      pending && pending !== firstPending;
+      pending = responses.at(++i)
+    ) {
+      if (pending.failed || !pending.links.includes(link)) continue;
+      const analysis = executedAnalysis(pending);
+      if (analysis !== undefined) {
+        hasSet = (hasSet || maySet(analysis)) && commitOf(analysis) !== "rollback";
         // After a BEGIN, the status no longer shows that the previous request committed.
-        if (hasSet && (mayEnd(facts) || begins(facts))) return true;
+        if (hasSet && (mayEnd(analysis) || beginsTransaction(analysis))) return true;
       }
-      if (hasSet && endsRequest(due) && link.status === IDLE) return true;
+      if (hasSet && endsRequest(pending) && link.status === IDLE) return true;
     }
     return false;
   }
 
   /** Called when this node's settings are being inspected or its connection is released. */
-  noteExamined(link: NodeLink): void {
-    link.unexamined = "nothing";
-    if (link === this.#session.nodes.primaryLink) this.#unexamined?.noteExamined();
+  onInspected(link: NodeLink): void {
+    link.uninspected = "nothing";
+    if (link === this.#session.nodes.primaryLink) this.#uninspected?.onInspected();
   }
 
   // ---------------------------------------------------------------- reading
@@ -253,22 +269,28 @@ export class NodeTransactions {
    * node or the query cache served the read, these nodes first run an internal query to behave the
    * same. Returns whether the statement must wait for it.
    */
-  showReads(facts: StatementFacts, links: readonly NodeLink[], protocol: Protocol): boolean {
-    const ends = endsTransaction(facts) || isTwoPhase(facts);
-    if (!ends && !mindsReads(facts)) return false;
-    const { cache, nodes, transaction, replies, out } = this.#session;
+  propagateReads(
+    analysis: StatementAnalysis,
+    links: readonly NodeLink[],
+    protocol: Protocol,
+  ): boolean {
+    const ends = endsTransaction(analysis) || isTwoPhase(analysis);
+    if (!ends && !maySetTransactionMode(analysis)) return false;
+    const { cache, nodes, transaction, responses, out } = this.#session;
     const wasCached = cache?.takeUnseen() === true;
-    const readOn = transaction.takeUnshownRead(ends);
+    const readOn = transaction.takeUnpropagatedRead(ends);
     if (ends) return false;
     let mustWait = false;
     for (const link of links) {
       const mustRun = wasCached || (readOn !== undefined && readOn !== link.id);
       if (!mustRun || link.status !== IN_TRANSACTION || link.skipping) continue;
       // A Query would end the segment, and the primary would report settings that the statement may still undo.
-      const goesOn = link.inSegment && (protocol === "extended" || link === nodes.primaryLink);
-      const subject = goesOn && protocol === "simple" ? BEFORE_QUERY : undefined;
-      for (const kind of goesOn ? runAnewKinds : queryKinds) replies.expectOwn(kind, link, subject);
-      out.send(link, goesOn ? runMessages : anyQuery);
+      const staysInSegment =
+        link.inSegment && (protocol === "extended" || link === nodes.primaryLink);
+      const subject = staysInSegment && protocol === "simple" ? BEFORE_QUERY : undefined;
+      for (const kind of staysInSegment ? closeAndRunKinds : queryKinds)
+        responses.expectInternal(kind, link, subject);
+      out.send(link, staysInSegment ? runMessages : anyQuery);
       mustWait ||= subject !== undefined;
     }
     return mustWait;
@@ -282,16 +304,16 @@ export class NodeTransactions {
    * segment also gets the BEGIN, since the transaction decides whether that SET persists.
    */
   withFormerReaders(
-    facts: StatementFacts,
-    why: RouteReason,
+    analysis: StatementAnalysis,
+    reason: RouteReason,
     links: readonly NodeLink[],
   ): readonly NodeLink[] {
-    if (why !== "transaction_control") return links;
-    const { links: all } = this.#session.replies;
-    const takesPart = ({ status, inSegment }: NodeLink) =>
-      status === IDLE ? inSegment && this.mayHaveSet : !begins(facts);
+    if (reason !== "transaction_control") return links;
+    const { links: all } = this.#session.responses;
+    const participates = ({ status, inSegment }: NodeLink) =>
+      status === IDLE ? inSegment && this.mayHaveSet : !beginsTransaction(analysis);
     const isMissed = (link: NodeLink | undefined) =>
-      link !== undefined && takesPart(link) && !links.includes(link);
+      link !== undefined && participates(link) && !links.includes(link);
     if (!all.some(isMissed)) return links;
     return all
       .filter((link) => link !== undefined)
@@ -304,16 +326,16 @@ export class NodeTransactions {
    * ROLLBACK undoes.
    */
   targetsOf(
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     links: readonly NodeLink[],
     main: NodeLink,
   ): readonly NodeLink[] {
-    const ends = endsTransaction(facts);
+    const ends = endsTransaction(analysis);
     if (links.length === 1) return links;
     const { isOpen, status } = this.#session.transaction;
     if (!ends && (!isOpen || status === "I")) return links; // the segment may have ended the block
-    if (this.#session.replies.pipeline !== undefined) return links; // no status may show its BEGIN yet
-    if (ends && facts.onlySettings) return links; // statements after the ROLLBACK go to all nodes
+    if (this.#session.responses.pipeline !== undefined) return links; // no status may show its BEGIN yet
+    if (ends && analysis.onlySettings) return links; // statements after the ROLLBACK go to all nodes
     return links.filter(
       (link) => link === main || link.status !== IDLE || (ends && link.inSegment),
     );
@@ -323,11 +345,19 @@ export class NodeTransactions {
    * Whether the query must wait for pending responses. Otherwise `endByMultiStatement` would commit
    * a SET on the other nodes while the primary may be aborting.
    */
-  commitsTooEarly(facts: StatementFacts): boolean {
-    const { replies, nodes } = this.#session;
-    if (!this.mayHaveSet || replies.empty || !facts.endsWithin || facts.onlySettings) return false;
-    if (endOf(facts.statement) !== "commit") return false;
-    return replies.links.some((link) => link?.isAtRest === false && link !== nodes.primaryLink);
+  commitsTooEarly(analysis: StatementAnalysis): boolean {
+    const { responses, nodes } = this.#session;
+    if (
+      !this.mayHaveSet ||
+      responses.empty ||
+      !analysis.containsTransactionEnd ||
+      analysis.onlySettings
+    )
+      return false;
+    if (transactionEndOf(analysis.statement) !== "commit") return false;
+    return responses.links.some(
+      (link) => link?.isQuiescent === false && link !== nodes.primaryLink,
+    );
   }
 
   /**
@@ -335,37 +365,40 @@ export class NodeTransactions {
    * The other nodes end theirs now, unless a SET depends on statements before the COMMIT, which may
    * fail.
    */
-  endByText(facts: StatementFacts): void {
+  endByMultiStatement(analysis: StatementAnalysis): void {
     const { begunOn } = this.#session.transaction;
-    if (facts.undoesFirst) this.endElsewhere("rollback", true);
-    else if (endsTransaction(facts) || !this.mayHaveSet || begunOn === "primary")
+    if (analysis.firstEndIsRollback) this.endElsewhere("rollback", true);
+    else if (endsTransaction(analysis) || !this.mayHaveSet || begunOn === "primary")
       this.endElsewhere("commit", true);
-    else this.#awaited = facts;
+    else this.#awaited = analysis;
   }
-  #awaited: StatementFacts | undefined;
+  #awaited: StatementAnalysis | undefined;
 
   /**
    * A multi-statement query with savepoints runs only on the primary. The other nodes could not
    * follow a later ROLLBACK TO, so they leave the transaction. A node with portals or the snapshot
    * stays, unless this query may recover an aborted transaction.
    */
-  leaveSavepointsToPrimary({ statement, isAnalysed }: StatementFacts, hasPortals: boolean): void {
-    const { replies, router, transaction } = this.#session;
+  leaveSavepointsToPrimary(
+    { statement, isAnalysed }: StatementAnalysis,
+    hasPortals: boolean,
+  ): void {
+    const { responses, router, transaction } = this.#session;
     if (!transaction.isOpen) return;
-    noteSavepointsOnPrimary(router.session, this.mayHaveSet);
-    const mayHaveFailed = transaction.told === "E" || !replies.empty;
-    const mayRepair = mayHaveFailed && (undoesPart(statement) || !isAnalysed);
+    recordSavepointsOnPrimary(router.session, this.mayHaveSet);
+    const mayHaveFailed = transaction.reportedStatus === "E" || !responses.empty;
+    const mayRepair = mayHaveFailed && (isRollbackTo(statement) || !isAnalysed);
     if ((hasPortals || router.snapshotNode !== undefined) && !mayRepair) return;
     this.endElsewhere("rollback", true);
-    transaction.noteBegunInText(true);
+    transaction.onMultiStatementBegin(true);
   }
 
   /** If the query failed before its COMMIT, all nodes are still in the same transaction. */
-  textEnded(facts: StatementFacts, { completed }: DueResponse): void {
-    if (this.#awaited !== facts) return;
+  onQueryComplete(analysis: StatementAnalysis, { completed }: PendingResponse): void {
+    if (this.#awaited !== analysis) return;
     this.#awaited = undefined;
-    if (completed > facts.endsAfter) this.endElsewhere("commit", true);
-    else this.#session.transaction.noteBegunInText(false);
+    if (completed > analysis.firstEndIndex) this.endElsewhere("commit", true);
+    else this.#session.transaction.onMultiStatementBegin(false);
   }
 
   /**
@@ -374,16 +407,16 @@ export class NodeTransactions {
    * responses, which may already be ending it. Settings commit or roll back as on the primary.
    */
   endElsewhere(end: "commit" | "rollback" = "commit", always = false): void {
-    const { replies, out, nodes, observer } = this.#session;
-    for (const link of replies.links) {
+    const { responses, out, nodes, observer } = this.#session;
+    for (const link of responses.links) {
       if (link === undefined || link === nodes.primaryLink || link.status === IDLE) continue;
       if (link.inSegment || (link.queue.size > 0 && !always)) continue;
-      if (nodes.unbegun?.end(link) === true) continue;
-      replies.expectOwn("Query", link);
+      if (nodes.deferred?.end(link) === true) continue;
+      responses.expectInternal("Query", link);
       observer?.toNode(link.id, end.toUpperCase());
       out.send(link, endMessages[end]);
       link.status = IDLE; // an error handled from now on does not affect this node
-      this.#session.queried(link);
+      this.#session.onInternalQuery(link);
     }
   }
 }

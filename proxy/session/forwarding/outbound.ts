@@ -29,7 +29,7 @@ export class Outbound {
   open(chunk: Uint8Array): void {
     this.#chunk = chunk;
     this.#link = undefined;
-    this.#severalTo = 0;
+    this.#broadcastEnd = 0;
   }
 
   /**
@@ -46,7 +46,7 @@ export class Outbound {
   }
 
   /** Sends bytes [from, to) of the chunk to one node at the next `flush`. */
-  pass(link: NodeLink, from: number, to: number): void {
+  forward(link: NodeLink, from: number, to: number): void {
     if (this.#link === link && this.#to === from) {
       this.#to = to;
       return;
@@ -58,7 +58,7 @@ export class Outbound {
   }
 
   /** Sends `bytes` in place of the chunk's bytes up to `to`, in one write with the bytes around them. */
-  put(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
+  substitute(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
     const only = links[0];
     if (links.length > 1 || only === undefined) {
       this.#writeAll(links, bytes, to);
@@ -72,9 +72,9 @@ export class Outbound {
     this.#from = this.#to = to;
   }
 
-  passAll(links: readonly NodeLink[], from: number, to: number): void {
+  forwardAll(links: readonly NodeLink[], from: number, to: number): void {
     const only = links[0];
-    if (links.length === 1 && only !== undefined) this.pass(only, from, to);
+    if (links.length === 1 && only !== undefined) this.forward(only, from, to);
     else this.#writeAll(links, this.#chunk.subarray(from, to), to);
   }
 
@@ -82,41 +82,41 @@ export class Outbound {
   #writeAll(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
     this.flush();
     for (const link of links) this.#write(link, bytes);
-    this.#several = links;
-    this.#severalTo = to;
+    this.#broadcastLinks = links;
+    this.#broadcastEnd = to;
   }
   /** Targets and end offset of the last multi-node write. */
-  #several: readonly NodeLink[] = noLinks;
-  #severalTo = 0;
+  #broadcastLinks: readonly NodeLink[] = noLinks;
+  #broadcastEnd = 0;
 
   /**
    * Starts streaming the message forwarded up to `to`. Its recipients must get nothing else until
    * it ends. Returns whether it has any.
    */
   beginMessage(to: number): boolean {
-    if (this.#link !== undefined && this.#to === to) this.#reading = [this.#link];
-    else this.#reading = this.#severalTo === to ? this.#several : noLinks;
-    return this.#reading.length > 0;
+    if (this.#link !== undefined && this.#to === to) this.#streamingTo = [this.#link];
+    else this.#streamingTo = this.#broadcastEnd === to ? this.#broadcastLinks : noLinks;
+    return this.#streamingTo.length > 0;
   }
   /** Nodes that have received a part of a message. */
-  #reading: readonly NodeLink[] = noLinks;
-  #held: { readonly link: NodeLink; readonly bytes: Uint8Array }[] | undefined;
+  #streamingTo: readonly NodeLink[] = noLinks;
+  #queued: { readonly link: NodeLink; readonly bytes: Uint8Array }[] | undefined;
 
   /** The first `size` bytes of the chunk continue this message. */
-  passRest(size: number, isLast: boolean): void {
-    this.passAll(this.#reading, 0, size);
+  forwardRest(size: number, isLast: boolean): void {
+    this.forwardAll(this.#streamingTo, 0, size);
     if (isLast) this.#endMessage();
   }
 
   #endMessage(): void {
-    this.#reading = noLinks;
-    for (const { link, bytes } of this.#held?.splice(0) ?? []) this.send(link, bytes);
+    this.#streamingTo = noLinks;
+    for (const { link, bytes } of this.#queued?.splice(0) ?? []) this.send(link, bytes);
   }
 
   /** Sends internal messages, after the bytes already forwarded. */
   send(link: NodeLink, bytes: Uint8Array): void {
-    if (this.#reading.length > 0 && this.#reading.includes(link)) {
-      this.#held = withItem(this.#held, { link, bytes });
+    if (this.#streamingTo.length > 0 && this.#streamingTo.includes(link)) {
+      this.#queued = withItem(this.#queued, { link, bytes });
       return;
     }
     this.flush();
@@ -140,7 +140,7 @@ export class Outbound {
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {
-    link.touched = true;
+    link.dirty = true;
     if (!link.sink.send(bytes)) this.#client.stream.pauseForNodes();
   }
 }

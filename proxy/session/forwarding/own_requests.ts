@@ -3,69 +3,76 @@
  * preserve order.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
-import type { OwnAnswers } from "../handler/own_answers.ts";
+import type { InternalResponses } from "../handler/own_answers.ts";
 import type { SessionContext } from "../handler/ports.ts";
 import { parseComplete } from "../protocol/messages.ts";
-import type { Questions } from "./questions.ts";
+import type { InternalQueries } from "./questions.ts";
 
-export class OwnRequests {
+export class InternalRequests {
   readonly #session: SessionContext;
-  readonly #own: OwnAnswers;
-  readonly #questions: Questions;
+  readonly #internal: InternalResponses;
+  readonly #internalQueries: InternalQueries;
 
-  constructor(session: SessionContext, own: OwnAnswers, questions: Questions) {
+  constructor(
+    session: SessionContext,
+    internal: InternalResponses,
+    internalQueries: InternalQueries,
+  ) {
     this.#session = session;
-    this.#own = own;
-    this.#questions = questions;
+    this.#internal = internal;
+    this.#internalQueries = internalQueries;
   }
 
-  parse(name: string, facts: StatementFacts, sql: string): boolean {
-    const { replies, transaction } = this.#session;
-    if (!replies.empty) return this.#session.waitDrained();
-    const error = this.#own.parse(name, sql, facts, transaction.told === "E");
-    if (error !== undefined) return this.refuse(error);
-    this.#tell(parseComplete);
+  parse(name: string, analysis: StatementAnalysis, sql: string): boolean {
+    const { responses, transaction } = this.#session;
+    if (!responses.empty) return this.#session.waitDrained();
+    const error = this.#internal.parse(name, sql, analysis, transaction.reportedStatus === "E");
+    if (error !== undefined) return this.reject(error);
+    this.#send(parseComplete);
     return true;
   }
 
   /** Handles a Bind, Describe, Execute or Close of such a statement or portal. */
   message(bytes: Uint8Array, at: number, end: number): boolean {
     const session = this.#session;
-    const { replies, transaction } = session;
-    if (!replies.empty) return session.waitDrained();
-    const answer = this.#own.answer(frameOf(bytes.slice(at, end)), transaction.told === "E");
-    switch (answer.kind) {
+    const { responses, transaction } = session;
+    if (!responses.empty) return session.waitDrained();
+    const reply = this.#internal.response(
+      frameOf(bytes.slice(at, end)),
+      transaction.reportedStatus === "E",
+    );
+    switch (reply.kind) {
       case "ask":
-        return this.#questions.first(answer, "extended", false);
+        return this.#internalQueries.resolveRoute(reply, "extended", false);
       case "error":
-        return this.refuse(answer.response);
+        return this.reject(reply.response);
       case "broken":
-        return session.violation(answer.why);
+        return session.protocolViolation(reply.why);
       case "done":
-        this.#tell(answer.bytes);
+        this.#send(reply.bytes);
         return true;
     }
   }
 
   /** Sends a partial response to the client. */
-  #tell(bytes: Uint8Array): void {
-    const { replies } = this.#session;
-    replies.isMidRequest = true;
-    replies.toClient(bytes);
+  #send(bytes: Uint8Array): void {
+    const { responses } = this.#session;
+    responses.isMidRequest = true;
+    responses.toClient(bytes);
   }
 
   /** Responds to a Describe or Close that needs no server. */
-  answer(known: Uint8Array): boolean {
-    if (!this.#session.replies.empty) return this.#session.waitDrained();
-    this.#tell(known);
+  reply(response: Uint8Array): boolean {
+    if (!this.#session.responses.empty) return this.#session.waitDrained();
+    this.#send(response);
     return true;
   }
 
   /** Responds with this error and rolls back the segment on all nodes. */
-  refuse(error: Uint8Array): boolean {
-    if (!this.#session.replies.empty) return this.#session.waitDrained();
-    return this.#session.segment.refuse(error);
+  reject(error: Uint8Array): boolean {
+    if (!this.#session.responses.empty) return this.#session.waitDrained();
+    return this.#session.segment.reject(error);
   }
 }

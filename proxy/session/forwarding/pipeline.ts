@@ -3,19 +3,19 @@
  * transaction or drops names. Valid only until a node responds, so any in-flight statement may
  * still fail. docs/developing/session.md explains the remaining waits.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { isForSession } from "../../routing/session_routing.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { setsSessionScope } from "../../routing/session_routing.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
 import {
-  begins,
-  forgets,
+  beginsTransaction,
   isSavepoint,
+  mayBeMultiStatement,
   mayDeallocate,
-  mayHoldSeveral,
+  mayDropNames,
   mayReadCopyData,
-  mindsReads,
+  maySetTransactionMode,
 } from "../protocol/effects.ts";
-import { endsPlainly } from "../protocol/transaction_ends.ts";
+import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 
 /**
  * The session's state if everything sent succeeds. `block`: in a transaction block on all pipeline
@@ -25,39 +25,43 @@ import { endsPlainly } from "../protocol/transaction_ends.ts";
  */
 export type PipelineStage = "block" | "next" | "set" | "cleared" | "ended" | "unknown";
 
-interface Session {
+interface SessionDeps {
   readonly primaryLink: NodeLink;
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
 }
 
 /** A SET that PostgreSQL accepts anywhere in a transaction. */
-export const isSetting = (facts: StatementFacts): boolean =>
-  facts.statement.kind === "set" && !mindsReads(facts);
+export const isSetting = (analysis: StatementAnalysis): boolean =>
+  analysis.statement.kind === "set" && !maySetTransactionMode(analysis);
 
 /**
  * Whether the resulting transaction state, portals and prepared statements depend on the response.
  */
-export const isOpaque = (facts: StatementFacts): boolean =>
-  forgets(facts) && (facts.multiStatement || !endsPlainly(facts));
+export const isOpaque = (analysis: StatementAnalysis): boolean =>
+  mayDropNames(analysis) && (analysis.multiStatement || !endsWithoutChain(analysis));
 
 /** Whether the query goes only to the primary, in any transaction state. */
-function isForPrimary(facts: StatementFacts): boolean {
-  const { kind } = facts.statement;
-  if (mayReadCopyData(facts)) return false;
-  if (facts.multiStatement)
-    return !facts.onlySettings && !facts.endsWithin && facts.savepointsWithin === "none";
+function isForPrimary(analysis: StatementAnalysis): boolean {
+  const { kind } = analysis.statement;
+  if (mayReadCopyData(analysis)) return false;
+  if (analysis.multiStatement)
+    return (
+      !analysis.onlySettings &&
+      !analysis.containsTransactionEnd &&
+      analysis.savepointsWithin === "none"
+    );
   const isOrdinary = kind === "write" || kind === "other" || kind === "listen";
-  return isOrdinary && facts.destination === "primary";
+  return isOrdinary && analysis.destination === "primary";
 }
 
 /**
  * A DEALLOCATE's response determines which statements exist. It may also trigger an internal Close,
  * which would break a COPY.
  */
-function mindsDeallocation(facts: StatementFacts): boolean {
-  const { kind } = facts.statement;
-  const usesNames = kind === "prepare" || kind === "execute" || facts.executes !== undefined;
-  return usesNames || mayHoldSeveral(facts) || mayReadCopyData(facts);
+function dependsOnDeallocate(analysis: StatementAnalysis): boolean {
+  const { kind } = analysis.statement;
+  const usesNames = kind === "prepare" || kind === "execute" || analysis.executes !== undefined;
+  return usesNames || mayBeMultiStatement(analysis) || mayReadCopyData(analysis);
 }
 
 export class Pipeline {
@@ -65,7 +69,7 @@ export class Pipeline {
   readonly #primary: NodeLink;
   #stage: PipelineStage;
   /** Reads may hit the query cache, which is checked only when no response is pending. */
-  readonly #looksUp: boolean;
+  readonly #usesQueryCache: boolean;
   /** The target of single-node statements so far. */
   #node: NodeLink | undefined;
   /**
@@ -76,15 +80,19 @@ export class Pipeline {
   /** Whether a deallocation may be in flight. Only complete unnamed statements may follow. */
   #deallocates = false;
   /** The statement of the last `onCompleteStatement`, until it is executed. */
-  #whole: StatementFacts | undefined;
+  #complete: StatementAnalysis | undefined;
   /** Whether only Close and Sync are in flight, so that another Close cannot be skipped. */
   hasOnlyCloses = false;
 
-  constructor({ primaryLink, cache }: Session, links: readonly NodeLink[], stage: PipelineStage) {
+  constructor(
+    { primaryLink, cache }: SessionDeps,
+    links: readonly NodeLink[],
+    stage: PipelineStage,
+  ) {
     this.#links = links;
     this.#primary = primaryLink;
     this.#stage = stage;
-    this.#looksUp = cache?.mustSeeReads === true;
+    this.#usesQueryCache = cache?.mustSeeReads === true;
   }
 
   /** Whether the last transaction statement that was sent ends a block. */
@@ -96,41 +104,42 @@ export class Pipeline {
    * All messages of this statement have arrived, and they create no named statement or portal.
    * `name` is the statement they use.
    */
-  noteWhole(facts: StatementFacts, name: string): void {
-    this.#whole = name !== "" && this.#deallocates ? undefined : facts;
+  onCompleteStatement(analysis: StatementAnalysis, name: string): void {
+    this.#complete = name !== "" && this.#deallocates ? undefined : analysis;
   }
 
   /**
    * Records what preceded the pipeline. `work`: statements pending on the primary. `lasting`: see
    * `#changed`.
    */
-  noteEarlier(what: "work" | "lasting"): void {
+  recordEarlier(what: "work" | "lasting"): void {
     if (what === "work") this.#node = this.#primary;
     else this.#changed = what;
   }
 
   /** Whether a message about this statement may be sent to `links` now. If so, it counts as sent. */
-  admits(facts: StatementFacts, links: readonly NodeLink[]): boolean {
+  admits(analysis: StatementAnalysis, links: readonly NodeLink[]): boolean {
     this.hasOnlyCloses = false;
     if (!links.every((link) => this.#links.includes(link))) return false;
     const followsWork = this.#stage === "block" && this.#node !== undefined;
-    const isRead = facts.statement.kind === "select" && !facts.multiStatement;
-    if (this.#looksUp && isRead && !followsWork) return false;
-    if (this.#deallocates && (facts !== this.#whole || mindsDeallocation(facts))) return false;
+    const isRead = analysis.statement.kind === "select" && !analysis.multiStatement;
+    if (this.#usesQueryCache && isRead && !followsWork) return false;
+    if (this.#deallocates && (analysis !== this.#complete || dependsOnDeallocate(analysis)))
+      return false;
     if (this.#links.length === 1) return true; // that node keeps the order of all statements
-    if (!isRead && !isForPrimary(facts))
-      return links.length === this.#links.length && this.#admitsForAll(facts);
+    if (!isRead && !isForPrimary(analysis))
+      return links.length === this.#links.length && this.#admitsForAll(analysis);
     const [link] = links;
-    if (links.length > 1 || link !== (this.#node ?? link) || !this.#admitsOn(link, facts))
+    if (links.length > 1 || link !== (this.#node ?? link) || !this.#admitsOn(link, analysis))
       return false;
     this.#node = link;
     return true;
   }
 
   /** A statement for one node may follow those for the same node, which keeps the order. */
-  #admitsOn(link: NodeLink | undefined, facts: StatementFacts): boolean {
+  #admitsOn(link: NodeLink | undefined, analysis: StatementAnalysis): boolean {
     // A query string may begin a transaction on its node alone.
-    if (facts.multiStatement && this.#stage !== "unknown") return false;
+    if (analysis.multiStatement && this.#stage !== "unknown") return false;
     switch (this.#stage) {
       case "block":
         return link === this.#primary || this.#changed === "nothing";
@@ -142,25 +151,25 @@ export class Pipeline {
       case "next":
       case "unknown":
         // Routing still sees the old transaction, and would send a read to the primary instead of its standby.
-        return link === this.#primary && isForPrimary(facts);
+        return link === this.#primary && isForPrimary(analysis);
     }
   }
 
-  #admitsForAll(facts: StatementFacts): boolean {
-    if (facts.multiStatement) return false;
+  #admitsForAll(analysis: StatementAnalysis): boolean {
+    if (analysis.multiStatement) return false;
     // While all nodes get the same messages, they fail at the same one.
-    const areAlike = this.#node === undefined;
+    const areInSync = this.#node === undefined;
     switch (this.#stage) {
       case "block":
-        return endsPlainly(facts)
-          ? this.#mayEnd(facts)
-          : areAlike && (isSetting(facts) || isSavepoint(facts));
+        return endsWithoutChain(analysis)
+          ? this.#mayEnd(analysis)
+          : areInSync && (isSetting(analysis) || isSavepoint(analysis));
       case "cleared":
-        return areAlike && begins(facts) && facts.isPlain;
+        return areInSync && beginsTransaction(analysis) && analysis.isStateless;
       case "set":
-        return areAlike && isSetting(facts);
+        return areInSync && isSetting(analysis);
       case "ended":
-        return begins(facts) && facts.isPlain && facts === this.#whole;
+        return beginsTransaction(analysis) && analysis.isStateless && analysis === this.#complete;
       case "next":
       case "unknown":
         return false;
@@ -171,9 +180,9 @@ export class Pipeline {
    * The other nodes run the COMMIT even if the primary skips it or has aborted. That is harmless if
    * the transaction leaves no state on them.
    */
-  #mayEnd(facts: StatementFacts): boolean {
+  #mayEnd(analysis: StatementAnalysis): boolean {
     const isOnPrimary = (this.#node ?? this.#primary) === this.#primary;
-    return isOnPrimary && facts === this.#whole && this.#changed !== "lasting";
+    return isOnPrimary && analysis === this.#complete && this.#changed !== "lasting";
   }
 
   /**
@@ -184,15 +193,15 @@ export class Pipeline {
     return this.#stage !== "set" || this.#node === undefined || links.length === 1;
   }
 
-  executes(facts: StatementFacts): void {
-    this.#whole = undefined;
-    this.#deallocates ||= mayDeallocate(facts);
+  onExecute(analysis: StatementAnalysis): void {
+    this.#complete = undefined;
+    this.#deallocates ||= mayDeallocate(analysis);
     if (this.#stage === "unknown") return;
-    if (begins(facts)) this.#stage = this.#stage === "ended" ? "next" : "block";
-    else if (endsPlainly(facts)) this.#stage = "ended";
+    if (beginsTransaction(analysis)) this.#stage = this.#stage === "ended" ? "next" : "block";
+    else if (endsWithoutChain(analysis)) this.#stage = "ended";
     else if (this.#stage === "next") this.#stage = "block";
-    else if (isSavepoint(facts) || (isSetting(facts) && isForSession(facts)))
+    else if (isSavepoint(analysis) || (isSetting(analysis) && setsSessionScope(analysis)))
       this.#changed = "lasting";
-    else if (isSetting(facts) && this.#changed === "nothing") this.#changed = "local";
+    else if (isSetting(analysis) && this.#changed === "nothing") this.#changed = "local";
   }
 }

@@ -12,12 +12,17 @@ import {
   type NodeLink,
   type ResponseKind,
 } from "../protocol/due_response.ts";
-import { forgetOwn, OWN_NAME, runOwn, syncMessage } from "../protocol/own_messages.ts";
+import {
+  closeInternal,
+  INTERNAL_NAME,
+  runInternal,
+  syncMessage,
+} from "../protocol/own_messages.ts";
 import { isFatal } from "../protocol/server_frames.ts";
 
-export const savepointSql = `SAVEPOINT ${OWN_NAME}`;
-export const releaseSql = `RELEASE ${OWN_NAME}`;
-const rollback = [runOwn(`ROLLBACK TO ${OWN_NAME}`), runOwn(releaseSql)];
+export const savepointSql = `SAVEPOINT ${INTERNAL_NAME}`;
+export const releaseSql = `RELEASE ${INTERNAL_NAME}`;
+const rollback = [runInternal(`ROLLBACK TO ${INTERNAL_NAME}`), runInternal(releaseSql)];
 
 /** `sync`: an error aborts no work of the client. `none`: it does, and PostgreSQL allows no savepoint here. */
 export type RecoveryMethod = "sync" | "savepoint" | "none";
@@ -59,7 +64,7 @@ export class QueryRecovery {
     this.#hasSync = [...link.queue].some(({ kind }) => kind === "Sync");
     this.request = Buffer.concat([
       ...(this.#hasSync ? [] : [syncMessage]),
-      forgetOwn,
+      closeInternal,
       ...(method === "savepoint" ? rollback : []),
       syncMessage,
     ]);

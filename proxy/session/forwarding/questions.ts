@@ -3,18 +3,18 @@
  * the session recovers and takes a safe route. If it cannot, the client's statement gets the error.
  */
 
-import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
+import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { AskRoute } from "../../routing/routes.ts";
+import type { LookupRoute } from "../../routing/routes.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import { type DueResponse, FAILED, type NodeLink } from "../protocol/due_response.ts";
+import { FAILED, type NodeLink, type PendingResponse } from "../protocol/due_response.ts";
 import {
+  closeInternal,
   flushMessage,
-  forgetOwn,
+  runInternal,
   runKinds,
-  runOwn,
   syncMessage,
 } from "../protocol/own_messages.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
@@ -34,34 +34,34 @@ import {
 export const AWAITED = "awaited";
 
 /** Marks responses to an internal query. */
-export type Asking = {
+export type QueryMarker = {
   readonly kind: "ask";
   readonly protocol?: Protocol;
   failed(): void;
-  answered(): void;
+  onResult(): void;
 };
 
 /** Marks an internal query whose error becomes the response to the client's message. */
-export const askingFor = (
+export const queryMarker = (
   { segment }: SessionContext,
   protocol: Protocol,
-  answered = () => {},
-): Asking => ({
+  onResult = () => {},
+): QueryMarker => ({
   kind: "ask",
   protocol,
   failed: () => {
     if (protocol === "extended") segment.discarding = true;
   },
-  answered,
+  onResult,
 });
 
-export const isAsking = (subject: unknown): subject is Asking =>
+export const isQueryMarker = (subject: unknown): subject is QueryMarker =>
   typeof subject === "object" && subject !== null && "kind" in subject && subject.kind === "ask";
 
-export class Questions {
+export class InternalQueries {
   readonly #session: SessionContext;
   /** Nodes where a failed internal statement may still be prepared. */
-  #left: Set<NodeLink> = emptySet;
+  #leftovers: Set<NodeLink> = emptySet;
   /**
    * Whether a client message is waiting for an internal query. `cancelled`: a cancel request
    * arrived meanwhile.
@@ -78,28 +78,28 @@ export class Questions {
    * Runs catalog lookups on the session's connection, which sees uncommitted objects. Always stalls
    * the statement, which is retried after the response.
    */
-  catalog(questions: readonly CatalogQuestion[], protocol: Protocol, mayLook: boolean): false {
+  catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
     const { nodes, primaryLink } = this.#session;
-    if (nodes.unbegun?.has(primaryLink) === true) return this.#askReader(questions, protocol);
-    return this.#ask(this.#linkToAsk(questions), questions, protocol, mayLook);
+    if (nodes.deferred?.has(primaryLink) === true) return this.#lookupOnReader(lookups, protocol);
+    return this.#lookup(this.#lookupLink(lookups), lookups, protocol, mayTakeSnapshot);
   }
 
-  #ask(
+  #lookup(
     link: NodeLink,
-    questions: readonly CatalogQuestion[],
+    lookups: readonly CatalogLookup[],
     protocol: Protocol,
-    mayLook: boolean,
+    mayTakeSnapshot: boolean,
   ): false {
     const { router } = this.#session;
     if (!this.#isFree(link)) return this.#session.waitDrained();
     // The isolation level has no safe default, and reading it needs no privilege or lock.
-    const readsCatalogs = questions.some(({ kind }) => kind !== "isolation");
+    const readsCatalogs = lookups.some(({ kind }) => kind !== "isolation");
     return this.row(
       link,
-      router.questions.sqlOf(questions, mayLook),
+      router.lookups.sqlOf(lookups, mayTakeSnapshot),
       protocol,
-      (values) => router.questions.answered(questions, values, link.id),
-      readsCatalogs ? () => router.questions.suspend() : undefined,
+      (values) => router.lookups.onResult(lookups, values, link.id),
+      readsCatalogs ? () => router.lookups.suspend() : undefined,
     );
   }
 
@@ -107,22 +107,26 @@ export class Questions {
    * Queries the statement's likely node while the primary's BEGIN is deferred. A standby that
    * defaults to serializable accepts only SHOW.
    */
-  #askReader(questions: readonly CatalogQuestion[], protocol: Protocol): false {
+  #lookupOnReader(lookups: readonly CatalogLookup[], protocol: Protocol): false {
     const { router, primaryLink, ports } = this.#session;
-    const isolation = questions.filter(({ kind }) => kind === "isolation");
+    const isolation = lookups.filter(({ kind }) => kind === "isolation");
     const node = router.loadBalanceNode;
-    const reader = node === undefined ? undefined : this.#session.replies.links[node];
-    if (isolation.length === 0) return this.#ask(reader ?? primaryLink, questions, protocol, true);
+    const reader = node === undefined ? undefined : this.#session.responses.links[node];
+    if (isolation.length === 0) return this.#lookup(reader ?? primaryLink, lookups, protocol, true);
     const link = ports.leases?.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
-    return this.#ask(link, isolation, protocol, false);
+    return this.#lookup(link, isolation, protocol, false);
   }
 
   /** Runs the lookups that a routing decision depends on. */
-  first({ questions, freshness }: AskRoute, protocol: Protocol, mayLook: boolean): false {
+  resolveRoute(
+    { lookups, freshness }: LookupRoute,
+    protocol: Protocol,
+    mayTakeSnapshot: boolean,
+  ): false {
     const { cache } = this.#session;
     if (freshness === undefined || cache === undefined)
-      return this.catalog(questions, protocol, mayLook);
-    cache.askFreshness(freshness, protocol);
+      return this.catalog(lookups, protocol, mayTakeSnapshot);
+    cache.queryFreshness(freshness, protocol);
     return false;
   }
 
@@ -134,32 +138,32 @@ export class Questions {
     link: NodeLink,
     sql: string,
     protocol: Protocol,
-    answered: (values: readonly (string | null)[] | undefined) => void,
+    onResult: (values: readonly (string | null)[] | undefined) => void,
     fallback?: () => void,
   ): false {
     const session = this.#session;
     if (!this.#isFree(link)) return session.waitDrained();
-    const { waits } = session.ports.notes;
+    const { waits } = session.ports.recorder;
     waits.begin();
     this.#state = "asked";
     const rows: Uint8Array[] = [];
-    const asking = askingFor(session, protocol, () => {
+    const marker = queryMarker(session, protocol, () => {
       waits.end();
-      answered(session.router.valuesIn(rows[0]));
+      onResult(session.router.decodeRow(rows[0]));
     });
     session.observer?.toNode(link.id, sql);
     this.#onError = fallback && { method: recoveryMethod(session, link), fallback };
     const statements =
       this.#onError?.method === "savepoint" ? [savepointSql, sql, releaseSql] : [sql];
     for (const statement of statements) {
-      if (statement === sql) this.#expect(link, asking).collect = (row) => rows.push(row.slice());
-      else this.#expect(link, askingFor(session, protocol));
+      if (statement === sql) this.#expect(link, marker).collect = (row) => rows.push(row.slice());
+      else this.#expect(link, queryMarker(session, protocol));
     }
-    const messages = statements.map(runOwn);
+    const messages = statements.map(runInternal);
     if (link.inSegment) messages.push(flushMessage);
     else {
-      const subject = protocol === "simple" ? AWAITED : asking;
-      session.replies.expectOwn("Sync", link, subject);
+      const subject = protocol === "simple" ? AWAITED : marker;
+      session.responses.expectInternal("Sync", link, subject);
       messages.push(syncMessage);
     }
     session.out.send(link, Buffer.concat(messages));
@@ -175,7 +179,7 @@ export class Questions {
     // pg_cancel_backend() is meant for the client's statement. Only the text distinguishes it from a timeout.
     if (fieldOf(error, "M")?.endsWith("due to user request")) return false;
     const { ports, out } = this.#session;
-    ports.notes.internalQueryFailed?.(link, error);
+    ports.recorder.internalQueryFailed?.(link, error);
     onError.fallback();
     if (onError.method === "none") return false;
     const recovery = new QueryRecovery(link, onError.method);
@@ -187,43 +191,44 @@ export class Questions {
   /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
   run(link: NodeLink, sql: string, done: () => void): void {
     this.#session.observer?.toNode(link.id, sql);
-    this.#expect(link, { kind: "ask", failed: () => {}, answered: done });
-    this.#session.out.send(link, runOwn(sql));
+    this.#expect(link, { kind: "ask", failed: () => {}, onResult: done });
+    this.#session.out.send(link, runInternal(sql));
   }
 
   /**
    * Sends a query in the same write as the client message that ends at `end`. Nothing waits for the
    * response. Call `markLeftover` after an error.
    */
-  along(
+  piggyback(
     link: NodeLink,
     sql: string,
     end: number,
-    answered: (values: readonly (string | null)[] | undefined) => void,
+    onResult: (values: readonly (string | null)[] | undefined) => void,
   ): void {
-    const { observer, replies, out } = this.#session;
+    const { observer, responses, out } = this.#session;
     observer?.toNode(link.id, sql);
     this.#clear(link);
     for (const kind of [...runKinds, "Sync"] as const) {
-      const due = replies.expectOwn(kind, link);
-      if (kind === "Execute") due.collect = (row) => answered(this.#session.router.valuesIn(row));
+      const pending = responses.expectInternal(kind, link);
+      if (kind === "Execute")
+        pending.collect = (row) => onResult(this.#session.router.decodeRow(row));
     }
-    out.put([link], Buffer.concat([runOwn(sql), syncMessage]), end);
+    out.substitute([link], Buffer.concat([runInternal(sql), syncMessage]), end);
   }
 
   /** A failed internal statement may still be prepared on this node. */
-  left(link: NodeLink): void {
-    this.#left = ownSet(this.#left);
-    this.#left.add(link);
+  markLeftover(link: NodeLink): void {
+    this.#leftovers = writableSet(this.#leftovers);
+    this.#leftovers.add(link);
   }
 
   /** Called on connection release. Returns whether an internal statement may still exist there. */
   released(link: NodeLink): boolean {
-    return this.#left.size > 0 && this.#left.delete(link);
+    return this.#leftovers.size > 0 && this.#leftovers.delete(link);
   }
 
   /** Returns whether the cancelled message is waiting for an internal query. */
-  noteCancel(): boolean {
+  onCancel(): boolean {
     if (this.#state === "asked") this.#state = "cancelled";
     return this.#state === "cancelled";
   }
@@ -238,48 +243,48 @@ export class Questions {
     return isCancelled;
   }
 
-  failed(link: NodeLink, asking: Asking): void {
+  failed(link: NodeLink, marker: QueryMarker): void {
     this.#state = "none";
-    this.left(link);
-    this.#session.ports.notes.waits.forget();
-    this.#session.cache?.questionFailed();
-    asking.failed();
+    this.markLeftover(link);
+    this.#session.ports.recorder.waits.clear();
+    this.#session.cache?.onLookupFailed();
+    marker.failed();
   }
 
   #isFree(link: NodeLink): boolean {
     const session = this.#session;
-    return session.replies.empty && session.nodes.mayFollow(link.alone, link);
+    return session.responses.empty && session.nodes.mayFollow(link.asList, link);
   }
 
   /** Queues the responses to `runInternal`. Returns the Execute's. */
-  #expect(link: NodeLink, asking: Asking): DueResponse {
-    const { replies } = this.#session;
+  #expect(link: NodeLink, marker: QueryMarker): PendingResponse {
+    const { responses } = this.#session;
     this.#clear(link);
     const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") => {
-      const due = replies.expectOwn(kind, link, asking);
-      due.shows = "errors";
-      return due;
+      const pending = responses.expectInternal(kind, link, marker);
+      pending.visibility = "errors";
+      return pending;
     };
     expect("Parse");
     expect("Bind");
-    const answer = expect("Execute");
+    const response = expect("Execute");
     // In a transaction the portal would outlive its statement and block reuse of the name.
     expect("Close");
     expect("Close");
-    return answer;
+    return response;
   }
 
   #clear(link: NodeLink): void {
-    if (!this.#left.delete(link)) return;
-    const { replies, out } = this.#session;
-    for (let i = 0; i < 2; i++) replies.expectOwn("Close", link);
-    out.send(link, forgetOwn);
+    if (!this.#leftovers.delete(link)) return;
+    const { responses, out } = this.#session;
+    for (let i = 0; i < 2; i++) responses.expectInternal("Close", link);
+    out.send(link, closeInternal);
   }
 
-  #linkToAsk(questions: readonly CatalogQuestion[]): NodeLink {
-    const { router, replies, primaryLink } = this.#session;
-    const node = askedNode(router, questions);
-    const link = node === undefined ? undefined : replies.links[node];
+  #lookupLink(lookups: readonly CatalogLookup[]): NodeLink {
+    const { router, responses, primaryLink } = this.#session;
+    const node = lookupNode(router, lookups);
+    const link = node === undefined ? undefined : responses.links[node];
     return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
   }
 }
@@ -288,13 +293,10 @@ export class Questions {
  * The node for catalog lookups (relcache_query_target); undefined for the primary. Only the primary
  * sees uncommitted changes and temporary tables.
  */
-function askedNode(
-  router: SessionRouter,
-  questions: readonly CatalogQuestion[],
-): NodeId | undefined {
-  if (!router.rules.asksReadingNode || !router.catalog.standbyKnows) return undefined;
+function lookupNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId | undefined {
+  if (!router.rules.looksUpOnReadNode || !router.catalog.canUseStandby) return undefined;
   // The lookup would take the transaction's snapshot before the standby is known to be up to date.
-  if (router.freshness !== undefined && router.questions.snapshotIsOld) return undefined;
-  const own = questions.some(({ kind }) => kind !== "relation" && kind !== "function");
-  return own ? undefined : router.loadBalanceNode;
+  if (router.freshness !== undefined && router.lookups.snapshotIsOld) return undefined;
+  const needsPrimary = lookups.some(({ kind }) => kind !== "relation" && kind !== "function");
+  return needsPrimary ? undefined : router.loadBalanceNode;
 }

@@ -15,49 +15,49 @@ import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 import {
   type ByteSink,
-  type DueResponse,
   endsRequest,
   FAILED,
   IDLE,
   type NodeLink,
-  nowhere,
+  nullLink,
+  type PendingResponse,
 } from "../protocol/due_response.ts";
 import { readyWith } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import {
   endOfSeries,
   int32,
-  isFarewell,
   isFatal,
-  isPlausible,
-  passesInPieces,
-  withoutBegunAnswer,
+  isShutdownError,
+  isStreamable,
+  isValidHeader,
+  stripPartialResponse,
 } from "../protocol/server_frames.ts";
-import { isUsualAnswer } from "../protocol/usual_answer.ts";
-import { DueOrder, type ReplyEvents } from "./due_order.ts";
-import { followAnswer, headOf, ignoreSyncs, noteAnswered, skipToSync } from "./node_queue.ts";
+import { isSuccessResponse } from "../protocol/usual_answer.ts";
+import { PendingQueue, type ResponseEvents } from "./due_order.ts";
+import { headOf, ignoreSyncs, markComplete, skipToSync, trackResponse } from "./node_queue.ts";
 
 /** A node's socket is paused when this many bytes are buffered. */
-const HELD_BYTES_MAX = 256 * 1024;
+const BUFFERED_BYTES_MAX = 256 * 1024;
 
 /**
  * The client is paused above this many pending responses. Each takes memory, and socket buffers can
  * hold hundreds of thousands of messages.
  */
-export const DUE_MAX = 16_384;
+export const PENDING_MAX = 16_384;
 /** Approximate bytes of garbage per completed response. */
-const GARBAGE_OF_ANSWER = 1024;
+const GARBAGE_PER_RESPONSE = 1024;
 
-const nothing = new Uint8Array(0);
+const empty = new Uint8Array(0);
 
-export class Replies extends DueOrder {
+export class Responses extends PendingQueue {
   readonly #client: ByteSink;
   readonly #transaction: ClientTransaction;
   /** The client reads too slowly, so the sockets of nodes are paused. */
   #clientFull = false;
   #isProceeding = false;
   /** Notifications and notices delayed by a response in progress. */
-  #later: Uint8Array[] | undefined;
+  #delayed: Uint8Array[] | undefined;
   /** Called once, when pending responses drop to half of `PENDING_MAX`. */
   onCaughtUp: (() => void) | undefined;
   /** Receives each message once while it is set. */
@@ -68,13 +68,13 @@ export class Replies extends DueOrder {
    * The primary or main node. The client sees its transaction status, its parameters, and its
    * response to multi-node messages.
    */
-  primaryLink = nowhere;
+  primaryLink = nullLink;
   /** Whether the last message sent to the client was not ReadyForQuery. */
   isMidRequest = false;
   /** The transaction status if the last stateless request succeeds. */
-  plainStatus = IDLE;
+  expectedStatus = IDLE;
 
-  constructor(client: ByteSink, events: ReplyEvents, transaction: ClientTransaction) {
+  constructor(client: ByteSink, events: ResponseEvents, transaction: ClientTransaction) {
     super(events);
     this.#transaction = transaction;
     transaction.servers = this;
@@ -90,7 +90,8 @@ export class Replies extends DueOrder {
   clientDrained(): void {
     if (!this.#clientFull) return;
     this.#clientFull = false;
-    for (const link of this.links) if (link && link.heldBytes < HELD_BYTES_MAX) link.sink.resume();
+    for (const link of this.links)
+      if (link && link.bufferedBytes < BUFFERED_BYTES_MAX) link.sink.resume();
   }
 
   /** Whether the client has received a part of a message, so that only its rest may follow. */
@@ -112,96 +113,98 @@ export class Replies extends DueOrder {
   }
 
   /** Completes a request that was handled internally. */
-  ready(): void {
+  sendReady(): void {
     this.toClient(readyWith(this.#statusAt(undefined)));
   }
 
   /** Sends an asynchronous message, after any partly sent message. */
-  aside(frame: Uint8Array): void {
-    if (this.#walking) this.#asides = withItem(this.#asides, frame);
-    else if (this.midMessage) this.#later = withItem(this.#later, frame);
+  sendAsync(frame: Uint8Array): void {
+    if (this.#isScanning) this.#asyncMessages = withItem(this.#asyncMessages, frame);
+    else if (this.midMessage) this.#delayed = withItem(this.#delayed, frame);
     else this.toClient(frame);
   }
   /**
    * Asynchronous messages queued during a scan, since earlier bytes may not have been forwarded
    * yet.
    */
-  #asides: Uint8Array[] | undefined;
-  #walking = false;
+  #asyncMessages: Uint8Array[] | undefined;
+  #isScanning = false;
   /** The received bytes begin with the end of a message that the client has not received yet. */
   #endsBody = false;
 
-  #tellAsides(): void {
-    this.#walking = false;
-    const asides = this.#asides ?? [];
-    this.#asides = undefined;
-    for (const frame of asides) this.aside(frame);
+  #flushAsync(): void {
+    this.#isScanning = false;
+    const messages = this.#asyncMessages ?? [];
+    this.#asyncMessages = undefined;
+    for (const frame of messages) this.sendAsync(frame);
   }
 
   receive(link: NodeLink, chunk: Uint8Array): void {
-    if (this.order.size === 1 && this.#passPlain(link, chunk)) return;
-    this.noteUnusual();
-    if (link.held !== undefined) {
-      this.#hold(link, chunk);
+    if (this.order.size === 1 && this.#forwardSuccess(link, chunk)) return;
+    this.leaveSteadyState();
+    if (link.buffered !== undefined) {
+      this.#buffer(link, chunk);
       return;
     }
-    if (this.order.size === 1) this.takeApart();
-    const due = this.order.size;
-    this.#walk(link, chunk);
+    if (this.order.size === 1) this.splitBatch();
+    const pending = this.order.size;
+    this.#scan(link, chunk);
     this.proceed();
     // A pipeline may never drain, so a notification waits only for the current response.
-    if (this.#later?.length && this.order.size < due && !this.midMessage) this.#tellLater();
+    if (this.#delayed?.length && this.order.size < pending && !this.midMessage)
+      this.#flushDelayed();
   }
 
   /** Forwards the complete success response to a stateless request, if nothing else is pending. */
-  #passPlain(link: NodeLink, chunk: Uint8Array): boolean {
-    const due = this.order.peek();
-    if (due === undefined || due.form === "usual" || due.main !== link) return false;
-    if (link.bodyLeft > 0 || link.partial !== undefined || link.held !== undefined) return false;
+  #forwardSuccess(link: NodeLink, chunk: Uint8Array): boolean {
+    const pending = this.order.peek();
+    if (pending === undefined || pending.form === "usual" || pending.main !== link) return false;
+    if (link.bodyLeft > 0 || link.partial !== undefined || link.buffered !== undefined)
+      return false;
     if (this.observer !== undefined) return false;
-    if (!isUsualAnswer(chunk, this.plainStatus)) return false;
-    link.status = this.plainStatus;
+    if (!isSuccessResponse(chunk, this.expectedStatus)) return false;
+    link.status = this.expectedStatus;
     this.order.shift();
     link.queue.shift();
-    this.keepSpare(due);
+    this.keepSpare(pending);
     this.toClient(chunk);
-    if (this.isSteady && !this.tellsReads) {
-      this.wasDue = false;
+    if (this.isSteady && !this.reportsReads) {
+      this.hadPending = false;
       return true;
     }
     this.isSteady = true; // one of these events may change that
-    this.events.answeredPlainly();
+    this.events.onStatelessResponse();
     // After a COMMIT pgpool may have had to end the transaction on another node.
-    if (this.order.size === 0) this.#tellDrained();
+    if (this.order.size === 0) this.#notifyDrained();
     return true;
   }
 
   /** Receives bytes of an `EmulatedServer`. An incomplete message of the server before them is dropped. */
-  receiveInstead(link: NodeLink, bytes: Uint8Array): void {
+  receiveSynthetic(link: NodeLink, bytes: Uint8Array): void {
     link.partial = undefined;
     link.bodyLeft = 0;
     link.filter = undefined;
     this.receive(link, bytes);
   }
 
-  #hold(link: NodeLink, chunk: Uint8Array): void {
-    if (link.held === undefined) link.held = [];
-    link.held.push(copyOfChunk(chunk));
-    link.heldBytes += chunk.length;
-    if (link.heldBytes >= HELD_BYTES_MAX) link.sink.pause();
+  #buffer(link: NodeLink, chunk: Uint8Array): void {
+    if (link.buffered === undefined) link.buffered = [];
+    link.buffered.push(copyOfChunk(chunk));
+    link.bufferedBytes += chunk.length;
+    if (link.bufferedBytes >= BUFFERED_BYTES_MAX) link.sink.pause();
   }
 
   /** Whether `pending` is next, ignoring responses with nothing left to forward. */
-  #isNext(due: DueResponse): boolean {
+  #isNext(pending: PendingResponse): boolean {
     let head = this.order.peek();
-    while (head !== undefined && head !== due && head.left === 0 && head.asked === 1) {
+    while (head !== undefined && head !== pending && head.remaining === 0 && head.nodeCount === 1) {
       this.order.shift();
-      this.events.answers.settled(head);
-      if (head.instead !== undefined) this.#tellLost(head);
+      this.events.effects.onComplete(head);
+      if (head.lossError !== undefined) this.#sendLossError(head);
       this.recycle(head);
       head = this.order.peek();
     }
-    return head === due;
+    return head === pending;
   }
 
   /**
@@ -212,118 +215,125 @@ export class Replies extends DueOrder {
     if (this.#isProceeding) return;
     this.#isProceeding = true;
     for (;;) {
-      this.#settle();
-      const link = this.#nextHeard();
-      if (link?.held === undefined) break;
-      const chunks = link.held;
-      link.held = undefined;
-      link.heldBytes = 0;
+      this.#dequeueCompleted();
+      const link = this.#nextBuffered();
+      if (link?.buffered === undefined) break;
+      const chunks = link.buffered;
+      link.buffered = undefined;
+      link.bufferedBytes = 0;
       for (const chunk of chunks) {
-        if (link.held !== undefined) this.#hold(link, chunk);
-        else this.#walk(link, chunk);
+        if (link.buffered !== undefined) this.#buffer(link, chunk);
+        else this.#scan(link, chunk);
       }
-      if (link.held === undefined && !this.#clientFull) link.sink.resume();
+      if (link.buffered === undefined && !this.#clientFull) link.sink.resume();
     }
     this.#isProceeding = false;
     const { onCaughtUp } = this;
-    if (onCaughtUp !== undefined && this.order.size <= DUE_MAX / 2) {
+    if (onCaughtUp !== undefined && this.order.size <= PENDING_MAX / 2) {
       this.onCaughtUp = undefined;
-      countGarbage((DUE_MAX / 2) * GARBAGE_OF_ANSWER);
+      countGarbage((PENDING_MAX / 2) * GARBAGE_PER_RESPONSE);
       onCaughtUp();
     }
-    if (this.order.size === 0) this.#tellDrained();
+    if (this.order.size === 0) this.#notifyDrained();
   }
 
   /** Forwards notifications in order, even those that arrive within an internal response. */
   #notify(frame: Uint8Array): void {
-    this.#later = withItem(this.#later, frame);
-    if (!this.midMessage) this.#tellLater();
+    this.#delayed = withItem(this.#delayed, frame);
+    if (!this.midMessage) this.#flushDelayed();
   }
 
-  #tellLater(): void {
-    if (this.#later?.length) for (const frame of this.#later.splice(0)) this.toClient(frame);
+  #flushDelayed(): void {
+    if (this.#delayed?.length) for (const frame of this.#delayed.splice(0)) this.toClient(frame);
   }
 
-  #tellDrained(): void {
-    this.#tellLater();
-    if (!this.wasDue) return;
-    this.wasDue = false;
-    this.events.drained();
+  #notifyDrained(): void {
+    this.#flushDelayed();
+    if (!this.hadPending) return;
+    this.hadPending = false;
+    this.events.onDrained();
   }
 
   /** The next node to respond, if it has buffered output. */
-  #nextHeard(): NodeLink | undefined {
+  #nextBuffered(): NodeLink | undefined {
     const next = this.order.peek();
     if (next === undefined) return undefined;
     const { main } = next;
     if (main !== undefined && this.#waitsFor(main, next)) return main;
-    return next.asked === 1 ? undefined : next.links.find((link) => this.#waitsFor(link, next));
+    return next.nodeCount === 1 ? undefined : next.links.find((link) => this.#waitsFor(link, next));
   }
 
   /** Whether the node's buffered output was waiting for `next` to reach the head of the queue. */
-  #waitsFor(link: NodeLink, next: DueResponse): boolean {
-    return link.held !== undefined && (link.queue.size === 0 || headOf(link) === next);
+  #waitsFor(link: NodeLink, next: PendingResponse): boolean {
+    return link.buffered !== undefined && (link.queue.size === 0 || headOf(link) === next);
   }
 
-  #settle(): void {
-    for (let due = this.order.peek(); due?.left === 0; due = this.order.peek()) {
+  #dequeueCompleted(): void {
+    for (let pending = this.order.peek(); pending?.remaining === 0; pending = this.order.peek()) {
       this.order.shift();
-      if (due.asked > 1) this.dueFromSeveral--;
-      const answersReady = endsRequest(due) && !due.goesOn;
+      if (pending.nodeCount > 1) this.multiNodeCount--;
+      const needsReady = endsRequest(pending) && !pending.hasMoreParts;
       // Must come first, so that a diverged node's transaction status is ignored.
-      const diverged = due.failed ? undefined : due.othersFailed;
+      const diverged = pending.failed ? undefined : pending.othersFailed;
       if (diverged !== undefined) for (const link of diverged) link.diverged = true;
-      if (due.outcome === "failed" && due.asked > 1) this.leaveBehind(due);
-      if (due.outcome === "skipped" && due.ranElsewhere) this.leaveWithOtherSettings(due);
-      this.events.answers.settled(due);
-      if (due.instead !== undefined) this.#tellLost(due);
-      else if (answersReady && due.asked > 1 && due.shows === "all" && due.isRead !== "no") {
-        this.#tellReady(due);
+      if (pending.outcome === "failed" && pending.nodeCount > 1) this.divergeAfterFailure(pending);
+      if (pending.outcome === "skipped" && pending.ranElsewhere) this.divergeAfterSkip(pending);
+      this.events.effects.onComplete(pending);
+      if (pending.lossError !== undefined) this.#sendLossError(pending);
+      else if (
+        needsReady &&
+        pending.nodeCount > 1 &&
+        pending.visibility === "all" &&
+        pending.isRead !== "no"
+      ) {
+        this.#sendReady(pending);
       }
       if (diverged !== undefined) for (const link of diverged) this.events.diverged(link, true);
-      this.recycle(due);
+      this.recycle(pending);
     }
   }
 
-  #tellReady(due: DueResponse): void {
-    const status = this.#statusAt(due);
-    if (!this.#isRefused(status)) this.toClient(readyWith(status));
+  #sendReady(pending: PendingResponse): void {
+    const status = this.#statusAt(pending);
+    if (!this.#isRejected(status)) this.toClient(readyWith(status));
   }
 
   /** The error replaces ReadyForQuery, or the driver would report a successful BEGIN. */
-  #isRefused(status: number): boolean {
-    return status !== IDLE && this.events.refusesBlocks;
+  #isRejected(status: number): boolean {
+    return status !== IDLE && this.events.rejectsBlocks;
   }
 
-  #statusAt(due: DueResponse | undefined): number {
-    const { told } = this.#transaction;
+  #statusAt(pending: PendingResponse | undefined): number {
+    const { reportedStatus } = this.#transaction;
     // The transaction will fail on the remaining nodes.
-    return due?.hasLost === true && told === "T" ? FAILED : told.charCodeAt(0);
+    return pending?.hasLostPart === true && reportedStatus === "T"
+      ? FAILED
+      : reportedStatus.charCodeAt(0);
   }
 
-  #tellLost(due: DueResponse): void {
-    const { instead = nothing } = due;
-    if (instead.length > 0) this.toClient(instead);
-    if (endsRequest(due)) this.#tellReady(due);
+  #sendLossError(pending: PendingResponse): void {
+    const { lossError = empty } = pending;
+    if (lossError.length > 0) this.toClient(lossError);
+    if (endsRequest(pending)) this.#sendReady(pending);
   }
 
-  #walk(link: NodeLink, received: Uint8Array): void {
+  #scan(link: NodeLink, received: Uint8Array): void {
     const chunk = link.filter === undefined ? received : link.filter.receive(received);
     if (chunk === undefined) return;
     link.filter = undefined;
-    this.#walking = true;
-    const isWhole = link.bodyLeft === 0 && link.partial === undefined;
-    const isStandby = isWhole && link !== this.primaryLink;
-    this.#walkFrames(link, isStandby ? withoutBegunAnswer(chunk, this.isMidRequest) : chunk);
-    this.#walking = false;
-    if (this.#asides !== undefined) this.#tellAsides();
+    this.#isScanning = true;
+    const isComplete = link.bodyLeft === 0 && link.partial === undefined;
+    const isStandby = isComplete && link !== this.primaryLink;
+    this.#scanFrames(link, isStandby ? stripPartialResponse(chunk, this.isMidRequest) : chunk);
+    this.#isScanning = false;
+    if (this.#asyncMessages !== undefined) this.#flushAsync();
   }
 
   /**
    * Reads complete messages and pieces of large ones. The bytes between `runStart` and `at` are for the
    * client, and are sent in one write.
    */
-  #walkFrames(link: NodeLink, chunk: Uint8Array): void {
+  #scanFrames(link: NodeLink, chunk: Uint8Array): void {
     const bytes = link.partial === undefined ? chunk : link.partial.join(chunk);
     if (bytes === undefined) return;
     link.partial = undefined;
@@ -346,34 +356,35 @@ export class Replies extends DueOrder {
       const type = bytes[at] as number;
       const length = int32(bytes, at + 1);
       const frameEnd = at + 1 + length;
-      if (!isPlausible(type, length)) {
+      if (!isValidHeader(type, length)) {
         this.#flush(bytes, runStart, at, last);
-        this.events.broken(link);
+        this.events.onInvalidMessage(link);
         return;
       }
-      const due = headOf(link);
-      const mine = due === undefined || (due.main === link && due.passes(type));
+      const pending = headOf(link);
+      const isForClient =
+        pending === undefined || (pending.main === link && pending.forwards(type));
       // The client receives the common transaction status of all nodes.
-      const isTogether = type === 0x5a && due !== undefined && due.asked > 1;
-      if ((mine || isTogether) && due !== undefined && !this.#isNext(due)) {
+      const isMergedReady = type === 0x5a && pending !== undefined && pending.nodeCount > 1;
+      if ((isForClient || isMergedReady) && pending !== undefined && !this.#isNext(pending)) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
-        this.#settle(); // a synthetic ReadyForQuery may have to precede it
-        if (due !== this.order.peek()) {
-          this.#hold(link, bytes.subarray(at));
+        this.#dequeueCompleted(); // a synthetic ReadyForQuery may have to precede it
+        if (pending !== this.order.peek()) {
+          this.#buffer(link, bytes.subarray(at));
           return;
         }
       }
       if (frameEnd > end) {
-        if (!passesInPieces(type) || due === undefined || due.collect !== undefined) {
+        if (!isStreamable(type) || pending === undefined || pending.collect !== undefined) {
           this.#flush(bytes, runStart, at, last);
           link.partial = new PartialFrame(bytes.subarray(at), frameEnd - at);
           return;
         }
         this.observer?.fromNode(link.id, type);
         link.bodyLeft = frameEnd - end;
-        link.bodyForward = mine;
-        if (!mine) {
+        link.bodyForward = isForClient;
+        if (!isForClient) {
           this.#flush(bytes, runStart, at, last);
           runStart = end;
         }
@@ -381,32 +392,43 @@ export class Replies extends DueOrder {
         last = type;
         break;
       }
-      if (type === 0x45 && due !== undefined && due.shows !== "all") {
+      if (type === 0x45 && pending !== undefined && pending.visibility !== "all") {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         const error = bytes.subarray(at, frameEnd);
-        const effect = isFatal(error) ? "none" : this.events.answers.refusedOwn(link, due, error);
+        const effect = isFatal(error)
+          ? "none"
+          : this.events.effects.onInternalError(link, pending, error);
         if (effect === "shown") continue;
         if (effect === "filtered") return void link.filter?.receive(bytes.subarray(at));
       }
       if (this.observer !== undefined) this.observer.fromNode(link.id, type);
-      else if (passesInPieces(type) && mine && due !== undefined && due.collect === undefined) {
+      else if (
+        isStreamable(type) &&
+        isForClient &&
+        pending !== undefined &&
+        pending.collect === undefined
+      ) {
         at = endOfSeries(bytes, frameEnd, type); // rows change nothing here
         last = type;
         continue;
       }
-      let forward = this.#note(link, due, type, bytes, at, frameEnd) && mine;
-      const mayHaveAsides = type === 0x45 || type === 0x53 || this.observer !== undefined;
-      if (mayHaveAsides && this.#asides !== undefined) {
+      let forward = this.#onMessage(link, pending, type, bytes, at, frameEnd) && isForClient;
+      const mayHaveAsync = type === 0x45 || type === 0x53 || this.observer !== undefined;
+      if (mayHaveAsync && this.#asyncMessages !== undefined) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
-        this.#tellAsides();
-        this.#walking = true;
+        this.#flushAsync();
+        this.#isScanning = true;
       }
-      if (forward && due === undefined && this.order.size > 0) {
-        this.#later = withItem(this.#later, bytes.slice(at, frameEnd));
+      if (forward && pending === undefined && this.order.size > 0) {
+        this.#delayed = withItem(this.#delayed, bytes.slice(at, frameEnd));
         forward = false;
-      } else if (type === 0x41 && link === this.primaryLink && (!mine || this.#later?.length)) {
+      } else if (
+        type === 0x41 &&
+        link === this.primaryLink &&
+        (!isForClient || this.#delayed?.length)
+      ) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         this.#notify(bytes.slice(at, frameEnd));
@@ -418,8 +440,8 @@ export class Replies extends DueOrder {
       }
       at = frameEnd;
       last = type;
-      if (isTogether && link.queue.size > 0) {
-        this.#hold(link, bytes.subarray(at));
+      if (isMergedReady && link.queue.size > 0) {
+        this.#buffer(link, bytes.subarray(at));
         return;
       }
     }
@@ -427,9 +449,9 @@ export class Replies extends DueOrder {
   }
 
   /** Applies a message's effects. Returns false if it must not be forwarded. */
-  #note(
+  #onMessage(
     link: NodeLink,
-    due: DueResponse | undefined,
+    pending: PendingResponse | undefined,
     type: number,
     bytes: Uint8Array,
     at: number,
@@ -437,61 +459,66 @@ export class Replies extends DueOrder {
   ): boolean {
     switch (type) {
       case 0x5a: // ReadyForQuery
-        return this.#noteReady(link, due, bytes, at);
+        return this.#onReady(link, pending, bytes, at);
       case 0x45: // ErrorResponse
-        return this.#noteError(link, due, bytes.subarray(at, end));
+        return this.#onError(link, pending, bytes.subarray(at, end));
       case 0x53: // ParameterStatus
-        return this.events.answers.parameterStatus(link, bytes.subarray(at, end));
+        return this.events.effects.parameterStatus(link, bytes.subarray(at, end));
       case 0x41: // NotificationResponse
-        this.events.answers.notified(link);
+        this.events.effects.onNotification(link);
         return true;
       case 0x47: // CopyInResponse
-        if (due === undefined) return true;
-        if (due.main === link) this.events.copyBegan(due);
+        if (pending === undefined) return true;
+        if (pending.main === link) this.events.onCopyIn(pending);
         ignoreSyncs(link);
         return true;
       default:
-        if (due !== undefined) followAnswer(link, due, type, bytes, at, end);
+        if (pending !== undefined) trackResponse(link, pending, type, bytes, at, end);
         return true;
     }
   }
 
-  #noteReady(link: NodeLink, due: DueResponse | undefined, bytes: Uint8Array, at: number): boolean {
+  #onReady(
+    link: NodeLink,
+    pending: PendingResponse | undefined,
+    bytes: Uint8Array,
+    at: number,
+  ): boolean {
     link.status = bytes[at + 5] as number;
     link.skipping = false;
-    if (due === undefined || !endsRequest(due)) return false;
-    noteAnswered(link, due);
-    if (due.asked > 1) return false; // sent by #dequeueCompleted when the last node is ready
-    const status = this.#statusAt(due);
+    if (pending === undefined || !endsRequest(pending)) return false;
+    markComplete(link, pending);
+    if (pending.nodeCount > 1) return false; // sent by #dequeueCompleted when the last node is ready
+    const status = this.#statusAt(pending);
     bytes[at + 5] = status;
-    return !due.goesOn && !this.#isRefused(status);
+    return !pending.hasMoreParts && !this.#isRejected(status);
   }
 
-  #noteError(link: NodeLink, due: DueResponse | undefined, frame: Uint8Array): boolean {
+  #onError(link: NodeLink, pending: PendingResponse | undefined, frame: Uint8Array): boolean {
     if (isFatal(frame)) {
-      this.events.answers.noteFatal(link, frame);
+      this.events.effects.onFatal(link, frame);
       if (!link.lost) link.connection = "ending";
-      if (isFarewell(frame) && this.events.farewell(link, frame)) return false;
+      if (isShutdownError(frame) && this.events.shutdownError(link, frame)) return false;
     }
     // A standby's FATAL error is not a response. `drop` will follow.
-    if (due === undefined || (link.fatal && link !== this.primaryLink))
-      return this.events.answers.unasked(link, frame);
-    let isShown = true;
-    if (due.main === link) {
-      due.fail();
-      isShown = this.events.answers.failed(due, link, frame);
+    if (pending === undefined || (link.fatal && link !== this.primaryLink))
+      return this.events.effects.onUnsolicitedError(link, frame);
+    let isVisible = true;
+    if (pending.main === link) {
+      pending.fail();
+      isVisible = this.events.effects.failed(pending, link, frame);
     } else {
       // The main node may fail too, so compare only after all responses.
-      due.othersFailed ??= [];
-      due.othersFailed.push(link);
+      pending.othersFailed ??= [];
+      pending.othersFailed.push(link);
     }
-    if (!endsRequest(due)) {
+    if (!endsRequest(pending)) {
       link.skipping = true;
       // A hidden error, such as an internal statement's, does not end the client's request.
-      if (due.main === link && due.shows !== "nothing") this.skipElsewhere(link);
+      if (pending.main === link && pending.visibility !== "nothing") this.skipElsewhere(link);
       skipToSync(link);
     }
-    return isShown;
+    return isVisible;
   }
 
   /** `last` is the type of the message that ends at `to`. */

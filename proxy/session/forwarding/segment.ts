@@ -3,55 +3,64 @@
  * This class knows which nodes have run a part of it, and ends it on all of them: with a Sync, a simple
  * query or an error.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { IDLE, type NodeLink, noLinks } from "../protocol/due_response.ts";
-import { concernsAll, mayLockTables, mindsQueries, takesSnapshot } from "../protocol/effects.ts";
+import {
+  affectsAllNodes,
+  mayLockTables,
+  mustPrecedeQueries,
+  takesSnapshot,
+} from "../protocol/effects.ts";
 import {
   BEFORE_QUERY,
+  closeAndRun,
+  closeAndRunKinds,
+  closeInternal,
   closeOf,
   flushMessage,
-  forgetOwn,
-  OWN_NAME,
+  INTERNAL_NAME,
   parseOf,
-  runAnew,
-  runAnewKinds,
   sendSync,
   syncMessage,
 } from "../protocol/own_messages.ts";
-import { endsPlainly, isTwoPhase } from "../protocol/transaction_ends.ts";
+import { endsWithoutChain, isTwoPhase } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Replies } from "./replies.ts";
+import type { Responses } from "./replies.ts";
 
-const lookMessages = Buffer.concat([forgetOwn, parseOf(OWN_NAME, "SELECT 1"), closeOf(OWN_NAME)]);
+const snapshotMessages = Buffer.concat([
+  closeInternal,
+  parseOf(INTERNAL_NAME, "SELECT 1"),
+  closeOf(INTERNAL_NAME),
+]);
 
 /**
  * Run on the primary to mirror the segment's work on other nodes, so that it rejects what a single
  * server would.
  */
 const equivalents = {
-  looked: { kinds: ["Close", "Close", "Parse", "Close"], messages: lookMessages },
-  ran: { kinds: runAnewKinds, messages: runAnew("SHOW transaction_isolation") },
-  read: { kinds: runAnewKinds, messages: runAnew("SELECT 1") },
+  looked: { kinds: ["Close", "Close", "Parse", "Close"], messages: snapshotMessages },
+  ran: { kinds: closeAndRunKinds, messages: closeAndRun("SHOW transaction_isolation") },
+  read: { kinds: closeAndRunKinds, messages: closeAndRun("SELECT 1") },
 } as const;
 
 /**
  * Standby work not yet mirrored on the primary. `looked`: a Parse took a snapshot. `ran`: executed
  * statements that read no data. `read`: executed reads.
  */
-type WorkElsewhere = "nothing" | keyof typeof equivalents;
+type StandbyWork = "nothing" | keyof typeof equivalents;
 
 /**
  * What the primary has executed. `set`: only statements for all nodes, such as SET. `ran`: more,
  * which pins the segment to it.
  */
-type WorkHere = "nothing" | "set" | "ran";
+type PrimaryWork = "nothing" | "set" | "ran";
 
-interface Session {
-  readonly replies: Replies;
+interface SessionDeps {
+  readonly responses: Responses;
   readonly out: Outbound;
   readonly router: SessionRouter;
   readonly nodes: SessionNodes;
@@ -60,15 +69,15 @@ interface Session {
 }
 
 export class Segment {
-  readonly #session: Session;
+  readonly #session: SessionDeps;
   /** The number of the segment. A Bind in the segment of its Parse uses the route of the Parse. */
   number = 1;
   /** Incremented when a read routed to a standby may need rerouting, as after BEGIN or SET. */
   epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
-  #here: WorkHere = "nothing";
-  #elsewhere: WorkElsewhere = "nothing";
+  #primaryWork: PrimaryWork = "nothing";
+  #standbyWork: StandbyWork = "nothing";
   /** Several nodes have executed something, such as a SET, which is undone when the segment fails. */
   #ranOnSeveral = false;
   /**
@@ -89,13 +98,13 @@ export class Segment {
   /** Nodes on which the segment must still be ended after a simple query has ended it for the client. */
   #leftOpen: readonly NodeLink[] = noLinks;
 
-  constructor(session: Session) {
+  constructor(session: SessionDeps) {
     this.#session = session;
   }
 
   /** Whether a node has received messages of a segment without its Sync. */
   get isOpen(): boolean {
-    for (const link of this.#session.replies.links) if (link?.inSegment) return true;
+    for (const link of this.#session.responses.links) if (link?.inSegment) return true;
     return false;
   }
 
@@ -106,12 +115,14 @@ export class Segment {
 
   /** Whether a node has executed a statement or taken a snapshot in this segment. */
   get hasWork(): boolean {
-    return this.#here !== "nothing" || this.#elsewhere !== "nothing";
+    return this.#primaryWork !== "nothing" || this.#standbyWork !== "nothing";
   }
 
   /** Whether a node has executed a statement in this segment. */
   get hasExecuted(): boolean {
-    return this.#here !== "nothing" || this.#elsewhere === "ran" || this.#elsewhere === "read";
+    return (
+      this.#primaryWork !== "nothing" || this.#standbyWork === "ran" || this.#standbyWork === "read"
+    );
   }
 
   get hasPortals(): boolean {
@@ -120,28 +131,28 @@ export class Segment {
 
   /** Whether the rest of the segment is pinned to the primary. */
   get staysOnPrimary(): boolean {
-    return this.#here === "ran";
+    return this.#primaryWork === "ran";
   }
 
   /** The nodes that have run a part of the segment. */
   get links(): readonly NodeLink[] {
-    const { links } = this.#session.replies;
+    const { links } = this.#session.responses;
     let open: NodeLink | undefined;
     for (const link of links) {
       if (link === undefined || !link.inSegment) continue;
       if (open !== undefined) return links.filter((each) => each?.inSegment) as NodeLink[];
       open = link;
     }
-    return open === undefined ? noLinks : open.alone;
+    return open === undefined ? noLinks : open.asList;
   }
 
   /** The nodes for a Sync. There is no need to wait for those with a deferred BEGIN. */
   get linksForSync(): readonly NodeLink[] {
-    const { replies, nodes } = this.#session;
+    const { responses, nodes } = this.#session;
     const { links } = this;
     const [begun, ...others] = nodes.begun(links);
-    if (begun === undefined || others.length > 0 || !replies.isOnlyDueFrom(begun)) return links;
-    return begun.alone;
+    if (begun === undefined || others.length > 0 || !responses.isOnlyPendingOn(begun)) return links;
+    return begun.asList;
   }
 
   /**
@@ -149,10 +160,10 @@ export class Segment {
    * before the Sync: the other nodes have only read, or the transaction block stays open.
    */
   get dependsOnPrimaryAlone(): boolean {
-    const { nodes, replies, transaction } = this.#session;
-    if (replies.empty || !replies.isOnlyDueFrom(nodes.primaryLink)) return false;
-    const isUnready = (link: NodeLink) => link.skipping || nodes.unbegun?.has(link) === true;
-    if (nodes.isHeld || this.links.some(isUnready)) return false;
+    const { nodes, responses, transaction } = this.#session;
+    if (responses.empty || !responses.isOnlyPendingOn(nodes.primaryLink)) return false;
+    const isUnready = (link: NodeLink) => link.skipping || nodes.deferred?.has(link) === true;
+    if (nodes.isBlocked || this.links.some(isUnready)) return false;
     return !this.#ranOnSeveral || transaction.status === "T";
   }
 
@@ -162,46 +173,48 @@ export class Segment {
     for (const link of links) link.inSegment = true;
   }
 
-  parses(facts: StatementFacts, links: readonly NodeLink[]): void {
+  onParse(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
     this.join(links);
-    this.mayHaveSnapshot ||= takesSnapshot(facts, "Execute");
-    this.#looks(facts, links);
-    if (this.#holds === "nothing" && facts.readTables.length > 0) this.#holds = "locks";
+    this.mayHaveSnapshot ||= takesSnapshot(analysis, "Execute");
+    this.#recordSnapshot(analysis, links);
+    if (this.#holds === "nothing" && analysis.readTables.length > 0) this.#holds = "locks";
   }
 
-  binds(facts: StatementFacts, links: readonly NodeLink[]): void {
+  onBind(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
     this.join(links);
-    this.#looks(facts, links);
+    this.#recordSnapshot(analysis, links);
     this.#holds = "portals";
     this.mayHaveSnapshot = true;
   }
 
-  #looks(facts: StatementFacts, links: readonly NodeLink[]): void {
-    if (links.includes(this.#session.nodes.primaryLink) || !takesSnapshot(facts, "Parse")) return;
-    if (this.#elsewhere === "nothing") this.#elsewhere = "looked";
-    else if (this.#elsewhere === "ran") this.#elsewhere = "read";
+  #recordSnapshot(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    if (links.includes(this.#session.nodes.primaryLink) || !takesSnapshot(analysis, "Parse"))
+      return;
+    if (this.#standbyWork === "nothing") this.#standbyWork = "looked";
+    else if (this.#standbyWork === "ran") this.#standbyWork = "read";
   }
 
-  executes(facts: StatementFacts, links: readonly NodeLink[]): void {
+  onExecute(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
     this.join(links);
     if (links.length > 1) this.#ranOnSeveral = true;
-    if (concernsAll(facts)) this.epoch++;
-    if (isTwoPhase(facts)) this.endsTransaction = true;
+    if (affectsAllNodes(analysis)) this.epoch++;
+    if (isTwoPhase(analysis)) this.endsTransaction = true;
     if (links.includes(this.#session.nodes.primaryLink)) {
-      const { kind } = facts.statement;
-      if (kind === "select" || kind === "write" || endsPlainly(facts)) this.#elsewhere = "nothing";
-      else if (mindsQueries(facts)) this.#runHere();
-      if (!concernsAll(facts)) this.#here = "ran";
-      else if (this.#here !== "ran") this.#here = "set";
+      const { kind } = analysis.statement;
+      if (kind === "select" || kind === "write" || endsWithoutChain(analysis))
+        this.#standbyWork = "nothing";
+      else if (mustPrecedeQueries(analysis)) this.#mirrorOnPrimary();
+      if (!affectsAllNodes(analysis)) this.#primaryWork = "ran";
+      else if (this.#primaryWork !== "ran") this.#primaryWork = "set";
       return;
     }
-    const reads = this.#elsewhere === "looked" || takesSnapshot(facts, "Execute");
-    if (this.#elsewhere !== "read") this.#elsewhere = reads ? "read" : "ran";
+    const reads = this.#standbyWork === "looked" || takesSnapshot(analysis, "Execute");
+    if (this.#standbyWork !== "read") this.#standbyWork = reads ? "read" : "ran";
   }
 
   /** The primary executes a portal created by SQL, which may write. */
-  executesUnknown(): void {
-    this.#here = "ran";
+  onExecuteUnknown(): void {
+    this.#primaryWork = "ran";
   }
 
   /**
@@ -209,13 +222,13 @@ export class Segment {
    * would accept statements that PostgreSQL refuses after a query, such as a change of the isolation level
    * or COMMIT PREPARED.
    */
-  #runHere(subject?: typeof BEFORE_QUERY): boolean {
-    const { transaction, nodes, replies, out } = this.#session;
-    const work = this.#elsewhere;
+  #mirrorOnPrimary(subject?: typeof BEFORE_QUERY): boolean {
+    const { transaction, nodes, responses, out } = this.#session;
+    const work = this.#standbyWork;
     if (transaction.isOpen || work === "nothing") return false;
-    this.#elsewhere = "nothing";
+    this.#standbyWork = "nothing";
     const { kinds, messages } = equivalents[work];
-    for (const kind of kinds) replies.expectOwn(kind, nodes.primaryLink, subject);
+    for (const kind of kinds) responses.expectInternal(kind, nodes.primaryLink, subject);
     out.send(nodes.primaryLink, messages);
     return true;
   }
@@ -227,17 +240,17 @@ export class Segment {
    * the query, so the query must go there too. A segment of reads on another node is closed first, unless
    * the query depends on these reads. When the segment has failed, the query is discarded with it.
    */
-  beforeQuery(facts: StatementFacts): NodeLink | "wait" | undefined {
-    const { replies, nodes } = this.#session;
+  beforeQuery(analysis: StatementAnalysis): NodeLink | "wait" | undefined {
+    const { responses, nodes } = this.#session;
     const open = this.links;
     if (open.length === 0) return undefined;
-    if (!replies.empty && replies.pipeline?.hasOnlyCloses !== true) return "wait";
-    if (mindsQueries(facts) && this.#runHere(BEFORE_QUERY)) {
-      this.join(nodes.write);
+    if (!responses.empty && responses.pipeline?.hasOnlyCloses !== true) return "wait";
+    if (mustPrecedeQueries(analysis) && this.#mirrorOnPrimary(BEFORE_QUERY)) {
+      this.join(nodes.primaryOnly);
       return "wait"; // after a cancel error the server would skip the Query
     }
     if (!open.includes(nodes.primaryLink)) this.close();
-    else if (open.length === 1 || !this.#leavesBlockToPrimary(facts)) return nodes.primaryLink;
+    else if (open.length === 1 || !this.#leavesBlockToPrimary(analysis)) return nodes.primaryLink;
     // Without a Sync the primary does not report that the block has begun.
     else if (!this.#session.transaction.isOpen) this.close(true);
     else for (const link of open) if (link !== nodes.primaryLink) this.#endOn(link);
@@ -245,9 +258,13 @@ export class Segment {
   }
 
   /** Whether pgpool must end the transaction block on the other nodes, which it cannot do within their segment. */
-  #leavesBlockToPrimary({ endsWithin, onlySettings, savepointsWithin }: StatementFacts): boolean {
+  #leavesBlockToPrimary({
+    containsTransactionEnd,
+    onlySettings,
+    savepointsWithin,
+  }: StatementAnalysis): boolean {
     if (this.#session.transaction.status === "I" || !this.#ranOnSeveral) return false;
-    return (endsWithin && !onlySettings) || savepointsWithin === "some";
+    return (containsTransactionEnd && !onlySettings) || savepointsWithin === "some";
   }
 
   /**
@@ -255,27 +272,27 @@ export class Segment {
    * query. It ends at once when it has only read, as its locks could keep a standby from replaying the
    * changes of the query.
    */
-  querySent(links: readonly NodeLink[], facts: StatementFacts): void {
+  querySent(links: readonly NodeLink[], analysis: StatementAnalysis): void {
     const open = this.links;
     const onlyReads = !this.#ranOnSeveral;
     this.ended(links);
     this.#leftOpen = open.filter((link) => link.inSegment);
-    if (onlyReads && mayLockTables(facts)) {
+    if (onlyReads && mayLockTables(analysis)) {
       for (const link of this.#leftOpen) this.#endOn(link);
       this.#leftOpen = noLinks;
     }
     // No ReadyForQuery has shown a COMMIT of the segment. With the old status these nodes could fail a block that the query begins.
     if (this.#session.transaction.status === "I")
       for (const link of this.#leftOpen) link.status = IDLE;
-    if (this.#leftOpen.length > 0) this.#session.nodes.holdNext("all");
+    if (this.#leftOpen.length > 0) this.#session.nodes.blockNext("all");
   }
 
   /** Applies the outcome of the query that ended the segment to the other nodes. */
   queryEnded(isUndone: boolean): void {
     if (this.#leftOpen.length === 0) return;
-    const { replies, nodeTransactions } = this.#session;
+    const { responses, nodeTransactions } = this.#session;
     for (const link of this.#leftOpen) {
-      if (replies.links[link.id] !== link) continue;
+      if (responses.links[link.id] !== link) continue;
       if (isUndone && !link.skipping) nodeTransactions.fail(link);
       this.#endOn(link);
     }
@@ -293,8 +310,8 @@ export class Segment {
   ended(links: readonly NodeLink[]): void {
     for (const link of links) link.inSegment = false;
     this.number++;
-    this.#here = "nothing";
-    this.#elsewhere = "nothing";
+    this.#primaryWork = "nothing";
+    this.#standbyWork = "nothing";
     this.endsTransaction = false;
     this.#ranOnSeveral = false;
     this.#holds = "nothing";
@@ -306,11 +323,11 @@ export class Segment {
    * response.
    */
   close(forQuery = false): void {
-    const { replies, nodes, out } = this.#session;
+    const { responses, nodes, out } = this.#session;
     const open = this.links;
     for (const link of open) {
-      const due = replies.expectOwn("Sync", link);
-      if (forQuery && link === nodes.primaryLink) due.shows = "errors";
+      const pending = responses.expectInternal("Sync", link);
+      if (forQuery && link === nodes.primaryLink) pending.visibility = "errors";
       out.send(link, syncMessage);
     }
     this.ended(open);
@@ -321,24 +338,24 @@ export class Segment {
    * segment.
    */
   failQuery(link: NodeLink): void {
-    const { replies, nodes, out } = this.#session;
+    const { responses, nodes, out } = this.#session;
     const open = this.links;
     this.fail(link);
-    replies.expect("Sync", nodes.mainOf(open), open, undefined);
+    responses.expect("Sync", nodes.mainOf(open), open, undefined);
     for (const each of open) out.send(each, syncMessage);
     this.ended(open);
   }
 
   /** Ends the segment without committing its work, as the client disconnects or its Query has failed. */
-  abandon(): void {
-    if (this.#here !== "nothing") this.fail();
+  abort(): void {
+    if (this.#primaryWork !== "nothing") this.fail();
     this.close();
   }
 
   /** Aborts the segment on all its nodes other than `except`. */
-  fail(spared?: NodeLink): void {
+  fail(except?: NodeLink): void {
     for (const link of this.links) {
-      if (link !== spared && !link.skipping) this.#session.nodeTransactions.fail(link);
+      if (link !== except && !link.skipping) this.#session.nodeTransactions.fail(link);
     }
   }
 
@@ -350,9 +367,9 @@ export class Segment {
   }
 
   /** Fails the segment with an error generated by pgpool. Requires that no response is pending. */
-  refuse(error: Uint8Array): true {
-    const { replies, nodes, transaction, nodeTransactions } = this.#session;
-    replies.toClient(error);
+  reject(error: Uint8Array): true {
+    const { responses, nodes, transaction, nodeTransactions } = this.#session;
+    responses.toClient(error);
     this.discarding = true;
     this.fail();
     if (transaction.isOpen && !nodes.primaryLink.skipping) nodeTransactions.failOnPrimary();
@@ -362,7 +379,7 @@ export class Segment {
   // ---------------------------------------------------------------- while it is open
 
   /** Sends Flush, since the server buffers responses until Sync. */
-  flushDue(): void {
+  flushPending(): void {
     for (const link of this.links) {
       if (link.queue.size > 0) this.#session.out.send(link, flushMessage);
     }
@@ -379,7 +396,7 @@ export class Segment {
       if (link === this.#session.nodes.primaryLink || link.skipping || link.status !== IDLE)
         continue;
       sendSync(this.#session, link); // the client's segment stays open
-      if (this.#session.nodes.areShared) link.inSegment = false;
+      if (this.#session.nodes.isPooled) link.inSegment = false;
     }
   }
 }

@@ -2,16 +2,16 @@
  * Logs the SET and RESET statements still in effect, for replay on a new connection. If a commit is
  * in doubt, the setting is unknown until it is set again.
  */
-import type { StatementFacts, TransactionControl } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis, TransactionControl } from "../../../core/sql/analysis/facts.ts";
 import {
   ALL_SETTINGS,
   type SettingStatement,
 } from "../../../core/sql/analysis/setting_statements.ts";
-import { endsFailure } from "../../../core/sql/analysis/transaction_end.ts";
+import { runsInFailedTransaction } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
-import { isForSession } from "../../routing/session_routing.ts";
-import { commitOf, mayCommitByItself } from "../protocol/transaction_ends.ts";
+import { setsSessionScope } from "../../routing/session_routing.ts";
+import { commitOf, mayCommitInternally } from "../protocol/transaction_ends.ts";
 
 /** `needsPrimary`: a standby rejects the statement, or the reads after it. */
 type Entry = SettingStatement & { readonly needsPrimary?: boolean };
@@ -24,7 +24,7 @@ type Step = Entry | string;
 /** A message that failed, or whose primary was lost. */
 export type Failure = {
   /** Undefined unless the message is part of a client's statement. */
-  readonly facts: StatementFacts | undefined;
+  readonly analysis: StatementAnalysis | undefined;
   /** Number of statements that succeeded. */
   readonly completed: number;
   readonly inBlock: boolean;
@@ -63,26 +63,27 @@ export class SettingLog {
   }
 
   /** Records a successful query. `encoding` is the client's. */
-  noteDone(facts: StatementFacts, inBlock: boolean, encoding: string): void {
+  onSuccess(analysis: StatementAnalysis, inBlock: boolean, encoding: string): void {
     if (this.#open.length > 0) {
-      const isUnexpected = this.#hasFailed && !endsFailure(facts.statement);
-      if (isUnexpected || mayEndUnseen(facts, inBlock)) this.doubt();
-      else for (const control of facts.controls) this.#follow(control);
+      const isUnexpected = this.#hasFailed && !runsInFailedTransaction(analysis.statement);
+      if (isUnexpected || mayEndImplicitly(analysis, inBlock)) this.invalidate();
+      else for (const control of analysis.controls) this.#apply(control);
     }
-    if (discardsAll(facts.statement)) this.#committed.clear();
-    for (const statement of facts.settingStatements) {
+    if (discardsAll(analysis.statement)) this.#committed.clear();
+    for (const statement of analysis.settingStatements) {
       const isReadable = encoding === UTF8 || !/[^\t-~]/.test(statement.sql ?? "");
       const sql = isReadable ? statement.sql : undefined;
-      this.#push({ ...statement, sql, needsPrimary: !isForSession(facts) });
+      this.#push({ ...statement, sql, needsPrimary: !setsSessionScope(analysis) });
     }
   }
 
-  #follow(control: TransactionControl): void {
-    if (control.kind === "two_phase") this.doubt();
+  #apply(control: TransactionControl): void {
+    if (control.kind === "two_phase") this.invalidate();
     else if (control.kind === "commit") this.end();
-    else if (control.kind === "rollback") this.#keep(0);
+    else if (control.kind === "rollback") this.#truncate(0);
     else if (control.kind === "savepoint") this.#push(control.name);
-    else if (control.kind === "rollback_to") this.#keep(this.#open.lastIndexOf(control.name) + 1);
+    else if (control.kind === "rollback_to")
+      this.#truncate(this.#open.lastIndexOf(control.name) + 1);
     else if (control.kind === "release") this.#release(control.name);
   }
 
@@ -90,28 +91,28 @@ export class SettingLog {
   end(): void {
     if (!this.#hasFailed)
       for (const step of this.#open) if (!isSavepoint(step)) add(this.#committed, step);
-    this.#keep(0);
+    this.#truncate(0);
   }
 
   /** An error undoes what has followed the last savepoint. */
-  noteFailure(failure: Failure): void {
+  onFailure(failure: Failure): void {
     if (this.#open.length === 0) return;
     if (isInDoubt(failure, this.#hasFailed)) {
-      this.doubt();
+      this.invalidate();
       return;
     }
-    this.#keep(this.#open.findLastIndex(isSavepoint) + 1);
+    this.#truncate(this.#open.findLastIndex(isSavepoint) + 1);
     this.#hasFailed = this.#open.length > 0;
   }
 
   /** Marks the open transaction's settings as unknown. */
-  doubt(): void {
+  invalidate(): void {
     for (const step of this.#open)
       if (!isSavepoint(step)) add(this.#committed, { ...step, sql: undefined });
-    this.#keep(0);
+    this.#truncate(0);
   }
 
-  #keep(steps: number): void {
+  #truncate(steps: number): void {
     this.#open.length = steps;
     this.#hasFailed = false;
   }
@@ -127,7 +128,7 @@ export class SettingLog {
       const isReplaced = (step: Step) => !isSavepoint(step) && step.key === added.key;
       this.#open = this.#open.filter((step, at) => at < from || !isReplaced(step));
     }
-    if (this.#open.length === STEPS_MAX) this.doubt();
+    if (this.#open.length === STEPS_MAX) this.invalidate();
     if (this.#open.length > 0 || !isSavepoint(added)) this.#open.push(added);
   }
 }
@@ -135,22 +136,26 @@ export class SettingLog {
 const isSavepoint = (step: Step): step is string => typeof step === "string";
 
 /** Whether the query may commit or roll back other than through its `controls`. */
-const mayEndUnseen = (facts: StatementFacts, inBlock: boolean): boolean =>
-  facts.statement.kind === "unparsable" || (!inBlock && mayCommitByItself(facts));
+const mayEndImplicitly = (analysis: StatementAnalysis, inBlock: boolean): boolean =>
+  analysis.statement.kind === "unparsable" || (!inBlock && mayCommitInternally(analysis));
 
 /** Whether the message may have ended the transaction or changed its savepoints before it failed. */
-function isInDoubt({ facts, completed, inBlock, isLost }: Failure, hadFailed: boolean): boolean {
-  if (facts === undefined) return isLost && !hadFailed;
-  if (facts.savepointsWithin === "all") return completed > 0;
-  if (isLost && !hadFailed && commitOf(facts) === "may") return true;
+function isInDoubt({ analysis, completed, inBlock, isLost }: Failure, hadFailed: boolean): boolean {
+  if (analysis === undefined) return isLost && !hadFailed;
+  if (analysis.savepointsWithin === "all") return completed > 0;
+  if (isLost && !hadFailed && commitOf(analysis) === "may") return true;
   if (!isLost && completed === 0 && inBlock) return false;
-  return facts.endsWithin || facts.savepointsWithin === "some" || mayEndUnseen(facts, inBlock);
+  return (
+    analysis.containsTransactionEnd ||
+    analysis.savepointsWithin === "some" ||
+    mayEndImplicitly(analysis, inBlock)
+  );
 }
 
 function add(entries: Entries, added: Entry): void {
   if (added.key === ALL_SETTINGS)
     for (const [key, each] of entries) if (!each.survivesResetAll) entries.delete(key);
   entries.delete(added.key);
-  const kept = entries.size < ENTRIES_MAX ? added : tooMany;
-  entries.set(kept.key, kept);
+  const stored = entries.size < ENTRIES_MAX ? added : tooMany;
+  entries.set(stored.key, stored);
 }

@@ -2,244 +2,269 @@
  * Runs the queries and function calls of the simple protocol: chooses their nodes, and ends the segment and
  * the transaction on other nodes as far as the query ends them.
  */
-import { mayHoldOwn, type TextPart } from "../../../core/admin/in_text.ts";
+import { mayContainAdmin, type QueryStringPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { withEqualSet } from "../../../core/sql/analysis/setting_statements.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { withEquivalentSet } from "../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { isQuestion } from "../handler/own_answers.ts";
+import { needsLookup } from "../handler/own_answers.ts";
 import type { SessionContext } from "../handler/ports.ts";
 import { FAILED, type NodeLink } from "../protocol/due_response.ts";
-import { begins, forgets, isPlainByText, takesSnapshot } from "../protocol/effects.ts";
-import { noEndOfText, queryMessage } from "../protocol/messages.ts";
+import {
+  beginsTransaction,
+  looksStateless,
+  mayDropNames,
+  takesSnapshot,
+} from "../protocol/effects.ts";
+import { invalidString, queryMessage } from "../protocol/messages.ts";
 import { columnsChanged } from "../statements/columns.ts";
-import type { KeptAnswers } from "./cached/kept_answers.ts";
-import { type CutQuery, cutForStandby } from "./cut_query.ts";
+import type { CachedResponses } from "./cached/kept_answers.ts";
+import { type SplitQuery, splitForStandby } from "./cut_query.ts";
 import { needOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
-import { noteWhole, pipelineBehind } from "./pipeline_starts.ts";
-import { isReset, RepeatedReset } from "./repeated_reset.ts";
-import { restoreBehind } from "./restoring.ts";
-import { beginLate } from "./unbegun_nodes.ts";
+import { onCompleteStatement, pipelineAfter } from "./pipeline_starts.ts";
+import { isReset, ResetCache } from "./repeated_reset.ts";
+import { restoreParameters } from "./restoring.ts";
+import { deferBegin } from "./unbegun_nodes.ts";
 
 export class SimpleQueries {
   readonly #session: SessionContext;
   readonly #extended: Extended;
-  readonly #kept: KeptAnswers | undefined;
+  readonly #cached: CachedResponses | undefined;
   /** The waiting Query runs in parts. */
-  #cut: CutQuery | undefined;
+  #split: SplitQuery | undefined;
   /** Created lazily. */
-  #repeatedReset: RepeatedReset | undefined;
+  #resetCache: ResetCache | undefined;
 
-  constructor(session: SessionContext, extended: Extended, kept: KeptAnswers | undefined) {
+  constructor(session: SessionContext, extended: Extended, cached: CachedResponses | undefined) {
     this.#session = session;
     this.#extended = extended;
-    this.#kept = kept;
+    this.#cached = cached;
   }
 
   /** `originalSql` is set if pgpool rewrote the query. */
-  query(bytes: Uint8Array, at: number, end: number, said?: string): boolean {
-    if (this.#cut !== undefined) return this.#runPart(this.#cut, bytes);
+  query(bytes: Uint8Array, at: number, end: number, originalSql?: string): boolean {
+    if (this.#split !== undefined) return this.#runPart(this.#split, bytes);
     const session = this.#session;
-    const sql = session.router.sqlIn(bytes, at + 5, end - 1);
-    if (bytes[end - 1] !== 0) return session.violation(noEndOfText);
-    const facts = this.#extended.plain.knownAt(bytes, at, end)?.facts ?? this.#factsOf(sql);
-    if (said === undefined) {
-      if (facts.isPlain || isPlainByText(facts)) {
-        const outcome = this.#extended.plain.query(sql, facts, bytes, at, end);
+    const sql = session.router.decodeSql(bytes, at + 5, end - 1);
+    if (bytes[end - 1] !== 0) return session.protocolViolation(invalidString);
+    const analysis =
+      this.#extended.stateless.cachedAt(bytes, at, end)?.analysis ?? this.#analyse(sql);
+    if (originalSql === undefined) {
+      if (analysis.isStateless || looksStateless(analysis)) {
+        const outcome = this.#extended.stateless.query(sql, analysis, bytes, at, end);
         if (outcome === "waits") return session.waitDrained();
         if (outcome !== "usual") return outcome === "sent";
       }
-      if (session.nodes.areShared && isReset(facts, sql) && this.#isQuietForReset())
-        return this.#reset(sql, facts, bytes, at, end);
-      const parts = mayHoldOwn(facts) ? this.#extended.own.partsOf(sql, facts) : undefined;
+      if (session.nodes.isPooled && isReset(analysis, sql) && this.#isIdleForReset())
+        return this.#reset(sql, analysis, bytes, at, end);
+      const parts = mayContainAdmin(analysis)
+        ? this.#extended.internal.partsOf(sql, analysis)
+        : undefined;
       if (parts !== undefined) {
-        if (!session.replies.empty) return session.waitDrained();
-        return this.#answerParts(parts, sql, bytes);
+        if (!session.responses.empty) return session.waitDrained();
+        return this.#respondToParts(parts, sql, bytes);
       }
-      const cut = cutForStandby(session, this.#extended.names, facts, sql);
-      if (cut !== undefined) return this.#runPart(cut, bytes);
+      const split = splitForStandby(session, this.#extended.names, analysis, sql);
+      if (split !== undefined) return this.#runPart(split, bytes);
     }
-    return this.#run(sql, facts, said ?? sql, at, end, bytes);
+    return this.#run(sql, analysis, originalSql ?? sql, at, end, bytes);
   }
 
   /**
    * Whether the session is idle, outside a transaction, and has no cache that must see the reset.
    */
-  #isQuietForReset(): boolean {
+  #isIdleForReset(): boolean {
     const { cache, router } = this.#session;
-    router.questions.deciding(); // the last statement's lookups count as open until this call
-    return cache === undefined && this.#extended.plain.isQuiet;
+    router.lookups.beforeDecision(); // the last statement's lookups count as open until this call
+    return cache === undefined && this.#extended.stateless.isIdle;
   }
 
-  #hasNothingToReset({ statement }: StatementFacts): boolean {
+  #hasNothingToReset({ statement }: StatementAnalysis): boolean {
     const { ports, router } = this.#session;
     const { statements } = this.#extended.names;
     const hasNames = statements.hasNamed || router.session.tracedTables.size > 0;
-    return !(discardsAll(statement) && hasNames) && ports.leases?.isAsAtLogin === true;
+    return !(discardsAll(statement) && hasNames) && ports.leases?.isInLoginState === true;
   }
 
   /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
-  #reset(sql: string, facts: StatementFacts, bytes: Uint8Array, at: number, end: number): boolean {
-    const { ports, replies, router } = this.#session;
-    this.#repeatedReset ??= new RepeatedReset(this.#session);
-    const answer = this.#repeatedReset.answerTo(sql);
+  #reset(
+    sql: string,
+    analysis: StatementAnalysis,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): boolean {
+    const { ports, responses, router } = this.#session;
+    this.#resetCache ??= new ResetCache(this.#session);
+    const response = this.#resetCache.responseTo(sql);
     // Backpressure works only on responses from a server.
-    if (answer === undefined || replies.clientFull || !this.#hasNothingToReset(facts)) {
-      const isSent = this.#run(sql, facts, sql, at, end, bytes);
-      if (isSent && answer === undefined && !replies.empty) this.#repeatedReset.listen(sql);
+    if (response === undefined || responses.clientFull || !this.#hasNothingToReset(analysis)) {
+      const isSent = this.#run(sql, analysis, sql, at, end, bytes);
+      if (isSent && response === undefined && !responses.empty) this.#resetCache.capture(sql);
       return isSent;
     }
-    this.#extended.names.querySent(facts, false);
-    router.noteSettingsFollow();
-    if (!facts.multiStatement || /sequences/i.test(sql)) ports.leases?.forgetLastNumbers?.();
-    ports.notes.statement(sql);
-    replies.toClient(answer);
-    if (end === bytes.length) this.#extended.plain.noteSteady();
+    this.#extended.names.querySent(analysis, false);
+    router.onSettingsReplayable();
+    if (!analysis.multiStatement || /sequences/i.test(sql)) ports.leases?.discardSequenceValues?.();
+    ports.recorder.statement(sql);
+    responses.toClient(response);
+    if (end === bytes.length) this.#extended.stateless.markSteady();
     return true;
   }
 
   /** Treats Django's set_config() call for the time zone as a SET. */
-  #factsOf(sql: string): StatementFacts {
+  #analyse(sql: string): StatementAnalysis {
     const { router } = this.#session;
-    const facts = router.facts(sql);
-    const equal = facts.setsHere === "session" ? withEqualSet(sql) : undefined;
-    return equal === undefined ? facts : router.facts(equal);
+    const analysis = router.analysis(sql);
+    const equivalent = analysis.nodeSettingScope === "session" ? withEquivalentSet(sql) : undefined;
+    return equivalent === undefined ? analysis : router.analysis(equivalent);
   }
 
   /** Sends the next part of a query string. The client's message in the chunk `bytes` waits until the last one is sent. */
-  #runPart(cut: CutQuery, bytes: Uint8Array): boolean {
+  #runPart(split: SplitQuery, bytes: Uint8Array): boolean {
     const session = this.#session;
-    if (!session.replies.empty) return session.waitDrained();
-    this.#cut = cut;
-    const { text: sql, sent } = cut;
+    if (!session.responses.empty) return session.waitDrained();
+    this.#split = split;
+    const { text: sql, sent } = split;
     const message = queryMessage(sql);
-    const facts = session.router.facts(sql);
+    const analysis = session.router.analysis(sql);
     const isHandled = session.out.from(message, bytes, () =>
-      this.#run(sql, facts, cut.sql, 0, message.length, message),
+      this.#run(sql, analysis, split.sql, 0, message.length, message),
     );
     // A part that pgpool has refused itself ends the query string.
-    if (!isHandled || (cut.sent > sent && !cut.isSent)) return false;
-    this.#cut = undefined;
+    if (!isHandled || (split.sent > sent && !split.isSent)) return false;
+    this.#split = undefined;
     return true;
   }
 
   /** An error has ended the waiting Query. */
-  forgetParts(): void {
-    this.#cut = undefined;
+  clearParts(): void {
+    this.#split = undefined;
   }
 
   /** Handles a Query whose end has not arrived yet. */
-  begun(bytes: Uint8Array, at: number, end: number): boolean {
-    const beginning = this.#session.router.beginningIn(bytes, at + 5, end);
-    const facts = this.#session.analyseStreamed(beginning);
-    return this.#run(beginning, facts, beginning, at, end, undefined);
+  streamedQuery(bytes: Uint8Array, at: number, end: number): boolean {
+    const prefix = this.#session.router.decodePrefix(bytes, at + 5, end);
+    const analysis = this.#session.analyseStreamed(prefix);
+    return this.#run(prefix, analysis, prefix, at, end, undefined);
   }
 
   /** `bytes` is the received chunk; undefined for a streamed query, which is not fully parsed. */
   #run(
     sql: string,
-    facts: StatementFacts,
-    said: string,
+    analysis: StatementAnalysis,
+    originalSql: string,
     at: number,
     end: number,
     bytes: Uint8Array | undefined,
   ): boolean {
-    const isWhole = bytes !== undefined;
+    const isComplete = bytes !== undefined;
     const session = this.#session;
-    const { cache, nodes, ports, replies, router, segment, transaction } = session;
-    const { names, places, placement, questions } = this.#extended;
-    if (facts.readsLastNumber && ports.leases?.willReadLastNumber() === "wait")
+    const { cache, nodes, ports, responses, router, segment, transaction } = session;
+    const { names, locations, placement, internalQueries } = this.#extended;
+    if (analysis.readsCurrval && ports.leases?.beforeCurrval() === "wait")
       return session.waitDrained();
-    const joined = segment.beforeQuery(facts);
+    const joined = segment.beforeQuery(analysis);
     if (joined === "wait") return session.waitDrained();
-    const isQuiet = cache?.keepsResults === true && this.#kept?.isQuietFor(facts) === true;
-    const route = isQuiet
-      ? router.plain.decide(facts, sql, "simple")
-      : router.decide(facts, sql, "simple");
+    const isIdle = cache?.cachesResults === true && this.#cached?.isIdleRead(analysis) === true;
+    const route = isIdle
+      ? router.stateless.decide(analysis, sql, "simple")
+      : router.decide(analysis, sql, "simple");
     if (route.kind === "ask") {
-      return questions.first(route, "simple", takesSnapshot(facts, "Execute"));
+      return internalQueries.resolveRoute(route, "simple", takesSnapshot(analysis, "Execute"));
     }
-    if (route.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
+    if (route.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {
       // The segment ends before the Query, even one handled internally.
       if (joined !== undefined) segment.close(true);
-      if (!replies.empty) return session.waitDrained();
-      return this.#answerOwn(route.kind === "proxy" ? route.why : undefined, sql, facts);
+      if (!responses.empty) return session.waitDrained();
+      return this.#respondInternally(route.kind === "proxy" ? route.why : undefined, sql, analysis);
     }
-    let { why } = route;
-    let links = session.nodeTransactions.withFormerReaders(facts, why, nodes.linksOf(route.nodes));
+    let { why: reason } = route;
+    let links = session.nodeTransactions.withFormerReaders(
+      analysis,
+      reason,
+      nodes.linksOf(route.nodes),
+    );
     if (joined !== undefined && !links.includes(joined)) {
-      links = joined.alone;
-      why = "segment";
+      links = joined.asList;
+      reason = "segment";
     }
     // Without a snapshot on a standby, the reads of a query string see its writes.
-    if (this.#cut && router.snapshotNode === undefined && !links.includes(session.primaryLink)) {
-      links = nodes.write;
-      why = "multi_statement";
+    if (this.#split && router.snapshotNode === undefined && !links.includes(session.primaryLink)) {
+      links = nodes.primaryOnly;
+      reason = "multi_statement";
     }
-    const holders = placement.holdersFor(facts, "simple");
+    const holders = placement.holdersFor(analysis, "simple");
     if (holders === "wait") return session.waitDrained();
     links = holders ?? links;
-    if (placement.lacksTransaction(links, why)) {
+    if (placement.lacksTransaction(links, reason)) {
       if (transaction.snapshotNode === links[0]?.id)
         transaction.snapshotNode = session.primaryLink.id;
-      links = nodes.write;
-      why = "not_begun";
+      links = nodes.primaryOnly;
+      reason = "not_begun";
     }
     if (joined !== undefined && !links.includes(joined) && transaction.status !== "I") {
       // Without a Sync the primary does not report that this transaction has begun.
       segment.close(true);
       return session.waitDrained();
     }
-    if (this.#kept && cache?.keepsResults && joined === undefined && this.#cut === undefined) {
-      const isAlone = isQuiet && said === sql && at === 0 && end === bytes?.length;
-      const found = this.#kept.query(cache, facts, sql, links, isAlone ? bytes : undefined);
+    if (this.#cached && cache?.cachesResults && joined === undefined && this.#split === undefined) {
+      const isAlone = isIdle && originalSql === sql && at === 0 && end === bytes?.length;
+      const found = this.#cached.query(cache, analysis, sql, links, isAlone ? bytes : undefined);
       if (found !== "pass") return found === "answered";
     }
-    if (cache?.mayGo(facts) === false) return false;
-    if (session.nodeTransactions.commitsTooEarly(facts)) return session.waitDrained();
-    const changed = places.changedFor(facts);
+    if (cache?.maySend(analysis) === false) return false;
+    if (session.nodeTransactions.commitsTooEarly(analysis)) return session.waitDrained();
+    const changed = locations.changedFor(analysis);
     if (changed !== undefined) {
-      if (!replies.empty) return session.waitDrained();
-      places.takeBack(changed);
-      this.refuse(columnsChanged);
+      if (!responses.empty) return session.waitDrained();
+      locations.closeChanged(changed);
+      this.reject(columnsChanged);
       return true;
     }
-    if (!places.prepareUsed(facts, sql, "simple", links)) return session.waitDrained();
+    if (!locations.prepareUsed(analysis, sql, "simple", links)) return session.waitDrained();
     const main = nodes.mainOf(links);
-    beginLate(session, facts, links, bytes, at);
-    if (isWhole && !replies.empty) noteWhole(session, facts, links);
-    const need = isWhole ? needOf(facts, sql) : undefined;
+    deferBegin(session, analysis, links, bytes, at);
+    if (isComplete && !responses.empty) onCompleteStatement(session, analysis, links);
+    const need = isComplete ? needOf(analysis, sql) : undefined;
     if (!nodes.mayFollow(links, main, need)) return session.waitDrained();
-    const targets = session.nodeTransactions.targetsOf(facts, links, main);
-    if (session.nodeTransactions.showReads(facts, targets, "simple")) return session.waitDrained();
-    places.reserveNames();
-    places.reserveOwnNames(facts, targets);
-    const joinsWork = joined !== undefined && segment.staysOnPrimary && begins(facts);
-    pipelineBehind(session, facts, targets, isWhole && bytes.length > end && joined === undefined);
-    if (facts.savepointsWithin === "some" && main === session.primaryLink)
-      session.nodeTransactions.leaveSavepointsToPrimary(facts, names.portals.hasNamed);
-    if (joined !== undefined) segment.querySent(targets, facts);
-    if (facts.endsWithin && !facts.onlySettings) session.nodeTransactions.endByText(facts);
-    session.nodeTransactions.noteSent(facts);
-    this.#extended.querySent(facts);
-    router.noteSent(facts);
+    const targets = session.nodeTransactions.targetsOf(analysis, links, main);
+    if (session.nodeTransactions.propagateReads(analysis, targets, "simple"))
+      return session.waitDrained();
+    locations.reserveNames();
+    locations.reserveInternalNames(analysis, targets);
+    const joinsWork = joined !== undefined && segment.staysOnPrimary && beginsTransaction(analysis);
+    pipelineAfter(
+      session,
+      analysis,
+      targets,
+      isComplete && bytes.length > end && joined === undefined,
+    );
+    if (analysis.savepointsWithin === "some" && main === session.primaryLink)
+      session.nodeTransactions.leaveSavepointsToPrimary(analysis, names.portals.hasNamed);
+    if (joined !== undefined) segment.querySent(targets, analysis);
+    if (analysis.containsTransactionEnd && !analysis.onlySettings)
+      session.nodeTransactions.endByMultiStatement(analysis);
+    session.nodeTransactions.onSent(analysis);
+    this.#extended.querySent(analysis);
+    router.onSent(analysis);
     // Never retry on another server, where the PID is a different process.
-    if (facts.signalledPid !== undefined) session.unanswered.spoil();
-    cache?.sent(facts, nodes.begun(targets));
-    if ((this.#cut?.sent ?? 0) === 0) ports.notes.statement(said);
-    if (isWhole && facts.reason === "unparsable") ports.notes.unparsable(sql);
-    nodes.note(targets, (link) => ports.notes.sent(link, "", sql, facts, why));
-    const due = replies.expect("Query", main, targets, facts);
-    due.joinsWork = joinsWork;
-    due.part = this.#cut?.takePart();
-    cache?.listen();
-    cache?.follow(due);
+    if (analysis.signalledPid !== undefined) session.retryBuffer.invalidate();
+    cache?.onSent(analysis, nodes.begun(targets));
+    if ((this.#split?.sent ?? 0) === 0) ports.recorder.statement(originalSql);
+    if (isComplete && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
+    nodes.whenSent(targets, (link) => ports.recorder.sent(link, "", sql, analysis, reason));
+    const pending = responses.expect("Query", main, targets, analysis);
+    pending.joinsWork = joinsWork;
+    pending.part = this.#split?.takePart();
+    cache?.startRecording();
+    cache?.track(pending);
     this.#send(targets, main, route.otherNodesSql, at, end);
-    restoreBehind(session, names.statements.settingRunBy(facts), targets, "query");
-    session.copyIn.expect(due, facts, targets);
-    if (isWhole && !session.copyIn.mayRead) cache?.askPosition(targets, end);
-    if (forgets(facts)) nodes.holdNext();
+    restoreParameters(session, names.statements.settingRunBy(analysis), targets, "query");
+    session.copyIn.expect(pending, analysis, targets);
+    if (isComplete && !session.copyIn.mayRead) cache?.queryWalPosition(targets, end);
+    if (mayDropNames(analysis)) nodes.blockNext();
     session.nodeTransactions.requestSent();
     return true;
   }
@@ -253,76 +278,82 @@ export class SimpleQueries {
   ): void {
     const { out } = this.#session;
     if (otherNodesSql === undefined) {
-      out.passAll(targets, at, end);
+      out.forwardAll(targets, at, end);
       return;
     }
     const other = queryMessage(otherNodesSql);
     for (const link of targets) {
-      if (link === main) out.pass(link, at, end);
+      if (link === main) out.forward(link, at, end);
       else out.send(link, other);
     }
   }
 
   functionCall(at: number, end: number): boolean {
     const session = this.#session;
-    const { nodes, cache, ports, primaryLink, replies, router } = session;
-    const link = replies.links[router.placeOfCall(primaryLink.id)] ?? primaryLink;
+    const { nodes, cache, ports, primaryLink, responses, router } = session;
+    const link = responses.links[router.nodeForFunctionCall(primaryLink.id)] ?? primaryLink;
     if (!nodes.mayFollow([link], link)) return session.waitDrained();
-    if (cache?.mayGo(undefined) === false) return false;
-    cache?.sentUnknown();
+    if (cache?.maySend(undefined) === false) return false;
+    cache?.onFunctionCall();
     ports.leases?.ranUnknown(link.id);
-    replies.expect("FunctionCall", link, [], undefined);
-    session.out.pass(link, at, end);
+    responses.expect("FunctionCall", link, [], undefined);
+    session.out.forward(link, at, end);
     return true;
   }
 
   // ---------------------------------------------------------------- internal responses
 
   /** Handles a multi-statement query that contains internal commands. `bytes` is its chunk. */
-  #answerParts(parts: readonly TextPart[], sql: string, bytes: Uint8Array): boolean {
+  #respondToParts(parts: readonly QueryStringPart[], sql: string, bytes: Uint8Array): boolean {
     const session = this.#session;
-    if (session.segment.isOpen && parts.every(({ isOwn }) => isOwn)) {
+    if (session.segment.isOpen && parts.every(({ isInternal }) => isInternal)) {
       session.segment.close(true);
       return session.waitDrained();
     }
-    const answer = this.#extended.own.replyToParts(parts);
-    if (typeof answer === "string") return this.#queryInstead(queryMessage(answer), sql, bytes);
-    if (isQuestion(answer)) return this.#extended.questions.first(answer, "simple", false);
-    this.#extended.querySent(session.router.facts(sql));
-    session.ports.notes.statement(sql);
-    return this.#conclude(answer);
+    const response = this.#extended.internal.respondToParts(parts);
+    if (typeof response === "string") return this.#runRewritten(queryMessage(response), sql, bytes);
+    if (needsLookup(response))
+      return this.#extended.internalQueries.resolveRoute(response, "simple", false);
+    this.#extended.querySent(session.router.analysis(sql));
+    session.ports.recorder.statement(sql);
+    return this.#respond(response);
   }
 
-  #answerOwn(why: ProxyReason | undefined, sql: string, facts: StatementFacts): boolean {
-    this.#extended.querySent(facts);
-    const answer = this.#extended.own.reply(why, sql, facts);
-    if (isQuestion(answer)) return this.#extended.questions.first(answer, "simple", false);
-    return this.#conclude(answer);
+  #respondInternally(
+    reason: ProxyReason | undefined,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): boolean {
+    this.#extended.querySent(analysis);
+    const response = this.#extended.internal.respond(reason, sql, analysis);
+    if (needsLookup(response))
+      return this.#extended.internalQueries.resolveRoute(response, "simple", false);
+    return this.#respond(response);
   }
 
-  #conclude(answer: Uint8Array): true {
-    const { replies } = this.#session;
-    replies.toClient(answer);
-    replies.ready();
+  #respond(response: Uint8Array): true {
+    const { responses } = this.#session;
+    responses.toClient(response);
+    responses.sendReady();
     return true;
   }
 
   /** Runs `message` in place of the client's query, received in `bytes`. */
-  #queryInstead(message: Uint8Array, said: string, bytes: Uint8Array): boolean {
+  #runRewritten(message: Uint8Array, originalSql: string, bytes: Uint8Array): boolean {
     return this.#session.out.from(message, bytes, () =>
-      this.query(message, 0, message.length, said),
+      this.query(message, 0, message.length, originalSql),
     );
   }
 
   /** Fails a Query with an error generated by pgpool. */
-  refuse(error: Uint8Array): void {
-    const { replies, segment, transaction, nodeTransactions, primaryLink } = this.#session;
-    replies.toClient(error);
+  reject(error: Uint8Array): void {
+    const { responses, segment, transaction, nodeTransactions, primaryLink } = this.#session;
+    responses.toClient(error);
     // No ReadyForQuery has shown a transaction that has begun in the segment.
     const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
-    if (segment.isOpen) segment.abandon(); // the Query would have ended the segment
+    if (segment.isOpen) segment.abort(); // the Query would have ended the segment
     if (transaction.isOpen && !primaryLink.lost) nodeTransactions.failEverywhere("elsewhere");
     if (isBegun && !primaryLink.lost) primaryLink.status = FAILED;
-    replies.ready();
+    responses.sendReady();
   }
 }

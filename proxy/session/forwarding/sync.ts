@@ -14,8 +14,8 @@ export function observe(
 }
 
 /** Whether a no-op Sync would have to wait for a new primary or a pooled connection. */
-function wouldWait({ ports, primaryLink, replies, transaction }: SessionContext): boolean {
-  if (!replies.empty || transaction.isOpen) return false;
+function wouldWait({ ports, primaryLink, responses, transaction }: SessionContext): boolean {
+  if (!responses.empty || transaction.isOpen) return false;
   return primaryLink.lost || ports.leases?.isFree(primaryLink.id) === true;
 }
 
@@ -26,32 +26,36 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   // When pgpool itself has sent the error, no node needs a Sync.
   if (open.length === 0 && (segment.discarding || wouldWait(session))) {
     segment.discarding = false;
-    session.replies.ready();
+    session.responses.sendReady();
     return true;
   }
   segment.discarding = false;
   const duringCopy = session.copyIn.mayRead;
   if (duringCopy && session.copyIn.reading) {
     observe(session, session.copyIn.links, "Sync");
-    session.out.passAll(session.copyIn.links, at, end);
+    session.out.forwardAll(session.copyIn.links, at, end);
     return true;
   }
-  const links = duringCopy ? session.copyIn.links : open.length === 0 ? session.nodes.write : open;
+  const links = duringCopy
+    ? session.copyIn.links
+    : open.length === 0
+      ? session.nodes.primaryOnly
+      : open;
   const main = session.nodes.mainOf(links);
   const endsSegment = open.length > 0 && !duringCopy;
-  const mayGo = endsSegment
+  const maySend = endsSegment
     ? session.nodes.maySync(links, main) || (links.length > 1 && segment.dependsOnPrimaryAlone)
     : session.nodes.mayFollow(links, main, "nothing");
-  if (!mayGo) return session.waitDrained();
-  if (endsSegment) session.nodes.unbegun?.sync(links);
-  session.nodes.unbegun?.noteSync();
+  if (!maySend) return session.waitDrained();
+  if (endsSegment) session.nodes.deferred?.sync(links);
+  session.nodes.deferred?.onSync();
   observe(session, links, "Sync");
-  const due = session.replies.expect("Sync", main, links, undefined);
-  session.cache?.follow(due);
-  if (duringCopy) due.isRead = "maybe";
-  session.out.passAll(links, at, end);
-  if (!duringCopy) session.cache?.askPosition(links, end);
-  if (segment.endsTransaction) session.nodes.holdNext();
+  const pending = session.responses.expect("Sync", main, links, undefined);
+  session.cache?.track(pending);
+  if (duringCopy) pending.isRead = "maybe";
+  session.out.forwardAll(links, at, end);
+  if (!duringCopy) session.cache?.queryWalPosition(links, end);
+  if (segment.endsTransaction) session.nodes.blockNext();
   if (duringCopy) return true;
   segment.ended(links);
   session.nodeTransactions.requestSent();
@@ -59,6 +63,6 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
 }
 
 export function flush({ segment, nodes, out }: SessionContext, at: number, end: number): boolean {
-  out.passAll(segment.isOpen ? segment.links : nodes.write, at, end);
+  out.forwardAll(segment.isOpen ? segment.links : nodes.primaryOnly, at, end);
   return true;
 }

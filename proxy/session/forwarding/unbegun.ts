@@ -4,67 +4,62 @@
  * needs the node.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { isForSession } from "../../routing/session_routing.ts";
+import { setsSessionScope } from "../../routing/session_routing.ts";
 import {
   type ByteSink,
-  type DueResponse,
   endsRequest,
   FAILED,
-  FAILING,
+  FORCED_ABORT,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
+  type PendingResponse,
   type ResponseKind,
 } from "../protocol/due_response.ts";
-import { begins } from "../protocol/effects.ts";
+import { beginsTransaction } from "../protocol/effects.ts";
 import { readyWith, rolledBack, transactionFailed } from "../protocol/messages.ts";
 import { flushMessage, runMessagesOf, syncMessage } from "../protocol/own_messages.ts";
 import { endOfFrame } from "../protocol/server_frames.ts";
-import { endsPlainly } from "../protocol/transaction_ends.ts";
-import { factsOf } from "./due_statements.ts";
-import {
-  acceptanceOf,
-  completionOfBegin,
-  EmulatedServer,
-  type EmulationOptions,
-} from "./emulated_server.ts";
+import { endsWithoutChain } from "../protocol/transaction_ends.ts";
+import { analysisOfPending } from "./due_statements.ts";
+import { ackOf, beginComplete, EmulatedServer, type EmulationOptions } from "./emulated_server.ts";
 
 /** In bytes. Beyond this, a connection is acquired. */
-const KEPT_MAX = 8 * 1024;
+const BUFFER_SIZE_MAX = 8 * 1024;
 
 /** Marks the server's responses to replayed messages. */
-export class Joining {
+export class BeginReplay {
   /** The messages for the server. */
   readonly bytes: Uint8Array;
   /** The status of the transaction as the client knows it. */
   readonly status: number;
   /** The last status that the server must report. A COMMIT may have followed in an open segment. */
-  readonly told: number;
+  readonly reportedStatus: number;
   /** The status after the last message. */
-  readonly reached: number;
+  readonly finalStatus: number;
   /** Whether the server has not received the end of the segment. After an error it skips what follows. */
   readonly isOpen: boolean;
   /** The last response of the replay. */
-  last: DueResponse | undefined;
+  last: PendingResponse | undefined;
 
-  constructor(unbegun: Unbegun, status: number, bytes: Uint8Array, isOpen: boolean) {
+  constructor(deferred: DeferredBegin, status: number, bytes: Uint8Array, isOpen: boolean) {
     this.bytes = bytes;
     this.status = status;
-    this.told = unbegun.told ?? status;
-    this.reached = unbegun.status;
+    this.reportedStatus = deferred.reportedStatus ?? status;
+    this.finalStatus = deferred.status;
     this.isOpen = isOpen;
   }
 }
 
-export class Unbegun extends EmulatedServer {
-  readonly isUnbegun = true;
+export class DeferredBegin extends EmulatedServer {
+  readonly isDeferred = true;
   /** The real server's sink. */
   readonly server: ByteSink;
   /** The messages for the server. */
-  readonly #kept: Uint8Array[] = [];
+  readonly #buffered: Uint8Array[] = [];
   #size = 0;
   /** The number of statements that were executed here. */
   #executed = 0;
@@ -75,9 +70,9 @@ export class Unbegun extends EmulatedServer {
   /** The transaction status as the client knows it, even before a Sync reports it. */
   status = IDLE;
   /** The last status that the server will report during replay, if any. */
-  told: number | undefined;
+  reportedStatus: number | undefined;
   /** Record the buffered messages when they are actually sent. */
-  readonly notes: ((link: NodeLink) => void)[] = [];
+  readonly sendCallbacks: ((link: NodeLink) => void)[] = [];
 
   constructor(options: EmulationOptions) {
     super(options);
@@ -86,25 +81,25 @@ export class Unbegun extends EmulatedServer {
 
   override send(bytes: Uint8Array): boolean {
     if (bytes[0] === FRONTEND.Flush && bytes.length === flushMessage.length) return true;
-    this.#kept.push(Buffer.from(bytes));
+    this.#buffered.push(Buffer.from(bytes));
     this.#size += bytes.length;
     return super.send(bytes);
   }
 
   /** Buffers a BEGIN that the fast path has already acknowledged. */
-  noteOpened(request: Uint8Array): void {
-    this.#kept.push(request);
+  onFastPathBegin(request: Uint8Array): void {
+    this.#buffered.push(request);
     this.#size += request.length;
     this.#executed++;
-    this.status = this.told = IN_TRANSACTION;
+    this.status = this.reportedStatus = IN_TRANSACTION;
   }
 
   /** Handles a Sync that needs no response from this node. It is replayed only after an error. */
   sync(): void {
     this.#mainSkips = false;
     if (this.status !== FAILED) return;
-    this.#kept.push(syncMessage);
-    this.told = FAILED;
+    this.#buffered.push(syncMessage);
+    this.reportedStatus = FAILED;
   }
 
   /** Also pauses the real connection, which may take over at any time. */
@@ -122,18 +117,18 @@ export class Unbegun extends EmulatedServer {
    * Whether the statement needs no server. The client sees the response from `main`. Session-level
    * settings need one, or they would be lost with the buffer.
    */
-  canAnswer(facts: StatementFacts, main: NodeLink): boolean {
-    const isAlone = main === this.link;
+  canEmulate(analysis: StatementAnalysis, main: NodeLink): boolean {
+    const isMain = main === this.link;
     // If `main` is a real server, this node only mirrors it, even while the BEGIN is pending.
-    const isOpen = this.status !== IDLE || main.sink.isUnbegun !== true;
-    if (facts.multiStatement || isForSession(facts)) return false;
-    if (isOpen && endsPlainly(facts)) return true;
-    if (this.#size > KEPT_MAX) return false;
-    return begins(facts) ? !isOpen || !isAlone : isOpen && !isAlone;
+    const isOpen = this.status !== IDLE || main.sink.isDeferred !== true;
+    if (analysis.multiStatement || setsSessionScope(analysis)) return false;
+    if (isOpen && endsWithoutChain(analysis)) return true;
+    if (this.#size > BUFFER_SIZE_MAX) return false;
+    return beginsTransaction(analysis) ? !isOpen || !isMain : isOpen && !isMain;
   }
 
   /** Whether one BEGIN has been executed here, and nothing else has been executed or has failed. */
-  get isOpened(): boolean {
+  get hasOnlyBegin(): boolean {
     return this.status === IN_TRANSACTION && this.#executed === 1;
   }
 
@@ -141,64 +136,64 @@ export class Unbegun extends EmulatedServer {
    * The messages to replay and their response kinds. `isFollowed` avoids any ReadyForQuery, so that
    * a failed BEGIN skips the next statement instead of running it outside a transaction.
    */
-  kept(isFollowed: boolean): { bytes: Uint8Array; kinds: readonly ResponseKind[] } {
-    const received = messagesIn(Buffer.concat(this.#kept));
+  buffered(isFollowed: boolean): { bytes: Uint8Array; kinds: readonly ResponseKind[] } {
+    const received = messagesIn(Buffer.concat(this.#buffered));
     const messages = isFollowed ? received.flatMap(withoutReady) : received;
     const kinds = messages.flatMap((message) => kindOf.get(message[0]) ?? []);
     return { bytes: Buffer.concat(messages), kinds };
   }
 
-  protected answerTo(due: DueResponse): Uint8Array | undefined {
-    const { main = this.link } = due;
+  protected responseTo(pending: PendingResponse): Uint8Array | undefined {
+    const { main = this.link } = pending;
     // Wait for the main node's result.
-    if (main !== this.link && isIn(main.queue, due)) return undefined;
+    if (main !== this.link && isIn(main.queue, pending)) return undefined;
     // A real server would not know that the main node is skipping messages after an error.
-    if (due.outcome === "skipped") this.#mainSkips = true;
+    if (pending.outcome === "skipped") this.#mainSkips = true;
     const follows = main !== this.link && !this.#mainSkips;
     const wasOpen = this.status !== IDLE;
     // A server outside of the transaction accepts the BEGIN that the main node's failed one refuses.
     const isOutside = this.#hasEndedAlone && !main.lost;
-    const answer = this.#answer(due, follows && due.failed && !isOutside);
+    const response = this.#respond(pending, follows && pending.failed && !isOutside);
     if (wasOpen || this.status !== IDLE)
       this.#hasEndedAlone = this.#mainSkips && this.status === IDLE;
-    if (!endsRequest(due)) return answer;
+    if (!endsRequest(pending)) return response;
     // If only the main node failed, a buffered message aborts the transaction here. A lost main
     // node may have failed the BEGIN itself, so its status applies immediately.
     if (follows && (main.status !== FAILED || main.lost)) this.status = main.status;
     this.#mainSkips = false;
-    this.told = this.status;
-    return Buffer.concat([answer, readyWith(this.status)]);
+    this.reportedStatus = this.status;
+    return Buffer.concat([response, readyWith(this.status)]);
   }
 
   /** The response without ReadyForQuery. */
-  #answer(due: DueResponse, fails: boolean): Uint8Array {
-    if (fails || due.subject === FAILING) {
-      if (due.kind === "Sync" && !fails) return nothing;
+  #respond(pending: PendingResponse, fails: boolean): Uint8Array {
+    if (fails || pending.subject === FORCED_ABORT) {
+      if (pending.kind === "Sync" && !fails) return empty;
       if (this.status === IN_TRANSACTION) this.status = FAILED;
       return transactionFailed;
     }
-    switch (due.kind) {
+    switch (pending.kind) {
       case "Query":
       case "FunctionCall":
       case "Execute":
-        return this.#execute(factsOf(due));
+        return this.#execute(analysisOfPending(pending));
       case "Sync":
-        return nothing;
+        return empty;
       default:
-        return acceptanceOf(due);
+        return ackOf(pending);
     }
   }
 
-  #execute(facts: StatementFacts | undefined): Uint8Array {
+  #execute(analysis: StatementAnalysis | undefined): Uint8Array {
     this.#executed++;
-    if (facts?.statement.kind !== "transaction") return done;
-    const { control } = facts.statement;
+    if (analysis?.statement.kind !== "transaction") return done;
+    const { control } = analysis.statement;
     const hasFailed = this.status === FAILED;
     if (control.kind === "begin") {
       this.status = IN_TRANSACTION;
-      return completionOfBegin(facts);
+      return beginComplete(analysis);
     }
-    if (!endsPlainly(facts)) {
+    if (!endsWithoutChain(analysis)) {
       if (hasFailed) this.status = IN_TRANSACTION; // ROLLBACK TO, or the end of it with AND CHAIN
       return done;
     }
@@ -209,7 +204,7 @@ export class Unbegun extends EmulatedServer {
 
 const zeros = (count: number) => new Uint8Array(count);
 const runUnnamed = runMessagesOf("");
-const nothing = new Uint8Array(0);
+const empty = new Uint8Array(0);
 /** The command tag is never read. */
 const done = commandComplete("SET");
 const committed = commandComplete("COMMIT");
@@ -234,8 +229,8 @@ function withoutReady(message: Uint8Array): readonly Uint8Array[] {
   return [parse, ...runUnnamed];
 }
 
-function isIn(queue: NodeLink["queue"], due: DueResponse): boolean {
-  for (let i = 0; i < queue.size; i++) if (queue.at(i) === due) return true;
+function isIn(queue: NodeLink["queue"], pending: PendingResponse): boolean {
+  for (let i = 0; i < queue.size; i++) if (queue.at(i) === pending) return true;
   return false;
 }
 

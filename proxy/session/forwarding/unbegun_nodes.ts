@@ -5,44 +5,49 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { type DueResponse, IDLE, IN_TRANSACTION, type NodeLink } from "../protocol/due_response.ts";
-import { begins, isSavepoint } from "../protocol/effects.ts";
+import {
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  type PendingResponse,
+} from "../protocol/due_response.ts";
+import { beginsTransaction, isSavepoint } from "../protocol/effects.ts";
 import { flushMessage } from "../protocol/own_messages.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
-import { endsPlainly } from "../protocol/transaction_ends.ts";
+import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { CancelledBegin } from "./cancelled_begin.ts";
-import type { Need } from "./emulated_server.ts";
+import type { ServerNeed } from "./emulated_server.ts";
 import type { Outbound } from "./outbound.ts";
 import { Pipeline } from "./pipeline.ts";
-import type { Replies } from "./replies.ts";
-import { Joining, Unbegun } from "./unbegun.ts";
-import { opensPipelineOfPrimary } from "./waiting_begin.ts";
+import type { Responses } from "./replies.ts";
+import { BeginReplay, DeferredBegin } from "./unbegun.ts";
+import { startsPrimaryPipeline } from "./waiting_begin.ts";
 
-interface Session {
+interface SessionDeps {
   readonly ports: Ports;
-  readonly nodes: { unbegun: UnbegunNodes | undefined; holdNext(what: "all"): void };
+  readonly nodes: { deferred: DeferredBegins | undefined; blockNext(what: "all"): void };
   readonly transaction: ClientTransaction;
   readonly primaryLink: NodeLink;
-  readonly replies: Replies;
+  readonly responses: Responses;
   readonly out: Outbound;
   readonly cache: { readonly mustSeeReads: boolean } | undefined;
   readonly router: SessionRouter;
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;
   /** Whether the fast path has acknowledged a BEGIN and nothing has followed. */
-  readonly hasRelayedOnlyBegin: boolean;
+  readonly hasOnlyFastPathBegin: boolean;
   /** Calls `DeferredBegins.nodesChanged`, unless a client message is waiting. */
-  beginIsDue(): void;
-  nodeLost(link: NodeLink, why: string): void;
+  onBeginTimeout(): void;
+  nodeLost(link: NodeLink, reason: string): void;
 }
 
 interface Leases {
-  hold(links: readonly NodeLink[]): boolean;
-  isWithout(node: NodeId): boolean;
-  heardInstead(node: NodeId, bytes: Uint8Array): void;
+  acquire(links: readonly NodeLink[]): boolean;
+  canDeferBegin(node: NodeId): boolean;
+  deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
 }
 
 interface Ports {
@@ -52,13 +57,13 @@ interface Ports {
 }
 
 /** now() is the server's transaction start time, so a BEGIN is deferred for only this long. */
-const BEGINS_AFTER_MS = 10;
+const BEGIN_TIMEOUT_MS = 10;
 
 const QUERY_CANCELED = "57014";
 const NOT_BEGUN = "it could not begin the transaction";
 
 /** Whether no internal message before this statement would end the deferred BEGIN's segment. */
-function mayFollowBegin(need: Need): boolean {
+function mayFollowBegin(need: ServerNeed): boolean {
   if (typeof need !== "object" || need.multiStatement) return false;
   const { kind } = need.statement;
   return (
@@ -67,43 +72,48 @@ function mayFollowBegin(need: Need): boolean {
 }
 
 /** Must be called before a statement is sent, as it may begin a transaction. Its message is at `at`. */
-export function beginLate(
-  session: Session,
-  facts: StatementFacts,
+export function deferBegin(
+  session: SessionDeps,
+  analysis: StatementAnalysis,
   links: readonly NodeLink[],
   bytes: Uint8Array | undefined,
   at: number,
 ): void {
-  const { ports, primaryLink, replies, router, segment, transaction } = session;
-  if (links.length === 1 || !begins(facts) || facts.multiStatement || ports.leases === undefined)
+  const { ports, primaryLink, responses, router, segment, transaction } = session;
+  if (
+    links.length === 1 ||
+    !beginsTransaction(analysis) ||
+    analysis.multiStatement ||
+    ports.leases === undefined
+  )
     return;
-  if (!replies.empty || segment.isOpen || transaction.isOpen) return;
+  if (!responses.empty || segment.isOpen || transaction.isOpen) return;
   // A deferred BEGIN limits pipelining, so send it now if the primary is needed next and has a free
   // connection.
-  const isNeeded = bytes !== undefined && opensPipelineOfPrimary(bytes.subarray(at), router);
-  if (isNeeded && !ports.leases.hold(primaryLink.alone)) ports.leases.hold([]);
-  unbegunOf(session).begin(links);
+  const isNeeded = bytes !== undefined && startsPrimaryPipeline(bytes.subarray(at), router);
+  if (isNeeded && !ports.leases.acquire(primaryLink.asList)) ports.leases.acquire([]);
+  deferredBeginsOf(session).begin(links);
 }
 
-export function unbegunOf(session: Session): UnbegunNodes {
-  session.nodes.unbegun ??= new UnbegunNodes(session);
-  return session.nodes.unbegun;
+export function deferredBeginsOf(session: SessionDeps): DeferredBegins {
+  session.nodes.deferred ??= new DeferredBegins(session);
+  return session.nodes.deferred;
 }
 
-export class UnbegunNodes {
-  readonly #session: Session;
-  readonly #nodes = new Map<NodeLink, Unbegun>();
+export class DeferredBegins {
+  readonly #session: SessionDeps;
+  readonly #nodes = new Map<NodeLink, DeferredBegin>();
   /** The statement of the last message sent. */
-  #facts: StatementFacts | undefined;
+  #analysis: StatementAnalysis | undefined;
   /** How many transactions the client has begun. */
   #count = 0;
-  #isWatching = false;
+  #isTimerSet = false;
   /** Whether a Sync was sent since a node has last joined. */
   #isSynced = false;
   /** The error of a cancelled BEGIN, saved for the waiting message. */
   #cancelled: Uint8Array | undefined;
 
-  constructor(session: Session) {
+  constructor(session: SessionDeps) {
     this.#session = session;
   }
 
@@ -113,9 +123,9 @@ export class UnbegunNodes {
   }
 
   /** The sink is replaced if the server is lost. */
-  #of(link: NodeLink): Unbegun | undefined {
-    const unbegun = this.#nodes.get(link);
-    return link.sink === unbegun ? unbegun : undefined;
+  #of(link: NodeLink): DeferredBegin | undefined {
+    const deferred = this.#nodes.get(link);
+    return link.sink === deferred ? deferred : undefined;
   }
 
   /** The links without a deferred BEGIN. */
@@ -129,127 +139,132 @@ export class UnbegunNodes {
   begin(links: readonly NodeLink[]): void {
     const { leases } = this.#session.ports;
     for (const link of links)
-      if (!this.#nodes.has(link) && leases?.isWithout(link.id) === true) this.#add(link);
-    this.noteBegin();
+      if (!this.#nodes.has(link) && leases?.canDeferBegin(link.id) === true) this.#add(link);
+    this.onBegin();
   }
 
-  #add(link: NodeLink): Unbegun {
+  #add(link: NodeLink): DeferredBegin {
     const { ports } = this.#session;
-    const unbegun = new Unbegun({
+    const deferred = new DeferredBegin({
       link,
       deliver: (bytes) => {
-        if (!this.#session.ended) ports.leases?.heardInstead(link.id, bytes);
+        if (!this.#session.ended) ports.leases?.deliverSynthetic(link.id, bytes);
       },
       soon: (task) => ports.soon(task),
     });
-    link.sink = unbegun;
-    this.#nodes.set(link, unbegun);
-    return unbegun;
+    link.sink = deferred;
+    this.#nodes.set(link, deferred);
+    return deferred;
   }
 
   /** Starts the timeout for a deferred BEGIN. */
-  noteBegin(): void {
+  onBegin(): void {
     this.#count++;
-    if (!this.#isWatching) this.#watch();
+    if (!this.#isTimerSet) this.#startTimer();
   }
 
-  #watch(): void {
+  #startTimer(): void {
     const count = this.#count;
-    this.#isWatching = true;
+    this.#isTimerSet = true;
     this.#session.ports.later?.(() => {
-      this.#isWatching = false;
-      if (this.#nodes.size === 0 && !this.#session.hasRelayedOnlyBegin) return;
-      if (this.#count === count) this.#session.beginIsDue();
-      else this.#watch();
-    }, BEGINS_AFTER_MS);
+      this.#isTimerSet = false;
+      if (this.#nodes.size === 0 && !this.#session.hasOnlyFastPathBegin) return;
+      if (this.#count === count) this.#session.onBeginTimeout();
+      else this.#startTimer();
+    }, BEGIN_TIMEOUT_MS);
   }
 
   /**
    * Registers a BEGIN deferred by the fast path. `onSent` runs when the node receives `request`.
    */
-  keepRelayed(link: NodeLink, request: Uint8Array, note: (link: NodeLink) => void): void {
-    const unbegun = this.#add(link);
-    unbegun.noteOpened(request);
-    unbegun.notes.push(note);
+  addFromFastPath(link: NodeLink, request: Uint8Array, onSent: (link: NodeLink) => void): void {
+    const deferred = this.#add(link);
+    deferred.onFastPathBegin(request);
+    deferred.sendCallbacks.push(onSent);
   }
 
   /** The fast path sent this node its BEGIN, followed by a complete request. */
-  joinedByRelay(link: NodeLink): void {
-    const unbegun = this.#take(link);
-    if (unbegun !== undefined) this.#expectKept(link, unbegun, true);
-    this.noteSync();
+  joinedByFastPath(link: NodeLink): void {
+    const deferred = this.#remove(link);
+    if (deferred !== undefined) this.#expectReplay(link, deferred, true);
+    this.onSync();
   }
 
   /** The fast path ended the transaction on another node. Emulates this node's response. */
-  endedByRelay(link: NodeLink, request: Uint8Array): void {
-    const unbegun = this.#of(link);
-    unbegun?.send(request);
-    unbegun?.answerAll((bytes) => this.#session.replies.receive(link, bytes));
+  endedByFastPath(link: NodeLink, request: Uint8Array): void {
+    const deferred = this.#of(link);
+    deferred?.send(request);
+    deferred?.respondAll((bytes) => this.#session.responses.receive(link, bytes));
   }
 
   /** After the timeout, sends the BEGIN to one node if it has a free connection. */
   nodesChanged(): void {
-    const { ports, replies, primaryLink, transaction, ended } = this.#session;
-    if (this.#isWatching || this.#nodes.size === 0) return;
-    if (ended || !transaction.isOpen || !replies.empty) return;
+    const { ports, responses, primaryLink, transaction, ended } = this.#session;
+    if (this.#isTimerSet || this.#nodes.size === 0) return;
+    if (ended || !transaction.isOpen || !responses.empty) return;
     const hasBegun = (link: NodeLink | undefined) =>
       link !== undefined && link.status !== IDLE && !this.has(link);
-    if (replies.links.some(hasBegun)) return;
-    const isReader = (link: NodeLink) => link !== primaryLink && replies.links[link.id] === link;
+    if (responses.links.some(hasBegun)) return;
+    const isReader = (link: NodeLink) => link !== primaryLink && responses.links[link.id] === link;
     const reader = transaction.readOnlyTransaction && [...this.#nodes.keys()].find(isReader);
     const link = reader || primaryLink;
-    if (ports.leases?.hold([link]) !== true)
-      ports.leases?.hold([]); // the client does not wait for this
+    if (ports.leases?.acquire([link]) !== true)
+      ports.leases?.acquire([]); // the client does not wait for this
     // If the BEGIN failed, a pipelined statement would run outside the transaction.
-    else if (!this.#join(link, false)) this.#session.nodes.holdNext("all");
+    else if (!this.#join(link, false)) this.#session.nodes.blockNext("all");
   }
 
   /**
    * Whether the message may be sent now, with no response pending. Acquires connections and replays
    * buffered messages where needed. The client sees the response from `main`.
    */
-  mayGo(links: readonly NodeLink[], main: NodeLink, need: Need): boolean {
+  maySend(links: readonly NodeLink[], main: NodeLink, need: ServerNeed): boolean {
     const { leases } = this.#session.ports;
     if (leases === undefined) return true;
-    if (this.#nodes.size === 0) return leases.hold(links);
-    const needed = links.filter((link) => !this.#canAnswer(link, main, need));
-    if (needed.length > 0 && !leases.hold(needed)) {
+    if (this.#nodes.size === 0) return leases.acquire(links);
+    const needed = links.filter((link) => !this.#canEmulate(link, main, need));
+    if (needed.length > 0 && !leases.acquire(needed)) {
       const { transaction } = this.#session;
       // Routing recorded a snapshot for the waiting statement, which may still go elsewhere.
       if (this.has(main) && transaction.snapshotNode === main.id)
         transaction.snapshotNode = undefined;
       return false;
     }
-    this.#facts = typeof need === "object" ? need : undefined;
-    const isFirst = needed.length === 1 && this.#isOnlyOpened;
+    this.#analysis = typeof need === "object" ? need : undefined;
+    const isFirst = needed.length === 1 && this.#hasOnlyBegin;
     const opened = [...this.#nodes.keys()];
     let mayFollow = true;
     for (const link of needed) if (!this.#join(link, mayFollowBegin(need))) mayFollow = false;
-    if (mayFollow && isFirst && this.#facts !== undefined)
-      this.#pipeline(opened, this.#facts, links);
+    if (mayFollow && isFirst && this.#analysis !== undefined)
+      this.#pipeline(opened, this.#analysis, links);
     return mayFollow;
   }
 
   /** Whether the transaction consists only of a BEGIN that is deferred on all nodes. */
-  get #isOnlyOpened(): boolean {
+  get #hasOnlyBegin(): boolean {
     const isOpened = (link: NodeLink | undefined) =>
-      link === undefined || (this.#of(link)?.isOpened ?? (link.status === IDLE && !link.inSegment));
-    return this.has(this.#session.primaryLink) && this.#session.replies.links.every(isOpened);
+      link === undefined ||
+      (this.#of(link)?.hasOnlyBegin ?? (link.status === IDLE && !link.inSegment));
+    return this.has(this.#session.primaryLink) && this.#session.responses.links.every(isOpened);
   }
 
   /** The first statement of the transaction follows its BEGIN to `links`. The rest may follow it too. */
-  #pipeline(opened: readonly NodeLink[], facts: StatementFacts, links: readonly NodeLink[]): void {
-    const { replies } = this.#session;
+  #pipeline(
+    opened: readonly NodeLink[],
+    analysis: StatementAnalysis,
+    links: readonly NodeLink[],
+  ): void {
+    const { responses } = this.#session;
     const pipeline = new Pipeline(this.#session, opened, "block");
-    if (endsPlainly(facts)) return;
-    if (!replies.empty && pipeline.admits(facts, links)) replies.pipeline = pipeline;
+    if (endsWithoutChain(analysis)) return;
+    if (!responses.empty && pipeline.admits(analysis, links)) responses.pipeline = pipeline;
   }
 
   /** Delays `onSent` until the node's deferred BEGIN is sent. Returns false if it has none. */
-  notesLater(link: NodeLink, note: (link: NodeLink) => void): boolean {
-    const unbegun = this.#of(link);
-    unbegun?.notes.push(note);
-    return unbegun !== undefined;
+  deferCallback(link: NodeLink, onSent: (link: NodeLink) => void): boolean {
+    const deferred = this.#of(link);
+    deferred?.sendCallbacks.push(onSent);
+    return deferred !== undefined;
   }
 
   /**
@@ -257,125 +272,137 @@ export class UnbegunNodes {
    * them.
    */
   sync(links: readonly NodeLink[]): void {
-    for (const [link, unbegun] of this.#nodes) {
+    for (const [link, deferred] of this.#nodes) {
       if (links.includes(link) || !link.inSegment || !this.has(link)) continue;
-      unbegun.sync();
+      deferred.sync();
       link.inSegment = false;
       link.skipping = false;
-      link.status = unbegun.status;
+      link.status = deferred.status;
       if (link.status === IDLE) this.end(link);
     }
   }
 
   /** After a Sync the server runs statements again, even if its BEGIN failed. */
-  noteSync(): void {
+  onSync(): void {
     this.#isSynced = true;
   }
 
   /** Whether the message could have effects outside the transaction if a deferred BEGIN fails. */
-  mayRunOutside(links: readonly NodeLink[], need: Need): boolean {
-    if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.begins)) return false;
+  mayRunOutside(links: readonly NodeLink[], need: ServerNeed): boolean {
+    if (need === "nothing" || !links.some(({ queue }) => queue.peek()?.isDeferredBegin))
+      return false;
     // `CancelledBegin` can emulate only that BEGIN's transaction.
-    if (this.#session.replies.pipeline?.hasEnded === true) return true;
-    if (need !== undefined && (need.isPlainRead || endsPlainly(need))) return false;
+    if (this.#session.responses.pipeline?.hasEnded === true) return true;
+    if (need !== undefined && (need.isStatelessRead || endsWithoutChain(need))) return false;
     return this.#isSynced || !mayFollowBegin(need);
   }
 
   /**
    * Like `maySend`, with responses pending. Only messages for the same statement may be pipelined.
    */
-  mayFollow(links: readonly NodeLink[], need: Need): boolean {
+  mayFollow(links: readonly NodeLink[], need: ServerNeed): boolean {
     if (this.#nodes.size === 0 || need === "nothing") return true;
-    const isSame = need !== undefined && need === this.#facts;
+    const isSame = need !== undefined && need === this.#analysis;
     return isSame || !links.some((link) => this.has(link));
   }
 
   /** Whether none of these nodes must begin the transaction for a message about this statement. */
-  needNotBegin(links: readonly NodeLink[], main: NodeLink, facts: StatementFacts): boolean {
-    return links.every((link) => !this.has(link) || this.#canAnswer(link, main, facts));
+  needNotBegin(links: readonly NodeLink[], main: NodeLink, analysis: StatementAnalysis): boolean {
+    return links.every((link) => !this.has(link) || this.#canEmulate(link, main, analysis));
   }
 
   /** After execution, another message for the same statement may have a different effect. */
-  executes(): void {
-    this.#facts = undefined;
+  onExecute(): void {
+    this.#analysis = undefined;
   }
 
-  #canAnswer(link: NodeLink, main: NodeLink, need: Need): boolean {
-    const unbegun = this.#of(link);
-    if (unbegun === undefined || need === undefined) return false;
-    return need === "nothing" || unbegun.canAnswer(need, main);
+  #canEmulate(link: NodeLink, main: NodeLink, need: ServerNeed): boolean {
+    const deferred = this.#of(link);
+    if (deferred === undefined || need === undefined) return false;
+    return need === "nothing" || deferred.canEmulate(need, main);
   }
 
   /** Replays the buffered messages. Returns whether client messages may follow immediately. */
   #join(link: NodeLink, mayFollow: boolean): boolean {
-    const unbegun = this.#take(link);
-    if (unbegun === undefined) return true;
-    const isFollowed = mayFollow && unbegun.isOpened;
+    const deferred = this.#remove(link);
+    if (deferred === undefined) return true;
+    const isFollowed = mayFollow && deferred.hasOnlyBegin;
     this.#isSynced = false;
-    const joining = this.#expectKept(link, unbegun, isFollowed);
-    if (joining === undefined) return true;
-    for (const note of unbegun.notes) note(link);
-    const { bytes, isOpen } = joining;
+    const replay = this.#expectReplay(link, deferred, isFollowed);
+    if (replay === undefined) return true;
+    for (const onSent of deferred.sendCallbacks) onSent(link);
+    const { bytes, isOpen } = replay;
     // Without Flush the server would buffer responses that a message may be waiting for.
     this.#session.out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
     return isFollowed;
   }
 
   /** Restores the node's real sink. */
-  #take(link: NodeLink): Unbegun | undefined {
-    const unbegun = this.#of(link);
+  #remove(link: NodeLink): DeferredBegin | undefined {
+    const deferred = this.#of(link);
     this.#nodes.delete(link);
-    if (unbegun !== undefined) link.sink = unbegun.server;
-    return unbegun;
+    if (deferred !== undefined) link.sink = deferred.server;
+    return deferred;
   }
 
   /** Queues the responses to the buffered messages. Returns undefined if there are none. */
-  #expectKept(link: NodeLink, unbegun: Unbegun, isFollowed: boolean): Joining | undefined {
-    const { bytes, kinds } = unbegun.kept(isFollowed);
+  #expectReplay(
+    link: NodeLink,
+    deferred: DeferredBegin,
+    isFollowed: boolean,
+  ): BeginReplay | undefined {
+    const { bytes, kinds } = deferred.buffered(isFollowed);
     if (kinds.length === 0) return undefined;
     const isOpen = kinds.at(-1) !== "Query" && kinds.at(-1) !== "Sync";
-    const joining = new Joining(unbegun, link.status, bytes, isOpen);
+    const replay = new BeginReplay(deferred, link.status, bytes, isOpen);
     for (const kind of kinds) {
-      joining.last = this.#session.replies.expectOwn(kind, link, joining);
-      joining.last.begins = isFollowed;
+      replay.last = this.#session.responses.expectInternal(kind, link, replay);
+      replay.last.isDeferredBegin = isFollowed;
     }
-    return joining;
+    return replay;
   }
 
   // ---------------------------------------------------------------- responses
 
   /** Wakes deferred nodes, which may be waiting for the main node's response. */
-  heard(): void {
-    for (const unbegun of this.#nodes.values()) unbegun.schedule();
+  onResponse(): void {
+    for (const deferred of this.#nodes.values()) deferred.schedule();
   }
 
   /** Called when a replayed message completes. */
-  joined(due: DueResponse, { status, told, isOpen, last }: Joining): void {
-    const { main: link } = due;
-    if (due !== last || link === undefined) return; // the server may be lost
-    const hasBegun = link.status === told && !(isOpen && due.failed);
+  onReplayed(
+    pending: PendingResponse,
+    { status, reportedStatus, isOpen, last }: BeginReplay,
+  ): void {
+    const { main: link } = pending;
+    if (pending !== last || link === undefined) return; // the server may be lost
+    const hasBegun = link.status === reportedStatus && !(isOpen && pending.failed);
     link.status = status;
     if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
   }
 
   /** Handles an error on an internal message. Returns whether the deferred BEGIN failed. */
-  refused(link: NodeLink, { subject, begins }: DueResponse, error: Uint8Array): boolean {
-    if (!(subject instanceof Joining)) return false;
+  onError(
+    link: NodeLink,
+    { subject, isDeferredBegin }: PendingResponse,
+    error: Uint8Array,
+  ): boolean {
+    if (!(subject instanceof BeginReplay)) return false;
     const { nodes, out } = this.#session;
     const lose = () => {
-      link.status = begins ? IN_TRANSACTION : subject.status; // the client's BEGIN has succeeded
+      link.status = isDeferredBegin ? IN_TRANSACTION : subject.status; // the client's BEGIN has succeeded
       this.#session.nodeLost(link, NOT_BEGUN);
     };
     const isCancelled = fieldOf(error, "C") === QUERY_CANCELED;
     const cancelled = isCancelled ? new CancelledBegin(subject, error, lose) : undefined;
     const repair = cancelled?.repair(link);
     if (cancelled === undefined || repair === undefined) {
-      if (begins) lose();
-      return begins;
+      if (isDeferredBegin) lose();
+      return isDeferredBegin;
     }
     link.filter = cancelled;
-    this.#cancelled ??= cancelled.untold;
-    nodes.holdNext("all");
+    this.#cancelled ??= cancelled.unreportedError;
+    nodes.blockNext("all");
     out.send(link, repair);
     return true;
   }
@@ -389,9 +416,9 @@ export class UnbegunNodes {
 
   /** Discards the node's deferred BEGIN at transaction end. Returns false if it has none. */
   end(link: NodeLink): boolean {
-    if (this.#take(link) === undefined) return false;
+    if (this.#remove(link) === undefined) return false;
     link.status = IDLE;
-    this.#session.router.statements.moveAway(link);
+    this.#session.router.statements.evictFrom(link);
     return true;
   }
 

@@ -7,7 +7,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 
-export class UnexaminedSettings {
+export class UninspectedSettings {
   readonly #router: SessionRouter;
   readonly #missedBy = new Set<NodeId>();
   /** Number of read node selections when the first node missed a SET. */
@@ -19,19 +19,19 @@ export class UnexaminedSettings {
   }
 
   /** A SET for the session has succeeded on these nodes. */
-  noteSet(ranOn: readonly NodeLink[]): void {
+  onSet(ranOn: readonly NodeLink[]): void {
     const { cluster, session } = this.#router;
-    if (this.#missedBy.size === 0) this.#choices = session.choices;
+    if (this.#missedBy.size === 0) this.#choices = session.selectionCount;
     for (const { id } of cluster.nodes)
       if (!ranOn.some((link) => link.id === id)) this.#missedBy.add(id);
   }
 
   /** Connections acquired from now on get all settings, so redo a selection that excluded nodes. */
-  noteExamined(): void {
+  onInspected(): void {
     if (this.#missedBy.size === 0) return;
     this.#missedBy.clear();
-    if (this.#router.session.choices === this.#choices) return;
+    if (this.#router.session.selectionCount === this.#choices) return;
     this.#router.session.loadBalanceNode = undefined;
-    this.#router.plain.forgetOwn();
+    this.#router.stateless.clearPrivate();
   }
 }

@@ -26,17 +26,17 @@ export function sendUnknown(
   at: number,
   end: number,
 ): boolean {
-  const { cache, ports, primaryLink: link, replies, segment } = session;
+  const { cache, ports, primaryLink: link, responses, segment } = session;
   if (name === "") {
-    if (!replies.empty) return session.waitDrained();
+    if (!responses.empty) return session.waitDrained();
     return sendUnknownTo(session, link, kind, at, end, closeUnnamed[target]);
   }
   if (kind !== "Execute") return sendUnknownTo(session, link, kind, at, end);
-  if (cache?.mayGo(undefined) === false || !sendUnknownTo(session, link, kind, at, end))
+  if (cache?.maySend(undefined) === false || !sendUnknownTo(session, link, kind, at, end))
     return false;
-  segment.executesUnknown();
+  segment.onExecuteUnknown();
   ports.leases?.ranUnknown(link.id);
-  cache?.sentUnknown();
+  cache?.onFunctionCall();
   return true;
 }
 
@@ -49,15 +49,15 @@ export function sendUnknownTo(
   end: number,
   close?: Uint8Array,
 ): boolean {
-  const { nodes, out, replies, segment } = session;
-  if (!nodes.mayFollow(link.alone, link)) return session.waitDrained();
-  segment.join(link.alone);
+  const { nodes, out, responses, segment } = session;
+  if (!nodes.mayFollow(link.asList, link)) return session.waitDrained();
+  segment.join(link.asList);
   if (close !== undefined) {
-    replies.expectOwn("Close", link);
+    responses.expectInternal("Close", link);
     out.send(link, close);
   }
-  if (kind === "Describe") observe(session, link.alone, "D message");
-  replies.expect(kind, link, link.alone, kind === "Execute" ? UNKNOWN : undefined);
-  out.pass(link, at, end);
+  if (kind === "Describe") observe(session, link.asList, "D message");
+  responses.expect(kind, link, link.asList, kind === "Execute" ? UNKNOWN : undefined);
+  out.forward(link, at, end);
   return true;
 }

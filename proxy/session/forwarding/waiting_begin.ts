@@ -3,13 +3,13 @@
  * lost. Drivers do not expect BEGIN to fail, and the requests they pipeline after it would be
  * autocommitted.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { begins, isSavepoint } from "../protocol/effects.ts";
-import { endOfText, text } from "../protocol/messages.ts";
+import { beginsTransaction, isSavepoint } from "../protocol/effects.ts";
+import { cstringEnd, text } from "../protocol/messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
-import { endOfMessage, statementAhead } from "../statements/statement_ahead.ts";
+import { endOfMessage, peekStatement } from "../statements/statement_ahead.ts";
 
 /** `followed`: more input follows the request with the BEGIN. */
 export type WaitingBegin = "none" | "alone" | "followed";
@@ -34,10 +34,10 @@ export function beginIn(
   names: ClientNames,
 ): WaitingBegin {
   const bytes = (chunks.length === 1 && chunks[0]) || Buffer.concat(chunks);
-  const first = behindCloses(bytes);
+  const first = skipCloses(bytes);
   if (isLongBegin(first)) return "followed";
-  const facts = firstStatementIn(first, router, names);
-  if (facts === undefined || !begins(facts)) return "none";
+  const analysis = firstStatementIn(first, router, names);
+  if (analysis === undefined || !beginsTransaction(analysis)) return "none";
   if (bytes.length > REQUEST_SIZE_MAX || chunks.length > CHUNKS_MAX) return "followed";
   for (let at = 0; at + 5 <= bytes.length; ) {
     const endsRequest = bytes[at] === FRONTEND.Query || bytes[at] === FRONTEND.Sync;
@@ -51,18 +51,18 @@ export function beginIn(
  * `bytes` begin with the messages of a BEGIN. Whether a write, a SET or a savepoint follows it, and another statement
  * follows that.
  */
-export function opensPipelineOfPrimary(bytes: Uint8Array, router: SessionRouter): boolean {
+export function startsPrimaryPipeline(bytes: Uint8Array, router: SessionRouter): boolean {
   const ends: number[] = [];
   for (let at = 0; at + 5 <= bytes.length && ends.length < 3; at = endOfMessage(bytes, at)) {
     const runs = bytes[at] === FRONTEND.Query || bytes[at] === FRONTEND.Execute;
     if (runs) ends.push(endOfMessage(bytes, at));
   }
-  const [behind = 0, , third] = ends;
+  const [afterBegin = 0, , third] = ends;
   if (third === undefined) return false;
-  const next = bytes[behind] === FRONTEND.Sync ? endOfMessage(bytes, behind) : behind;
-  const facts = statementAhead(router, bytes, next)?.facts;
-  const kind = facts?.statement.kind;
-  return facts !== undefined && (kind === "write" || kind === "set" || isSavepoint(facts));
+  const next = bytes[afterBegin] === FRONTEND.Sync ? endOfMessage(bytes, afterBegin) : afterBegin;
+  const analysis = peekStatement(router, bytes, next)?.analysis;
+  const kind = analysis?.statement.kind;
+  return analysis !== undefined && (kind === "write" || kind === "set" || isSavepoint(analysis));
 }
 
 /** Analyses a skipped message that might have begun or ended a transaction. */
@@ -70,15 +70,15 @@ export function skippedIn(
   message: Uint8Array,
   router: SessionRouter,
   names: ClientNames,
-): StatementFacts | undefined {
+): StatementAnalysis | undefined {
   const [type] = message;
   // The Parse of the unnamed statement may have been skipped too, so that the session knows an older one.
-  const bindsNamed = type === FRONTEND.Bind && message[endOfText(message, 5, message.length) + 1];
+  const bindsNamed = type === FRONTEND.Bind && message[cstringEnd(message, 5, message.length) + 1];
   if (!bindsNamed && type !== FRONTEND.Parse && type !== FRONTEND.Query) return undefined;
   return firstStatementIn(message, router, names, neitherBeginNorEnd);
 }
 
-function behindCloses(bytes: Uint8Array): Uint8Array {
+function skipCloses(bytes: Uint8Array): Uint8Array {
   let at = 0;
   while (bytes[at] === FRONTEND.Close) at = endOfMessage(bytes, at);
   return at === 0 ? bytes : bytes.subarray(at);
@@ -94,14 +94,14 @@ function firstStatementIn(
   router: SessionRouter,
   names: ClientNames,
   ignored = otherCommand,
-): StatementFacts | undefined {
+): StatementAnalysis | undefined {
   const end = endOfMessage(bytes, 0);
   if (end > bytes.length) return undefined;
   if (bytes[0] === FRONTEND.Describe) {
     const { statement, portal } = names.named(bytes, 0, end) ?? {};
-    return (statement ?? portal?.statement)?.facts;
+    return (statement ?? portal?.statement)?.analysis;
   }
-  if (bytes[0] !== FRONTEND.Execute) return statementAhead(router, bytes, 0, ignored)?.facts;
-  const to = endOfText(bytes, 5, end);
-  return to < 0 ? undefined : names.portals.get(text(bytes, 5, to))?.statement.facts;
+  if (bytes[0] !== FRONTEND.Execute) return peekStatement(router, bytes, 0, ignored)?.analysis;
+  const to = cstringEnd(bytes, 5, end);
+  return to < 0 ? undefined : names.portals.get(text(bytes, 5, to))?.statement.analysis;
 }

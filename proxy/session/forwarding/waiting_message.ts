@@ -13,7 +13,7 @@ export class WaitingMessage {
   readonly #session: SessionContext;
   readonly #extended: Extended;
   readonly #queries: SimpleQueries;
-  #cancelsUnderWay = 0;
+  #cancelsInFlight = 0;
 
   constructor(session: SessionContext, extended: Extended, queries: SimpleQueries) {
     this.#session = session;
@@ -25,49 +25,49 @@ export class WaitingMessage {
    * Whether a cancel request for an internal query is in flight. It could hit the next statement.
    */
   get isBeingCancelled(): boolean {
-    return this.#cancelsUnderWay > 0;
+    return this.#cancelsInFlight > 0;
   }
 
   /**
    * The waiting message fails even if the internal query completes before the cancel request
    * arrives.
    */
-  noteCancel(sending: Promise<unknown> | undefined): void {
-    if (!this.#extended.questions.noteCancel()) return;
-    this.#cancelsUnderWay++;
+  onCancel(sending: Promise<unknown> | undefined): void {
+    if (!this.#extended.internalQueries.onCancel()) return;
+    this.#cancelsInFlight++;
     void Promise.resolve(sending).then(() => this.#session.ports.soon(() => this.#delivered()));
   }
 
   #delivered(): void {
     const session = this.#session;
-    this.#cancelsUnderWay--;
-    if (session.ended || !session.replies.empty) return;
-    this.refuseIfCancelled();
+    this.#cancelsInFlight--;
+    if (session.ended || !session.responses.empty) return;
+    this.rejectIfCancelled();
     session.resume();
-    if (!session.ended && session.replies.empty) session.ports.leases?.examineNow();
+    if (!session.ended && session.responses.empty) session.ports.leases?.inspectNow();
   }
 
   /**
    * Call when no responses are pending. A cancel request may have missed an internal query or hit a
    * deferred BEGIN.
    */
-  refuseIfCancelled(): void {
-    const { nodes, replies, stream, transaction } = this.#session;
-    const isCancelled = !this.isBeingCancelled && this.#extended.questions.takeCancelled();
+  rejectIfCancelled(): void {
+    const { nodes, responses, stream, transaction } = this.#session;
+    const isCancelled = !this.isBeingCancelled && this.#extended.internalQueries.takeCancelled();
     // After a COMMIT without Sync only the server knows the ReadyForQuery status, so let the
     // message run.
     const mayRefuse = isCancelled && !(transaction.isOpen && transaction.status === "I");
-    const error = nodes.unbegun?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
+    const error = nodes.deferred?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
     const { waitingType } = stream;
-    if (error && waitingType !== undefined && replies.empty) this.refuse(waitingType, error);
+    if (error && waitingType !== undefined && responses.empty) this.reject(waitingType, error);
   }
 
   /** Fails the waiting message. Returns false for a Sync, which keeps waiting. */
-  refuse(type: number, error: Uint8Array): boolean {
+  reject(type: number, error: Uint8Array): boolean {
     if (type === FRONTEND.Sync) return false;
     this.#session.dropStalled();
-    if (type === FRONTEND.Query || type === FRONTEND.FunctionCall) this.#queries.refuse(error);
-    else this.#extended.ownRequests.refuse(error);
+    if (type === FRONTEND.Query || type === FRONTEND.FunctionCall) this.#queries.reject(error);
+    else this.#extended.internalRequests.reject(error);
     return true;
   }
 }

@@ -5,7 +5,7 @@
 import { withItem } from "../../../core/base/shared_empty.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { WaitingBegin } from "../forwarding/waiting_begin.ts";
-import { BEGINNING_SIZE, WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
 import type { Observer } from "./ports.ts";
@@ -21,12 +21,12 @@ export type Expected = "request" | "data" | "sync" | "nothing";
 export interface MessageReader {
   readonly expects: Expected;
   /** Messages are used after handling, so they must be complete and never overwritten. */
-  readonly keepsMessages: boolean;
+  readonly retainsMessages: boolean;
   /**
    * Tries to serve a chunk that starts at a message boundary from the cache. Returns whether it
    * did.
    */
-  repeats?(chunk: Uint8Array): boolean;
+  respondFromCache?(chunk: Uint8Array): boolean;
   /**
    * Called for input when no message is waiting. Returns true if it was forwarded unparsed, as for
    * a replication connection.
@@ -40,29 +40,29 @@ export interface MessageReader {
    * Whether a long message, or data for COPY, can be handled before its end has arrived. "wait": it must be
    * read again later.
    */
-  knowsByBeginning?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
+  canStream?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
   /**
    * The message just handled, starting at `at`, is incomplete. Returns whether it is streamed to a
    * node.
    */
-  hasRest?(bytes: Uint8Array, at: number): boolean;
+  beginStreaming?(bytes: Uint8Array, at: number): boolean;
   /** Forwards the next piece of the streamed message, from the start of the chunk. */
-  passRest?(bytes: Uint8Array, isLast: boolean): void;
+  forwardRest?(bytes: Uint8Array, isLast: boolean): void;
   /** This message is ignored, as its segment has failed. */
   skipped?(bytes: Uint8Array, at: number, end: number): void;
   /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
   waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
 }
 
-interface Session {
+interface SessionDeps {
   readonly ports: {
-    readonly client: { pause(): void; resume(): void; readonly reportsLeaving?: boolean };
+    readonly client: { pause(): void; resume(): void; readonly reportsHangup?: boolean };
     readonly leases?: { readonly isWaiting?: boolean } | undefined;
   };
   readonly requests: MessageReader;
   /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
-  message(type: number, bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
-  violation(message: string): true;
+  message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
+  protocolViolation(message: string): true;
 }
 
 /** Read-ahead limits while a statement waits for a connection. */
@@ -80,8 +80,8 @@ type State =
   | "ended";
 
 export class ClientStream {
-  readonly #session: Session;
-  readonly #wholeSizeMax: number;
+  readonly #session: SessionDeps;
+  readonly #bufferedSizeMax: number;
   #state: State = "ready";
   /** Created lazily. */
   #backlog: Uint8Array[] | undefined;
@@ -91,9 +91,9 @@ export class ClientStream {
   #partial: PartialFrame | undefined;
   /** Remaining bytes of a streamed message, and whether they are forwarded. */
   #bodyLeft = 0;
-  #isPassed = false;
+  #isForwarded = false;
   /** Bytes after the current message that were handled with it. */
-  #dealtWith = 0;
+  #extraConsumed = 0;
   #observer: Observer | undefined;
   /** The number of unread messages that the observer has received already. */
   #observed = 0;
@@ -101,9 +101,9 @@ export class ClientStream {
   chunkCount = 0;
 
   /** Messages longer than `bufferedSizeMax` are streamed. */
-  constructor(session: Session, wholeSizeMax = WHOLE_SIZE_MAX) {
+  constructor(session: SessionDeps, bufferedSizeMax = BUFFERED_SIZE_MAX) {
     this.#session = session;
-    this.#wholeSizeMax = wholeSizeMax;
+    this.#bufferedSizeMax = bufferedSizeMax;
   }
 
   /** Is called for every message while it is set. */
@@ -118,7 +118,7 @@ export class ClientStream {
   /** Whether a message of the client is waiting, or a server has received only a part of one. */
   get isBusy(): boolean {
     if (this.#state === "stalled" || this.#nodesFull) return true;
-    return this.#bodyLeft > 0 && this.#isPassed;
+    return this.#bodyLeft > 0 && this.#isForwarded;
   }
 
   /** Whether a streamed message is incomplete. */
@@ -137,7 +137,7 @@ export class ClientStream {
   }
 
   /** Whether the next input may bypass this class. */
-  get isAtRest(): boolean {
+  get isQuiescent(): boolean {
     return this.#isReady && !this.#nodesFull && this.#isBetweenMessages;
   }
 
@@ -164,7 +164,7 @@ export class ClientStream {
     return this.#state === "ended";
   }
 
-  leave(): void {
+  beginClose(): void {
     this.#state = "leaving";
   }
 
@@ -184,12 +184,14 @@ export class ClientStream {
       return;
     }
     const { requests } = this.#session;
-    if (this.#repeats(chunk) || requests.received?.(chunk) === true) return;
-    this.#walk(requests.keepsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk);
+    if (this.#respondFromCache(chunk) || requests.received?.(chunk) === true) return;
+    this.#scan(
+      requests.retainsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk,
+    );
   }
 
-  #repeats(chunk: Uint8Array): boolean {
-    return this.#isBetweenMessages && this.#session.requests.repeats?.(chunk) === true;
+  #respondFromCache(chunk: Uint8Array): boolean {
+    return this.#isBetweenMessages && this.#session.requests.respondFromCache?.(chunk) === true;
   }
 
   /** Whether the next bytes begin a message that no observer must see. */
@@ -197,7 +199,7 @@ export class ClientStream {
     return this.#observer === undefined && this.#bodyLeft === 0 && this.#partial === undefined;
   }
 
-  #walk(chunk: Uint8Array): void {
+  #scan(chunk: Uint8Array): void {
     const bytes = this.#partial === undefined ? chunk : this.#partial.join(chunk);
     if (bytes === undefined) return;
     this.#partial = undefined;
@@ -206,26 +208,26 @@ export class ClientStream {
     this.#state = "reading";
     requests.begin?.(bytes);
     const end = bytes.length;
-    const from = this.#passBody(bytes);
+    const from = this.#forwardBody(bytes);
     let at = from;
     while (at < end && this.isReading) {
       const needed = this.#frameSize(bytes, at, end);
       if (needed === 0) break;
       if (needed > end - at) {
-        const awaited = this.#passBeginning(bytes, at, needed, end);
+        const awaited = this.#forwardPrefix(bytes, at, needed, end);
         if (awaited > 0) this.#partial = new PartialFrame(bytes.subarray(at), awaited);
         break;
       }
       if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
       if (!session.message(bytes[at] as number, bytes, at, at + needed, true)) {
-        this.#noteObserved();
+        this.#markObserved();
         this.#stall(bytes.subarray(at));
         break;
       }
       at += needed;
-      if (this.#dealtWith > 0) {
-        at += this.#dealtWith;
-        this.#dealtWith = 0;
+      if (this.#extraConsumed > 0) {
+        at += this.#extraConsumed;
+        this.#extraConsumed = 0;
       }
     }
     requests.flush(bytes, from, at);
@@ -234,7 +236,7 @@ export class ClientStream {
 
   /** The session has processed `size` more bytes together with the present message. */
   skip(size: number): void {
-    this.#dealtWith = size;
+    this.#extraConsumed = size;
   }
 
   /**
@@ -245,7 +247,7 @@ export class ClientStream {
     if (end - at < 5) return 5;
     const length = int32(bytes, at + 1);
     if (length < 4 || length > clientLengthMax(bytes[at] as number)) {
-      this.#session.violation("invalid message length");
+      this.#session.protocolViolation("invalid message length");
       return 0;
     }
     return 1 + length;
@@ -258,19 +260,19 @@ export class ClientStream {
   }
 
   /** The session stops before a message that the observer has received. */
-  #noteObserved(): void {
+  #markObserved(): void {
     if (this.#observer !== undefined) this.#observed++;
   }
 
   // ---------------------------------------------------------------- streamed messages
 
   /** Passes on the rest of a message that began in an earlier chunk. */
-  #passBody(bytes: Uint8Array): number {
+  #forwardBody(bytes: Uint8Array): number {
     if (this.#bodyLeft === 0) return 0;
     const taken = Math.min(this.#bodyLeft, bytes.length);
     this.#bodyLeft -= taken;
-    if (this.#isPassed)
-      this.#session.requests.passRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
+    if (this.#isForwarded)
+      this.#session.requests.forwardRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
     return taken;
   }
 
@@ -279,33 +281,33 @@ export class ClientStream {
    * blocking other clients. Returns the size needed before a retry; 0 if the message was sent or
    * must wait.
    */
-  #passBeginning(bytes: Uint8Array, at: number, size: number, end: number): number {
-    const here = end - at;
-    if (here < 5) return size;
+  #forwardPrefix(bytes: Uint8Array, at: number, size: number, end: number): number {
+    const available = end - at;
+    if (available < 5) return size;
     const session = this.#session;
     const { requests } = session;
     const type = bytes[at] as number;
     const isIgnored = requests.expects === "sync";
     const isData = type === 0x64 && !isIgnored;
     if (!isData) {
-      if (size <= this.#wholeSizeMax) return size;
+      if (size <= this.#bufferedSizeMax) return size;
       if (isIgnored) {
-        this.#bodyLeft = size - here;
-        this.#isPassed = false;
+        this.#bodyLeft = size - available;
+        this.#isForwarded = false;
         return 0;
       }
-      const beginning = Math.min(BEGINNING_SIZE, this.#wholeSizeMax);
-      if (here < beginning) return beginning;
+      const prefix = Math.min(PREFIX_SIZE, this.#bufferedSizeMax);
+      if (available < prefix) return prefix;
     }
-    const known = requests.knowsByBeginning?.(type, bytes, at, end) ?? false;
-    if (known === false) return size;
-    if (known !== "wait" && this.#observer !== undefined)
+    const canStream = requests.canStream?.(type, bytes, at, end) ?? false;
+    if (canStream === false) return size;
+    if (canStream !== "wait" && this.#observer !== undefined)
       this.#observe(this.#observer, bytes, at, end);
-    if (known !== "wait" && session.message(type, bytes, at, end, false)) {
-      this.#bodyLeft = size - here;
-      this.#isPassed = requests.hasRest?.(bytes, at) === true;
+    if (canStream !== "wait" && session.message(type, bytes, at, end, false)) {
+      this.#bodyLeft = size - available;
+      this.#isForwarded = requests.beginStreaming?.(bytes, at) === true;
     } else {
-      if (known !== "wait") this.#noteObserved();
+      if (canStream !== "wait") this.#markObserved();
       this.#stall(bytes.subarray(at));
     }
     return 0;
@@ -317,7 +319,7 @@ export class ClientStream {
     const { requests } = this.#session;
     this.#state = "stalled";
     this.#backlog ??= [];
-    if (requests.keepsMessages) {
+    if (requests.retainsMessages) {
       this.#backlog.unshift(rest);
       return; // the client is paused when it sends more
     }
@@ -331,7 +333,8 @@ export class ClientStream {
    */
   #limitBacklog(): void {
     const { client } = this.#session.ports;
-    if ((this.waitingBegin === "alone" || this.#watchesForEnd) && !this.#nodesFull) client.resume();
+    if ((this.waitingBegin === "alone" || this.#watchesForClose) && !this.#nodesFull)
+      client.resume();
     else client.pause();
   }
 
@@ -339,9 +342,9 @@ export class ClientStream {
    * A statement waiting for a connection must not run after the client disconnects, which a paused
    * socket may not report.
    */
-  get #watchesForEnd(): boolean {
+  get #watchesForClose(): boolean {
     const { client, leases } = this.#session.ports;
-    if (client.reportsLeaving === true || !this.#isStalled || leases?.isWaiting !== true)
+    if (client.reportsHangup === true || !this.#isStalled || leases?.isWaiting !== true)
       return false;
     const backlog = this.#backlog ?? [];
     if (backlog.length > WATCHED_CHUNKS_MAX) return false;
@@ -349,13 +352,13 @@ export class ClientStream {
   }
 
   /** Retries the stalled message, which may stall again. */
-  goOn(): void {
+  resume(): void {
     if (this.#state !== "stalled") return;
     this.#state = "ready";
     while (this.#isReady) {
       const chunk = this.#backlog?.shift();
       if (chunk === undefined) break;
-      if (!this.#repeats(chunk)) this.#walk(chunk);
+      if (!this.#respondFromCache(chunk)) this.#scan(chunk);
     }
     if (!this.#isStalled && !this.#nodesFull) this.#session.ports.client.resume();
   }
@@ -378,7 +381,7 @@ export class ClientStream {
     backlog[0] = rest.subarray(size);
     if (size <= rest.length) return;
     this.#bodyLeft = size - rest.length;
-    this.#isPassed = false;
+    this.#isForwarded = false;
   }
 
   pauseForNodes(): void {
@@ -394,15 +397,15 @@ export class ClientStream {
   }
 
   /** Pushes messages back to be read before all other input. */
-  readAgain(bytes: Uint8Array): void {
-    if (this.#observer !== undefined) this.#observed += messagesIn(bytes);
+  unshift(bytes: Uint8Array): void {
+    if (this.#observer !== undefined) this.#observed += countMessages(bytes);
     if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
     this.#partial = undefined;
     this.#stall(bytes);
   }
 }
 
-function messagesIn(bytes: Uint8Array): number {
+function countMessages(bytes: Uint8Array): number {
   let count = 0;
   for (let at = 0; at < bytes.length; at = endOfFrame(bytes, at)) count++;
   return count;

@@ -13,7 +13,7 @@ export const internalError = errorResponse({
  * Runs `work` for the session with these ports. The caller may be another session, so exceptions
  * are rethrown in a task of the owning session.
  */
-export function runInOwnGuard(ports: Pick<SessionPorts, "soon">, work: () => void): void {
+export function runIsolated(ports: Pick<SessionPorts, "soon">, work: () => void): void {
   try {
     work();
   } catch (error) {

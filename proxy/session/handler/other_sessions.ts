@@ -9,22 +9,22 @@ export type ChunkCount = { value: number };
 export class OtherSessions {
   readonly #all: ChunkCount;
   /** The count if only this session had received chunks since `onStatementStart`. */
-  #alone = 0;
+  #expected = 0;
 
   constructor(all: ChunkCount) {
     this.#all = all;
   }
 
-  statementBegins(): void {
-    this.#alone = this.#all.value;
+  onStatementStart(): void {
+    this.#expected = this.#all.value;
   }
 
-  noteOwnChunk(): void {
+  onChunk(): void {
     this.#all.value++;
-    this.#alone++;
+    this.#expected++;
   }
 
-  get wereAnswered(): boolean {
-    return this.#all.value !== this.#alone;
+  get hadResponses(): boolean {
+    return this.#all.value !== this.#expected;
   }
 }

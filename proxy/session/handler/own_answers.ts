@@ -3,33 +3,33 @@
  * query, PGPOOL EXPLAIN ROUTE, statements in an aborted transaction, and DEALLOCATE of an internal
  * statement. If a catalog lookup is needed, it is returned and the caller retries afterwards.
  */
-import { type AdminAnswer, encodeAnswer } from "../../../core/admin/answer.ts";
+import { type AdminResponse, encodeAdminResponse } from "../../../core/admin/answer.ts";
 import {
-  answersAlone,
-  mayHoldOwn,
-  partsToAnswer,
-  type TextPart,
-  textForServers,
+  encodeAdminOnly,
+  mayContainAdmin,
+  type QueryStringPart,
+  rewriteForServers,
+  splitAdminQuery,
 } from "../../../core/admin/in_text.ts";
 import { ROUTE_TYPE, routeTable } from "../../../core/admin/show_route.ts";
 import { encodeTable, type Table } from "../../../core/admin/table.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { Frame } from "../../../core/wire/frame.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { AskRoute, NodesRoute } from "../../routing/routes.ts";
+import type { LookupRoute, NodesRoute } from "../../routing/routes.ts";
 import { explainedBy } from "../protocol/effects.ts";
 import { transactionFailed } from "../protocol/messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import {
   alreadyPrepared,
-  type OwnAnswer,
-  OwnStatements,
-  severalCommands,
+  type InternalResponse,
+  InternalStatements,
+  multipleCommandsError,
 } from "../statements/own_statements.ts";
 import type { SessionPorts } from "./ports.ts";
 
@@ -37,71 +37,78 @@ import type { SessionPorts } from "./ports.ts";
 export type Targets = {
   readonly nodes: readonly NodeId[];
   readonly main: NodeId;
-  readonly why?: RouteReason | undefined;
+  readonly reason?: RouteReason | undefined;
 };
 
-type Session = {
+type SessionDeps = {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
-  readonly names: Pick<ClientNames, "own" | "ownDeallocated" | "statements" | "portals">;
-  targetsOf(facts: StatementFacts, route: NodesRoute, protocol: Protocol): Targets;
+  readonly names: Pick<ClientNames, "internal" | "deallocatedInternal" | "statements" | "portals">;
+  targetsOf(analysis: StatementAnalysis, route: NodesRoute, protocol: Protocol): Targets;
 };
 
-export const isQuestion = (answer: unknown): answer is AskRoute =>
-  typeof answer === "object" && answer !== null && "kind" in answer && answer.kind === "ask";
+export const needsLookup = (response: unknown): response is LookupRoute =>
+  typeof response === "object" &&
+  response !== null &&
+  "kind" in response &&
+  response.kind === "ask";
 
-export class OwnAnswers {
-  readonly #session: Session;
+export class InternalResponses {
+  readonly #session: SessionDeps;
 
-  constructor(session: Session) {
+  constructor(session: SessionDeps) {
     this.#session = session;
   }
 
   // ---------------------------------------------------------------- simple protocol
 
   /** The response to a Query, without ReadyForQuery. `reason` is the routing reason, if any. */
-  reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Uint8Array | AskRoute {
+  respond(
+    reason: ProxyReason | undefined,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): Uint8Array | LookupRoute {
     const { ports, names } = this.#session;
-    if (why === "failed_transaction") {
-      ports.notes.statement(sql);
+    if (reason === "failed_transaction") {
+      ports.recorder.statement(sql);
       return transactionFailed;
     }
-    const deallocated = names.ownDeallocated(facts);
+    const deallocated = names.deallocatedInternal(analysis);
     if (deallocated !== undefined) {
-      ports.notes.statement(sql);
+      ports.recorder.statement(sql);
       names.statements.delete(deallocated);
       return commandComplete("DEALLOCATE");
     }
-    const explained = explainedBy(facts);
+    const explained = explainedBy(analysis);
     const table = explained === undefined ? undefined : this.#explain(explained, "simple");
-    if (isQuestion(table)) return table;
-    ports.notes.statement(sql);
+    if (needsLookup(table)) return table;
+    ports.recorder.statement(sql);
     if (table !== undefined) return encodeTable(table, ROUTE_TYPE);
-    return encodeAnswer(ports.answer(sql, facts));
+    return encodeAdminResponse(ports.executeCommand(sql, analysis));
   }
 
   /** Splits a multi-statement query if it contains an internal command. */
-  partsOf(sql: string, facts: StatementFacts): readonly TextPart[] | undefined {
-    if (!mayHoldOwn(facts)) return undefined;
-    return partsToAnswer(sql, facts, this.#session.router);
+  partsOf(sql: string, analysis: StatementAnalysis): readonly QueryStringPart[] | undefined {
+    if (!mayContainAdmin(analysis)) return undefined;
+    return splitAdminQuery(sql, analysis, this.#session.router);
   }
 
   /** The response to such a query, without ReadyForQuery, or rewritten SQL for the servers. */
-  replyToParts(parts: readonly TextPart[]): Uint8Array | string | AskRoute {
-    const answers: (AdminAnswer | undefined)[] = [];
-    for (const { sql, facts, isOwn } of parts) {
-      const answer = isOwn ? this.#answerAmong(sql, facts) : undefined;
-      if (isQuestion(answer)) return answer;
-      answers.push(answer);
+  respondToParts(parts: readonly QueryStringPart[]): Uint8Array | string | LookupRoute {
+    const results: (AdminResponse | undefined)[] = [];
+    for (const { sql, analysis, isInternal } of parts) {
+      const response = isInternal ? this.#executePart(sql, analysis) : undefined;
+      if (needsLookup(response)) return response;
+      results.push(response);
     }
-    return answersAlone(answers) ?? textForServers(parts, answers);
+    return encodeAdminOnly(results) ?? rewriteForServers(parts, results);
   }
 
-  #answerAmong(sql: string, facts: StatementFacts): AdminAnswer | AskRoute {
-    const explained = explainedBy(facts);
-    if (explained === undefined) return this.#session.ports.answer(sql, facts);
+  #executePart(sql: string, analysis: StatementAnalysis): AdminResponse | LookupRoute {
+    const explained = explainedBy(analysis);
+    if (explained === undefined) return this.#session.ports.executeCommand(sql, analysis);
     const table = this.#explain(explained, "simple");
-    return isQuestion(table) ? table : { kind: "table", table };
+    return needsLookup(table) ? table : { kind: "table", table };
   }
 
   // ---------------------------------------------------------------- extended protocol
@@ -113,57 +120,57 @@ export class OwnAnswers {
   parse(
     name: string,
     sql: string,
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     isFailed: boolean,
   ): Uint8Array | undefined {
     const { ports, names, router } = this.#session;
     if (isFailed) return transactionFailed;
     if (names.statements.isTaken(name)) return alreadyPrepared(name);
-    if (partsToAnswer(sql, facts, router) !== undefined) {
-      return severalCommands;
+    if (splitAdminQuery(sql, analysis, router) !== undefined) {
+      return multipleCommandsError;
     }
-    const deallocated = names.ownDeallocated(facts);
-    names.own ??= new OwnStatements(
+    const deallocated = names.deallocatedInternal(analysis);
+    names.internal ??= new InternalStatements(
       names.statements,
       (each) => this.#explain(each, "extended"),
-      (...asked) => ports.answer(...asked),
+      (...args) => ports.executeCommand(...args),
     );
-    if (deallocated === undefined) names.own.prepare(name, sql, facts);
-    else names.own.prepareDeallocate(name, deallocated);
-    ports.notes.statement(sql);
+    if (deallocated === undefined) names.internal.prepare(name, sql, analysis);
+    else names.internal.prepareDeallocate(name, deallocated);
+    ports.recorder.statement(sql);
     return undefined;
   }
 
   /** The response to a message for an internal statement or portal. */
-  answer(frame: Frame, isFailed: boolean): OwnAnswer {
-    const { own, portals } = this.#session.names;
-    if (own === undefined) throw new Error("pgpool has prepared no statement of its own");
+  response(frame: Frame, isFailed: boolean): InternalResponse {
+    const { internal, portals } = this.#session.names;
+    if (internal === undefined) throw new Error("pgpool has prepared no statement of its own");
     if (isFailed && frame.type !== FRONTEND.Close) {
       return { kind: "error", response: transactionFailed };
     }
-    const answer = own.answer(frame);
-    if (answer.kind === "done" && answer.bound !== undefined) portals.delete(answer.bound);
-    return answer;
+    const response = internal.response(frame);
+    if (response.kind === "done" && response.bound !== undefined) portals.delete(response.bound);
+    return response;
   }
 
   /** PGPOOL EXPLAIN ROUTE: where `sql` would go if the client sent it now. */
-  #explain(sql: string, protocol: Protocol): Table | AskRoute {
+  #explain(sql: string, protocol: Protocol): Table | LookupRoute {
     const { router } = this.#session;
-    const facts = router.facts(sql);
-    const preview = router.preview(facts, sql, protocol);
+    const analysis = router.analysis(sql);
+    const preview = router.preview(analysis, sql, protocol);
     if (preview.kind === "ask") return preview;
-    const { route, why } = preview;
-    if (route.kind === "proxy") return routeTable(why, []);
-    const targets = this.#session.targetsOf(facts, route, protocol);
-    const again = route.reprepare;
-    const first = again && (again.sql ?? `the Parse of "${again.name}"`);
+    const { route, why: reason } = preview;
+    if (route.kind === "proxy") return routeTable(reason, []);
+    const targets = this.#session.targetsOf(analysis, route, protocol);
+    const reprepare = route.reprepare;
+    const first = reprepare && (reprepare.sql ?? `the Parse of "${reprepare.name}"`);
     return routeTable(
-      targets.why === undefined ? why : { ...why, why: targets.why, rule: "" },
+      targets.reason === undefined ? reason : { ...reason, why: targets.reason, rule: "" },
       targets.nodes.map((node) => ({
         node,
         role: router.roleOf(node),
-        instead: node === targets.main ? undefined : route.otherNodesSql,
-        first,
+        rewrittenSql: node === targets.main ? undefined : route.otherNodesSql,
+        precedingSql: first,
       })),
     );
   }

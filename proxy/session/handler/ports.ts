@@ -1,34 +1,34 @@
 /** The interfaces between the parts of a session, and between a session and the program around it. */
-import type { AdminAnswer } from "../../../core/admin/answer.ts";
+import type { AdminResponse } from "../../../core/admin/answer.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { Leaves, StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_findings.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import type { QuestionWaits } from "../../stats/question_waits.ts";
+import type { InternalQueryWaits } from "../../stats/question_waits.ts";
 import type { SessionCache } from "../cache/session_cache.ts";
 import type { CopyIn } from "../forwarding/copy_in.ts";
-import type { Unanswered } from "../forwarding/failover/unanswered.ts";
-import type { RepetitionCounter } from "../forwarding/fast_path/relayed_routes.ts";
-import type { RequestRelay } from "../forwarding/fast_path/request_relay.ts";
+import type { RetryBuffer } from "../forwarding/failover/unanswered.ts";
+import type { StatementCounter } from "../forwarding/fast_path/relayed_routes.ts";
+import type { FastPath } from "../forwarding/fast_path/request_relay.ts";
 import type { NodeTransactions } from "../forwarding/node_transactions.ts";
 import type { SessionNodes } from "../forwarding/nodes.ts";
 import type { Outbound } from "../forwarding/outbound.ts";
-import type { Replies } from "../forwarding/replies.ts";
+import type { Responses } from "../forwarding/replies.ts";
 import type { Segment } from "../forwarding/segment.ts";
 import type { ByteSink, NodeLink } from "../protocol/due_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { StatementSharing } from "../statements/shared_statements.ts";
 import type { ChunkCount } from "./other_sessions.ts";
-import type { GateUse, Turn } from "./snapshots.ts";
+import type { GateMode, GateTicket } from "./snapshots.ts";
 
 /** The reason why a session has ended, which decides whether its connections can serve another client. */
 export type SessionEnd =
   /** The client has sent Terminate. The connections can be used again after the reset queries. */
   | { readonly kind: "terminate" }
   /** A protocol violation, or a required node was lost. The client has received the error. */
-  | { readonly kind: "broken"; readonly why: string };
+  | { readonly kind: "broken"; readonly reason: string };
 
 /** The message that sends a statement to a node: "" for a Query, or one of the extended protocol. */
 export type NodeStatementLabel = "" | "Parse" | "Bind" | "Execute";
@@ -37,29 +37,29 @@ export type NodeStatementLabel = "" | "Parse" | "Bind" | "Execute";
 export interface SessionPorts {
   readonly client: ByteSink;
   /** Whether PAUSE is holding back client messages. */
-  readonly isHeld?: boolean;
+  readonly isPaused?: boolean;
   /** Is called at least once. */
   ended(end: SessionEnd): void;
   /** Logs the exception that terminates the session. */
   logError(error: unknown): void;
   /** The session no longer uses this node. Its connection must be closed, and the set cannot be pooled. */
-  dropped(link: NodeLink, why: string): void;
+  dropped(link: NodeLink, reason: string): void;
   /** Runs `task` after the current chunk of bytes. */
   soon(task: () => void): void;
   /**
    * Checks whether a shutdown error affects the whole server or only this session. The result
    * arrives asynchronously through `Session.onShutdownChecked`.
    */
-  saidGoodbye(link: NodeLink): void;
+  checkShutdown(link: NodeLink): void;
   /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
   primaryNeeded(): void;
   /**
    * These nodes' responses differ from the others', so their data has diverged. Resolves to whether
    * they were detached. The session first sees their connections as lost.
    */
-  disagreed(links: readonly NodeLink[], why: string): Promise<boolean>;
+  onMismatch(links: readonly NodeLink[], reason: string): Promise<boolean>;
   /** Undefined under session pooling. */
-  readonly leases?: SharedConnections | undefined;
+  readonly leases?: PooledConnections | undefined;
   /** Runs `task` after a delay, without applying fast-path state. */
   later?(task: () => void, afterMs: number): void;
   /** Shared prepared statements, under transaction pooling. */
@@ -69,64 +69,69 @@ export interface SessionPorts {
   /** A complete ParameterStatus message of a node, which the next session on that connection needs too. */
   parameterStatus(link: NodeLink, frame: Uint8Array): void;
   /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
-  answer(sql: string, facts: StatementFacts): AdminAnswer;
-  readonly notes: StatementNotes;
+  executeCommand(sql: string, analysis: StatementAnalysis): AdminResponse;
+  readonly recorder: StatementEvents;
 }
 
 /** A session's connections under transaction pooling. */
-export interface SharedConnections {
+export interface PooledConnections {
   /**
    * Acquires connections to all these nodes. On false, the session waits for
    * `Session.nodesChanged`.
    */
-  hold(links: readonly NodeLink[]): boolean;
+  acquire(links: readonly NodeLink[]): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
   /**
    * Call before `acquire` for a statement that uses currval() or lastval(). "wait": pending
    * responses must complete first.
    */
-  willReadLastNumber(): "wait" | undefined;
+  beforeCurrval(): "wait" | undefined;
   /**
    * Whether the client holds no connection, has its login settings, and has no plans that depend on
    * settings.
    */
-  readonly isAsAtLogin?: boolean;
+  readonly isInLoginState?: boolean;
   /** Discards the client's currval() and lastval() state. */
-  forgetLastNumbers?(): void;
+  discardSequenceValues?(): void;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
   /** Whether a transaction can begin before the session has a connection to this node. */
-  isWithout(node: NodeId): boolean;
+  canDeferBegin(node: NodeId): boolean;
   /** Whether the connection to this node may have settings that pgpool has not read back. */
-  awaitsExamination(node: NodeId): boolean;
+  awaitsInspection(node: NodeId): boolean;
   /**
    * Inspects settings and releases idle connections, even though a message is waiting. Requires
    * that no response is pending.
    */
-  examineNow(): void;
+  inspectNow(): void;
   /** Delivers a synthetic response as if this node had sent it. */
-  heardInstead(node: NodeId, bytes: Uint8Array): void;
+  deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
   /** Called before a statement is sent to a node, also by `StatementEvents.sent`. */
-  note(node: NodeId, label: NodeStatementLabel, sql: string, facts: StatementFacts): void;
+  recordStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): void;
   /** Whether views or policies may change settings, so that every read must be recorded. */
-  readonly hiddenCode: { readonly mayReadsLeave: boolean };
+  readonly hiddenCode: { readonly readsChangeState: boolean };
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
   /** The session state on these connections. Undefined if only the session tracks it. */
-  readonly left: Leaves | undefined;
+  readonly stateLevel: SessionStateLevel | undefined;
   /** Whether the client has set its default isolation level, which standbys may not have. */
   readonly setsIsolation: boolean;
   /** Whether its role or database has the default SERIALIZABLE, with which standbys refuse reads. */
   readonly startsSerializable?: boolean;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
-  readonly refusesBlocks: boolean;
+  readonly rejectsBlocks: boolean;
   /** Terminates the session because a request left a transaction block open. */
-  refuseBlock(): void;
+  rejectBlock(): void;
   /** Undefined if the statement resets none of the client's startup parameters. */
-  restorationAfter(facts: StatementFacts): Restoration | undefined;
+  restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
   /** The last ParameterStatus message of this name on the connection to this node. */
-  reportOf(node: NodeId, name: string): Uint8Array | undefined;
+  parameterStatusOf(node: NodeId, name: string): Uint8Array | undefined;
 }
 
 /**
@@ -143,9 +148,9 @@ export type Restoration = {
 };
 
 /** Records client statements for the log, SHOW and counters. */
-export interface StatementNotes {
+export interface StatementEvents {
   /** Measures time spent waiting for internal queries. */
-  readonly waits: QuestionWaits;
+  readonly waits: InternalQueryWaits;
   /** Whether each statement's messages are logged. */
   readonly areLogged?: boolean;
   /** The client runs this statement. */
@@ -157,8 +162,8 @@ export interface StatementNotes {
     link: NodeLink,
     label: NodeStatementLabel,
     sql: string,
-    facts: StatementFacts,
-    why: RouteReason,
+    analysis: StatementAnalysis,
+    reason: RouteReason,
   ): void;
   /**
    * Returns a counter that replaces `statement` and `sent` for similar stateless statements. For an
@@ -166,18 +171,18 @@ export interface StatementNotes {
    */
   counterOf?(
     link: NodeLink,
-    facts: StatementFacts,
-    why: RouteReason,
-    isFurtherNode?: boolean,
-  ): RepetitionCounter;
+    analysis: StatementAnalysis,
+    reason: RouteReason,
+    isExtraNode?: boolean,
+  ): StatementCounter;
   /** Records the text of the last statement that such a counter has counted. */
   setLastStatement?(link: NodeLink, sql: string): void;
   /** A client statement failed with this ErrorResponse. `simple`: it was a Query. */
-  refused(link: NodeLink, frame: Uint8Array, simple: boolean): void;
+  onError(link: NodeLink, frame: Uint8Array, simple: boolean): void;
   /** An internal query has returned this ErrorResponse. */
   internalQueryFailed?(link: NodeLink, frame: Uint8Array): void;
   /** A node sent this FATAL or PANIC error. `onError` may or may not follow. */
-  serverEnds?(link: NodeLink, frame: Uint8Array): void;
+  onFatal?(link: NodeLink, frame: Uint8Array): void;
 }
 
 /** The parameters that sessions of native replication and snapshot isolation use. */
@@ -207,10 +212,10 @@ export interface ReplicationPorts {
    */
   lost(link: NodeLink): void;
   /** Runs `setUp` and then `query` on a new connection to this node. Resolves to the query's value, and never rejects. */
-  askApart(link: NodeLink, setUp: string, query: string): Promise<string | Error>;
+  queryOnNewConnection(link: NodeLink, setUp: string, query: string): Promise<string | Error>;
   /** Waits for the session's turn to take a snapshot or to commit. */
-  enter(use: GateUse): Turn;
-  leave(turn: Turn): void;
+  enter(use: GateMode): GateTicket;
+  leave(turn: GateTicket): void;
   readonly chunks: ChunkCount;
 }
 
@@ -229,24 +234,24 @@ export interface SessionContext {
   readonly router: SessionRouter;
   /** The session's `ClientStream`. */
   readonly stream: {
-    readonly isAtRest: boolean;
+    readonly isQuiescent: boolean;
     readonly isReadingLast: boolean;
     readonly chunkCount: number;
     readonly hasUnhandled: boolean;
     readonly isMidMessage: boolean;
     readonly waitingType: number | undefined;
-    readAgain(bytes: Uint8Array): void;
+    unshift(bytes: Uint8Array): void;
     pauseForNodes(): void;
     nodeDrained(): void;
   };
-  readonly replies: Replies;
-  readonly answers: {
+  readonly responses: Responses;
+  readonly effects: {
     /** Called when a stateless statement, sent as one request, has succeeded. */
-    succeededPlainly(facts: StatementFacts, links: readonly NodeLink[]): void;
+    onStatelessSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void;
   };
   /** Analyses the beginning of a long query string. The result is updated while the rest streams to the server. */
-  analyseStreamed(beginning: string): StatementFacts;
-  readonly unanswered: Unanswered;
+  analyseStreamed(prefix: string): StatementAnalysis;
+  readonly retryBuffer: RetryBuffer;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
   readonly transaction: ClientTransaction;
@@ -259,7 +264,7 @@ export interface SessionContext {
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
   /** Offers the client's next request to the fast path first. */
-  relay(relay: RequestRelay): void;
+  useFastPath(useFastPath: FastPath): void;
   /**
    * Stops reading until no responses are pending. Always returns false, for the handler to return.
    */
@@ -270,19 +275,19 @@ export interface SessionContext {
   dropStalled(): void;
   readonly ended: boolean;
   /** The session state on the servers. */
-  readonly left: Leaves;
+  readonly stateLevel: SessionStateLevel;
   /** The state of the cluster or of the session's connections has changed. */
   nodesChanged(): void;
   /** Whether the fast path has acknowledged a BEGIN and nothing has followed. */
-  readonly hasRelayedOnlyBegin: boolean;
+  readonly hasOnlyFastPathBegin: boolean;
   /** Sends a deferred BEGIN that no statement has followed in time. */
-  beginIsDue(): void;
+  onBeginTimeout(): void;
   /** The connection to the node was lost. */
   nodeLost(link: NodeLink, message: string): void;
   /** Sends the client an error and terminates the session. */
-  violation(message: string): true;
+  protocolViolation(message: string): true;
   /** Records the session state that a successful statement may have created. */
-  noteLeft(facts: StatementFacts): void;
+  recordState(analysis: StatementAnalysis): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
-  noteCommitted(facts: StatementFacts): void;
+  onCommitted(analysis: StatementAnalysis): void;
 }

@@ -5,10 +5,10 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
-import type { Leaves, StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import type { Holdings } from "../../../core/sql/analysis/holdings.ts";
-import type { CacheWorld } from "../cache/session_cache.ts";
-import type { RequestRelay } from "../forwarding/fast_path/request_relay.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { SessionStateFlags } from "../../../core/sql/analysis/holdings.ts";
+import type { CacheDeps } from "../cache/session_cache.ts";
+import type { FastPath } from "../forwarding/fast_path/request_relay.ts";
 import type { NodeSettings } from "../forwarding/node_settings.ts";
 import type { ByteSink, NodeLink } from "../protocol/due_response.ts";
 import type { NodeWait } from "../replication/node_wait.ts";
@@ -25,13 +25,13 @@ export type SessionOptions = {
   readonly primary: NodeId;
   /** All bytes are passed to the primary unread, for a replication connection (CopyBoth). */
   readonly transparent?: boolean;
-  readonly cache?: CacheWorld | undefined;
+  readonly cache?: CacheDeps | undefined;
   /** For native replication and snapshot isolation. */
   readonly replication?: ReplicationPorts | undefined;
   /** The ParameterStatus messages sent to the client at login, by name. */
   readonly parameters?: ReadonlyMap<string, Uint8Array> | undefined;
   /** In bytes. Overridden by tests. */
-  readonly wholeSizeMax?: number | undefined;
+  readonly bufferedSizeMax?: number | undefined;
 };
 
 /** The session as its handler uses it. */
@@ -40,21 +40,21 @@ export interface HandledSession {
   readonly router: SessionRouter;
   readonly stream: ClientStream;
   /** Set by the handler after a stateless request, and cleared on any other message. */
-  relayed: RequestRelay | undefined;
+  fastPath: FastPath | undefined;
   readonly ended: boolean;
   /** The session state on the servers. */
-  readonly left: Leaves;
+  readonly stateLevel: SessionStateLevel;
   /** The kinds of settings changed by SET that may still be in effect. */
-  readonly settingsHeld: Holdings;
+  readonly activeSettings: SessionStateFlags;
   /** Records the session state that a successful statement may have created. */
-  noteLeft(facts: StatementFacts): void;
+  recordState(analysis: StatementAnalysis): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
-  noteCommitted(facts: StatementFacts): void;
+  onCommitted(analysis: StatementAnalysis): void;
   /** No responses are pending: retries the waiting message or ends the session. */
-  answered(): void;
+  onIdle(): void;
   nodeLost(link: NodeLink, message: string): void;
   /** Sends the client an error and terminates the session. */
-  violation(message: string): true;
+  protocolViolation(message: string): true;
   /** Ends the session, with an error for the client if it can still be sent. */
   end(end: SessionEnd, error?: Uint8Array): void;
   /** Ends the session once no responses are pending. */
@@ -62,7 +62,7 @@ export interface HandledSession {
   /** Ends the session at once, whatever it is doing. */
   finish(end: SessionEnd): void;
   /** Closes the connections, since servers waiting for COPY data would never respond. */
-  leftInCopy(): true;
+  abortCopy(): true;
 }
 
 export interface RequestHandler extends MessageReader, TimedNodes {
@@ -84,10 +84,10 @@ export interface RequestHandler extends MessageReader, TimedNodes {
 
   // Each method handles the message at [at, end) and returns false if it must wait. `isComplete` is
   // false if only a prefix has arrived.
-  query(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
+  query(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
   functionCall(bytes: Uint8Array, at: number, end: number): boolean;
-  parse(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
-  bind(bytes: Uint8Array, at: number, end: number, isWhole: boolean): boolean;
+  parse(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
+  bind(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
   describe(bytes: Uint8Array, at: number, end: number): boolean;
   execute(bytes: Uint8Array, at: number, end: number): boolean;
   close(bytes: Uint8Array, at: number, end: number): boolean;
@@ -97,41 +97,41 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   /** CopyDone or CopyFail. */
   copyEnd(bytes: Uint8Array, at: number, end: number): void;
   /** Another message came during COPY. If COPY reads it, COPY fails; otherwise it is an ordinary one. */
-  misplaced(type: number, at: number, end: number): boolean;
+  unexpectedInCopy(type: number, at: number, end: number): boolean;
   terminate(): boolean;
 
   // ---------------------------------------------------------------- the session
 
   /** The client's socket has sent all waiting bytes. */
   clientDrained(): void;
-  aside(frame: Uint8Array): void;
+  sendAsync(frame: Uint8Array): void;
   /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
-  refuseWaiting?(type: number, error: Uint8Array): boolean;
+  rejectWaiting?(type: number, error: Uint8Array): boolean;
   /**
    * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
    * finish first; `Session.onIdle` follows then.
    */
-  leave(error: Uint8Array | undefined): boolean;
+  prepareToEnd(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
   /** The client has sent a cancel request. `sending` resolves when the busy nodes have received it, if there are any. */
-  noteCancel?(sending: Promise<unknown> | undefined): void;
+  onCancel?(sending: Promise<unknown> | undefined): void;
   /** Called once a second. */
   tick?(): void;
   /** Reports the last statements to `ports.recorder` if they were only counted. */
-  noteLastStatements?(): void;
+  recordLastStatements?(): void;
   /** Frees the cached requests of a client that has long been idle. */
-  forgetRequests?(): void;
+  clearRequestCache?(): void;
 
   // ---------------------------------------------------------------- the nodes
 
   fromNode(link: NodeLink, chunk: Uint8Array): void;
   nodeLost(link: NodeLink, message: string): void;
-  retire(link: NodeLink, atLeisure: boolean): void;
-  verdict(link: NodeLink, isAlive: boolean): void;
+  retire(link: NodeLink, graceful: boolean): void;
+  onShutdownChecked(link: NodeLink, isAlive: boolean): void;
   nodesChanged(): void;
   adopt(id: NodeId, sink: ByteSink): NodeLink;
   /** These two are called only under transaction pooling. */
   released?(link: NodeLink): boolean;
-  queried?(link: NodeLink): void;
+  onInternalQuery?(link: NodeLink): void;
 }

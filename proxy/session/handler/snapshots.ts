@@ -4,53 +4,53 @@
  * Waiting sessions enter in the order of arrival.
  */
 
-export type GateUse = "snapshot" | "commit";
+export type GateMode = "snapshot" | "commit";
 
 /** A session that takes a snapshot or commits, or waits for that. */
-export class Turn {
-  readonly use: GateUse;
+export class GateTicket {
+  readonly mode: GateMode;
   /** Called once when the wait ends; not called if there was no wait. */
-  onTurn: (() => void) | undefined;
+  onGranted: (() => void) | undefined;
   state: "waiting" | "inside" | "over" = "waiting";
 
-  constructor(use: GateUse) {
-    this.use = use;
+  constructor(mode: GateMode) {
+    this.mode = mode;
   }
 }
 
 export class SnapshotGate {
-  #inside = 0;
-  #use: GateUse = "snapshot";
-  #waiting: Turn[] = [];
+  #holders = 0;
+  #mode: GateMode = "snapshot";
+  #waiting: GateTicket[] = [];
   /** Whether a session has left since the last `tick`. */
-  #moves = false;
+  #hasProgress = false;
 
   get isAwaited(): boolean {
     return this.#waiting.length > 0;
   }
 
   /** The session enters immediately, or when `onGranted` is called. */
-  enter(use: GateUse): Turn {
-    const turn = new Turn(use);
-    if (this.#waiting.length === 0 && this.#admits(use)) this.#admit(turn);
-    else this.#waiting.push(turn);
-    return turn;
+  enter(mode: GateMode): GateTicket {
+    const ticket = new GateTicket(mode);
+    if (this.#waiting.length === 0 && this.#admits(mode)) this.#admit(ticket);
+    else this.#waiting.push(ticket);
+    return ticket;
   }
 
   /** Releases a ticket, granted or waiting. */
-  leave(turn: Turn): void {
-    const was = turn.state;
-    turn.state = "over";
+  leave(ticket: GateTicket): void {
+    const was = ticket.state;
+    ticket.state = "over";
     if (was === "over") return;
-    this.#moves = true;
-    if (was === "inside") this.#inside--;
-    else this.#waiting = this.#waiting.filter((each) => each !== turn);
+    this.#hasProgress = true;
+    if (was === "inside") this.#holders--;
+    else this.#waiting = this.#waiting.filter((each) => each !== ticket);
     for (;;) {
       const next = this.#waiting[0];
-      if (next === undefined || !this.#admits(next.use)) return;
+      if (next === undefined || !this.#admits(next.mode)) return;
       this.#waiting.shift();
       this.#admit(next);
-      next.onTurn?.();
+      next.onGranted?.();
     }
   }
 
@@ -59,24 +59,24 @@ export class SnapshotGate {
    * whose commit is queued after a snapshot. If there is no progress, queued commits are admitted.
    */
   tick(): void {
-    const isStuck = !this.#moves && this.#inside > 0 && this.#use === "commit";
-    this.#moves = false;
+    const isStuck = !this.#hasProgress && this.#holders > 0 && this.#mode === "commit";
+    this.#hasProgress = false;
     if (!isStuck) return;
-    const ahead = this.#waiting.filter(({ use }) => use === "commit");
-    this.#waiting = this.#waiting.filter(({ use }) => use !== "commit");
-    for (const turn of ahead) {
-      this.#admit(turn);
-      turn.onTurn?.();
+    const ahead = this.#waiting.filter(({ mode }) => mode === "commit");
+    this.#waiting = this.#waiting.filter(({ mode }) => mode !== "commit");
+    for (const ticket of ahead) {
+      this.#admit(ticket);
+      ticket.onGranted?.();
     }
   }
 
-  #admits(use: GateUse): boolean {
-    return this.#inside === 0 || this.#use === use;
+  #admits(mode: GateMode): boolean {
+    return this.#holders === 0 || this.#mode === mode;
   }
 
-  #admit(turn: Turn): void {
-    this.#use = turn.use;
-    this.#inside++;
-    turn.state = "inside";
+  #admit(ticket: GateTicket): void {
+    this.#mode = ticket.mode;
+    this.#holders++;
+    ticket.state = "inside";
   }
 }

@@ -14,18 +14,18 @@ export interface ByteSink {
   pause(): void;
   resume(): void;
   /** Whether a client disconnect is detected while paused. */
-  readonly reportsLeaving?: boolean;
+  readonly reportsHangup?: boolean;
   /**
    * Acquires a pooled connection. Returns false if the session must wait. Absent under session
    * pooling.
    */
-  hold?(): boolean;
+  acquire?(): boolean;
   /** The node's BEGIN is deferred, so messages are buffered and responses emulated. */
-  readonly isUnbegun?: boolean;
+  readonly isDeferred?: boolean;
 }
 
 /** Discards all bytes. */
-export const nobody: ByteSink = { send: () => true, pause() {}, resume() {} };
+export const nullSink: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 export type ResponseKind =
   | "Query"
@@ -40,23 +40,23 @@ export type ResponseKind =
 export const noLinks: readonly NodeLink[] = [];
 
 /** The `subject` of internal messages that abort a transaction. */
-export const FAILING = "failing";
+export const FORCED_ABORT = "failing";
 
 /** One pending response. Instances are reused and must not be retained after completion. */
-export class DueResponse {
+export class PendingResponse {
   kind: ResponseKind = "Query";
   main: NodeLink | undefined;
   /** All nodes that were sent the message. */
   links: readonly NodeLink[] = noLinks;
   /** Number of nodes that have yet to respond. */
-  left = 0;
+  remaining = 0;
   /** The number of nodes that were sent the message. */
-  asked = 0;
+  nodeCount = 0;
   /**
    * What the client sees of the response. Internal responses are hidden, except for errors that
    * also fail the client's message, such as when re-preparing for a Bind.
    */
-  shows: "all" | "errors" | "nothing" = "all";
+  visibility: "all" | "errors" | "nothing" = "all";
   /**
    * The result on the main node so far. `skipped`: an earlier message has failed, and the server has
    * discarded this one.
@@ -65,16 +65,16 @@ export class DueResponse {
   /** The server was lost while it was running the message, so the result is not known. */
   interrupted = false;
   /** The error for the client when the main node was lost. */
-  instead: Uint8Array | undefined;
+  lossError: Uint8Array | undefined;
   /** Sent to the client before this internal message's error. */
   beforeError: Uint8Array | undefined;
   /**
    * Replaces this internal message's error with the one PostgreSQL would raise first for the
    * client's message.
    */
-  insteadOfError: Uint8Array | undefined;
+  errorOverride: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
-  hasLost = false;
+  hasLostPart = false;
   /** The number of statements of a Query that the main node has completed. */
   completed = 0;
   /** Whether another node than the main one has completed a statement. */
@@ -92,7 +92,7 @@ export class DueResponse {
    */
   form: "usual" | "plain" | "unit" = "usual";
   /** Part of a deferred BEGIN with client statements pipelined after it. */
-  begins = false;
+  isDeferredBegin = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
   joinsWork = false;
   /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
@@ -111,15 +111,18 @@ export class DueResponse {
   /**
    * Whether this Parse or Close goes only to a node with a deferred BEGIN, where it cannot fail.
    */
-  get isAcceptedByPgpool(): boolean {
+  get isEmulated(): boolean {
     const isName = this.kind === "Parse" || this.kind === "Close";
     return (
-      isName && this.asked === 1 && this.subject !== FAILING && this.main?.sink.isUnbegun === true
+      isName &&
+      this.nodeCount === 1 &&
+      this.subject !== FORCED_ABORT &&
+      this.main?.sink.isDeferred === true
     );
   }
 
   /** Whether the split query continues, so that ReadyForQuery is suppressed. */
-  get goesOn(): boolean {
+  get hasMoreParts(): boolean {
     return this.part?.isLast === false && !this.failed;
   }
 
@@ -127,9 +130,9 @@ export class DueResponse {
    * Whether this message type is forwarded from the main node. ParameterStatus always is: a server
    * sends it only once, possibly in an internal response after a reload or forced abort.
    */
-  passes(type: number): boolean {
-    if (this.shows === "all") return true;
-    if (type === BACKEND.ErrorResponse) return this.shows === "errors";
+  forwards(type: number): boolean {
+    if (this.visibility === "all") return true;
+    if (type === BACKEND.ErrorResponse) return this.visibility === "errors";
     return type === BACKEND.ParameterStatus;
   }
 
@@ -140,7 +143,7 @@ export class DueResponse {
 
   /** No node will read the message. */
   skip(): void {
-    this.shows = "nothing";
+    this.visibility = "nothing";
     this.outcome = "skipped";
   }
 
@@ -150,17 +153,17 @@ export class DueResponse {
     this.subject = undefined;
     this.links = noLinks;
     this.collect = undefined;
-    this.instead = undefined;
+    this.lossError = undefined;
     this.beforeError = undefined;
-    this.insteadOfError = undefined;
-    this.hasLost = false;
-    this.shows = "all";
+    this.errorOverride = undefined;
+    this.hasLostPart = false;
+    this.visibility = "all";
     this.outcome = "good";
     this.interrupted = false;
     this.completed = 0;
     this.othersFailed = undefined;
     this.isRead = "yes";
-    this.begins = false;
+    this.isDeferredBegin = false;
     this.joinsWork = false;
     this.cannotFail = false;
     this.ranElsewhere = false;
@@ -183,21 +186,21 @@ export class NodeLink {
    * connection is closed, and `LostServer` supplies the missing responses.
    */
   connection: "sound" | "ending" | "lost" = "sound";
-  readonly queue = new Ring<DueResponse>();
+  readonly queue = new Ring<PendingResponse>();
   /** Preallocated so that single-node requests need no array. */
-  readonly alone: readonly NodeLink[] = [this];
+  readonly asList: readonly NodeLink[] = [this];
   /**
    * The transaction status of this server's last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
    * FAILED when a segment ends the failed transaction. `ClientTransaction` has that of the client.
    */
   status = IDLE;
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
-  touched = false;
+  dirty = false;
   /**
    * Under transaction pooling: settings that may have changed but were not read back yet.
    * `committed` ones cannot be restored if the connection is lost.
    */
-  unexamined: "nothing" | "uncommitted" | "committed" = "nothing";
+  uninspected: "nothing" | "uncommitted" | "committed" = "nothing";
   /** The node has received messages of a segment without its Sync. */
   inSegment = false;
   /** The server sent an error and discards messages until Sync. */
@@ -208,8 +211,8 @@ export class NodeLink {
    */
   diverged = false;
   /** Output that waits for an earlier response from another node. */
-  held: Uint8Array[] | undefined;
-  heldBytes = 0;
+  buffered: Uint8Array[] | undefined;
+  bufferedBytes = 0;
   /** The beginning of a message whose end has not arrived. */
   partial: PartialFrame | undefined;
   /** Remaining bytes of a message that is being streamed or discarded. */
@@ -223,7 +226,7 @@ export class NodeLink {
     this.sink = sink;
   }
 
-  get statusLetter(): TransactionStatus {
+  get statusCode(): TransactionStatus {
     return this.status === IDLE ? "I" : this.status === FAILED ? "E" : "T";
   }
 
@@ -243,11 +246,11 @@ export class NodeLink {
 
   /** Whether the session has read all that has come from the server, and the next byte begins a message. */
   get hasReadAll(): boolean {
-    return this.bodyLeft === 0 && (this.partial ?? this.held ?? this.filter) === undefined;
+    return this.bodyLeft === 0 && (this.partial ?? this.buffered ?? this.filter) === undefined;
   }
 
   /** Whether no statement runs and no transaction is open here, and no notification has arrived in part. */
-  get isAtRest(): boolean {
+  get isQuiescent(): boolean {
     return (
       this.status === IDLE && this.queue.size === 0 && !this.inSegment && this.partial === undefined
     );
@@ -271,9 +274,9 @@ export class NodeLink {
 }
 
 /** Whether the message is answered with ReadyForQuery. */
-export function endsRequest(due: DueResponse | undefined): boolean {
-  return due?.kind === "Sync" || due?.kind === "Query" || due?.kind === "FunctionCall";
+export function endsRequest(pending: PendingResponse | undefined): boolean {
+  return pending?.kind === "Sync" || pending?.kind === "Query" || pending?.kind === "FunctionCall";
 }
 
 /** Placeholder for a missing connection, such as a released one. */
-export const nowhere = new NodeLink(-1 as NodeId, nobody);
+export const nullLink = new NodeLink(-1 as NodeId, nullSink);

@@ -31,25 +31,25 @@ export function text(bytes: Uint8Array, from: number, to: number): string {
  * Offset of the NUL that terminates the string at `from`. Returns -1 if there is none before `end`,
  * or if `from` is not positive.
  */
-export function endOfText(bytes: Uint8Array, from: number, end: number): number {
+export function cstringEnd(bytes: Uint8Array, from: number, end: number): number {
   const at = from <= 0 ? -1 : bytes.indexOf(0, from);
   return at < end ? at : -1;
 }
 
 /** PostgreSQL's error for an unterminated string. */
-export const noEndOfText = "invalid string in message";
+export const invalidString = "invalid string in message";
 
 /** In bytes. Longer messages are streamed, and only their prefix is parsed. */
-export const WHOLE_SIZE_MAX = 4 * 1024 * 1024;
+export const BUFFERED_SIZE_MAX = 4 * 1024 * 1024;
 /** In bytes. The prefix contains the names and the statement type. */
-export const BEGINNING_SIZE = 16 * 1024;
+export const PREFIX_SIZE = 16 * 1024;
 
 /** The prefix of a string that continues past `to`. */
-export const beginningOf = (bytes: Uint8Array, from: number, to: number): string =>
-  `${text(bytes, from, Math.min(to, from + BEGINNING_SIZE))}…`;
+export const prefixOf = (bytes: Uint8Array, from: number, to: number): string =>
+  `${text(bytes, from, Math.min(to, from + PREFIX_SIZE))}…`;
 
 /** Decodes each byte to one character, so that any bytes can be compared. */
-export function byteText(bytes: Uint8Array, from: number, to: number): string {
+export function latin1Text(bytes: Uint8Array, from: number, to: number): string {
   return latin1Slice.call(bytes, from, to);
 }
 
@@ -79,13 +79,13 @@ export const cancelled = errorResponse({
 });
 
 /** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
-export function withPlace(error: Uint8Array, placeOf: PlaceOf): Uint8Array {
+export function withPosition(error: Uint8Array, mapPosition: PositionMap): Uint8Array {
   for (let at = 5; error[at] !== 0 && at < error.length; ) {
     const end = error.indexOf(0, at);
     if (end < 0) break;
     if (error[at] === 0x50) {
-      const place = Buffer.from(String(placeOf(Number(text(error, at + 1, end)))));
-      const moved = Buffer.concat([error.subarray(0, at + 1), place, error.subarray(end)]);
+      const position = Buffer.from(String(mapPosition(Number(text(error, at + 1, end)))));
+      const moved = Buffer.concat([error.subarray(0, at + 1), position, error.subarray(end)]);
       moved.writeInt32BE(moved.length - 1, 1);
       return moved;
     }
@@ -106,12 +106,12 @@ export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[
  * The Describe response for a statement without parameters or columns: ParameterDescription,
  * NoData.
  */
-export const bareStatement = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
+export const emptyDescription = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
 
-export type PlaceOf = (place: number) => number;
+export type PositionMap = (position: number) => number;
 
 /** The position of an error in the whole query string, which PostgreSQL counts in characters. */
-export const placeBehind =
-  (before: string, inPart: PlaceOf = (place) => place): PlaceOf =>
-  (place) =>
-    characterCount(before) + inPart(place);
+export const positionAfter =
+  (before: string, inPart: PositionMap = (position) => position): PositionMap =>
+  (position) =>
+    characterCount(before) + inPart(position);

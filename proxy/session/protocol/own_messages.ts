@@ -4,10 +4,10 @@
  */
 import { encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
 import type { Outbound } from "../forwarding/outbound.ts";
-import type { Replies } from "../forwarding/replies.ts";
-import type { DueResponse, NodeLink } from "./due_response.ts";
+import type { Responses } from "../forwarding/replies.ts";
+import type { NodeLink, PendingResponse } from "./due_response.ts";
 
-export const OWN_NAME = "pgpool_ask";
+export const INTERNAL_NAME = "pgpool_ask";
 
 export const syncMessage = encodeFrontend({ kind: "Sync" });
 export const flushMessage = encodeFrontend({ kind: "Flush" });
@@ -24,13 +24,13 @@ export const parseOf = (statement: string, sql: string): Uint8Array =>
 
 /** The part of a session that sends such messages. */
 export type Sender = {
-  readonly replies: Pick<Replies, "expectOwn">;
+  readonly responses: Pick<Responses, "expectInternal">;
   readonly out: Pick<Outbound, "send">;
 };
 
 /** Ends the node's segment with an internal Sync. */
-export function sendSync({ replies, out }: Sender, link: NodeLink, subject?: unknown): void {
-  replies.expectOwn("Sync", link, subject);
+export function sendSync({ responses, out }: Sender, link: NodeLink, subject?: unknown): void {
+  responses.expectInternal("Sync", link, subject);
   out.send(link, syncMessage);
 }
 
@@ -42,26 +42,26 @@ export function sendFlushOrSync(sender: Sender, link: NodeLink, subject?: unknow
 
 /** Describes a prepared statement. `collect` receives the response messages. */
 export function sendDescribe(
-  { replies, out }: Sender,
+  { responses, out }: Sender,
   link: NodeLink,
   name: string,
-  collect: DueResponse["collect"],
+  collect: PendingResponse["collect"],
   subject?: unknown,
-): DueResponse {
-  const due = replies.expectOwn("Describe", link, subject);
-  due.collect = collect;
+): PendingResponse {
+  const pending = responses.expectInternal("Describe", link, subject);
+  pending.collect = collect;
   out.send(link, describeOf(name));
-  return due;
+  return pending;
 }
 
 /** Closes a prepared statement on the node. */
 export function sendClose(
-  { replies, out }: Sender,
+  { responses, out }: Sender,
   link: NodeLink,
   name: string,
   subject?: unknown,
 ): void {
-  replies.expectOwn("Close", link, subject);
+  responses.expectInternal("Close", link, subject);
   out.send(link, closeOf(name));
 }
 
@@ -86,19 +86,21 @@ export const runMessagesOf = (name: string): readonly Uint8Array[] => [
 ];
 
 /** Messages that run an internal statement: Parse, Bind, Execute, Close, Close. */
-export const runOwn = (sql: string): Uint8Array =>
-  Buffer.concat([parseOf(OWN_NAME, sql), ...runMessagesOf(OWN_NAME), forgetOwn]);
+export const runInternal = (sql: string): Uint8Array =>
+  Buffer.concat([parseOf(INTERNAL_NAME, sql), ...runMessagesOf(INTERNAL_NAME), closeInternal]);
 
-export const forgetOwn = Buffer.concat([closeOf(OWN_NAME, "P"), closeOf(OWN_NAME)]);
+export const closeInternal = Buffer.concat([closeOf(INTERNAL_NAME, "P"), closeOf(INTERNAL_NAME)]);
 
 /** The response kinds of `closeAndRun`. */
-export const runAnewKinds = ["Close", "Close", ...runKinds] as const;
+export const closeAndRunKinds = ["Close", "Close", ...runKinds] as const;
 
 /** Like `runInternal`, but first closes the leftovers of a failed internal statement. */
-export const runAnew = (sql: string): Uint8Array => Buffer.concat([forgetOwn, runOwn(sql)]);
+export const closeAndRun = (sql: string): Uint8Array =>
+  Buffer.concat([closeInternal, runInternal(sql)]);
 
 /** `closeAndRun` followed by Sync. */
-export const runOwnSync = (sql: string): Uint8Array => Buffer.concat([runAnew(sql), syncMessage]);
+export const runInternalWithSync = (sql: string): Uint8Array =>
+  Buffer.concat([closeAndRun(sql), syncMessage]);
 
 /** Marks the internal messages, or the last of them, that a Query waits for in an open segment. */
 export const BEFORE_QUERY = "before a query";

@@ -18,15 +18,15 @@ export function requestKey(bytes: Uint8Array): number {
   if (bytes[0] === FRONTEND.Parse) return keyOfBytes(bytes, 0, end);
   let key = 0;
   for (let at = HEADER_SIZE + 1; at < end && bytes[at] !== 0; at++)
-    key = mixed(key, bytes[at] as number);
+    key = mix(key, bytes[at] as number);
   return key;
 }
 
 export function keyOfBytes(bytes: Uint8Array, from: number, to: number): number {
   let key = 0;
   let at = from;
-  for (; at + 4 <= to; at += 4) key = mixed(key, int32(bytes, at));
-  for (; at < to; at++) key = mixed(key, bytes[at] as number);
+  for (; at + 4 <= to; at += 4) key = mix(key, int32(bytes, at));
+  for (; at < to; at++) key = mix(key, bytes[at] as number);
   return key;
 }
 
@@ -36,20 +36,20 @@ function keyOfText(bytes: Uint8Array, from: number, to: number): number {
   let previous = 0;
   for (let at = from; at < to; at++) {
     const byte = bytes[at] as number;
-    const behind = isDigit(byte) && !joinsDigits(previous) ? behindInteger(bytes, at) : at;
-    if (behind > at) {
-      at = behind - 1;
+    const after = isDigit(byte) && !joinsDigits(previous) ? skipInteger(bytes, at) : at;
+    if (after > at) {
+      at = after - 1;
       continue;
     }
     if (byte === QUOTE) for (at++; at < to && bytes[at] !== QUOTE; ) at++;
     previous = byte;
-    key = mixed(key, byte);
+    key = mix(key, byte);
   }
   return key;
 }
 
 /** Returns `at` if the digits would not get a placeholder in a pattern. */
-function behindInteger(bytes: Uint8Array, at: number): number {
+function skipInteger(bytes: Uint8Array, at: number): number {
   let end = at;
   while (isDigit(bytes[end] as number)) end++;
   return end - at > DIGITS_MAX || joinsDigits(bytes[end] as number) ? at : end;
@@ -57,4 +57,4 @@ function behindInteger(bytes: Uint8Array, at: number): number {
 
 const joinsDigits = (byte: number): boolean => byte === POINT || isWord(byte);
 
-const mixed = (key: number, value: number): number => (Math.imul(key, 0x0100_0193) + value) | 0;
+const mix = (key: number, value: number): number => (Math.imul(key, 0x0100_0193) + value) | 0;

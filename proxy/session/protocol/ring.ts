@@ -30,9 +30,9 @@ export class Ring<T> {
   }
 
   push(item: T): void {
-    const behind = this.#size++;
-    if (behind === 0) this.#first = item;
-    else this.#pushOther(item, behind - 1);
+    const index = this.#size++;
+    if (index === 0) this.#first = item;
+    else this.#pushOther(item, index - 1);
   }
 
   /** `count` excludes the first item. */

@@ -21,7 +21,7 @@ for (const type of Object.values(FRONTEND)) {
 export const clientLengthMax = (type: number): number => clientLengths[type] as number;
 
 /** Whether a server can send a message of this type and length. */
-export function isPlausible(type: number, length: number): boolean {
+export function isValidHeader(type: number, length: number): boolean {
   if (type === BACKEND.ReadyForQuery) return length === 5;
   return length >= 4 && length <= (lengthMax[type] as number);
 }
@@ -29,7 +29,7 @@ export function isPlausible(type: number, length: number): boolean {
 /**
  * Whether the message may be large and completes nothing, as DataRow, CopyData and FunctionCallResponse.
  */
-export function passesInPieces(type: number): boolean {
+export function isStreamable(type: number): boolean {
   return type === 0x44 || type === 0x64 || type === 0x56;
 }
 
@@ -39,7 +39,7 @@ export function endOfSeries(bytes: Uint8Array, from: number, type: number): numb
   let at = from;
   while (end - at >= 5 && bytes[at] === type) {
     const length = int32(bytes, at + 1);
-    if (length >= end - at || !isPlausible(type, length)) break;
+    if (length >= end - at || !isValidHeader(type, length)) break;
     at += 1 + length;
   }
   return at;
@@ -79,7 +79,7 @@ export function fieldOf(frame: Uint8Array, code: string): string | undefined {
 }
 
 /** Whether the error is admin_shutdown or crash_shutdown. */
-export function isFarewell(frame: Uint8Array): boolean {
+export function isShutdownError(frame: Uint8Array): boolean {
   const code = fieldOf(frame, "C");
   return code === "57P01" || code === "57P02";
 }
@@ -91,8 +91,8 @@ export const isIdleTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C")
 export const isTransactionTimeout = (frame: Uint8Array): boolean => fieldOf(frame, "C") === "25P04";
 
 /** Whether the notice announces a crash or an immediate shutdown. A user's RAISE names another routine. */
-export const isLastWarning = (notice: Uint8Array): boolean =>
-  isFarewell(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";
+export const isCrashWarning = (notice: Uint8Array): boolean =>
+  isShutdownError(notice) && (fieldOf(notice, "R") ?? "quickdie") === "quickdie";
 
 /**
  * Whether a Bind has failed before PostgreSQL made its portal: the statement or the transaction did not allow it,
@@ -112,18 +112,18 @@ const mayEndInError = (bytes: Uint8Array): boolean => bytes.at(-1) === 0 && byte
  * that the request can be retried on another server. `isPartlySent`: the client already has an
  * earlier part.
  */
-export function withoutBegunAnswer(bytes: Uint8Array, isBegun: boolean): Uint8Array {
+export function stripPartialResponse(bytes: Uint8Array, isPartlySent: boolean): Uint8Array {
   if (!mayEndInError(bytes)) return bytes;
-  let answerAt = isBegun ? -1 : 0;
+  let responseAt = isPartlySent ? -1 : 0;
   for (let at = 0; at + 5 <= bytes.length; ) {
     const end = endOfFrame(bytes, at);
     if (end <= at || end > bytes.length) return bytes;
     const type = bytes[at];
-    if (type === BACKEND.ErrorResponse && isFarewell(bytes.subarray(at, end))) {
-      if (answerAt < 0 || answerAt === at) return bytes;
-      return Buffer.concat([bytes.subarray(0, answerAt), bytes.subarray(at)]);
+    if (type === BACKEND.ErrorResponse && isShutdownError(bytes.subarray(at, end))) {
+      if (responseAt < 0 || responseAt === at) return bytes;
+      return Buffer.concat([bytes.subarray(0, responseAt), bytes.subarray(at)]);
     }
-    if (type === BACKEND.ReadyForQuery) answerAt = end;
+    if (type === BACKEND.ReadyForQuery) responseAt = end;
     at = end;
   }
   return bytes;

@@ -7,7 +7,7 @@ import { BACKEND } from "../../../core/wire/codes.ts";
 import { IDLE } from "./due_response.ts";
 import { int32 } from "./server_frames.ts";
 
-const usual = new Uint8Array(256);
+const successTypes = new Uint8Array(256);
 for (const type of [
   BACKEND.ParseComplete,
   BACKEND.BindComplete,
@@ -17,19 +17,19 @@ for (const type of [
   BACKEND.CommandComplete,
   BACKEND.PortalSuspended,
 ]) {
-  usual[type] = 1;
+  successTypes[type] = 1;
 }
 export const READY_SIZE = 6;
 
 /** Whether the bytes are a complete success response that ends with this transaction status. */
-export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
+export function isSuccessResponse(bytes: Uint8Array, status = IDLE): boolean {
   const readyAt = bytes.length - READY_SIZE;
   if (bytes[readyAt] !== BACKEND.ReadyForQuery || bytes[readyAt + 5] !== status) return false;
   if (int32(bytes, readyAt + 1) !== READY_SIZE - 1) return false;
   let at = 0;
   while (at < readyAt) {
     const length = int32(bytes, at + 1);
-    if (usual[bytes[at] as number] === 0 || length < 4) return false;
+    if (successTypes[bytes[at] as number] === 0 || length < 4) return false;
     at += 1 + length;
   }
   return at === readyAt;
@@ -39,8 +39,8 @@ export function isUsualAnswer(bytes: Uint8Array, status = IDLE): boolean {
  * Strips the deferred BEGIN's Parse, Bind and Execute responses. Returns undefined if they are
  * missing.
  */
-export function withoutLateBegin(answer: Uint8Array): Uint8Array | undefined {
-  const isBound = answer[0] === BACKEND.ParseComplete && answer[5] === BACKEND.BindComplete;
-  if (!isBound || answer[10] !== BACKEND.CommandComplete) return undefined;
-  return answer.subarray(11 + int32(answer, 11));
+export function stripDeferredBegin(response: Uint8Array): Uint8Array | undefined {
+  const isBound = response[0] === BACKEND.ParseComplete && response[5] === BACKEND.BindComplete;
+  if (!isBound || response[10] !== BACKEND.CommandComplete) return undefined;
+  return response.subarray(11 + int32(response, 11));
 }

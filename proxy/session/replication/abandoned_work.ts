@@ -4,7 +4,7 @@
  * sessions can proceed there and then deadlock with this one across nodes. No server can detect
  * that, so slow statements are cancelled.
  */
-import type { OwnCancels } from "./own_cancels.ts";
+import type { CancelRequests } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
@@ -15,25 +15,25 @@ const SECONDS_MAX = 10;
 
 export class AbandonedWork {
   readonly #host: ReplicaGroupHost;
-  readonly #cancels: OwnCancels;
+  readonly #cancels: CancelRequests;
   #replicas: readonly Replica[] = none;
   /** Elapsed time on the other nodes and on the main node. */
   #seconds = 0;
   #mainSeconds = 0;
   readonly #cancelled = new Set<Replica>();
 
-  constructor(host: ReplicaGroupHost, cancels: OwnCancels) {
+  constructor(host: ReplicaGroupHost, cancels: CancelRequests) {
     this.#host = host;
     this.#cancels = cancels;
   }
 
   /** `seconds`: how long the main node has already been running the statement. */
-  mainBegins(seconds = 0): void {
+  onMainStart(seconds = 0): void {
     this.#mainSeconds = seconds;
   }
 
   /** Sets the nodes that still run the statement; none when it has ended. */
-  isDoneBy(replicas: readonly Replica[] = none): void {
+  setRunningOn(replicas: readonly Replica[] = none): void {
     this.#replicas = replicas;
     this.#seconds = 0;
   }
@@ -43,7 +43,7 @@ export class AbandonedWork {
     return this.#cancelled.delete(replica);
   }
 
-  forgetCancelled(): void {
+  clearCancelled(): void {
     this.#cancelled.clear();
   }
 
@@ -59,8 +59,8 @@ export class AbandonedWork {
     const { replication } = this.#host;
     if (!this.#cancelled.has(replica)) {
       this.#cancelled.add(replica);
-      const what = `what failed on the main node still runs on node ${replica.id}: canceling it`;
-      replication.warn(what);
+      const message = `what failed on the main node still runs on node ${replica.id}: canceling it`;
+      replication.warn(message);
     }
     this.#cancels.send(replica);
   }

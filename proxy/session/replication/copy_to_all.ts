@@ -7,7 +7,7 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { syncMessage } from "../protocol/own_messages.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { Exchange } from "./exchange.ts";
-import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
+import type { NodeExchange, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 const FAILED_ELSEWHERE = "COPY has failed on another node";
 const copyFail = encodeFrontend({ kind: "CopyFail", reason: FAILED_ELSEWHERE });
@@ -15,33 +15,33 @@ const MISPLACED = "pgpool: a message that is no data";
 const none: readonly never[] = [];
 
 /** Whether the node rejected the COPY or failed during it. */
-const readsNoData = ({ exchange }: Asked): boolean => !exchange.lost && !exchange.copying;
+const isNotCopying = ({ exchange }: NodeExchange): boolean => !exchange.lost && !exchange.copying;
 
 export class CopyToAll {
   readonly #host: ReplicaGroupHost;
   /** The nodes in copy-in mode, until the client or an error ends it. */
-  #began: readonly Asked[] = none;
+  #copying: readonly NodeExchange[] = none;
   /** Nodes that ignored the Sync after their COPY statement. */
-  #unsynced: readonly Asked[] = none;
+  #unsynced: readonly NodeExchange[] = none;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
   }
 
   /** Lets the client send its data to all nodes, once for each COPY in the query string. */
-  *run(asked: readonly Asked[], { protocol }: NodeRequest): Script {
-    while (asked.some(({ exchange }) => exchange.copying)) {
-      const began = asked.filter(({ exchange }) => exchange.copying);
-      const main = asked.find(({ exchange }) => !exchange.lost);
+  *run(exchanges: readonly NodeExchange[], { protocol }: NodeRequest): Script {
+    while (exchanges.some(({ exchange }) => exchange.copying)) {
+      const started = exchanges.filter(({ exchange }) => exchange.copying);
+      const main = exchanges.find(({ exchange }) => !exchange.lost);
       if (main === undefined) break;
-      this.#began = began;
-      if (protocol === "extended") this.#unsynced = began;
-      const refusing = asked.find(readsNoData);
-      if (refusing === undefined) this.#tellCopy(main.exchange);
-      else this.#failLike(refusing.exchange);
-      while (this.#began.length > 0) {
-        const failed = began.find(readsNoData);
-        if (failed !== undefined) this.#failLike(failed.exchange);
+      this.#copying = started;
+      if (protocol === "extended") this.#unsynced = started;
+      const rejecting = exchanges.find(isNotCopying);
+      if (rejecting === undefined) this.#sendCopyInResponse(main.exchange);
+      else this.#abortWith(rejecting.exchange);
+      while (this.#copying.length > 0) {
+        const failed = started.find(isNotCopying);
+        if (failed !== undefined) this.#abortWith(failed.exchange);
         else yield "client";
       }
       this.#sync();
@@ -50,22 +50,22 @@ export class CopyToAll {
   }
 
   /** Also forwards the result of the statement before the COPY. */
-  #tellCopy(exchange: Exchange): void {
-    const { outcome, copyResponse } = exchange;
-    if (outcome !== undefined) this.#host.toClient(outcome);
+  #sendCopyInResponse(exchange: Exchange): void {
+    const { completion, copyResponse } = exchange;
+    if (completion !== undefined) this.#host.toClient(completion);
     if (copyResponse !== undefined) this.#host.toClient(copyResponse);
-    exchange.outcome = undefined;
-    exchange.heard++;
+    exchange.completion = undefined;
+    exchange.forwarded++;
   }
 
   /**
    * Aborts COPY on the other nodes and replaces their errors with this node's, which has the cause.
    */
-  #failLike({ error: cause }: Exchange): void {
-    for (const { exchange } of this.#began) {
-      const { instead } = exchange;
-      exchange.instead = (error) =>
-        fieldOf(error, "M")?.includes(FAILED_ELSEWHERE) ? cause : instead?.(error);
+  #abortWith({ error: cause }: Exchange): void {
+    for (const { exchange } of this.#copying) {
+      const { mapError } = exchange;
+      exchange.mapError = (error) =>
+        fieldOf(error, "M")?.includes(FAILED_ELSEWHERE) ? cause : mapError?.(error);
     }
     this.end(copyFail);
   }
@@ -77,15 +77,15 @@ export class CopyToAll {
 
   // ---------------------------------------------------------------- client messages
 
-  pass(data: Uint8Array): void {
-    for (const { replica, exchange } of this.#began) if (exchange.copying) replica.add(data);
+  forward(data: Uint8Array): void {
+    for (const { replica, exchange } of this.#copying) if (exchange.copying) replica.add(data);
   }
 
   /** Ends COPY on all nodes with this CopyDone or CopyFail. */
   end(message: Uint8Array): void {
-    this.pass(message);
-    for (const { exchange } of this.#began) if (exchange.copying) exchange.state = "sent";
-    this.#began = none;
+    this.forward(message);
+    for (const { exchange } of this.#copying) if (exchange.copying) exchange.state = "sent";
+    this.#copying = none;
   }
 
   /**
@@ -95,8 +95,8 @@ export class CopyToAll {
    */
   misplaced(type: number): void {
     let isRead = false;
-    for (const { exchange } of this.#began) {
-      exchange.instead = (error) => {
+    for (const { exchange } of this.#copying) {
+      exchange.mapError = (error) => {
         if (!(fieldOf(error, "M") ?? "").includes(MISPLACED)) return undefined;
         if (!isRead) this.#host.client.stream.dropStalled();
         isRead = true;

@@ -2,17 +2,17 @@
  * Checks deferred constraints on the main node before a commit, and looks up whether the database
  * has any.
  */
-import { runAnew } from "../protocol/own_messages.ts";
+import { closeAndRun } from "../protocol/own_messages.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";
 
 /** PostgreSQL does not apply statement_timeout to the checks at a commit. */
-const noTimeout = runAnew("SET LOCAL statement_timeout = '0'");
+const noTimeout = closeAndRun("SET LOCAL statement_timeout = '0'");
 
 /** A separate query, since `HAS_KEYS` would abort the transaction without the privilege. */
-const ALL_READ_KEYS =
+const CAN_READ_CONSTRAINTS =
   "SELECT pg_catalog.has_table_privilege('public', 'pg_catalog.pg_constraint', 'SELECT')";
 
 /**
@@ -33,18 +33,18 @@ export function* checkDeferredKeys(
   group: ReplicaGroup,
   main: Replica,
 ): Script<Uint8Array | undefined> {
-  const { catalog, questions } = router;
+  const { catalog, lookups } = router;
   let hasKeys = catalog.hasDeferredKeys;
-  const setting = group.askInFront(main, new Exchange("nothing"), noTimeout);
+  const setting = group.sendBefore(main, new Exchange("nothing"), noTimeout);
   const errorOf = (row: Row | undefined) => row?.error && (setting.error ?? row.error);
   if (hasKeys === undefined) {
     const { generation } = catalog;
-    let row = yield* group.askRow(main, ALL_READ_KEYS);
-    if (isTrue(row) && row?.error === undefined) row = yield* group.askRow(main, HAS_KEYS);
+    let row = yield* group.queryRow(main, CAN_READ_CONSTRAINTS);
+    if (isTrue(row) && row?.error === undefined) row = yield* group.queryRow(main, HAS_KEYS);
     if (row === undefined || row.error !== undefined) return errorOf(row);
     hasKeys = isTrue(row);
-    catalog.noteDeferredKeys(hasKeys, generation, questions.snapshotIsOld);
+    catalog.recordDeferredKeys(hasKeys, generation, lookups.snapshotIsOld);
   }
   if (!hasKeys) return undefined;
-  return errorOf(yield* group.askRow(main, "SET CONSTRAINTS ALL IMMEDIATE"));
+  return errorOf(yield* group.queryRow(main, "SET CONSTRAINTS ALL IMMEDIATE"));
 }

@@ -4,16 +4,16 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { AskRoute, Route } from "../../routing/routes.ts";
-import { isQuestion } from "../handler/own_answers.ts";
+import type { LookupRoute, Route } from "../../routing/routes.ts";
+import { needsLookup } from "../handler/own_answers.ts";
 import { cancelled } from "../protocol/messages.ts";
 import { PortalHolders, type Portals } from "./extended/portal_holders.ts";
-import { looksAtData } from "./node_requests.ts";
-import { PresentColumns } from "./present_columns.ts";
+import { readsData } from "./node_requests.ts";
+import { CurrentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";
@@ -21,82 +21,85 @@ import type { ReplicaGroupHost, Script } from "./scripts.ts";
 /**
  * The snapshot query or a catalog lookup failed, so the statement's effect on the nodes is unknown.
  */
-export type AskingFailed = { readonly kind: "unknown"; readonly error: Uint8Array };
+export type LookupFailure = { readonly kind: "unknown"; readonly error: Uint8Array };
 
 /** Where a statement is executed. */
 export type Destination =
   | { readonly kind: "replicas"; readonly replicas: readonly Replica[]; readonly why: RouteReason }
   | { readonly kind: "proxy"; readonly why: ProxyReason }
-  | AskingFailed;
+  | LookupFailure;
 
 const none: readonly never[] = [];
 /** Each lookup is a column, and PostgreSQL allows 1664. The rest go in another query. */
-const QUESTIONS_MAX = 500;
-const UNREAD = "the nodes may differ after a statement that pgpool cannot analyse";
-const UNREAD_DETAIL =
+const LOOKUPS_MAX = 500;
+const NOT_ANALYZED = "the nodes may differ after a statement that pgpool cannot analyse";
+const NOT_ANALYZED_DETAIL =
   "It is too long, has over 500 signs or comments in a row, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
 
 export class Destinations {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   readonly #holders: PortalHolders;
-  readonly presentColumns: PresentColumns;
+  readonly currentColumns: CurrentColumns;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup, portals: Portals) {
     this.#host = host;
     this.#holders = new PortalHolders(group, portals);
     this.#group = group;
-    this.presentColumns = new PresentColumns(host, group);
+    this.currentColumns = new CurrentColumns(host, group);
   }
 
-  *decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
+  *decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Script<Destination> {
     const { cancels } = this.#group;
-    const before = cancels.ofClient;
-    const way = yield* this.#decide(facts, sql, protocol);
-    return cancels.ofClient > before && way.kind !== "unknown" ? yield* this.#fail(cancelled) : way;
+    const before = cancels.clientCount;
+    const destination = yield* this.#decide(analysis, sql, protocol);
+    return cancels.clientCount > before && destination.kind !== "unknown"
+      ? yield* this.#fail(cancelled)
+      : destination;
   }
 
-  *#decide(facts: StatementFacts, sql: string, protocol: Protocol): Script<Destination> {
+  *#decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Script<Destination> {
     const group = this.#group;
-    if (this.#lacksSnapshot && !(yield* group.takeSnapshot({ facts, protocol })))
+    if (this.#lacksSnapshot && !(yield* group.takeSnapshot({ analysis, protocol })))
       return yield* this.#fail(cancelled);
     // The response shows whether the transaction is read-only, which matters for functions that may
     // write.
-    if (!facts.isPlain || facts.calledFunctions.length > 0) yield* group.turn.taken();
-    const error = group.turn.isTaking ? undefined : group.ownError();
+    if (!analysis.isStateless || analysis.calledFunctions.length > 0)
+      yield* group.turn.waitForSnapshots();
+    const error = group.turn.isTakingSnapshot ? undefined : group.internalError();
     if (error !== undefined) return { kind: "unknown", error };
-    const holders = facts.cursor === undefined ? none : yield* this.#holders.find(facts);
+    const holders = analysis.cursor === undefined ? none : yield* this.#holders.find(analysis);
     if (holders instanceof Uint8Array) return yield* this.#fail(holders);
     if (holders.length > 0) return { kind: "replicas", replicas: holders, why: "cursor" };
     const { router } = this.#host;
-    const route = yield* this.known(() => {
-      const decided = router.decide(facts, sql, protocol);
+    const route = yield* this.withLookups(() => {
+      const decided = router.decide(analysis, sql, protocol);
       return decided.kind === "ask" && group.failed ? undefined : decided;
     });
     if (route === undefined)
       return { kind: "replicas", replicas: group.members, why: "replicated" };
-    return route.kind === "unknown" ? route : this.#of(route);
+    return route.kind === "unknown" ? route : this.#fromRoute(route);
   }
 
   /**
    * Like `decide`, but undefined if a lookup or snapshot is needed first. See
    * `Batch.takesSnapshots`.
    */
-  decideAtOnce(
-    facts: StatementFacts,
+  tryDecide(
+    analysis: StatementAnalysis,
     sql: string,
     protocol: Protocol,
     takesSnapshots = false,
   ): Destination | undefined {
-    if (this.#lacksSnapshot && !takesSnapshots && looksAtData(facts)) return undefined;
-    if (this.mayNamePortal(facts)) return undefined;
-    const route = this.#host.router.decide(facts, sql, protocol);
-    return route.kind === "ask" ? undefined : this.#of(route);
+    if (this.#lacksSnapshot && !takesSnapshots && readsData(analysis)) return undefined;
+    if (this.mayNamePortal(analysis)) return undefined;
+    const route = this.#host.router.decide(analysis, sql, protocol);
+    return route.kind === "ask" ? undefined : this.#fromRoute(route);
   }
 
   /** Whether the cursor that the statement names may be the portal of a read, which only some nodes have. */
-  mayNamePortal(facts: StatementFacts): boolean {
-    return this.#holders.possible(facts).length > 0;
+  mayNamePortal(analysis: StatementAnalysis): boolean {
+    return this.#holders.candidates(analysis).length > 0;
   }
 
   /**
@@ -108,7 +111,7 @@ export class Destinations {
     return isSnapshotMode && (inTransaction || internal) && !hasSnapshot;
   }
 
-  #of(route: Exclude<Route, { kind: "ask" }>): Destination {
+  #fromRoute(route: Exclude<Route, { kind: "ask" }>): Destination {
     if (route.kind === "proxy") return route;
     const { why } = route;
     return { kind: "replicas", replicas: this.#replicasOf(route.nodes, why), why };
@@ -126,46 +129,46 @@ export class Destinations {
   }
 
   /** Retries `attempt`, running the lookups it requests, until it returns a result. */
-  *known<T>(attempt: () => T | AskRoute): Script<T | AskingFailed> {
+  *withLookups<T>(attempt: () => T | LookupRoute): Script<T | LookupFailure> {
     for (;;) {
       const found = attempt();
-      if (!isQuestion(found)) return found;
-      const failed = yield* this.#ask(found);
+      if (!needsLookup(found)) return found;
+      const failed = yield* this.#runLookups(found);
       if (failed !== undefined) return failed;
     }
   }
 
-  *#ask(route: AskRoute): Script<AskingFailed | undefined> {
-    const questions = route.questions.slice(0, QUESTIONS_MAX);
+  *#runLookups(route: LookupRoute): Script<LookupFailure | undefined> {
+    const lookups = route.lookups.slice(0, LOOKUPS_MAX);
     const group = this.#group;
     const { router, ports } = this.#host;
-    const { waits } = ports.notes;
+    const { waits } = ports.recorder;
     for (;;) {
       const { main } = group;
-      if (main === undefined) return yield* group.nobodyLeft();
+      if (main === undefined) return yield* group.terminateNoNodes();
       waits.begin();
-      let answer = yield* group.askRow(main, router.questions.sqlOf(questions));
+      let response = yield* group.queryRow(main, router.lookups.sqlOf(lookups));
       if (
-        answer?.values &&
-        !answer.error &&
-        router.questions.mayMissDefinitions(questions, answer.values)
+        response?.values &&
+        !response.error &&
+        router.lookups.mayMissDdl(lookups, response.values)
       )
-        answer = yield* this.presentColumns.inAnswer(main, questions, answer.values);
+        response = yield* this.currentColumns.refresh(main, lookups, response.values);
       waits.end();
-      if (answer === undefined) continue;
-      if (answer.error !== undefined) {
-        waits.forget();
-        return yield* this.#fail(answer.error);
+      if (response === undefined) continue;
+      if (response.error !== undefined) {
+        waits.clear();
+        return yield* this.#fail(response.error);
       }
-      router.questions.answered(questions, answer.values, main.id);
+      router.lookups.onResult(lookups, response.values, main.id);
       return undefined;
     }
   }
 
   /** The statement failed before reaching any node, so abort the transaction on all of them. */
-  *#fail(cause: Uint8Array): Script<AskingFailed> {
-    const error = this.#group.ownError() ?? cause;
-    yield* this.#group.failTogether();
+  *#fail(cause: Uint8Array): Script<LookupFailure> {
+    const error = this.#group.internalError() ?? cause;
+    yield* this.#group.abortOnAll();
     return { kind: "unknown", error };
   }
 
@@ -176,27 +179,31 @@ export class Destinations {
    * node.
    */
   rewriting(
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     sql: string,
     replicas: readonly Replica[],
   ): Rewriting | undefined {
     const { router } = this.#host;
-    const isMeant = replicas.length > 1 || facts.executed.length > 0;
-    if (!isMeant || this.#group.failed) {
-      router.texts.rewritten.clear();
+    const applies = replicas.length > 1 || analysis.executed.length > 0;
+    if (!applies || this.#group.failed) {
+      router.rewriter.rewritten.clear();
       return undefined;
     }
-    if (!this.#hasWarned && replicas.length > 1 && router.texts.isLeftUnread(facts, sql)) {
+    if (!this.#hasWarned && replicas.length > 1 && router.rewriter.isUnanalyzed(analysis, sql)) {
       this.#hasWarned = true;
-      this.#host.replication.warn(UNREAD, UNREAD_DETAIL);
+      this.#host.replication.warn(NOT_ANALYZED, NOT_ANALYZED_DETAIL);
     }
-    return router.texts.rewriting(facts, sql);
+    return router.rewriter.rewriting(analysis, sql);
   }
   /** Warn about unanalyzed statements only once per session. */
   #hasWarned = false;
 
-  locks(facts: StatementFacts, sql: string, replicas: readonly Replica[]): readonly InsertLock[] {
+  locks(
+    analysis: StatementAnalysis,
+    sql: string,
+    replicas: readonly Replica[],
+  ): readonly InsertLock[] {
     if (replicas.length === 1 || this.#group.failed) return none;
-    return this.#host.router.texts.insertLocks(facts, sql);
+    return this.#host.router.rewriter.insertLocks(analysis, sql);
   }
 }

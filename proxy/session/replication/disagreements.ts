@@ -3,21 +3,21 @@
  * session.
  */
 import type { NodeId } from "../../../core/base/state.ts";
-import { type Agreement, agreementOf } from "../../../core/routing/agreement.ts";
+import { type Agreement, compareResponses } from "../../../core/routing/agreement.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
 import { isUndoneByRollback } from "../protocol/effects.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import {
-  type Asked,
+  type NodeExchange,
   type NodeRequest,
-  over,
   type ReplicaGroupHost,
   type Script,
+  suspendForever,
 } from "./scripts.ts";
 
-export class Disagreements {
+export class MismatchHandler {
   readonly #host: ReplicaGroupHost;
   readonly #links: readonly (Replica | undefined)[];
 
@@ -27,20 +27,20 @@ export class Disagreements {
     this.#links = links;
   }
 
-  agreementOf(asked: readonly Asked[]): Agreement {
-    const answers = asked.map(({ replica, exchange }) => ({
+  compare(exchanges: readonly NodeExchange[]): Agreement {
+    const responses = exchanges.map(({ replica, exchange }) => ({
       node: replica.id,
       kind: exchange.failure === undefined ? String.fromCharCode(exchange.kind) : "E",
       error: exchange.failure && fieldOf(exchange.failure, "M"),
       rowCounts: exchange.rowCounts,
     }));
-    return agreementOf(answers, this.#host.replication.settings().backends.length);
+    return compareResponses(responses, this.#host.replication.settings().backends.length);
   }
 
   /** Returns the error for the client; undefined when the session has ended. */
-  rowsDiffer(
+  onRowCountMismatch(
     sql: string,
-    { wrong, counts }: Extract<Agreement, { kind: "rows" }>,
+    { mismatched, counts }: Extract<Agreement, { kind: "rows" }>,
   ): Uint8Array | undefined {
     const message = `pgpool detected difference of the number of inserted, updated or deleted tuples. Possible last query was: "${sql}"`;
     this.#host.replication.warn(message, counts);
@@ -49,9 +49,9 @@ export class Disagreements {
     if (!this.#host.replication.settings().failover_if_affected_tuples_mismatch) {
       return errorResponse({ severity: "ERROR", ...error });
     }
-    this.#disagreed(wrong, `it has changed a different number of rows: ${counts}`);
+    this.#reportMismatch(mismatched, `it has changed a different number of rows: ${counts}`);
     this.#host.client.end(
-      { kind: "broken", why: message },
+      { kind: "broken", reason: message },
       errorResponse({ severity: "FATAL", ...error }),
     );
     return undefined;
@@ -63,12 +63,12 @@ export class Disagreements {
    * Logs a warning if so.
    */
   isRace(
-    { facts, sql }: NodeRequest,
+    { analysis, sql }: NodeRequest,
     main: Exchange,
     { details }: Extract<Agreement, { kind: "kinds" }>,
   ): boolean {
     const { others, replication } = this.#host;
-    if (main.failure === undefined || !isUndoneByRollback(facts) || !others.wereAnswered)
+    if (main.failure === undefined || !isUndoneByRollback(analysis) || !others.hadResponses)
       return false;
     if (replication.settings().replication_stop_on_mismatch) return false;
     const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes. If it or a trigger has called nextval(), that sequence may differ. Statement: "${sql}" ${details}`;
@@ -76,25 +76,25 @@ export class Disagreements {
     return true;
   }
 
-  *kindsDiffer(sql: string, agreement: Extract<Agreement, { kind: "kinds" }>): Script<never> {
-    this.endSession(sql, agreement);
-    return yield* over();
+  *onKindMismatch(sql: string, agreement: Extract<Agreement, { kind: "kinds" }>): Script<never> {
+    this.terminateSession(sql, agreement);
+    return yield* suspendForever();
   }
 
   /** pgpool cannot know which node is correct, so the session cannot continue. */
-  endSession(
+  terminateSession(
     sql: string,
-    { wrong, right, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
+    { mismatched, expected, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
   ): void {
     const host = this.#host;
-    for (const node of wrong) {
+    for (const node of mismatched) {
       const who = byMajority ? "majority" : "main";
       const kind =
         details
           .split(" ")
           .find((each) => each.startsWith(`${node}[`))
           ?.charAt(2) ?? "?";
-      const message = `packet kind of backend ${node} ['${kind}'] does not match with main/majority nodes packet kind ['${right}']`;
+      const message = `packet kind of backend ${node} ['${kind}'] does not match with main/majority nodes packet kind ['${expected}']`;
       this.#host.replication.warn(message, `the ${who} decides`);
       host.toClient(noticeResponse({ severity: "WARNING", code: "01000", message }));
     }
@@ -102,31 +102,31 @@ export class Disagreements {
     const detail = `kind mismatch among backends. Possible last query was: "${sql}" kind details are: ${details}`;
     this.#host.replication.warn(message, detail);
     const { replication_stop_on_mismatch } = host.replication.settings();
-    if (replication_stop_on_mismatch) this.#disagreed(wrong, detail);
+    if (replication_stop_on_mismatch) this.#reportMismatch(mismatched, detail);
     const hint = "check data consistency among db nodes";
     host.client.end(
-      { kind: "broken", why: detail },
+      { kind: "broken", reason: detail },
       errorResponse({ severity: "FATAL", code: "XX000", message, detail, hint }),
     );
   }
 
-  #disagreed(wrong: readonly NodeId[], why: string): void {
+  #reportMismatch(wrong: readonly NodeId[], why: string): void {
     const links = this.#links.flatMap((link) => (link && wrong.includes(link.id) ? [link] : []));
-    void this.#host.ports.disagreed(links, why);
+    void this.#host.ports.onMismatch(links, why);
   }
 
   /**
    * The server is running, but its connection has ended during a COMMIT that the other nodes execute or
    * roll back.
    */
-  parted(replica: Replica): void {
+  onLostDuringCommit(replica: Replica): void {
     const what =
       replica.commit === "ahead"
         ? "may have committed what other nodes lack"
         : "may lack what other nodes have committed";
-    const why = `node ${replica.id} ${what}: ${replica.why}`;
+    const why = `node ${replica.id} ${what}: ${replica.lossReason}`;
     this.#host.replication.warn(why, "check data consistency among db nodes");
     if (this.#host.replication.settings().replication_stop_on_mismatch)
-      this.#disagreed([replica.id], why);
+      this.#reportMismatch([replica.id], why);
   }
 }

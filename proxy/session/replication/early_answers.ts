@@ -8,41 +8,49 @@ import { encodeBackend } from "../../../core/wire/backend.ts";
 import { IN_TRANSACTION } from "../protocol/due_response.ts";
 import { isSavepoint } from "../protocol/effects.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
-import { kindOf, opens } from "./extended/batch_rules.ts";
+import { kindOf, opensTransaction } from "./extended/batch_rules.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
 
 /**
  * Matching SQL is valid in every encoding, too short for an identifier truncation notice, and
  * starts with its command tag.
  */
-const plainText = /^(begin|start transaction|savepoint|release)\b[ -~]{0,53}$/i;
+const simpleCommand = /^(begin|start transaction|savepoint|release)\b[ -~]{0,53}$/i;
 
 /** Returns false when the Query must be run as usual. */
-export function answerEarly(session: SegmentsHost, query: StatementText, raw: Uint8Array): boolean {
-  const { sql, facts } = query;
+export function respondEarly(
+  session: SegmentsHost,
+  query: StatementText,
+  raw: Uint8Array,
+): boolean {
+  const { sql, analysis } = query;
   const { group, ports } = session;
-  const tag = isAnswerKnown(session, query) ? plainText.exec(sql)?.[1]?.toUpperCase() : undefined;
+  const tag = isResponseKnown(session, query)
+    ? simpleCommand.exec(sql)?.[1]?.toUpperCase()
+    : undefined;
   const next = tag === undefined ? undefined : session.nextStatement;
   if (tag === undefined || next === undefined || !mayFollowEarly(next)) return false;
   group.sendEarly(sql, raw);
-  for (const replica of group.members) ports.notes.sent(replica, "", sql, facts, "replicated");
-  session.runs.noteRun(query, false);
+  for (const replica of group.members)
+    ports.recorder.sent(replica, "", sql, analysis, "replicated");
+  session.executor.recordExecuted(query, false);
   session.ready(encodeBackend({ kind: "CommandComplete", tag }));
-  session.queryDone(facts, false, group.members);
+  session.onQueryDone(analysis, false, group.members);
   return true;
 }
 
-function isAnswerKnown(session: SegmentsHost, { facts }: StatementText): boolean {
-  const { statement, multiStatement } = facts;
-  const { group, runs } = session;
-  if (multiStatement || group.internal || group.ownError() !== undefined) return false;
+function isResponseKnown(session: SegmentsHost, { analysis }: StatementText): boolean {
+  const { statement, multiStatement } = analysis;
+  const { group, executor } = session;
+  if (multiStatement || group.internal || group.internalError() !== undefined) return false;
   if (statement.kind !== "transaction") return false;
   // A pending ReadyForQuery would report the node as outside the transaction.
-  if (!isSavepoint(facts)) return opens(facts, group) && !group.members.some(({ busy }) => busy);
+  if (!isSavepoint(analysis))
+    return opensTransaction(analysis, group) && !group.members.some(({ busy }) => busy);
   const { control } = statement;
   return (
     group.status === IN_TRANSACTION &&
-    (control.kind !== "release" || runs.hasSavepoint(control.name))
+    (control.kind !== "release" || executor.hasSavepoint(control.name))
   );
 }
 
@@ -51,4 +59,4 @@ function isAnswerKnown(session: SegmentsHost, { facts }: StatementText): boolean
  * earlier Query's error.
  */
 const mayFollowEarly = (next: StatementText): boolean =>
-  kindOf(next) !== "other" || (isSavepoint(next.facts) && !next.facts.multiStatement);
+  kindOf(next) !== "other" || (isSavepoint(next.analysis) && !next.analysis.multiStatement);

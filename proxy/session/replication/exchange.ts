@@ -10,10 +10,10 @@ import { fieldOf, int32 } from "../protocol/server_frames.ts";
  * What is forwarded to the client. `all`: everything (single node). `answer`: all but
  * ReadyForQuery, as more follows. `rows`: all but the completion, which waits until the nodes
  * agree. `notices`: the main node's notices during an internal COMMIT. `nothing`: for other nodes
- * and internal queries. `kept`: nothing, but the response is buffered in case the main node is
+ * and internal queries. `buffered`: nothing, but the response is buffered in case the main node is
  * lost.
  */
-export type Audience = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
+export type ForwardMode = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
 
 /** The last message of an exchange, which determines how its response ends. */
 export type ExchangeEnd =
@@ -30,7 +30,7 @@ export type ExchangeEnd =
    * request can fail a Parse, Bind or Execute after its response, and the error would be attributed
    * to the next exchange.
    */
-  | { readonly kind: "flush"; readonly answers: number };
+  | { readonly kind: "flush"; readonly responseCount: number };
 
 const byQuery: ExchangeEnd = { kind: "query" };
 const bySync: ExchangeEnd = { kind: "sync" };
@@ -40,20 +40,20 @@ export function endOf(messages: Uint8Array): ExchangeEnd {
   if (messages[0] === FRONTEND.Query || messages[0] === FRONTEND.FunctionCall) return byQuery;
   const last = messages.length - HEADER_SIZE;
   if (messages[last] === FRONTEND.Sync) return bySync;
-  let answers = 0;
-  for (let at = 0; at < last; at += 1 + int32(messages, at + 1)) answers++;
-  return { kind: "flush", answers };
+  let responseCount = 0;
+  for (let at = 0; at < last; at += 1 + int32(messages, at + 1)) responseCount++;
+  return { kind: "flush", responseCount };
 }
 
 export const isNotice = (frame: Uint8Array): boolean => frame[0] === BACKEND.NoticeResponse;
 
 export class Exchange {
-  readonly audience: Audience;
+  readonly forwardMode: ForwardMode;
   /** Receives the rows, or the result of a function, which the client then does not get. */
   readonly collect: ((row: Uint8Array) => void) | undefined;
   /** Changes a ParameterDescription for the client. */
   readonly parameters: ((frame: Uint8Array) => Uint8Array) | undefined;
-  readonly quiet: boolean;
+  readonly suppressNotices: boolean;
   /**
    * An internal exchange on the same node that this one depends on. Its failure fails this one too.
    */
@@ -67,30 +67,30 @@ export class Exchange {
   /** How many of these have the tag COMMIT or PREPARE TRANSACTION. */
   commits = 0;
   /** The last CommandComplete or similar message, which was not sent to the client yet. */
-  outcome: Uint8Array | undefined;
+  completion: Uint8Array | undefined;
   /** The ErrorResponse. */
   error: Uint8Array | undefined;
   /**
    * The number of messages forwarded to the client, excluding notices, which may differ between
    * nodes.
    */
-  heard = 0;
+  forwarded = 0;
   /**
    * The most recently forwarded notices, counted by SQLSTATE, and the value of `forwarded` at that
    * time.
    */
   #notices: { readonly at: number; readonly counts: Map<string | undefined, number> } | undefined;
   /** Messages buffered for the client, excluding `completion`. */
-  readonly kept: Uint8Array[] = [];
+  readonly buffered: Uint8Array[] = [];
   /**
    * `copying`: the server is in copy-in mode. `answered`: the response is complete (see
    * `ExchangeEnd`). `lost`: the connection was lost first.
    */
   state: "sent" | "copying" | "answered" | "lost" = "sent";
   /** Called at ReadyForQuery, before later responses are read. */
-  onAnswered: (() => void) | undefined;
+  onComplete: (() => void) | undefined;
   /** Optionally replaces the server's error for the client. */
-  instead: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
+  mapError: ((error: Uint8Array) => Uint8Array | undefined) | undefined;
   /** Marks internal Parse, Bind and Close messages, whose completions are not forwarded. */
   hidden: readonly (boolean | undefined)[] | undefined;
   /** Set by `Replica.send`. */
@@ -103,18 +103,18 @@ export class Exchange {
   copyResponse: Uint8Array | undefined;
 
   constructor(
-    audience: Audience,
+    forwardMode: ForwardMode,
     options: {
       readonly collect?: ((row: Uint8Array) => void) | undefined;
       readonly before?: Exchange | undefined;
-      readonly quiet?: boolean;
+      readonly suppressNotices?: boolean;
       readonly parameters?: ((frame: Uint8Array) => Uint8Array) | undefined;
     } = {},
   ) {
-    this.audience = audience;
+    this.forwardMode = forwardMode;
     this.collect = options.collect;
     this.before = options.before;
-    this.quiet = options.quiet ?? false;
+    this.suppressNotices = options.suppressNotices ?? false;
     this.parameters = options.parameters;
   }
 
@@ -122,12 +122,12 @@ export class Exchange {
     return this.state === "lost";
   }
 
-  get isAnswered(): boolean {
+  get isComplete(): boolean {
     return this.state === "answered";
   }
 
-  get isDue(): boolean {
-    return !this.isAnswered && !this.lost;
+  get isPending(): boolean {
+    return !this.isComplete && !this.lost;
   }
 
   get copying(): boolean {
@@ -140,35 +140,38 @@ export class Exchange {
   }
 
   /** Call for each notice forwarded to the client. */
-  noteNotice(frame: Uint8Array): void {
-    if (this.#notices?.at !== this.heard) this.#notices = { at: this.heard, counts: new Map() };
+  recordNotice(frame: Uint8Array): void {
+    if (this.#notices?.at !== this.forwarded)
+      this.#notices = { at: this.forwarded, counts: new Map() };
     const { counts } = this.#notices;
     const code = fieldOf(frame, "C");
     counts.set(code, (counts.get(code) ?? 0) + 1);
   }
 
   /** Whether anything was forwarded after the first `count` non-notice messages. */
-  isHeardBehind(count: number): boolean {
-    return this.heard > count || this.#notices?.at === count;
+  hasForwardedAfter(count: number): boolean {
+    return this.forwarded > count || this.#notices?.at === count;
   }
 
   /** The number of CommandComplete messages sent to the client, if this response is forwarded. */
-  get statementsHeard(): number {
-    return this.rowCounts.length - (this.outcome?.[0] === BACKEND.CommandComplete ? 1 : 0);
+  get statementsForwarded(): number {
+    return this.rowCounts.length - (this.completion?.[0] === BACKEND.CommandComplete ? 1 : 0);
   }
 
   /** `buffered` followed by `completion`. */
-  get whole(): readonly Uint8Array[] {
-    return this.outcome === undefined ? this.kept : [...this.kept, this.outcome];
+  get allBuffered(): readonly Uint8Array[] {
+    return this.completion === undefined ? this.buffered : [...this.buffered, this.completion];
   }
 
   /** Filters another node's response down to the messages that this exchange has not forwarded. */
-  unheardOf(frames: readonly Uint8Array[]): Uint8Array[] {
-    const notices = new Map(this.#notices?.at === this.heard ? this.#notices.counts : undefined);
+  notYetForwarded(frames: readonly Uint8Array[]): Uint8Array[] {
+    const notices = new Map(
+      this.#notices?.at === this.forwarded ? this.#notices.counts : undefined,
+    );
     let at = 0;
     return frames.filter((frame) => {
-      if (!isNotice(frame)) return ++at > this.heard;
-      if (at !== this.heard) return at > this.heard;
+      if (!isNotice(frame)) return ++at > this.forwarded;
+      if (at !== this.forwarded) return at > this.forwarded;
       const code = fieldOf(frame, "C");
       const count = notices.get(code) ?? 0;
       notices.set(code, count - 1);
@@ -177,7 +180,7 @@ export class Exchange {
   }
 
   /** For an error that came after CommandComplete and rolled nothing back. */
-  forgetError(): void {
+  clearError(): void {
     this.error = undefined;
     this.kind = BACKEND.CommandComplete;
   }

@@ -6,16 +6,19 @@ import { checkDeferredKeys } from "./deferred_keys.ts";
 import { Exchange } from "./exchange.ts";
 import type { LastCommit } from "./last_commit.ts";
 import type { Replica } from "./replica.ts";
-import { failingMessages, ownMessages, type ReplicaGroup } from "./replica_group.ts";
-import type { Asked, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
+import { abortMessages, internalMessages, type ReplicaGroup } from "./replica_group.ts";
+import type { NodeExchange, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
-type Conclusion = { readonly asked: readonly Asked[]; readonly refusal: Uint8Array | undefined };
+type CommitResult = {
+  readonly exchanges: readonly NodeExchange[];
+  readonly rejection: Uint8Array | undefined;
+};
 
-export class GroupEnds {
+export class CommitCoordinator {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   /** The COMMIT sent by `commitAfterRead`. */
-  #sent: Asked | undefined;
+  #sent: NodeExchange | undefined;
 
   constructor(host: ReplicaGroupHost, group: ReplicaGroup) {
     this.#host = host;
@@ -26,8 +29,8 @@ export class GroupEnds {
    * Pipelines the COMMIT of an internal transaction that only reads. It changes no rows, so it
    * needs no turn. After an error the server rolls back instead. `finish` must follow.
    */
-  endBehindRead(replica: Replica, protocol: Protocol): void {
-    const exchange = replica.ask(new Exchange("nothing"), ownMessages[protocol].commit);
+  commitAfterRead(replica: Replica, protocol: Protocol): void {
+    const exchange = replica.send(new Exchange("nothing"), internalMessages[protocol].commit);
     this.#sent = { replica, exchange };
   }
 
@@ -40,40 +43,41 @@ export class GroupEnds {
     if (!group.internal) return undefined;
     const sent = this.#sent;
     this.#sent = undefined;
-    if (sent?.exchange.isAnswered === true && sent.replica.status === IDLE) {
-      group.noteOwn("none");
+    if (sent?.exchange.isComplete === true && sent.replica.status === IDLE) {
+      group.setInternalState("none");
       return sent.exchange.error;
     }
     const open = group.opened;
-    const messages = ownMessages[protocol];
-    const { own } = this.#host.router.transaction;
-    const commits = own === "open" && open.every(({ status }) => status === IN_TRANSACTION);
-    const ask = (replica: Replica) =>
-      replica.ask(
+    const messages = internalMessages[protocol];
+    const { internalState } = this.#host.router.transaction;
+    const commits =
+      internalState === "open" && open.every(({ status }) => status === IN_TRANSACTION);
+    const send = (replica: Replica) =>
+      replica.send(
         new Exchange(replica === group.main ? "notices" : "nothing"),
         commits ? messages.commit : messages.rollback,
       );
-    const result = yield* this.conclude(
+    const result = yield* this.endTransaction(
       open,
       commits ? "commit" : "rollback",
-      ask,
+      send,
       messages.rollback,
       last,
     );
     // A cancel request may have stopped the COMMIT before it ran. The client must not see the
     // failed transaction.
     const failed = group.members.filter(({ status }) => status === FAILED);
-    if (failed.length > 0) yield* group.ask(failed, "ROLLBACK", protocol);
-    group.noteOwn("none");
-    if (result.refusal !== undefined || last?.isDue) return result.refusal;
+    if (failed.length > 0) yield* group.query(failed, "ROLLBACK", protocol);
+    group.setInternalState("none");
+    if (result.rejection !== undefined || last?.isPending) return result.rejection;
     // Lost nodes have left the cluster, and do not count.
-    const asked = result.asked.filter(({ exchange }) => !exchange.lost);
-    if (asked.length < result.asked.length && group.main === undefined) {
-      return yield* group.nobodyLeft();
+    const exchanges = result.exchanges.filter(({ exchange }) => !exchange.lost);
+    if (exchanges.length < result.exchanges.length && group.main === undefined) {
+      return yield* group.terminateNoNodes();
     }
-    const agreement = group.differences.agreementOf(asked);
-    if (agreement.kind === "kinds") yield* group.differences.kindsDiffer("COMMIT", agreement);
-    return asked[0]?.exchange.error;
+    const agreement = group.mismatches.compare(exchanges);
+    if (agreement.kind === "kinds") yield* group.mismatches.onKindMismatch("COMMIT", agreement);
+    return exchanges[0]?.exchange.error;
   }
 
   /**
@@ -82,70 +86,71 @@ export class GroupEnds {
    * node goes first, since only it knows what the transactions have read. If `last` is pending
    * afterwards, `exchanges` omits the main node.
    */
-  *conclude(
+  *endTransaction(
     targets: readonly Replica[],
     end: "commit" | "rollback" | "two_phase",
-    ask: (replica: Replica) => Exchange,
+    send: (replica: Replica) => Exchange,
     rollback: Uint8Array,
     last?: LastCommit,
-  ): Script<Conclusion> {
+  ): Script<CommitResult> {
     const group = this.#group;
-    const refused = end === "commit" && (yield* this.#checkDeferred(targets, ask, rollback));
+    const refused = end === "commit" && (yield* this.#checkDeferred(targets, send, rollback));
     if (refused) return refused;
-    if (group.hasSnapshot) yield* group.turn.take("commit");
+    if (group.hasSnapshot) yield* group.turn.acquire("commit");
     group.progress = "bound";
     const [main, ...others] = targets;
-    const asked: Asked[] = [];
-    const asking = (replica: Replica): Asked => {
-      const exchange = ask(replica);
+    const exchanges: NodeExchange[] = [];
+    const sendTo = (replica: Replica): NodeExchange => {
+      const exchange = send(replica);
       exchange.endsTransaction = true;
       return { replica, exchange };
     };
-    let refusal: Uint8Array | undefined;
-    const isMainAhead = this.#host.router.transaction.serializable.isPossible && others.length > 0;
-    const ahead = end === "commit" ? (isMainAhead ? main : others.shift()) : undefined;
-    if (ahead !== undefined) {
-      ahead.commit = "ahead";
-      asked.push(asking(ahead));
+    let rejection: Uint8Array | undefined;
+    const isMainFirst = this.#host.router.transaction.serializable.isPossible && others.length > 0;
+    const firstCommitter = end === "commit" ? (isMainFirst ? main : others.shift()) : undefined;
+    if (firstCommitter !== undefined) {
+      firstCommitter.commit = "ahead";
+      exchanges.push(sendTo(firstCommitter));
       yield "answers";
-      ahead.commit = "free";
-      const first = asked[0]?.exchange;
+      firstCommitter.commit = "free";
+      const first = exchanges[0]?.exchange;
       // A lost connection or an error after the commit is not a rejection.
-      refusal = first?.lost || first?.hasExecuted ? undefined : first?.failure;
+      rejection = first?.lost || first?.hasExecuted ? undefined : first?.failure;
       // A node whose connection has ended meanwhile lacks the commit. Detached nodes are not in `links` any
       // more.
-      const parted = refusal === undefined ? targets.filter((each) => each.lost) : [];
-      for (const each of parted) if (group.links[each.id] === each) group.differences.parted(each);
+      const disconnected = rejection === undefined ? targets.filter((each) => each.lost) : [];
+      for (const each of disconnected)
+        if (group.links[each.id] === each) group.mismatches.onLostDuringCommit(each);
     }
-    const part = end === "rollback" || refusal !== undefined ? "undoing" : "bound";
-    group.bind(targets, part);
-    if (refusal === undefined) {
-      for (const replica of group.alive(others)) asked.push(asking(replica));
+    const role = end === "rollback" || rejection !== undefined ? "undoing" : "bound";
+    group.setCommitRole(targets, role);
+    if (rejection === undefined) {
+      for (const replica of group.alive(others)) exchanges.push(sendTo(replica));
       if (others.length > 0) yield "answers";
-      if (main !== undefined && main !== ahead && group.alive([main]).length > 0) {
-        const sent = asking(main);
-        if (main === group.main && last?.mayBeLeft(asked)) {
-          group.release();
-          group.bind([main], part);
-          last.leave(sent, asked);
-          return { asked, refusal };
+      if (main !== undefined && main !== firstCommitter && group.alive([main]).length > 0) {
+        const sent = sendTo(main);
+        if (main === group.main && last?.mayDefer(exchanges)) {
+          group.clearCommitRoles();
+          group.setCommitRole([main], role);
+          last.defer(sent, exchanges);
+          return { exchanges, rejection };
         }
-        asked.unshift(sent);
+        exchanges.unshift(sent);
         yield "answers";
       }
     } else {
       // If the transaction still exists on that node, it never tried to commit, so leave it failed
       // on all nodes.
-      const undoing = ahead?.status === FAILED ? failingMessages : rollback;
+      const undoing = firstCommitter?.status === FAILED ? abortMessages : rollback;
       for (const replica of group.alive(targets)) {
-        if (replica !== ahead) replica.ask(new Exchange("nothing"), undoing);
+        if (replica !== firstCommitter) replica.send(new Exchange("nothing"), undoing);
       }
       yield "answers";
     }
-    group.release();
+    group.clearCommitRoles();
     if (group.main?.status === IDLE) group.hasSnapshot = false;
-    group.turn.leave();
-    return { asked, refusal };
+    group.turn.release();
+    return { exchanges, rejection };
   }
 
   /**
@@ -155,32 +160,32 @@ export class GroupEnds {
    */
   *#checkDeferred(
     targets: readonly Replica[],
-    ask: (replica: Replica) => Exchange,
+    send: (replica: Replica) => Exchange,
     rollback: Uint8Array,
-  ): Script<Conclusion | undefined> {
+  ): Script<CommitResult | undefined> {
     const group = this.#group;
     const { catalog, transaction } = this.#host.router;
     const [main] = targets;
     if (catalog.hasDeferredKeys === false || main === undefined || targets.length === 1) return;
     if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
     group.progress = "bound";
-    const refusal = yield* checkDeferredKeys(this.#host, group, main);
-    if (refusal === undefined) return;
+    const rejection = yield* checkDeferredKeys(this.#host, group, main);
+    if (rejection === undefined) return;
     // The main node responds to the COMMIT's Parse and Bind. Its Execute only rolls back, so it
     // counts as failed.
-    const exchange = ask(main);
+    const exchange = send(main);
     yield "answers";
     if (exchange.hasExecuted) exchange.completed--;
     // A COMMIT AND CHAIN has begun another transaction there, and a cancel request may end a ROLLBACK.
     const isOpen = ({ status }: Replica) => status !== IDLE;
     while (group.alive(targets).some(isOpen)) {
       for (const each of group.alive(targets).filter(isOpen))
-        each.ask(new Exchange("nothing"), rollback);
+        each.send(new Exchange("nothing"), rollback);
       yield "answers";
     }
-    group.release();
+    group.clearCommitRoles();
     group.hasSnapshot = false;
-    return { asked: [{ replica: main, exchange }], refusal };
+    return { exchanges: [{ replica: main, exchange }], rejection };
   }
 
   /**
@@ -188,24 +193,24 @@ export class GroupEnds {
    */
   *undo(
     sql: string,
-    unit: NodeRequest,
-    asked: readonly Asked[],
+    request: NodeRequest,
+    exchanges: readonly NodeExchange[],
     agreement: Extract<Agreement, { kind: "kinds" }>,
   ): Script<Exchange> {
-    const refusal = asked.find(({ exchange }) => exchange.failure !== undefined)?.exchange;
-    const done = asked.filter(({ exchange }) => exchange.failure === undefined);
+    const rejection = exchanges.find(({ exchange }) => exchange.failure !== undefined)?.exchange;
+    const done = exchanges.filter(({ exchange }) => exchange.failure === undefined);
     const replicas = done.map(({ replica }) => replica);
     this.#group.progress = "bound";
-    this.#group.bind(replicas);
-    const undone = yield* this.#group.ask(replicas, sql, unit.protocol);
-    this.#group.release();
-    const left = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
-    for (const { id } of left)
-      this.#host.replication.warn(`node ${id} has kept what others refused: ${unit.sql}`, sql);
-    if (refusal?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
-      return yield* this.#group.differences.kindsDiffer(unit.sql, agreement);
+    this.#group.setCommitRole(replicas);
+    const undone = yield* this.#group.query(replicas, sql, request.protocol);
+    this.#group.clearCommitRoles();
+    const notUndone = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
+    for (const { id } of notUndone)
+      this.#host.replication.warn(`node ${id} has kept what others refused: ${request.sql}`, sql);
+    if (rejection?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
+      return yield* this.#group.mismatches.onKindMismatch(request.sql, agreement);
     }
-    this.#host.toClient(refusal.failure);
-    return refusal;
+    this.#host.toClient(rejection.failure);
+    return rejection;
   }
 }

@@ -4,10 +4,10 @@
  * the call is sent unchanged.
  */
 import {
-  createWithNumber,
+  createWithOid,
   functionIdsSql,
   lockSql,
-  nextNumberSql,
+  nextOidSql,
 } from "../../../core/sql/rewrite/large_objects.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
@@ -36,25 +36,25 @@ export class LargeObjects {
     if (table === "" || replicas.length < 2 || main === undefined) return undefined;
     const call = decodeFrontend(frameOf(message));
     if (call.kind !== "FunctionCall") return undefined;
-    const functions = this.#functions ?? (yield* this.#ask(main));
+    const functions = this.#functions ?? (yield* this.#lookUpOids(main));
     if (functions === undefined || call.functionId !== functions[0]) return undefined;
-    return function* (now: Replica): Script<Prelude> {
-      const locked = yield* group.askRow(now, lockSql(table));
+    return function* (currentMain: Replica): Script<Prelude> {
+      const locked = yield* group.queryRow(currentMain, lockSql(table));
       if (locked === undefined) return undefined;
       if (locked.error !== undefined) return locked.error;
-      const told = yield* group.askRow(now, nextNumberSql);
-      if (told === undefined) return undefined;
-      const number = told.values?.[0] ?? null;
-      const changed = createWithNumber(call, functions[1], number);
+      const reported = yield* group.queryRow(currentMain, nextOidSql);
+      if (reported === undefined) return undefined;
+      const oid = reported.values?.[0] ?? null;
+      const changed = createWithOid(call, functions[1], oid);
       if (changed !== undefined) change(changed);
       return "done";
     };
   }
 
-  *#ask(main: Replica): Script<readonly [number, number] | undefined> {
+  *#lookUpOids(main: Replica): Script<readonly [number, number] | undefined> {
     if (this.#group.failed) return undefined;
-    const answer = yield* this.#group.askRow(main, functionIdsSql);
-    const [creat, create] = answer?.values ?? [];
+    const response = yield* this.#group.queryRow(main, functionIdsSql);
+    const [creat, create] = response?.values ?? [];
     if (!creat || !create) return undefined;
     this.#functions = [Number(creat), Number(create)];
     return this.#functions;

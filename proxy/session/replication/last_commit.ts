@@ -7,33 +7,33 @@
 import { IDLE } from "../protocol/due_response.ts";
 import { readyWith, text } from "../protocol/messages.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Asked, ReplicaGroupHost, Script } from "./scripts.ts";
+import type { NodeExchange, ReplicaGroupHost, Script } from "./scripts.ts";
 
 interface Session extends ReplicaGroupHost {
   readonly group: ReplicaGroup;
   readonly isClientGone: boolean;
   /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
-  readonly hasNews: boolean;
+  readonly hasAsyncMessages: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
-  readonly isFollowed: boolean;
+  readonly hasNextRequest: boolean;
   /** Makes the next messages `wait` for the main node before sending anything to the client. */
   followCommit(): void;
   ready(last?: Uint8Array): void;
 }
 
-type Due = {
-  readonly main: Asked;
-  readonly others: readonly Asked[];
+type PendingCommit = {
+  readonly main: NodeExchange;
+  readonly others: readonly NodeExchange[];
   /** Set if ReadyForQuery must follow the response, preceded by the completion message `last`. */
   ready?: { readonly last: Uint8Array | undefined };
 };
 
-const hasEnded = ({ replica, exchange }: Asked): boolean =>
+const hasEnded = ({ replica, exchange }: NodeExchange): boolean =>
   replica.status === IDLE && !exchange.lost && !exchange.failure && !exchange.hasChangedParameter;
 
 export class LastCommit {
   readonly #session: Session;
-  #due: Due | undefined;
+  #pending: PendingCommit | undefined;
 
   constructor(session: Session) {
     this.#session = session;
@@ -44,27 +44,28 @@ export class LastCommit {
    * commit's turn must end first. DDL and parameter changes affect how the next statement is parsed
    * and routed.
    */
-  mayBeLeft(others: readonly Asked[]): boolean {
+  mayDefer(others: readonly NodeExchange[]): boolean {
     const session = this.#session;
     const { catalog } = session.router;
-    if (session.group.isSnapshotMode || session.isClientGone || session.hasNews) return false;
+    if (session.group.isSnapshotMode || session.isClientGone || session.hasAsyncMessages)
+      return false;
     if (others.length === 0 || catalog.mayHaveChanged(catalog.generation)) return false;
-    return others.every(hasEnded) && session.isFollowed;
+    return others.every(hasEnded) && session.hasNextRequest;
   }
 
   /** Whether the client still awaits the response to a deferred COMMIT or ROLLBACK. */
-  get isDue(): boolean {
-    return this.#due !== undefined;
+  get isPending(): boolean {
+    return this.#pending !== undefined;
   }
 
   /** The client gets the rest of its response when `main` responds. */
-  leave(main: Asked, others: readonly Asked[]): void {
+  defer(main: NodeExchange, others: readonly NodeExchange[]): void {
     const session = this.#session;
     const { replica, exchange } = main;
-    const due: Due = { main, others };
-    this.#due = due;
+    const pending: PendingCommit = { main, others };
+    this.#pending = pending;
     replica.status = IDLE;
-    exchange.onAnswered = () => this.#answered(due);
+    exchange.onComplete = () => this.#onResponse(pending);
     session.followCommit();
     // Flush now, in case an exception in the next message terminates the session.
     if (!replica.flush()) session.client.stream.pauseForNodes();
@@ -72,39 +73,42 @@ export class LastCommit {
 
   /** Returns whether this ReadyForQuery is deferred until the main node responds. */
   defersReady(last: Uint8Array | undefined): boolean {
-    if (this.#due !== undefined) this.#due.ready = { last };
-    return this.isDue;
+    if (this.#pending !== undefined) this.#pending.ready = { last };
+    return this.isPending;
   }
 
-  #answered({ main, others, ready }: Due): void {
+  #onResponse({ main, others, ready }: PendingCommit): void {
     const session = this.#session;
     const { replica, exchange } = main;
-    this.#due = undefined;
+    this.#pending = undefined;
     replica.commit = "free";
     // The statement after the COMMIT could not be cancelled when the client disconnected.
     if (session.isClientGone && replica.isCancellable) void session.replication.cancel(replica);
-    const { differences } = session.group;
-    const agreement = exchange.failure && differences.agreementOf([main, ...others]);
+    const { mismatches } = session.group;
+    const agreement = exchange.failure && mismatches.compare([main, ...others]);
     if (agreement?.kind === "kinds") {
-      const tag = others[0]?.exchange.outcome;
-      differences.endSession(tag ? text(tag, 5, tag.length - 1) : "COMMIT", agreement);
+      const tag = others[0]?.exchange.completion;
+      mismatches.terminateSession(tag ? text(tag, 5, tag.length - 1) : "COMMIT", agreement);
       return;
     }
-    if (exchange.audience === "rows" && exchange.outcome) session.toClient(exchange.outcome);
+    if (exchange.forwardMode === "rows" && exchange.completion)
+      session.toClient(exchange.completion);
     if (ready !== undefined) session.ready(ready.last);
   }
 
   /**
    * Waits for pending responses. If the main node was lost, forwards the rest from another node.
    */
-  *hear(): Script {
+  *wait(): Script {
     yield "answers";
-    if (this.#due === undefined) return;
-    const { main, others, ready } = this.#due;
-    this.#due = undefined;
+    if (this.#pending === undefined) return;
+    const { main, others, ready } = this.#pending;
+    this.#pending = undefined;
     const { exchange } = main;
     const rest: (Uint8Array | undefined)[] =
-      exchange.audience === "rows" ? exchange.unheardOf(others[0]?.exchange.whole ?? []) : [];
+      exchange.forwardMode === "rows"
+        ? exchange.notYetForwarded(others[0]?.exchange.allBuffered ?? [])
+        : [];
     if (ready !== undefined) rest.push(ready.last, readyWith(IDLE));
     for (const frame of rest) if (frame !== undefined) this.#session.toClient(frame);
   }

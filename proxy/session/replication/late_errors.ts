@@ -3,15 +3,15 @@
  * CommandComplete. Outside a transaction block the statement may already be committed, so all nodes
  * must run it.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { isChained, undoesPart } from "../../../core/sql/analysis/transaction_end.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { isChained, isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
 import { FAILED, IDLE } from "../protocol/due_response.ts";
-import { WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { BUFFERED_SIZE_MAX } from "../protocol/messages.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Asked, NodeRequest, Script } from "./scripts.ts";
+import type { NodeExchange, NodeRequest, Script } from "./scripts.ts";
 
 /**
  * PostgreSQL commits these at Execute. CALL, DO and the last step of commands like CREATE INDEX
@@ -25,10 +25,10 @@ const committing: ReadonlySet<string> = new Set([
   "AlterSystemStmt",
 ]);
 /** pgpool replaces 57014 by 40P01 when it has cancelled the victim of a deadlock. */
-const byCancel: ReadonlySet<string | undefined> = new Set(["57014", "40P01"]);
+const cancelSqlstates: ReadonlySet<string | undefined> = new Set(["57014", "40P01"]);
 const movesDatabase = /database\s+(?:"[^"]*"|[^\s"]+)\s+(?:(?:set|with)\s+)?tablespace\b/i;
 
-function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
+function commitsAtExecute({ statement }: StatementAnalysis, sql: string): boolean {
   if (statement.kind === "discard") return statement.target === "all";
   if (statement.kind !== "other") return false;
   const { tag } = statement;
@@ -41,25 +41,25 @@ function commitsAtExecute({ statement }: StatementFacts, sql: string): boolean {
  */
 function statementCount(query: Uint8Array, texts: TextParameters): number {
   const sql = sqlOfQuery(query, texts);
-  if (query.length <= WHOLE_SIZE_MAX) return statementRanges(sql, texts.standardStrings).length;
+  if (query.length <= BUFFERED_SIZE_MAX) return statementRanges(sql, texts.standardStrings).length;
   return sql.split(";").filter((part) => /\S/.test(part)).length;
 }
 
 /** Treats the response as a success if the node committed all of `request` before the error. */
-export function forgetLateError(
-  unit: NodeRequest,
-  { replica, exchange }: Asked,
+export function ignoreLateError(
+  request: NodeRequest,
+  { replica, exchange }: NodeExchange,
   texts: TextParameters,
 ): void {
   const { error, rowCounts } = exchange;
   if (error === undefined || !exchange.hasExecuted || replica.status !== IDLE) return;
-  if (exchange.lost || !byCancel.has(fieldOf(error, "C"))) return;
+  if (exchange.lost || !cancelSqlstates.has(fieldOf(error, "C"))) return;
   // A Query is committed before the CommandComplete of its last statement.
   const isCommitted =
-    unit.protocol === "simple"
-      ? rowCounts.length === statementCount(unit.message(replica), texts)
-      : commitsAtExecute(unit.facts, unit.sql);
-  if (isCommitted) exchange.forgetError();
+    request.protocol === "simple"
+      ? rowCounts.length === statementCount(request.message(replica), texts)
+      : commitsAtExecute(request.analysis, request.sql);
+  if (isCommitted) exchange.clearError();
 }
 
 /**
@@ -68,19 +68,19 @@ export function forgetLateError(
  */
 export function* undoLateErrors(
   group: ReplicaGroup,
-  { facts: { statement }, sql }: NodeRequest,
-  asked: readonly Asked[],
+  { analysis: { statement }, sql }: NodeRequest,
+  exchanges: readonly NodeExchange[],
 ): Script {
-  if (!isChained(statement) && !undoesPart(statement)) return;
-  const late = asked.filter(
+  if (!isChained(statement) && !isRollbackTo(statement)) return;
+  const late = exchanges.filter(
     ({ replica, exchange }) => replica.status === FAILED && exchange.hasExecuted,
   );
   if (late.length === 0) return;
   const replicas = late.map(({ replica }) => replica);
-  group.bind(replicas);
-  const again = yield* group.ask(replicas, isChained(statement) ? "ROLLBACK AND CHAIN" : sql);
-  group.release();
+  group.setCommitRole(replicas);
+  const again = yield* group.query(replicas, isChained(statement) ? "ROLLBACK AND CHAIN" : sql);
+  group.clearCommitRoles();
   for (const [i, { exchange }] of late.entries()) {
-    if (again[i]?.error === undefined || again[i].lost) exchange.forgetError();
+    if (again[i]?.error === undefined || again[i].lost) exchange.clearError();
   }
 }

@@ -11,8 +11,8 @@ interface Group {
   readonly links: readonly (Replica | undefined)[];
   readonly members: readonly Replica[];
   readonly progress: "free" | "bound" | "others_run";
-  readonly mayUndoMain: boolean;
-  readonly turn: { readonly phase: TurnPhase | undefined; leave(): void };
+  readonly mayRollBackMain: boolean;
+  readonly turn: { readonly phase: TurnPhase | undefined; release(): void };
   readonly cancels: { send(replica: Replica, error: Uint8Array): void };
 }
 
@@ -20,11 +20,11 @@ export class NodeWait {
   /** Consecutive ticks with a response pending and no data from any node. */
   ticks = 0;
   readonly #group: Group;
-  readonly #plain: { stop(): void };
+  readonly #fastPath: { stop(): void };
 
-  constructor(group: Group, plain: { stop(): void }) {
+  constructor(group: Group, fastPath: { stop(): void }) {
     this.#group = group;
-    this.#plain = plain;
+    this.#fastPath = fastPath;
   }
 
   tick(): void {
@@ -38,9 +38,9 @@ export class NodeWait {
 
   /** The nodes on which a cancel request leaves all nodes with the same data. */
   get cancellable(): readonly NodeId[] {
-    const { members, progress, mayUndoMain } = this.#group;
+    const { members, progress, mayRollBackMain } = this.#group;
     const mayFail = ({ busy, isCancellable }: Replica) =>
-      progress === "others_run" ? busy && mayUndoMain : isCancellable;
+      progress === "others_run" ? busy && mayRollBackMain : isCancellable;
     return members.filter(mayFail).map(({ id }) => id);
   }
 
@@ -52,7 +52,7 @@ export class NodeWait {
   /** Cancels what runs on one of the `cancellable` nodes, and lets it fail with this error. */
   cancel(node: NodeId, error: Uint8Array): void {
     const { links, cancels } = this.#group;
-    this.#plain.stop();
+    this.#fastPath.stop();
     cancels.send(links[node] as Replica, error);
   }
 }

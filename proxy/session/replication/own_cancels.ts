@@ -2,14 +2,14 @@
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
-export class OwnCancels {
+export class CancelRequests {
   readonly #host: ReplicaGroupHost;
   #count = 0;
   /**
    * Cancel requests from the client. One that finds the nodes idle, e.g. between internal queries,
    * must still fail the statement.
    */
-  ofClient = 0;
+  clientCount = 0;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
@@ -19,13 +19,13 @@ export class OwnCancels {
    * While true, the next statement must wait or it could be cancelled instead. It might be a COMMIT
    * on one node.
    */
-  get areUnderWay(): boolean {
+  get areInFlight(): boolean {
     return this.#count > 0;
   }
 
   /** `error` replaces the server's error for the cancel request. */
   send(replica: Replica, error?: Uint8Array): void {
-    replica.insteadOfCancel = error;
+    replica.cancelError = error;
     this.waitFor(this.#host.replication.cancel(replica));
   }
 

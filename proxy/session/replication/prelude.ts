@@ -3,27 +3,27 @@
  * queries the main node for values to substitute (core/sql/rewrite/insert_lock.ts, rewrite.ts).
  */
 import { type InsertLock, takeInsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
-import { askedSql } from "../../../core/sql/rewrite/rewrite.ts";
+import { valuesQuery } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { Prelude, PreludeSteps, Question, Script } from "./scripts.ts";
+import type { Prelude, PreludeSteps, Script, ValueLookup } from "./scripts.ts";
 
 export type PreludeOptions = {
   readonly group: ReplicaGroup;
   readonly protocol: Protocol;
   readonly locks: readonly InsertLock[];
-  readonly questions: readonly Question[];
+  readonly lookups: readonly ValueLookup[];
 };
 
 /** Undefined when no lock and no value is needed. */
 export function preludeOf(options: PreludeOptions): PreludeSteps | undefined {
-  if (options.locks.length === 0 && options.questions.length === 0) return undefined;
+  if (options.locks.length === 0 && options.lookups.length === 0) return undefined;
   return (main, others) => prelude(options, main, others);
 }
 
 function* prelude(
-  { group, protocol, locks, questions }: PreludeOptions,
+  { group, protocol, locks, lookups }: PreludeOptions,
   main: Replica,
   others: readonly Replica[],
 ): Script<Prelude> {
@@ -32,23 +32,23 @@ function* prelude(
     const steps = takeInsertLock(lock);
     for (let step = steps.next(); step.done !== true; ) {
       const { on, sql } = step.value;
-      const answers = yield* group.ask(on === "main" ? [main] : others, sql, protocol);
+      const responses = yield* group.query(on === "main" ? [main] : others, sql, protocol);
       if (main.lost) return undefined;
-      const error = answers.find((answer) => answer.error !== undefined)?.error;
+      const error = responses.find((result) => result.error !== undefined)?.error;
       if (error !== undefined) return error;
-      const there = answers.filter(({ lost }) => !lost);
-      step = steps.next(Math.min(...there.map(({ rows }) => rows.length)));
+      const connected = responses.filter(({ lost }) => !lost);
+      step = steps.next(Math.min(...connected.map(({ rows }) => rows.length)));
     }
   }
-  for (const { asked, answer } of questions) {
-    if (asked.length === 0) {
-      answer([]);
+  for (const { expressions, onValues } of lookups) {
+    if (expressions.length === 0) {
+      onValues([]);
       continue;
     }
-    const told = yield* group.askRow(main, askedSql(asked), protocol);
-    if (told === undefined) return undefined;
-    if (told.error !== undefined) return told.error;
-    answer(told.values ?? []);
+    const reported = yield* group.queryRow(main, valuesQuery(expressions), protocol);
+    if (reported === undefined) return undefined;
+    if (reported.error !== undefined) return reported.error;
+    onValues(reported.values ?? []);
   }
   return "done";
 }

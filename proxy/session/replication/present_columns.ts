@@ -7,14 +7,14 @@
 import { columnsSql } from "../../../core/sql/rewrite/table_columns.ts";
 import {
   changedSinceSnapshotSql,
-  isLockedHereSql,
+  holdsExclusiveLockSql,
 } from "../../../core/sql/rewrite/table_version.ts";
 import type { WrittenTable } from "../../../core/sql/rewrite/written_table.ts";
-import { inHex, withNamesFor } from "../../../core/sql/syntax/any_encoding.ts";
+import { convertNames, inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
 import { selectWithoutJit } from "../../../core/sql/syntax/without_jit.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script, Values } from "./scripts.ts";
@@ -30,13 +30,13 @@ const settingsSql = settings
  * Selects these settings if the table has changed, else an empty string. Also empty if this
  * transaction may have created or altered the table, which another connection would not see.
  */
-function settingsIfChangedSql(table: WrittenTable, hasRedefined: boolean): string {
-  const unlessOwn = hasRedefined ? ` AND NOT ${isLockedHereSql(table)}` : "";
-  return `SELECT CASE WHEN ${changedSinceSnapshotSql(table)}${unlessOwn} THEN pg_catalog.concat_ws(',', ${settingsSql}) ELSE '' END`;
+function settingsIfChangedSql(table: WrittenTable, hasRunDdl: boolean): string {
+  const unlessLockedHere = hasRunDdl ? ` AND NOT ${holdsExclusiveLockSql(table)}` : "";
+  return `SELECT CASE WHEN ${changedSinceSnapshotSql(table)}${unlessLockedHere} THEN pg_catalog.concat_ws(',', ${settingsSql}) ELSE '' END`;
 }
 
-function restoringSql(told: string): string {
-  const values = told.split(",");
+function restoringSql(reported: string): string {
+  const values = reported.split(",");
   const calls = settings.map((name, at) => {
     const bytes = `pg_catalog.decode(${literal(values[at] ?? "")}, 'hex')`;
     const value = `pg_catalog.convert_from(${bytes}, pg_catalog.getdatabaseencoding())`;
@@ -54,7 +54,7 @@ const serializationFailure = ({ message }: Error): Uint8Array =>
     hint: "The transaction might succeed if retried.",
   });
 
-export class PresentColumns {
+export class CurrentColumns {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   /** Whether a query on the separate connection is pending. */
@@ -69,46 +69,46 @@ export class PresentColumns {
    * Returns the lookup results with the current columns substituted; undefined if the main node is
    * lost.
    */
-  *inAnswer(
+  *refresh(
     main: Replica,
-    questions: readonly CatalogQuestion[],
+    lookups: readonly CatalogLookup[],
     values: Values,
   ): Script<Row | undefined> {
     const { encoding, catalog } = this.#host.router;
-    const present = [...values];
-    for (const [at, question] of questions.entries()) {
-      if (question.kind !== "columns") continue;
+    const current = [...values];
+    for (const [at, lookup] of lookups.entries()) {
+      if (lookup.kind !== "columns") continue;
       if (main.lost) return undefined;
-      const sql = settingsIfChangedSql(question.relation, catalog.hasRedefined);
-      const changed = yield* this.#group.askRow(main, withNamesFor(encoding, sql));
+      const sql = settingsIfChangedSql(lookup.relation, catalog.ranDdl);
+      const changed = yield* this.#group.queryRow(main, convertNames(encoding, sql));
       if (changed === undefined || changed.error !== undefined) return changed;
-      const told = changed.values?.[0];
-      if (!told) continue;
-      const columns = yield* this.#askApart(main, question.relation, restoringSql(told));
+      const reported = changed.values?.[0];
+      if (!reported) continue;
+      const columns = yield* this.#queryOutOfBand(main, lookup.relation, restoringSql(reported));
       if (main.lost) return undefined;
       if (columns instanceof Error) {
         // The other connection may be the first to notice that the server is gone.
-        if ((yield* this.#group.askRow(main, "SELECT 1")) === undefined) return undefined;
+        if ((yield* this.#group.queryRow(main, "SELECT 1")) === undefined) return undefined;
         return { values: undefined, error: serializationFailure(columns) };
       }
-      present[at] = columns;
+      current[at] = columns;
     }
-    return { values: present, error: undefined };
+    return { values: current, error: undefined };
   }
 
   /** The result is hex-encoded to preserve the bytes that the session's connection would return. */
-  *#askApart(main: Replica, table: WrittenTable, setUp: string): Script<string | Error> {
+  *#queryOutOfBand(main: Replica, table: WrittenTable, setupSql: string): Script<string | Error> {
     const { router, replication } = this.#host;
     // The session itself may hold a lock on the table, or make another client wait for one.
-    const answer = withNamesFor(router.encoding, columnsSql(table, router.encoding, false));
+    const columnsQuery = convertNames(router.encoding, columnsSql(table, router.encoding, false));
     const sql = selectWithoutJit([
-      `pg_catalog.encode(pg_catalog.convert_to((${answer}), pg_catalog.pg_client_encoding()), 'hex')`,
+      `pg_catalog.encode(pg_catalog.convert_to((${columnsQuery}), pg_catalog.pg_client_encoding()), 'hex')`,
     ]);
     let outcome: string | Error = "";
     this.isAwaited = true;
-    void replication.askApart(main, setUp, sql).then((hex) => {
+    void replication.queryOnNewConnection(main, setupSql, sql).then((hex) => {
       const bytes = hex instanceof Error ? hex : Buffer.from(hex, "hex");
-      outcome = bytes instanceof Error ? bytes : router.sqlIn(bytes, 0, bytes.length);
+      outcome = bytes instanceof Error ? bytes : router.decodeSql(bytes, 0, bytes.length);
       this.isAwaited = false;
       this.#host.wake();
     });

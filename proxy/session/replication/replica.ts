@@ -15,7 +15,7 @@ import { IDLE, IN_TRANSACTION, NodeLink } from "../protocol/due_response.ts";
 import { readyWith } from "../protocol/messages.ts";
 import { syncMessage } from "../protocol/own_messages.ts";
 import { Ring } from "../protocol/ring.ts";
-import { fieldOf, isFatal, isLastWarning } from "../protocol/server_frames.ts";
+import { fieldOf, isCrashWarning, isFatal } from "../protocol/server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** Callbacks invoked while parsing received data. They must not re-enter the replica. */
@@ -26,51 +26,51 @@ export interface ReplicaEvents {
   beforeReady(): readonly Uint8Array[];
   /** The transaction status for the client's ReadyForQuery. */
   clientStatus(replica: Replica): number;
-  noteError(replica: Replica, frame: Uint8Array): void;
-  noteFatal(replica: Replica, frame: Uint8Array): void;
-  noteFrame(replica: Replica, type: number): void;
+  onError(replica: Replica, frame: Uint8Array): void;
+  onFatal(replica: Replica, frame: Uint8Array): void;
+  onFrame(replica: Replica, type: number): void;
   /**
    * A ParameterStatus, a notification, or a notice outside a statement. `exchange` is the one in
    * progress, if any.
    */
-  aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void;
+  onAsyncMessage(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void;
 }
 
 export class Replica extends NodeLink {
   readonly #decoder = new FrameDecoder({ bodySizeMax: knownSizeMax });
-  readonly #asked = new Ring<Exchange>();
+  readonly #exchanges = new Ring<Exchange>();
   #unsent: Uint8Array[] = [];
   #lastWithSync: Exchange | undefined;
 
   override get busy(): boolean {
-    return this.#asked.size > 0 || this.passed > this.answered;
+    return this.#exchanges.size > 0 || this.fastPathSent > this.fastPathReceived;
   }
 
   /** Whether no exchange is pending and no partial message is buffered. */
-  get isFree(): boolean {
-    return this.#asked.size === 0 && this.#decoder.missing === 0 && !this.lost;
+  get isIdle(): boolean {
+    return this.#exchanges.size === 0 && this.#decoder.missing === 0 && !this.lost;
   }
 
   /** Queries sent by `sendFastPath`, and responses received for them. */
-  passed = 0;
-  answered = 0;
+  fastPathSent = 0;
+  fastPathReceived = 0;
 
   /**
    * Sends `count` queries whose responses `ReplicationFastPath` reads. If a script takes over,
    * `send` does not resend them. Returns false on backpressure.
    */
-  pass(queries: Uint8Array, count = 1): boolean {
-    this.touched = true;
-    this.passed = count;
+  sendFastPath(queries: Uint8Array, count = 1): boolean {
+    this.dirty = true;
+    this.fastPathSent = count;
     return this.sink.send(queries);
   }
 
   /** The last statement sent, if it was counted in the statistics without its SQL. */
-  counted: { readonly sql: string } | undefined;
+  lastCounted: { readonly sql: string } | undefined;
 
   /** Call when all responses were read or a script has taken over. */
-  forgetPassed(): void {
-    this.passed = this.answered = 0;
+  resetFastPath(): void {
+    this.fastPathSent = this.fastPathReceived = 0;
   }
 
   /**
@@ -85,24 +85,24 @@ export class Replica extends NodeLink {
   }
 
   /** Replaces the server's error after an internal cancel request. */
-  insteadOfCancel: Uint8Array | undefined;
+  cancelError: Uint8Array | undefined;
 
   /** Whether no response is pending, or the server is waiting for COPY data. */
-  get rests(): boolean {
-    return this.#asked.size === 0 || this.#asked.peek()?.state === "copying";
+  get isDrained(): boolean {
+    return this.#exchanges.size === 0 || this.#exchanges.peek()?.state === "copying";
   }
 
   /** Queues `messages` for the next `flush`. */
-  ask(exchange: Exchange, messages: Uint8Array): Exchange {
+  send(exchange: Exchange, messages: Uint8Array): Exchange {
     if (this.lost) {
       exchange.state = "lost";
       return exchange;
     }
-    this.#asked.push(exchange);
+    this.#exchanges.push(exchange);
     exchange.end = endOf(messages);
     if (exchange.end.kind === "sync") this.#lastWithSync = exchange;
-    if (this.passed === 0) this.#unsent.push(messages);
-    else this.passed--;
+    if (this.fastPathSent === 0) this.#unsent.push(messages);
+    else this.fastPathSent--;
     return exchange;
   }
 
@@ -120,21 +120,21 @@ export class Replica extends NodeLink {
     const unsent = this.#unsent;
     const [first] = unsent;
     if (first === undefined) return true;
-    this.touched = true;
+    this.dirty = true;
     const bytes = unsent.length === 1 ? first : Buffer.concat(unsent);
     this.#unsent = [];
     return this.sink.send(bytes);
   }
 
-  why = "";
+  lossReason = "";
 
   /** Marks the connection and all pending exchanges as lost. */
-  lose(why: string): void {
+  markLost(lossReason: string): void {
     this.connection = "lost";
-    this.why = why;
+    this.lossReason = lossReason;
     this.status = IDLE;
     this.#unsent = [];
-    for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
+    for (let each = this.#exchanges.shift(); each !== undefined; each = this.#exchanges.shift()) {
       each.state = "lost";
     }
   }
@@ -146,11 +146,11 @@ export class Replica extends NodeLink {
     while (chunk.length - at >= HEADER_SIZE) {
       const to = at + frameSize(chunk, at, knownSizeMax);
       if (to > chunk.length) break;
-      this.#frame(at, to, events);
+      this.#onFrame(at, to, events);
       at = to;
     }
-    this.#tell(events);
-    this.#chunk = nothing;
+    this.#flushToClient(events);
+    this.#chunk = noBytes;
     if (at === chunk.length) return;
     this.#decoder.add(chunk.subarray(at));
     this.#decoder.next(); // buffers the partial message
@@ -166,25 +166,25 @@ export class Replica extends NodeLink {
       const frame = this.#decoder.next();
       if (frame === undefined) continue;
       this.#chunk = frame.raw;
-      this.#frame(0, frame.raw.length, events);
-      this.#tell(events);
+      this.#onFrame(0, frame.raw.length, events);
+      this.#flushToClient(events);
       break;
     }
     return at;
   }
 
-  #frame(from: number, to: number, events: ReplicaEvents): void {
+  #onFrame(from: number, to: number, events: ReplicaEvents): void {
     const type = this.#chunk[from] as number;
-    events.noteFrame(this, type);
+    events.onFrame(this, type);
     // Asynchronous messages are not part of any response.
     if (type === BACKEND.ParameterStatus || type === BACKEND.NotificationResponse) {
-      this.#tell(events);
-      events.aside(this, this.#raw(from, to), this.#asked.peek());
+      this.#flushToClient(events);
+      events.onAsyncMessage(this, this.#raw(from, to), this.#exchanges.peek());
       return;
     }
-    if (!this.#note(type, from, to, events)) return;
+    if (!this.#handleMessage(type, from, to, events)) return;
     if (this.#runTo !== from) {
-      this.#tell(events);
+      this.#flushToClient(events);
       this.#runFrom = from;
     }
     this.#runTo = to;
@@ -195,10 +195,10 @@ export class Replica extends NodeLink {
   }
 
   /** Sends adjacent messages for the client in one write. */
-  #chunk = nothing;
+  #chunk = noBytes;
   #runFrom = 0;
   #runTo = 0;
-  #tell(events: ReplicaEvents): void {
+  #flushToClient(events: ReplicaEvents): void {
     const from = this.#runFrom;
     const to = this.#runTo;
     this.#runFrom = this.#runTo = 0;
@@ -208,23 +208,24 @@ export class Replica extends NodeLink {
   }
 
   /** Returns whether the client receives the message unchanged. */
-  #note(type: number, from: number, to: number, events: ReplicaEvents): boolean {
+  #handleMessage(type: number, from: number, to: number, events: ReplicaEvents): boolean {
     // Hide crash and immediate shutdown warnings, since the session continues on other nodes.
-    if (type === BACKEND.NoticeResponse && isLastWarning(this.#raw(from, to))) return false;
-    const exchange = this.#asked.peek();
+    if (type === BACKEND.NoticeResponse && isCrashWarning(this.#raw(from, to))) return false;
+    const exchange = this.#exchanges.peek();
     if (exchange === undefined) {
-      if (type === BACKEND.NoticeResponse) events.aside(this, this.#raw(from, to), exchange);
+      if (type === BACKEND.NoticeResponse)
+        events.onAsyncMessage(this, this.#raw(from, to), exchange);
       if (type === BACKEND.ErrorResponse) {
         const raw = this.#raw(from, to);
-        if (isFatal(raw)) this.#endsWith(raw, false, events);
+        if (isFatal(raw)) this.#onFatal(raw, false, events);
       }
       return false;
     }
-    if (type === BACKEND.ReadyForQuery) return this.#ready(exchange, from, events);
-    const { audience, end } = exchange;
+    if (type === BACKEND.ReadyForQuery) return this.#onReady(exchange, from, events);
+    const { forwardMode, end } = exchange;
     switch (type) {
       case BACKEND.ErrorResponse:
-        return this.#failed(exchange, this.#raw(from, to), events);
+        return this.#onError(exchange, this.#raw(from, to), events);
       case BACKEND.CommandComplete:
       case BACKEND.EmptyQueryResponse:
       case BACKEND.PortalSuspended:
@@ -236,13 +237,15 @@ export class Replica extends NodeLink {
         }
         if (this.#endsWithoutSync(exchange)) return false;
         if (end.kind === "sync" && exchange.completed === end.readyAfter) {
-          exchange.outcome = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
-          if (audience === "answer" || audience === "rows") this.#tellOutcome(exchange, events);
+          exchange.completion = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
+          if (forwardMode === "answer" || forwardMode === "rows")
+            this.#forwardCompletion(exchange, events);
           return false;
         }
-        if (audience === "all" || audience === "answer") break;
-        if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
-        exchange.outcome = this.#raw(from, to);
+        if (forwardMode === "all" || forwardMode === "answer") break;
+        if (forwardMode === "rows" || forwardMode === "kept")
+          this.#forwardCompletion(exchange, events);
+        exchange.completion = this.#raw(from, to);
         return false;
       case BACKEND.CopyInResponse:
         exchange.state = "copying";
@@ -265,92 +268,92 @@ export class Replica extends NodeLink {
         exchange.collect(this.#raw(from, to));
         return false;
     }
-    if (audience === "nothing") return false;
-    if (type === BACKEND.NoticeResponse && exchange.quiet) return false;
-    if (audience === "kept") {
-      this.#tellOutcome(exchange, events);
-      exchange.kept.push(this.#raw(from, to));
+    if (forwardMode === "nothing") return false;
+    if (type === BACKEND.NoticeResponse && exchange.suppressNotices) return false;
+    if (forwardMode === "kept") {
+      this.#forwardCompletion(exchange, events);
+      exchange.buffered.push(this.#raw(from, to));
       return false;
     }
     if (type === BACKEND.ParameterDescription && exchange.parameters !== undefined) {
-      this.#tellOutcome(exchange, events);
-      this.#tell(events);
+      this.#forwardCompletion(exchange, events);
+      this.#flushToClient(events);
       events.toClient(exchange.parameters(this.#raw(from, to)));
-      exchange.heard++;
+      exchange.forwarded++;
       return false;
     }
-    if (audience === "notices") return type === BACKEND.NoticeResponse;
-    this.#tellOutcome(exchange, events);
-    if (type === BACKEND.NoticeResponse) exchange.noteNotice(this.#raw(from, to));
-    else exchange.heard++;
+    if (forwardMode === "notices") return type === BACKEND.NoticeResponse;
+    this.#forwardCompletion(exchange, events);
+    if (type === BACKEND.NoticeResponse) exchange.recordNotice(this.#raw(from, to));
+    else exchange.forwarded++;
     return true;
   }
 
-  #failed(exchange: Exchange, raw: Uint8Array, events: ReplicaEvents): boolean {
-    const { audience } = exchange;
+  #onError(exchange: Exchange, raw: Uint8Array, events: ReplicaEvents): boolean {
+    const { forwardMode } = exchange;
     exchange.kind = BACKEND.ErrorResponse;
     exchange.state = "sent";
     // FATAL does not fail the statement, since the session may continue on other nodes.
     if (isFatal(raw)) {
-      this.#endsWith(raw, exchange.hasExecuted, events);
+      this.#onFatal(raw, exchange.hasExecuted, events);
       return false;
     }
-    const own = this.insteadOfCancel && isCancel(raw) ? this.insteadOfCancel : undefined;
-    exchange.error = own ?? exchange.instead?.(raw) ?? raw;
-    events.noteError(this, own ?? raw);
-    if (exchange.end.kind === "flush" && this.#lastWithSync?.isAnswered !== false)
-      this.ask(new Exchange("nothing"), syncMessage);
-    if (audience === "rows" || audience === "kept") this.#tellOutcome(exchange, events);
-    if (audience !== "all" && audience !== "answer") return false;
-    exchange.heard++;
+    const replacement = this.cancelError && isCancel(raw) ? this.cancelError : undefined;
+    exchange.error = replacement ?? exchange.mapError?.(raw) ?? raw;
+    events.onError(this, replacement ?? raw);
+    if (exchange.end.kind === "flush" && this.#lastWithSync?.isComplete !== false)
+      this.send(new Exchange("nothing"), syncMessage);
+    if (forwardMode === "rows" || forwardMode === "kept") this.#forwardCompletion(exchange, events);
+    if (forwardMode !== "all" && forwardMode !== "answer") return false;
+    exchange.forwarded++;
     if (exchange.error === raw) return true;
-    this.#tell(events);
+    this.#flushToClient(events);
     events.toClient(exchange.error);
     return false;
   }
 
-  #endsWith(words: Uint8Array, hasCompleted: boolean, events: ReplicaEvents): void {
-    events.noteFatal(this, words);
+  #onFatal(error: Uint8Array, hasCompleted: boolean, events: ReplicaEvents): void {
+    events.onFatal(this, error);
     this.hasCompleted = hasCompleted;
-    this.lastWords = words;
+    this.fatalError = error;
   }
   /** The FATAL error with which the server has ended the connection. */
-  lastWords: Uint8Array | undefined;
+  fatalError: Uint8Array | undefined;
 
   override get fatal(): boolean {
-    return this.lastWords !== undefined;
+    return this.fatalError !== undefined;
   }
 
   /** The server had completed its work before this error. */
   hasCompleted = false;
 
   /** Forwards or buffers the previous statement's completion once the next response begins. */
-  #tellOutcome(exchange: Exchange, events: ReplicaEvents): void {
-    const { outcome } = exchange;
-    if (outcome === undefined) return;
-    exchange.outcome = undefined;
-    if (exchange.audience === "kept") {
-      exchange.kept.push(outcome);
+  #forwardCompletion(exchange: Exchange, events: ReplicaEvents): void {
+    const { completion } = exchange;
+    if (completion === undefined) return;
+    exchange.completion = undefined;
+    if (exchange.forwardMode === "kept") {
+      exchange.buffered.push(completion);
       return;
     }
-    this.#tell(events);
-    events.toClient(outcome);
-    exchange.heard++;
+    this.#flushToClient(events);
+    events.toClient(completion);
+    exchange.forwarded++;
   }
 
   /** Completes the exchange if this was the last response before its Flush. */
   #endsWithoutSync(exchange: Exchange): boolean {
     const { end } = exchange;
-    if (end.kind !== "flush" || exchange.completed !== end.answers) return false;
+    if (end.kind !== "flush" || exchange.completed !== end.responseCount) return false;
     this.status = IN_TRANSACTION;
     exchange.state = "answered";
-    this.#asked.shift();
+    this.#exchanges.shift();
     return true;
   }
 
   /** The server has discarded the exchanges up to the next Sync, so they have failed with this error. */
   #discard(error: Uint8Array | undefined): void {
-    for (let each = this.#asked.shift(); each !== undefined; each = this.#asked.shift()) {
+    for (let each = this.#exchanges.shift(); each !== undefined; each = this.#exchanges.shift()) {
       each.kind = BACKEND.ErrorResponse;
       each.error = error;
       each.state = "answered";
@@ -358,23 +361,23 @@ export class Replica extends NodeLink {
     }
   }
 
-  #ready(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
+  #onReady(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
     this.status = chunk[from + HEADER_SIZE] as number;
     exchange.state = "answered";
-    this.#asked.shift();
+    this.#exchanges.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
-    if (this.#asked.size === 0) this.insteadOfCancel = undefined;
+    if (this.#exchanges.size === 0) this.cancelError = undefined;
     if (exchange.endsTransaction && exchange.hasExecuted && this.status === IDLE)
-      exchange.forgetError();
-    if (exchange.onAnswered !== undefined) {
-      this.#tell(events);
-      exchange.onAnswered();
+      exchange.clearError();
+    if (exchange.onComplete !== undefined) {
+      this.#flushToClient(events);
+      exchange.onComplete();
     }
-    if (exchange.audience !== "all") return false;
-    exchange.heard++;
+    if (exchange.forwardMode !== "all") return false;
+    exchange.forwarded++;
     const before = events.beforeReady();
-    if (before.length > 0) this.#tell(events);
+    if (before.length > 0) this.#flushToClient(events);
     for (const frame of before) events.toClient(frame);
     chunk[from + HEADER_SIZE] = events.clientStatus(this);
     return true;
@@ -386,7 +389,7 @@ const sizeMax = new Float64Array(256).fill(-1);
 for (const type of Object.values(BACKEND)) sizeMax[type] = backendBodySizeMax(type);
 const knownSizeMax: BodySizeMax = (type) => sizeMax[type] as number;
 
-const nothing: Uint8Array = new Uint8Array(0);
+const noBytes: Uint8Array = new Uint8Array(0);
 
 /** Returns one view of two adjacent ones. */
 function join(before: Uint8Array, after: Uint8Array): Uint8Array | undefined {
@@ -408,12 +411,12 @@ function rowsChanged(chunk: Uint8Array, from: number, to: number): number {
   if (first !== 0x49 && first !== 0x55 && first !== 0x44) return 0; // I, U, D
   // The number follows the last space of a tag with two or three words.
   let count = 0;
-  let unit = 1;
+  let multiplier = 1;
   let at = to - 2;
-  for (; at > from; at--, unit *= 10) {
+  for (; at > from; at--, multiplier *= 10) {
     const digit = (chunk[at] as number) - 0x30;
     if (digit < 0 || digit > 9) break;
-    count += digit * unit;
+    count += digit * multiplier;
   }
-  return unit > 1 && chunk[at] === 0x20 ? count : 0;
+  return multiplier > 1 && chunk[at] === 0x20 ? count : 0;
 }

@@ -1,60 +1,60 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
-import { mindsReads } from "../protocol/effects.ts";
+import { maySetTransactionMode } from "../protocol/effects.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import {
+  closeAndRun,
   closeOf,
   flushMessage,
-  OWN_NAME,
+  INTERNAL_NAME,
   parseOf,
-  runAnew,
-  runOwnSync,
+  runInternalWithSync,
   syncMessage,
 } from "../protocol/own_messages.ts";
-import { Disagreements } from "./disagreements.ts";
+import { MismatchHandler } from "./disagreements.ts";
 import { Exchange } from "./exchange.ts";
-import { looksAtData } from "./node_requests.ts";
-import { OwnCancels } from "./own_cancels.ts";
+import { readsData } from "./node_requests.ts";
+import { CancelRequests } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
 import {
-  type Asked,
+  type InternalResult,
+  type NodeExchange,
   type NodeRequest,
-  type OwnAnswer,
-  over,
   type ReplicaGroupHost,
   type Script,
+  suspendForever,
   type Values,
 } from "./scripts.ts";
-import { SnapshotTurn, type Taking } from "./snapshot_turn.ts";
+import { type SnapshotRequest, SnapshotTurn } from "./snapshot_turn.ts";
 
 /** Makes the transaction on a node fail. */
-export const failingMessages = Buffer.concat([
-  parseOf(OWN_NAME, "send invalid query from pgpool to abort transaction"),
+export const abortMessages = Buffer.concat([
+  parseOf(INTERNAL_NAME, "send invalid query from pgpool to abort transaction"),
   syncMessage,
 ]);
 /** Makes the server take its snapshot, and returns the read-only flag and isolation level. */
-const snapshotMessages = runAnew(
+const snapshotMessages = closeAndRun(
   "SELECT pg_catalog.current_setting('transaction_read_only'), " +
     "pg_catalog.current_setting('transaction_isolation')",
 );
-const anyQueryMessages = runAnew("SELECT 1");
-const beginMessages = Buffer.concat([runAnew("BEGIN"), flushMessage]);
+const anyQueryMessages = closeAndRun("SELECT 1");
+const beginMessages = Buffer.concat([closeAndRun("BEGIN"), flushMessage]);
 /** See `ExchangeEnd` for the Close. */
-const closeAndFlush = Buffer.concat([closeOf(OWN_NAME), flushMessage]);
-export const ownMessages = {
+const closeAndFlush = Buffer.concat([closeOf(INTERNAL_NAME), flushMessage]);
+export const internalMessages = {
   simple: {
     begin: queryMessage("BEGIN"),
     commit: queryMessage("COMMIT"),
     rollback: queryMessage("ROLLBACK"),
   },
   extended: {
-    begin: runOwnSync("BEGIN"),
-    commit: runOwnSync("COMMIT"),
-    rollback: runOwnSync("ROLLBACK"),
+    begin: runInternalWithSync("BEGIN"),
+    commit: runInternalWithSync("COMMIT"),
+    rollback: runInternalWithSync("ROLLBACK"),
   },
 } as const;
 
@@ -69,31 +69,31 @@ export class ReplicaGroup {
    */
   progress: "free" | "bound" | "others_run" = "free";
   /** While `others_run`: the main node has committed nothing of the statement, and will not. */
-  mayUndoMain = false;
+  mayRollBackMain = false;
   /** In snapshot isolation: all nodes have taken the snapshot of this transaction. */
   hasSnapshot = false;
   /** An error kept some nodes from setting or releasing a savepoint. `abortOnAll` must follow. */
   savepointsDiffer = false;
 
   readonly turn: SnapshotTurn;
-  readonly differences: Disagreements;
-  readonly cancels: OwnCancels;
+  readonly mismatches: MismatchHandler;
+  readonly cancels: CancelRequests;
 
   constructor(host: ReplicaGroupHost) {
     this.#host = host;
     this.#transaction = host.router.transaction;
     this.#transaction.servers = this;
     this.turn = new SnapshotTurn(host, this.links);
-    this.differences = new Disagreements(host, this.links);
-    this.cancels = new OwnCancels(host);
+    this.mismatches = new MismatchHandler(host, this.links);
+    this.cancels = new CancelRequests(host);
   }
 
   // ---------------------------------------------------------------- members
 
   /** Whether the open transaction is an internal one. */
   get internal(): boolean {
-    const { own } = this.#transaction;
-    return own === "open" || own === "doomed";
+    const { internalState } = this.#transaction;
+    return internalState === "open" || internalState === "doomed";
   }
 
   /** The nodes with a connection, by id. */
@@ -103,7 +103,7 @@ export class ReplicaGroup {
   #members: readonly Replica[] = [];
 
   /** Call after `links` changes or a connection is lost. */
-  changed(): void {
+  updateMembers(): void {
     this.#members = this.links.filter((link) => link !== undefined && !link.lost) as Replica[];
   }
 
@@ -127,7 +127,7 @@ export class ReplicaGroup {
 
   /** The transaction status for the client. */
   get status(): number {
-    return this.#transaction.told.charCodeAt(0);
+    return this.#transaction.reportedStatus.charCodeAt(0);
   }
 
   get isSnapshotMode(): boolean {
@@ -136,7 +136,7 @@ export class ReplicaGroup {
 
   /** Whether the transaction has failed. */
   get failed(): boolean {
-    return this.#transaction.told === "E";
+    return this.#transaction.reportedStatus === "E";
   }
 
   /** The parameter lobj_lock_table. */
@@ -144,25 +144,25 @@ export class ReplicaGroup {
     return this.#host.replication.settings().lobj_lock_table;
   }
 
-  forget(link: Replica): void {
+  remove(link: Replica): void {
     this.links[link.id] = undefined;
-    this.changed();
+    this.updateMembers();
   }
 
   /** These nodes must complete what they run, and are not cancelled. */
-  bind(replicas: readonly Replica[], part: "bound" | "undoing" = "bound"): void {
-    for (const replica of replicas) replica.commit = part;
+  setCommitRole(replicas: readonly Replica[], role: "bound" | "undoing" = "bound"): void {
+    for (const replica of replicas) replica.commit = role;
   }
 
   /** All nodes have committed. */
-  release(): void {
+  clearCommitRoles(): void {
     this.progress = "free";
     for (const replica of this.members) replica.commit = "free";
   }
 
   /** Prevents the internal transaction, if any, from committing. */
-  abandon(): void {
-    if (this.internal) this.#transaction.own = "doomed";
+  markRollbackOnly(): void {
+    if (this.internal) this.#transaction.internalState = "doomed";
   }
 
   /**
@@ -175,7 +175,7 @@ export class ReplicaGroup {
     if (!this.internal && this.#early.length === 0) return;
     if (replica.status !== IDLE || this.#isOpening(replica)) return;
     const exchange = new Exchange("nothing");
-    replica.ask(exchange, readProtocol ? ownMessages[readProtocol].begin : beginMessages);
+    replica.send(exchange, readProtocol ? internalMessages[readProtocol].begin : beginMessages);
     this.#begins.set(replica, exchange);
     this.#unchecked.push({ replica, exchange });
   }
@@ -188,44 +188,44 @@ export class ReplicaGroup {
    */
   sendEarly(sql: string, query: Uint8Array): void {
     const isBegin = !this.inTransaction;
-    const messages = isBegin ? Buffer.concat([runAnew(sql), flushMessage]) : query;
+    const messages = isBegin ? Buffer.concat([closeAndRun(sql), flushMessage]) : query;
     for (const replica of this.members) {
-      const asked = { replica, exchange: replica.ask(new Exchange("nothing"), messages) };
-      if (isBegin) this.#begins.set(replica, asked.exchange);
+      const exchanges = { replica, exchange: replica.send(new Exchange("nothing"), messages) };
+      if (isBegin) this.#begins.set(replica, exchanges.exchange);
       replica.status = IN_TRANSACTION;
-      this.#early.push(asked);
-      this.#unchecked.push(asked);
+      this.#early.push(exchanges);
+      this.#unchecked.push(exchanges);
     }
   }
-  readonly #early: Asked[] = [];
+  readonly #early: NodeExchange[] = [];
 
   /** Ends the segment of such a BEGIN on the nodes that do not get the next statement, so that they are idle in the transaction. */
   syncEarly(reader: Replica): void {
     for (const { replica, exchange } of this.#early) {
       if (replica !== reader && exchange.end.kind === "flush")
-        replica.ask(new Exchange("nothing"), syncMessage);
+        replica.send(new Exchange("nothing"), syncMessage);
     }
   }
 
   #isOpening(replica: Replica): boolean {
-    return this.#begins.get(replica)?.isAnswered === false;
+    return this.#begins.get(replica)?.isComplete === false;
   }
 
   /**
    * Sends internal messages before a statement, with no Sync between a pending BEGIN and that
    * statement.
    */
-  askInFront(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
+  sendBefore(replica: Replica, exchange: Exchange, messages: Uint8Array): Exchange {
     const begin = this.#begins.get(replica);
-    const flushes = begin?.isAnswered === false && begin.end.kind === "flush";
-    return replica.ask(exchange, Buffer.concat([messages, flushes ? closeAndFlush : syncMessage]));
+    const flushes = begin?.isComplete === false && begin.end.kind === "flush";
+    return replica.send(exchange, Buffer.concat([messages, flushes ? closeAndFlush : syncMessage]));
   }
 
   /**
    * Internal BEGINs and snapshot queries, tracked until the client gets the outcome of the
    * following messages.
    */
-  readonly #unchecked: Asked[] = [];
+  readonly #unchecked: NodeExchange[] = [];
 
   get hasUnchecked(): boolean {
     return this.#unchecked.length > 0;
@@ -235,23 +235,23 @@ export class ReplicaGroup {
    * The error of an unchecked internal query, on any node or the given one. It fails the client's
    * request.
    */
-  ownError(on?: Replica): Uint8Array | undefined {
+  internalError(on?: Replica): Uint8Array | undefined {
     for (const { replica, exchange } of this.#unchecked) {
-      if (exchange.error && exchange.isAnswered && replica === (on ?? replica))
+      if (exchange.error && exchange.isComplete && replica === (on ?? replica))
         return exchange.error;
     }
     return undefined;
   }
 
-  checked(): void {
+  clearUnchecked(): void {
     if (this.hasUnchecked) this.#unchecked.length = this.#early.length = 0;
   }
 
   /** Sends the client the error, or its internal cause, and aborts the transaction on all nodes. */
   *fail(error: Uint8Array): Script {
-    yield* this.turn.taken();
-    this.#host.toClient(this.ownError() ?? error);
-    yield* this.failTogether();
+    yield* this.turn.waitForSnapshots();
+    this.#host.toClient(this.internalError() ?? error);
+    yield* this.abortOnAll();
   }
 
   alive(targets: readonly Replica[]): readonly Replica[] {
@@ -263,31 +263,31 @@ export class ReplicaGroup {
    * Propagates a transaction failure to all nodes. If their savepoints differ, ROLLBACK TO would
    * keep different rows on each, so the transaction is replaced by a failed one without savepoints.
    */
-  *failTogether(): Script {
+  *abortOnAll(): Script {
     if (this.#early.length > 0) yield "answers";
     const hasEarlyError = this.#early.some(({ exchange }) => exchange.error !== undefined);
     // After ROLLBACK TO, a node whose snapshot query failed would take a different snapshot from
     // the rest.
-    const lacksSnapshot = this.hasSnapshot && this.ownError() !== undefined;
-    const areApart = this.savepointsDiffer || hasEarlyError || lacksSnapshot;
+    const lacksSnapshot = this.hasSnapshot && this.internalError() !== undefined;
+    const haveDiverged = this.savepointsDiffer || hasEarlyError || lacksSnapshot;
     this.savepointsDiffer = false;
-    this.checked();
-    this.abandon();
+    this.clearUnchecked();
+    this.markRollbackOnly();
     if (this.internal) return;
     if (!this.inTransaction && !hasEarlyError) {
       // A PREPARE TRANSACTION that fails ends the transaction, and the other nodes may not have run it.
       const { begun } = this;
-      if (begun.length > 0) yield* this.ask(begun, "ROLLBACK");
+      if (begun.length > 0) yield* this.query(begun, "ROLLBACK");
       return;
     }
     // A node that rejected BEGIN would autocommit statements that the others reject.
-    const { rollback, begin } = ownMessages.extended;
-    let unfailed = this.members.filter(({ status }) => areApart || status !== FAILED);
+    const { rollback, begin } = internalMessages.extended;
+    let unfailed = this.members.filter(({ status }) => haveDiverged || status !== FAILED);
     while (unfailed.length > 0) {
       for (const replica of unfailed) {
-        if (areApart) replica.ask(new Exchange("nothing"), rollback);
-        if (areApart || replica.status === IDLE) replica.ask(new Exchange("nothing"), begin);
-        replica.ask(new Exchange("nothing"), failingMessages);
+        if (haveDiverged) replica.send(new Exchange("nothing"), rollback);
+        if (haveDiverged || replica.status === IDLE) replica.send(new Exchange("nothing"), begin);
+        replica.send(new Exchange("nothing"), abortMessages);
       }
       yield "answers";
       // Another cancel request may have ended that BEGIN.
@@ -295,21 +295,21 @@ export class ReplicaGroup {
     }
   }
 
-  *nobodyLeft(why = "no DB node is left"): Script<never> {
+  *terminateNoNodes(why = "no DB node is left"): Script<never> {
     const message = "unable to read data from DB node";
     this.#host.client.end(
-      { kind: "broken", why },
+      { kind: "broken", reason: why },
       errorResponse({ severity: "FATAL", code: "57P01", message, detail: why }),
     );
-    return yield* over();
+    return yield* suspendForever();
   }
 
   /** Called when the internal transaction begins or ends. */
-  noteOwn(own: "open" | "none"): void {
+  setInternalState(internalState: "open" | "none"): void {
     const { router } = this.#host;
     this.#begins.clear();
-    router.session.noteOwn(own, router.session.defaultIsolation);
-    router.noteReady("I");
+    router.session.setInternalState(internalState, router.session.defaultIsolation);
+    router.onReady("I");
   }
 
   /** The nodes that are in a transaction, which may have failed. */
@@ -325,28 +325,38 @@ export class ReplicaGroup {
   /**
    * Records that these nodes parsed or ran the statement. After a write, all nodes have a snapshot.
    */
-  noteRead(facts: StatementFacts, replicas: readonly Replica[]): void {
-    const { statement, endsWithin, multiStatement } = facts;
+  recordRead(analysis: StatementAnalysis, replicas: readonly Replica[]): void {
+    const { statement, containsTransactionEnd, multiStatement } = analysis;
     const transaction = this.#transaction;
-    const hasLooked =
+    const hasReadData =
       (statement.kind === "select" || statement.kind === "write") && !multiStatement;
-    if (hasLooked && transaction.status === "T") transaction.isSnapshotShared = true;
+    if (hasReadData && transaction.status === "T") transaction.isSnapshotShared = true;
     if (replicas.length > 1 || !transaction.hasBegun || transaction.wroteData) return;
     // The last remaining node runs query strings alone, and their read may belong to a finished
     // transaction.
-    transaction.hasReadAlone ||= statement.kind === "select" && !endsWithin;
+    transaction.hasSingleNodeRead ||= statement.kind === "select" && !containsTransactionEnd;
   }
 
   /**
    * PostgreSQL rejects an isolation level change after a query. The node that ran the read may be
    * lost before reporting that, so all nodes get a dummy query before such a statement.
    */
-  showReads(facts: StatementFacts): void {
+  propagateReads(analysis: StatementAnalysis): void {
     const transaction = this.#transaction;
-    if (!transaction.hasReadAlone || !(mindsReads(facts) || facts.multiStatement)) return;
-    transaction.hasReadAlone = false; // a query string may begin another transaction
-    if (!mindsReads(facts) || !transaction.hasBegun || this.failed || this.hasSnapshot) return;
-    for (const replica of this.members) this.#query(replica);
+    if (
+      !transaction.hasSingleNodeRead ||
+      !(maySetTransactionMode(analysis) || analysis.multiStatement)
+    )
+      return;
+    transaction.hasSingleNodeRead = false; // a query string may begin another transaction
+    if (
+      !maySetTransactionMode(analysis) ||
+      !transaction.hasBegun ||
+      this.failed ||
+      this.hasSnapshot
+    )
+      return;
+    for (const replica of this.members) this.#sendDummyQuery(replica);
   }
 
   /** Whether the transaction keeps one snapshot and may write later, so that all nodes must take it with its first read. */
@@ -363,12 +373,12 @@ export class ReplicaGroup {
    */
   shareSnapshot(replicas: readonly Replica[]): void {
     this.#transaction.isSnapshotShared = true;
-    for (const replica of replicas) this.#query(replica);
+    for (const replica of replicas) this.#sendDummyQuery(replica);
   }
 
-  #query(replica: Replica): void {
+  #sendDummyQuery(replica: Replica): void {
     this.open(replica);
-    const exchange = this.askInFront(replica, new Exchange("nothing"), anyQueryMessages);
+    const exchange = this.sendBefore(replica, new Exchange("nothing"), anyQueryMessages);
     this.#unchecked.push({ replica, exchange });
   }
 
@@ -381,19 +391,20 @@ export class ReplicaGroup {
    */
   *takeSnapshot(
     {
-      facts,
+      analysis,
       protocol,
-      looks,
-    }: Pick<NodeRequest, "facts" | "protocol"> & { readonly looks?: boolean },
+      requiresSnapshot,
+    }: Pick<NodeRequest, "analysis" | "protocol"> & { readonly requiresSnapshot?: boolean },
     nodes?: readonly Replica[],
   ): Script<boolean> {
-    const givesOne = facts.reason === "snapshot_setting"; // before any other statement takes one
-    if (this.hasSnapshot || givesOne || !(looks || looksAtData(facts))) return true;
+    const importsSnapshot = analysis.reason === "snapshot_setting"; // before any other statement takes one
+    if (this.hasSnapshot || importsSnapshot || !(requiresSnapshot || readsData(analysis)))
+      return true;
     if (!this.internal && this.status !== IN_TRANSACTION) return true;
-    if (!(yield* this.turn.takeForSnapshot())) return false;
-    const isRead = nodes?.length === 1 && facts.isPlainRead;
+    if (!(yield* this.turn.acquireForSnapshot())) return false;
+    const isRead = nodes?.length === 1 && analysis.isStatelessRead;
     for (const replica of nodes ?? this.members) this.open(replica, isRead ? protocol : undefined);
-    this.#unchecked.push(...this.askSnapshots(nodes ?? this.members));
+    this.#unchecked.push(...this.requestSnapshots(nodes ?? this.members));
     return true;
   }
 
@@ -401,11 +412,14 @@ export class ReplicaGroup {
    * The session must hold the turn. `others` take their snapshots through messages already sent.
    * Returns the exchanges for `nodes`.
    */
-  askSnapshots(nodes: readonly Replica[], ...others: readonly Taking[]): readonly Asked[] {
+  requestSnapshots(
+    nodes: readonly Replica[],
+    ...others: readonly SnapshotRequest[]
+  ): readonly NodeExchange[] {
     const rows: Uint8Array[] = [];
     const collect = (row: Uint8Array) => rows.push(row);
-    const asked = nodes.map((replica) => {
-      const exchange = this.askInFront(
+    const exchanges = nodes.map((replica) => {
+      const exchange = this.sendBefore(
         replica,
         new Exchange("nothing", { collect }),
         snapshotMessages,
@@ -413,21 +427,21 @@ export class ReplicaGroup {
       return { replica, exchange };
     });
     this.hasSnapshot = true;
-    this.turn.endsWith([...asked, ...others], rows);
-    return asked;
+    this.turn.releaseAfter([...exchanges, ...others], rows);
+    return exchanges;
   }
 
   // ---------------------------------------------------------------- internal queries
 
   /** Runs a query on these nodes in parallel. */
-  *ask(
+  *query(
     replicas: readonly Replica[],
     sql: string,
     protocol: Protocol = "extended",
-  ): Script<readonly OwnAnswer[]> {
-    const asked = replicas.map((replica) => askOwn(replica, requestOf(sql, protocol)));
+  ): Script<readonly InternalResult[]> {
+    const exchanges = replicas.map((replica) => sendInternal(replica, requestOf(sql, protocol)));
     yield "answers";
-    return asked.map(({ rows, exchange }) => ({
+    return exchanges.map(({ rows, exchange }) => ({
       rows,
       error: exchange.failure,
       lost: exchange.lost,
@@ -435,25 +449,32 @@ export class ReplicaGroup {
   }
 
   /** Queries one node for one row. Undefined if the node was lost. */
-  *askRow(replica: Replica, sql: string, protocol: Protocol = "extended"): Script<Row | undefined> {
-    const { rows, exchange } = askOwn(replica, requestOf(sql, protocol));
+  *queryRow(
+    replica: Replica,
+    sql: string,
+    protocol: Protocol = "extended",
+  ): Script<Row | undefined> {
+    const { rows, exchange } = sendInternal(replica, requestOf(sql, protocol));
     yield "answers";
     return exchange.lost
       ? undefined
-      : { values: this.#host.router.valuesIn(rows[0]), error: exchange.failure };
+      : { values: this.#host.router.decodeRow(rows[0]), error: exchange.failure };
   }
 }
 
 export type Row = { readonly values: Values | undefined; readonly error: Uint8Array | undefined };
 
-export type OwnQuestion = { readonly rows: readonly Uint8Array[]; readonly exchange: Exchange };
+export type InternalExchange = {
+  readonly rows: readonly Uint8Array[];
+  readonly exchange: Exchange;
+};
 
 const requestOf = (sql: string, protocol: Protocol): Uint8Array =>
-  protocol === "simple" ? queryMessage(sql) : runOwnSync(sql);
+  protocol === "simple" ? queryMessage(sql) : runInternalWithSync(sql);
 
 /** Sends an internal query and collects its rows. */
-export function askOwn(replica: Replica, message: Uint8Array): OwnQuestion {
+export function sendInternal(replica: Replica, message: Uint8Array): InternalExchange {
   const rows: Uint8Array[] = [];
   const collect = (row: Uint8Array) => rows.push(row);
-  return { rows, exchange: replica.ask(new Exchange("nothing", { collect }), message) };
+  return { rows, exchange: replica.send(new Exchange("nothing", { collect }), message) };
 }

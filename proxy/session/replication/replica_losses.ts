@@ -11,13 +11,13 @@ import type { ReplicaGroupHost } from "./scripts.ts";
 
 interface Session extends ReplicaGroupHost {
   readonly group: ReplicaGroup;
-  readonly runs: { noteBroken(why: string): void };
+  readonly executor: { onConnectionLost(why: string): void };
 }
 
 export class ReplicaLosses {
   readonly #session: Session;
   /** Lost connections whose nodes are still members of the cluster. */
-  readonly #doubtful = new Set<Replica>();
+  readonly #suspect = new Set<Replica>();
   /** Nodes that an operator has detached, which are used until the transaction has ended. */
   readonly #retiring = new Set<Replica>();
 
@@ -26,63 +26,63 @@ export class ReplicaLosses {
   }
 
   /** Whether a disconnected node has yet to be confirmed up or down. */
-  get areJudged(): boolean {
-    return this.#doubtful.size > 0;
+  get hasSuspects(): boolean {
+    return this.#suspect.size > 0;
   }
 
-  lost(link: Replica, message: string): void {
+  onLost(link: Replica, message: string): void {
     const { router, replication } = this.#session;
     const node = router.cluster.nodes[link.id];
     const isMember = node !== undefined && isLive(node);
     if (!link.lost) {
       this.#drop(link, message);
-      this.#session.group.changed();
+      this.#session.group.updateMembers();
       this.#session.client.stream.nodeDrained(); // this node may have caused the backpressure
       if (isMember) {
-        this.#doubtful.add(link);
+        this.#suspect.add(link);
         replication.lost(link);
       }
     }
-    if (!isMember) this.#letGo(link);
+    if (!isMember) this.#remove(link);
   }
 
   #drop(link: Replica, why: string): void {
     const { router, ports } = this.#session;
-    link.lose(why);
-    router.lost(link.id);
+    link.markLost(why);
+    router.onNodeLost(link.id);
     ports.dropped(link, why);
   }
 
-  #letGo(link: Replica): void {
-    this.#doubtful.delete(link);
+  #remove(link: Replica): void {
+    this.#suspect.delete(link);
     this.#retiring.delete(link);
     if (!link.lost) this.#drop(link, "the node was detached");
     const { group } = this.#session;
-    if (group.links[link.id] === link) group.forget(link);
+    if (group.links[link.id] === link) group.remove(link);
   }
 
   retire(link: Replica): void {
-    if (link.lost) this.#letGo(link);
+    if (link.lost) this.#remove(link);
     else this.#retiring.add(link);
   }
 
   /** Drops the detached nodes, as no transaction is open. */
   dropRetired(): void {
-    for (const link of this.#retiring) this.#letGo(link);
+    for (const link of this.#retiring) this.#remove(link);
   }
 
   /** The node is up and stays in the cluster, so the session must be terminated. */
-  isAlive(link: Replica): void {
+  onNodeAlive(link: Replica): void {
     const session = this.#session;
     const { group, replication } = session;
-    if (!this.#doubtful.has(link)) return;
-    const end = { kind: "broken", why: link.why } as const;
-    session.toClient(link.lastWords ?? connectionLost("FATAL", link, link.why));
-    this.#doubtful.delete(link);
-    session.runs.noteBroken(`the connection to node ${link.id} has ended`);
+    if (!this.#suspect.has(link)) return;
+    const end = { kind: "broken", reason: link.lossReason } as const;
+    session.toClient(link.fatalError ?? connectionLost("FATAL", link, link.lossReason));
+    this.#suspect.delete(link);
+    session.executor.onConnectionLost(`the connection to node ${link.id} has ended`);
     if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
-      group.differences.parted(link);
+      group.mismatches.onLostDuringCommit(link);
       session.client.end(end);
       return;
     }
@@ -93,8 +93,8 @@ export class ReplicaLosses {
     }
     // The other nodes have not committed and roll back on disconnect. A server that rejected COMMIT
     // with a FATAL error has not committed either.
-    const hasRefused = link.lastWords !== undefined && !link.hasCompleted;
-    if (link.commit === "ahead" && !hasRefused) group.differences.parted(link);
+    const hasRefused = link.fatalError !== undefined && !link.hasCompleted;
+    if (link.commit === "ahead" && !hasRefused) group.mismatches.onLostDuringCommit(link);
     for (const each of group.members) {
       if (each.isCancellable) void replication.cancel(each);
     }

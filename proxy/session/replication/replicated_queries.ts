@@ -1,66 +1,71 @@
 /** Runs simple queries and function calls in native replication. */
 
-import type { TextPart } from "../../../core/admin/in_text.ts";
+import type { QueryStringPart } from "../../../core/admin/in_text.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import {
   leavesBlockOpen,
   mayPrecedeSnapshot,
   needsParts,
   partsBeforeSnapshot,
-  partsBehindDefinitions,
   type QueryPart,
   queryParts,
+  splitAfterDdl,
 } from "../../../core/sql/analysis/query_parts.ts";
 import { mayUseDefaults } from "../../../core/sql/analysis/replicated_facts.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import {
   literals,
-  placeBefore,
+  originalPosition,
   type Rewriting,
   withLiterals,
 } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { anyWriteSql, mayReadCopyData } from "../protocol/effects.ts";
 import {
+  BUFFERED_SIZE_MAX,
   cancelled,
-  noEndOfText,
-  type PlaceOf,
-  placeBehind,
+  invalidString,
+  type PositionMap,
+  positionAfter,
   queryMessage,
-  WHOLE_SIZE_MAX,
-  withPlace,
+  withPosition,
 } from "../protocol/messages.ts";
 import type { StatementText } from "../statements/statement_ahead.ts";
-import type { AskingFailed, Destination } from "./destinations.ts";
-import { answerEarly } from "./early_answers.ts";
-import { leadsInBlock, needsNoOrder, opens } from "./extended/batch_rules.ts";
+import type { Destination, LookupFailure } from "./destinations.ts";
+import { respondEarly } from "./early_answers.ts";
+import { isOrderIndependent, leadsInBlock, opensTransaction } from "./extended/batch_rules.ts";
 import type { Segments } from "./extended/segments.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
 import { LargeObjects } from "./large_objects.ts";
-import { looksAtData } from "./node_requests.ts";
+import { readsData } from "./node_requests.ts";
 import { preludeOf } from "./prelude.ts";
 import type { Replica } from "./replica.ts";
-import type { Asked, Outcome, Script, Values } from "./scripts.ts";
+import type { NodeExchange, Outcome, Script, Values } from "./scripts.ts";
 
 const none: readonly never[] = [];
-const simpleUnit = {
+const simpleRequest = {
   protocol: "simple",
   executes: true,
   last: true,
-  lasting: true,
-  along: undefined,
-  numbered: none,
+  needsTransaction: true,
+  onTimestamp: undefined,
+  sequenceLocks: none,
   before: () => undefined,
   parameters: undefined,
 } as const;
-const notRun: Outcome = { failed: true, completed: 0, untold: undefined, readyTold: false };
+const notRun: Outcome = {
+  failed: true,
+  completed: 0,
+  unsentCompletion: undefined,
+  isReadySent: false,
+};
 
 /** A simple query, and what it needs on its nodes. */
 export type NodeQuery = {
   readonly raw: Uint8Array;
   readonly sql: string;
-  readonly facts: StatementFacts;
+  readonly analysis: StatementAnalysis;
   readonly why: RouteReason;
   /** The main node is the first one. */
   readonly replicas: readonly Replica[];
@@ -81,15 +86,15 @@ export type NodeQuery = {
  * Whether the main node gets the original SQL and a timestamp request in one write. This works
  * inside a transaction, where all statements share one timestamp.
  */
-export const isAskedAlong = ({ rewriting, facts }: NodeQuery): boolean =>
-  rewriting?.steady === true && facts.inBlock === "undone";
+export const pipelinesTimestamp = ({ rewriting, analysis }: NodeQuery): boolean =>
+  rewriting?.stable === true && analysis.blockBehavior === "undone";
 
 /**
  * The number of CommandComplete messages forwarded, which come from the first node that is not
  * lost.
  */
-const statementsHeard = (asked: readonly Asked[]): number =>
-  asked.find(({ exchange }) => !exchange.lost)?.exchange.statementsHeard ?? 0;
+const statementsForwarded = (exchanges: readonly NodeExchange[]): number =>
+  exchanges.find(({ exchange }) => !exchange.lost)?.exchange.statementsForwarded ?? 0;
 
 export class ReplicatedQueries {
   readonly #session: SegmentsHost;
@@ -107,112 +112,121 @@ export class ReplicatedQueries {
     const { router, group, names } = this.#session;
     if (
       this.#segments.batch.isAtStart &&
-      raw.length <= WHOLE_SIZE_MAX &&
+      raw.length <= BUFFERED_SIZE_MAX &&
       raw[raw.length - 1] === 0
     ) {
-      const sql = router.sqlIn(raw, 5, raw.length - 1);
-      const facts = router.facts(sql);
-      if (opens(facts, group)) {
-        names.querySent(facts, false);
-        this.#session.noteSent(facts, sql);
+      const sql = router.decodeSql(raw, 5, raw.length - 1);
+      const analysis = router.analysis(sql);
+      if (opensTransaction(analysis, group)) {
+        names.querySent(analysis, false);
+        this.#session.onSent(analysis, sql);
         const next = this.#segments.batch.isEmpty ? this.#session.nextStatement : undefined;
-        if (next && leadsInBlock(next) && answerEarly(this.#session, { facts, sql }, raw)) return;
-        const way = { why: "replicated", replicas: group.members } as const;
-        const alone = this.run({ raw, sql, facts, ...way, rewriting: undefined, locks: none });
-        return yield* this.#segments.batch.addBegin({ facts, sql }, alone);
+        if (next && leadsInBlock(next) && respondEarly(this.#session, { analysis, sql }, raw))
+          return;
+        const destination = { why: "replicated", replicas: group.members } as const;
+        const alone = this.run({
+          raw,
+          sql,
+          analysis,
+          ...destination,
+          rewriting: undefined,
+          locks: none,
+        });
+        return yield* this.#segments.batch.addBegin({ analysis, sql }, alone);
       }
     }
     yield* this.query(raw);
   }
 
   /** `originalSql`: the client's SQL, if pgpool has changed it. */
-  *query(raw: Uint8Array, said?: string): Script {
-    const { router, destinations, names, own } = this.#session;
-    const isLong = raw.length > WHOLE_SIZE_MAX;
+  *query(raw: Uint8Array, originalSql?: string): Script {
+    const { router, destinations, names, internalResponses } = this.#session;
+    const isLong = raw.length > BUFFERED_SIZE_MAX;
     const sql = isLong
-      ? router.beginningIn(raw, 5, raw.length)
-      : router.sqlIn(raw, 5, raw.length - 1);
+      ? router.decodePrefix(raw, 5, raw.length)
+      : router.decodeSql(raw, 5, raw.length - 1);
     if (raw[raw.length - 1] !== 0) {
-      this.#session.violation(noEndOfText);
+      this.#session.violation(invalidString);
       return;
     }
     const { batch } = this.#segments;
-    const factsOf = () => (isLong ? router.factsOfBeginning(sql) : router.facts(sql));
+    const analyze = () => (isLong ? router.analyzePrefix(sql) : router.analysis(sql));
     const { encoding } = router;
-    if (!batch.isEmpty) yield* batch.runPending({ facts: factsOf(), sql });
+    if (!batch.isEmpty) yield* batch.runPending({ analysis: analyze(), sql });
     if (this.#session.discarding) return;
-    if (router.encoding !== encoding) return yield* this.query(raw, said);
-    const facts = factsOf();
-    const withCommands = said === undefined && !isLong ? own.partsOf(sql, facts) : undefined;
-    if (withCommands !== undefined) return yield* this.#answerParts(withCommands, sql, facts);
-    const parts = this.#cut(sql, facts);
-    if (parts.length > 1) return yield* this.#runParts({ sql, facts }, parts, said);
-    const way =
-      destinations.decideAtOnce(facts, sql, "simple") ?? (yield* this.#decide(facts, sql));
-    if (way.kind === "unknown") return yield* this.#answer(way, facts);
-    if (way.kind === "proxy" || names.ownDeallocated(facts) !== undefined) {
+    if (router.encoding !== encoding) return yield* this.query(raw, originalSql);
+    const analysis = analyze();
+    const withCommands =
+      originalSql === undefined && !isLong ? internalResponses.partsOf(sql, analysis) : undefined;
+    if (withCommands !== undefined) return yield* this.#respondToParts(withCommands, sql, analysis);
+    const parts = this.#split(sql, analysis);
+    if (parts.length > 1) return yield* this.#runParts({ sql, analysis }, parts, originalSql);
+    const destination =
+      destinations.tryDecide(analysis, sql, "simple") ?? (yield* this.#decide(analysis, sql));
+    if (destination.kind === "unknown") return yield* this.#respond(destination, analysis);
+    if (destination.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {
       const refused = this.#session.group.failed ? "failed_transaction" : undefined;
-      const why = way.kind === "proxy" ? way.why : refused;
-      yield* this.#reply(why, sql, facts);
+      const why = destination.kind === "proxy" ? destination.why : refused;
+      yield* this.#runInternal(why, sql, analysis);
       return;
     }
-    const query = this.#queryFor(raw, sql, facts, way);
-    this.#session.noteSent(facts, said ?? sql, !isLong);
-    if (batch.isEmpty && answerEarly(this.#session, query, raw)) return;
+    const query = this.#queryFor(raw, sql, analysis, destination);
+    this.#session.onSent(analysis, originalSql ?? sql, !isLong);
+    if (batch.isEmpty && respondEarly(this.#session, query, raw)) return;
     const run = this.run(query);
-    const [first] = way.replicas;
-    const isInPipeline = this.#session.isFollowed || batch.isBehindOthers;
+    const [first] = destination.replicas;
+    const isInPipeline = this.#session.hasNextRequest || batch.hasInFlight;
     if (
       isInPipeline &&
-      needsNoOrder(query, this.#session.group) &&
-      batch.mayReadAhead(way.replicas)
+      isOrderIndependent(query, this.#session.group) &&
+      batch.mayPipeline(destination.replicas)
     )
-      yield* batch.readAhead(run, first);
-    else yield* batch.isEmpty ? run : batch.behindOthers(run, first);
+      yield* batch.pipeline(run, first);
+    else yield* batch.isEmpty ? run : batch.afterInFlight(run, first);
   }
 
   /** Catalog lookups wait for in-flight reads. */
-  *#decide(facts: StatementFacts, sql: string): Script<Destination> {
+  *#decide(analysis: StatementAnalysis, sql: string): Script<Destination> {
     const { batch } = this.#segments;
-    if (!batch.isAtStart) yield* batch.hearAhead();
-    return yield* this.#session.destinations.decide(facts, sql, "simple");
+    if (!batch.isAtStart) yield* batch.drain();
+    return yield* this.#session.destinations.decide(analysis, sql, "simple");
   }
 
-  #cut(sql: string, facts: StatementFacts): readonly QueryPart[] {
+  #split(sql: string, analysis: StatementAnalysis): readonly QueryPart[] {
     const { router, group, names } = this.#session;
-    if (!facts.multiStatement || group.internal) return none;
+    if (!analysis.multiStatement || group.internal) return none;
     // Do not split: internal statement names reach the nodes only within a multi-statement query.
-    if (names.statements.ownNamesIn(facts).length > 0) return none;
-    const status = router.transaction.told;
-    const context = { status, factsOf: (part: string) => router.facts(part) };
+    if (names.statements.internalNamesIn(analysis).length > 0) return none;
+    const status = router.transaction.reportedStatus;
+    const context = { status, analyze: (part: string) => router.analysis(part) };
     const areSeveral = group.members.length > 1;
     let parts: readonly QueryPart[] = [{ from: 0, to: sql.length }];
     const lacksSnapshot =
-      group.isSnapshotMode && !group.hasSnapshot && leavesBlockOpen(facts, sql, status);
-    if (areSeveral && (lacksSnapshot || needsParts(facts, sql, status)))
+      group.isSnapshotMode && !group.hasSnapshot && leavesBlockOpen(analysis, sql, status);
+    if (areSeveral && (lacksSnapshot || needsParts(analysis, sql, status)))
       parts = queryParts(sql, context);
-    else if (!group.hasSnapshot && mayPrecedeSnapshot(facts, status))
+    else if (!group.hasSnapshot && mayPrecedeSnapshot(analysis, status))
       parts = partsBeforeSnapshot(sql, context);
-    if (!areSeveral || !mayUseDefaults(facts)) return parts;
-    return parts.flatMap((part) => partsBehindDefinitions(sql, part, context.factsOf));
+    if (!areSeveral || !mayUseDefaults(analysis)) return parts;
+    return parts.flatMap((part) => splitAfterDdl(sql, part, context.analyze));
   }
 
   /** Runs each part of a query string on all nodes before the next one, up to the first error. */
-  *#runParts(whole: StatementText, parts: readonly QueryPart[], said = whole.sql): Script {
+  *#runParts(whole: StatementText, parts: readonly QueryPart[], originalSql = whole.sql): Script {
     const session = this.#session;
     const { router, group, destinations } = session;
-    const cancelsBefore = group.cancels.ofClient;
-    session.forgetNextRequest();
-    yield* this.#segments.batch.hearAhead();
-    session.ports.notes.statement(said);
-    const isOneBlock = whole.facts.inBlock === "undone";
+    const cancelsBefore = group.cancels.clientCount;
+    session.clearNextRequest();
+    yield* this.#segments.batch.drain();
+    session.ports.recorder.statement(originalSql);
+    const isOneBlock = whole.analysis.blockBehavior === "undone";
     for (const [index, { from, to, isInBlock = isOneBlock }] of parts.entries()) {
       const sql = whole.sql.slice(from, to);
-      const facts = router.facts(sql);
-      const way = yield* destinations.decide(facts, sql, "simple");
-      if (way.kind === "unknown") return yield* this.#answer(way, facts);
-      if (group.cancels.ofClient > cancelsBefore)
-        return yield* this.#answer({ kind: "unknown", error: cancelled }, facts);
+      const analysis = router.analysis(sql);
+      const destination = yield* destinations.decide(analysis, sql, "simple");
+      if (destination.kind === "unknown") return yield* this.#respond(destination, analysis);
+      if (group.cancels.clientCount > cancelsBefore)
+        return yield* this.#respond({ kind: "unknown", error: cancelled }, analysis);
       // All nodes run a whole query string, also its reads, which may have effects that pgpool cannot see.
       const nodes = { why: "multi_statement", replicas: group.members } as const;
       const part = {
@@ -220,8 +234,8 @@ export class ReplicatedQueries {
         isLast: index === parts.length - 1,
         isInBlock,
       };
-      const query = this.#queryFor(queryMessage(sql), sql, facts, nodes);
-      router.noteSent(facts);
+      const query = this.#queryFor(queryMessage(sql), sql, analysis, nodes);
+      router.onSent(analysis);
       const hasFailed = yield* this.#run({ ...query, part }, none);
       if (hasFailed || session.isClientGone) return;
     }
@@ -230,15 +244,15 @@ export class ReplicatedQueries {
   #queryFor(
     raw: Uint8Array,
     sql: string,
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     { why, replicas }: Pick<NodeQuery, "why" | "replicas">,
   ): NodeQuery {
     const { destinations, names, group } = this.#session;
-    names.querySent(facts, group.failed);
-    this.#segments.copies.renewExecuted(facts);
-    const rewriting = destinations.rewriting(facts, sql, replicas);
-    const locks = destinations.locks(facts, sql, replicas);
-    return { raw, sql, facts, why, replicas, rewriting, locks };
+    names.querySent(analysis, group.failed);
+    this.#segments.copies.reprepareExecuted(analysis);
+    const rewriting = destinations.rewriting(analysis, sql, replicas);
+    const locks = destinations.locks(analysis, sql, replicas);
+    return { raw, sql, analysis, why, replicas, rewriting, locks };
   }
 
   /** Runs a query on its nodes. The fast path has already sent it to those in `sent`. */
@@ -248,57 +262,63 @@ export class ReplicatedQueries {
 
   /** Returns whether the query has failed. */
   *#run(query: NodeQuery, sent: readonly Replica[]): Script<boolean> {
-    const { raw, sql, facts, why, replicas, rewriting, locks, part } = query;
+    const { raw, sql, analysis, why, replicas, rewriting, locks, part } = query;
     const last = part?.isLast ?? true;
     let message = raw;
-    let placeOf: PlaceOf | undefined;
-    const question = rewriting && {
-      asked: rewriting.asked,
-      answer: (values: Values) => {
+    let mapPosition: PositionMap | undefined;
+    const lookup = rewriting && {
+      expressions: rewriting.expressions,
+      onValues: (values: Values) => {
         message = queryMessage(withLiterals(sql, rewriting, values));
-        placeOf = (place) => placeBefore(sql, rewriting, literals(values), place);
+        mapPosition = (position) => originalPosition(sql, rewriting, literals(values), position);
       },
     };
-    const isSteady = isAskedAlong(query);
+    const usesTimestamp = pipelinesTimestamp(query);
     const prelude = preludeOf({
       group: this.#session.group,
       protocol: "simple",
       locks,
-      questions: question === undefined || isSteady ? [] : [question],
+      lookups: lookup === undefined || usesTimestamp ? [] : [lookup],
     });
-    const asked: Asked[] = [];
-    const outcome = yield* this.#session.runs.run(
+    const exchanges: NodeExchange[] = [];
+    const outcome = yield* this.#session.executor.run(
       {
-        ...simpleUnit,
+        ...simpleRequest,
         sql,
-        facts: part?.isInBlock ? { ...facts, inBlock: "undone" } : facts,
+        analysis: part?.isInBlock ? { ...analysis, blockBehavior: "undone" } : analysis,
         last,
-        looks: looksAtData(facts),
-        repeatable: facts.destination === "either",
+        requiresSnapshot: readsData(analysis),
+        repeatable: analysis.destination === "either",
         prelude,
-        along: isSteady ? question?.answer : undefined,
-        numbered: locks,
+        onTimestamp: usesTimestamp ? lookup?.onValues : undefined,
+        sequenceLocks: locks,
         message: () => message,
-        before: (replica) => this.#segments.copies.carried(facts, sql, replica),
-        note: (replica, exchange) => {
-          asked.push({ replica, exchange });
-          const changed = part === undefined ? placeOf : placeBehind(part.before, placeOf);
-          if (changed !== undefined) exchange.instead = (error) => withPlace(error, changed);
-          if (!sent.includes(replica)) this.#session.ports.notes.sent(replica, "", sql, facts, why);
+        before: (replica) => this.#segments.copies.missingForQuery(analysis, sql, replica),
+        onSend: (replica, exchange) => {
+          exchanges.push({ replica, exchange });
+          const changed =
+            part === undefined ? mapPosition : positionAfter(part.before, mapPosition);
+          if (changed !== undefined) exchange.mapError = (error) => withPosition(error, changed);
+          if (!sent.includes(replica))
+            this.#session.ports.recorder.sent(replica, "", sql, analysis, why);
         },
       },
       replicas,
     );
     const { copies } = this.#segments;
     if (outcome.failed)
-      copies.doneBeforeError(query, outcome.lostAfter ?? statementsHeard(asked), asked);
+      copies.onPartialSuccess(
+        query,
+        outcome.lostAfter ?? statementsForwarded(exchanges),
+        exchanges,
+      );
     if (last || outcome.failed) {
-      const isRefused = yield* this.#conclude(facts, outcome, replicas, "simple");
+      const isRefused = yield* this.#finish(analysis, outcome, replicas, "simple");
       if (isRefused && !outcome.failed)
-        copies.doneBeforeError(query, Number.POSITIVE_INFINITY, asked);
+        copies.onPartialSuccess(query, Number.POSITIVE_INFINITY, exchanges);
     } else {
-      if (outcome.untold !== undefined) this.#session.toClient(outcome.untold);
-      this.#session.queryDone(facts, false, replicas);
+      if (outcome.unsentCompletion !== undefined) this.#session.toClient(outcome.unsentCompletion);
+      this.#session.onQueryDone(analysis, false, replicas);
     }
     return outcome.failed;
   }
@@ -306,85 +326,92 @@ export class ReplicatedQueries {
   *functionCall(raw: Uint8Array): Script {
     yield* this.#segments.runPending();
     if (this.#session.discarding) return;
-    const facts = this.#session.router.facts(anyWriteSql);
+    const analysis = this.#session.router.analysis(anyWriteSql);
     const replicas = this.#session.group.members;
     let message = raw;
-    const numbered = yield* this.#largeObjects.preludeOf(raw, replicas, (bytes) => {
+    const oidPrelude = yield* this.#largeObjects.preludeOf(raw, replicas, (bytes) => {
       message = bytes;
     });
-    const outcome = yield* this.#session.runs.run(
+    const outcome = yield* this.#session.executor.run(
       {
-        ...simpleUnit,
+        ...simpleRequest,
         protocol: "extended", // an internal Query would destroy the client's unnamed statement
         sql: "function call",
-        facts,
-        looks: true,
+        analysis,
+        requiresSnapshot: true,
         repeatable: false,
-        prelude: numbered,
+        prelude: oidPrelude,
         message: () => message,
-        note: () => {},
+        onSend: () => {},
       },
       replicas,
     );
-    yield* this.#conclude(facts, outcome, replicas, "extended");
+    yield* this.#finish(analysis, outcome, replicas, "extended");
   }
 
   /**
    * Ends the internal transaction and sends ReadyForQuery. Returns whether ending it failed on a
    * node.
    */
-  *#conclude(
-    facts: StatementFacts,
-    { failed, untold, readyTold }: Outcome,
+  *#finish(
+    analysis: StatementAnalysis,
+    { failed, unsentCompletion, isReadySent }: Outcome,
     replicas: readonly Replica[],
     protocol: Protocol,
   ): Script<boolean> {
     let error: Uint8Array | undefined;
-    if (!readyTold) {
+    if (!isReadySent) {
       // The router is not notified of DDL until below. COPY may have consumed the Sync or Flush
       // after the Query.
-      const mustWait = facts.redefines !== "nothing" || mayReadCopyData(facts);
+      const mustWait = analysis.ddlScope !== "nothing" || mayReadCopyData(analysis);
       const last = mustWait ? undefined : this.#session.lastCommit;
-      if (this.#session.group.internal) error = yield* this.#session.ends.finish(protocol, last);
-      this.#session.ready(failed ? undefined : (error ?? untold));
+      if (this.#session.group.internal)
+        error = yield* this.#session.coordinator.finish(protocol, last);
+      this.#session.ready(failed ? undefined : (error ?? unsentCompletion));
     }
-    this.#session.queryDone(facts, failed || error !== undefined, replicas);
+    this.#session.onQueryDone(analysis, failed || error !== undefined, replicas);
     return error !== undefined;
   }
 
-  *#reply(why: ProxyReason | undefined, sql: string, facts: StatementFacts): Script {
+  *#runInternal(why: ProxyReason | undefined, sql: string, analysis: StatementAnalysis): Script {
     yield* this.#segments.runPending();
-    yield* this.#answer(
-      yield* this.#session.destinations.known(() => this.#session.own.reply(why, sql, facts)),
-      facts,
+    yield* this.#respond(
+      yield* this.#session.destinations.withLookups(() =>
+        this.#session.internalResponses.respond(why, sql, analysis),
+      ),
+      analysis,
     );
   }
 
   /** Handles a multi-statement query that includes pgpool commands. */
-  *#answerParts(parts: readonly TextPart[], sql: string, facts: StatementFacts): Script {
+  *#respondToParts(
+    parts: readonly QueryStringPart[],
+    sql: string,
+    analysis: StatementAnalysis,
+  ): Script {
     yield* this.#segments.runPending();
-    const answer = yield* this.#session.destinations.known(() =>
-      this.#session.own.replyToParts(parts),
+    const response = yield* this.#session.destinations.withLookups(() =>
+      this.#session.internalResponses.respondToParts(parts),
     );
-    if (typeof answer === "string") {
-      yield* this.query(queryMessage(answer), sql);
+    if (typeof response === "string") {
+      yield* this.query(queryMessage(response), sql);
       return;
     }
-    if (answer instanceof Uint8Array) this.#session.ports.notes.statement(sql);
-    yield* this.#answer(answer, facts);
+    if (response instanceof Uint8Array) this.#session.ports.recorder.statement(sql);
+    yield* this.#respond(response, analysis);
   }
 
   /** Sends an internal response to a Query, which also ends the open segment. */
-  *#answer(answer: Uint8Array | AskingFailed, facts: StatementFacts): Script {
-    this.#session.names.querySent(facts, this.#session.group.failed);
-    if (!(answer instanceof Uint8Array)) {
+  *#respond(response: Uint8Array | LookupFailure, analysis: StatementAnalysis): Script {
+    this.#session.names.querySent(analysis, this.#session.group.failed);
+    if (!(response instanceof Uint8Array)) {
       yield* this.#segments.runPending();
-      yield* this.#session.group.fail(answer.error);
-      yield* this.#conclude(facts, notRun, this.#session.group.members, "simple");
+      yield* this.#session.group.fail(response.error);
+      yield* this.#finish(analysis, notRun, this.#session.group.members, "simple");
       return;
     }
-    this.#session.toClient(answer);
-    const error = yield* this.#session.ends.finish("simple", this.#session.lastCommit);
+    this.#session.toClient(response);
+    const error = yield* this.#session.coordinator.finish("simple", this.#session.lastCommit);
     if (error !== undefined) this.#session.toClient(error);
     this.#session.ready();
   }

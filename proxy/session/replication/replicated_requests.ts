@@ -6,16 +6,16 @@
 
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../handler/client_stream.ts";
-import { runInOwnGuard } from "../handler/guarded.ts";
+import { runIsolated } from "../handler/guarded.ts";
 import { OtherSessions } from "../handler/other_sessions.ts";
-import { OwnAnswers } from "../handler/own_answers.ts";
+import { InternalResponses } from "../handler/own_answers.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
 import type { ByteSink } from "../protocol/due_response.ts";
-import { mayLastInPart } from "../protocol/effects.ts";
+import { mayPartlyPersist } from "../protocol/effects.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { ClientNames } from "../statements/client_names.ts";
@@ -29,8 +29,8 @@ import {
 } from "./extended/segment_messages.ts";
 import { Segments } from "./extended/segments.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
-import { PlainStatements } from "./fast_path/plain_statements.ts";
-import { GroupEnds } from "./group_ends.ts";
+import { ReplicationFastPath } from "./fast_path/plain_statements.ts";
+import { CommitCoordinator } from "./group_ends.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
 import { Replica } from "./replica.ts";
@@ -39,8 +39,8 @@ import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
 import { ScriptRunner } from "./script_runner.ts";
 import { type Script, syncAll } from "./scripts.ts";
-import { ToldClient } from "./told_client.ts";
-import { UnitRuns } from "./unit_runs.ts";
+import { ClientOutput } from "./told_client.ts";
+import { RequestExecutor } from "./unit_runs.ts";
 
 export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly client: HandledSession;
@@ -48,21 +48,21 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly replication: ReplicationPorts;
   readonly router: SessionRouter;
   readonly group: ReplicaGroup;
-  readonly ends: GroupEnds;
+  readonly coordinator: CommitCoordinator;
   readonly lastCommit: LastCommit = new LastCommit(this);
-  readonly runs: UnitRuns;
+  readonly executor: RequestExecutor;
   readonly names: ClientNames<ReplicatedStatement, Replica>;
-  readonly own: OwnAnswers;
+  readonly internalResponses: InternalResponses;
   readonly destinations: Destinations;
   readonly wait: NodeWait;
   readonly others: OtherSessions;
-  readonly #told: ToldClient;
+  readonly #output: ClientOutput;
   readonly #losses: ReplicaLosses;
   readonly #scripts: ScriptRunner;
   readonly #segments: Segments;
   readonly #queries: ReplicatedQueries;
-  readonly #plain: PlainStatements;
-  readonly keepsMessages = true;
+  readonly #fastPath: ReplicationFastPath;
+  readonly retainsMessages = true;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding = false;
   /**
@@ -79,31 +79,31 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.router = router;
     this.others = new OtherSessions(replication.chunks);
     this.group = new ReplicaGroup(this);
-    this.ends = new GroupEnds(this, this.group);
-    this.runs = new UnitRuns(this, this.group, this.ends);
+    this.coordinator = new CommitCoordinator(this, this.group);
+    this.executor = new RequestExecutor(this, this.group, this.coordinator);
     // Only this handler parses statements in the session.
     this.names = new ClientNames(router.statements as StatementRegistry<ReplicatedStatement>);
     this.destinations = new Destinations(this, this.group, this.names.portals);
-    this.own = new OwnAnswers({
+    this.internalResponses = new InternalResponses({
       ports,
       router,
       names: this.names,
       targetsOf: (_, { nodes, main }) => ({ nodes, main }),
     });
-    this.#told = new ToldClient(this, this.group, options.parameters);
+    this.#output = new ClientOutput(this, this.group, options.parameters);
     this.#losses = new ReplicaLosses(this);
     this.#scripts = new ScriptRunner(this, this.#losses);
     this.#segments = new Segments(this);
     this.#queries = new ReplicatedQueries(this, this.#segments);
-    this.#plain = new PlainStatements(this);
-    this.wait = new NodeWait(this.group, this.#plain);
+    this.#fastPath = new ReplicationFastPath(this);
+    this.wait = new NodeWait(this.group, this.#fastPath);
     for (const { id, sink } of options.nodes) this.group.links[id] = new Replica(id, sink);
-    this.group.changed();
+    this.group.updateMembers();
     router.requests = this;
-    this.names.statements.places = this.#segments.copies;
+    this.names.statements.locator = this.#segments.copies;
   }
 
-  get mustKeepNode(): boolean {
+  get isPinnedToNode(): boolean {
     return this.busy || this.group.inTransaction;
   }
 
@@ -119,23 +119,23 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   get busy(): boolean {
     const { internal, turn } = this.group;
-    if (internal || turn.isTaking || this.lastCommit.isDue) return true;
-    return this.#scripts.hasScript || this.#plain.isRunning;
+    if (internal || turn.isTakingSnapshot || this.lastCommit.isPending) return true;
+    return this.#scripts.hasScript || this.#fastPath.isRunning;
   }
 
   get observer(): Observer | undefined {
-    return this.#told.observer;
+    return this.#output.observer;
   }
   set observer(observer: Observer | undefined) {
     // Every reload sets the observer, which invalidates the fast path's cached routes.
-    this.#plain.stop();
-    this.#told.observer = observer;
+    this.#fastPath.stop();
+    this.#output.observer = observer;
   }
 
   get expects(): Expected {
     if (this.#violation !== undefined) return "nothing";
     if (this.#scripts.hasScript) return this.#scripts.pause === "client" ? "data" : "nothing";
-    if (this.#plain.isRunning) return "nothing";
+    if (this.#fastPath.isRunning) return "nothing";
     return this.discarding ? "sync" : "request";
   }
 
@@ -148,8 +148,8 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
 
   // ---------------------------------------------------------------- the client's messages
 
-  repeats(chunk: Uint8Array): boolean {
-    return this.#plain.repeats(chunk);
+  respondFromCache(chunk: Uint8Array): boolean {
+    return this.#fastPath.tryCached(chunk);
   }
 
   query(bytes: Uint8Array, at: number, end: number): boolean {
@@ -157,7 +157,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     const raw = end - at === bytes.length ? bytes : bytes.subarray(at, end);
     if (hasSegmentAt(bytes, end))
       return this.#start(this.#queries.queryBeforeSegment(raw), bytes, end);
-    if (this.#plain.start(raw, hasRequestAt(bytes, end))) return true;
+    if (this.#fastPath.start(raw, hasRequestAt(bytes, end))) return true;
     return this.#start(this.#queries.query(raw), bytes, end);
   }
 
@@ -196,70 +196,70 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   copyData(bytes: Uint8Array, at: number, end: number): void {
-    this.runs.copyIn.pass(bytes.subarray(at, end));
+    this.executor.copyIn.forward(bytes.subarray(at, end));
   }
 
   copyEnd(bytes: Uint8Array, at: number, end: number): void {
-    this.runs.copyIn.end(bytes.subarray(at, end));
+    this.executor.copyIn.end(bytes.subarray(at, end));
     this.#run();
   }
 
-  misplaced(type: number): boolean {
-    this.runs.copyIn.misplaced(type);
+  unexpectedInCopy(type: number): boolean {
+    this.executor.copyIn.misplaced(type);
     this.#run();
     return false;
   }
 
   terminate(): boolean {
-    if (this.#scripts.hasScript) return this.client.leftInCopy();
+    if (this.#scripts.hasScript) return this.client.abortCopy();
     // The connections will be reused, so no response may be pending.
-    if (this.group.turn.isTaking) return !this.#start(this.group.turn.taken());
+    if (this.group.turn.isTakingSnapshot) return !this.#start(this.group.turn.waitForSnapshots());
     this.client.finish({ kind: "terminate" });
     return true;
   }
 
   // ---------------------------------------------------------------- fast path
 
-  get isSteady(): boolean {
+  get allowsFastPath(): boolean {
     const { backend_clustering_mode, num_init_children } = this.replication.settings();
     if (backend_clustering_mode !== "native_replication" || num_init_children === 1) return false;
     if (this.router.transaction.serializable.isPossible) return false; // see `CommitCoordinator.endTransaction`
     if (this.discarding || this.group.internal || this.#segments.isPending) return false;
     if (this.group.hasUnchecked) return false;
     if (
-      this.#losses.areJudged ||
-      this.group.cancels.areUnderWay ||
-      this.#segments.copies.hasLeftovers
+      this.#losses.hasSuspects ||
+      this.group.cancels.areInFlight ||
+      this.#segments.copies.hasPendingCloses
     )
       return false;
-    return this.observer === undefined && !this.hasNews;
+    return this.observer === undefined && !this.hasAsyncMessages;
   }
 
   takeOver(query: NodeQuery, sent: readonly Replica[], seconds: number): void {
     this.#runScript(this.#queries.run(query, sent));
-    this.runs.abandoned.mainBegins(seconds);
+    this.executor.abandoned.onMainStart(seconds);
   }
 
-  noteLastStatements(): void {
-    this.#plain.notes.noteLastStatements();
+  recordLastStatements(): void {
+    this.#fastPath.deferredState.recordLastStatements();
   }
 
-  forgetRequests(): void {
-    this.#plain.known.forget();
+  clearRequestCache(): void {
+    this.#fastPath.cached.clear();
   }
 
   // ---------------------------------------------------------------- scripts
 
-  get isFollowed(): boolean {
-    return this.#scripts.isFollowed;
+  get hasNextRequest(): boolean {
+    return this.#scripts.hasNextRequest;
   }
 
   get nextStatement(): StatementText | undefined {
     return this.#scripts.nextStatement;
   }
 
-  forgetNextRequest(): void {
-    this.#scripts.forgetNextRequest();
+  clearNextRequest(): void {
+    this.#scripts.clearNextRequest();
   }
 
   followCommit(): void {
@@ -267,13 +267,13 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   #start(script: Script, received?: Uint8Array, nextAt = 0): true {
-    this.others.statementBegins();
+    this.others.onStatementStart();
     this.#runScript(script, received, nextAt);
     return true;
   }
 
   #runScript(script: Script, received?: Uint8Array, nextAt = 0): void {
-    this.#plain.notes.catchUp();
+    this.#fastPath.deferredState.apply();
     this.#scripts.set(script, received, nextAt);
     this.#run();
   }
@@ -290,52 +290,52 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   /** Continues the current script, and then reads the client's next messages. */
-  #proceed(): void {
+  #resume(): void {
     if (this.#scripts.isStepping || this.client.ended) return;
-    this.group.turn.heard();
+    this.group.turn.onResponse();
     this.#run();
     const violation = this.#violation;
-    if (violation !== undefined && !this.#isAnswering) {
+    if (violation !== undefined && !this.#hasPendingResponses) {
       this.#violation = undefined;
       this.violation(violation);
     }
-    if (this.expects !== "nothing") this.client.answered();
+    if (this.expects !== "nothing") this.client.onIdle();
     this.flush();
   }
 
   wake(): void {
-    runInOwnGuard(this.ports, () => this.#proceed());
+    runIsolated(this.ports, () => this.#resume());
   }
 
   // ---------------------------------------------------------------- client output
 
   toClient(bytes: Uint8Array): void {
-    this.#told.toClient(bytes);
+    this.#output.toClient(bytes);
   }
 
-  aside(frame: Uint8Array): void {
+  sendAsync(frame: Uint8Array): void {
     this.toClient(frame);
   }
 
   ready(last?: Uint8Array): void {
-    if (!this.lastCommit.defersReady(last)) this.#told.ready(last);
+    if (!this.lastCommit.defersReady(last)) this.#output.ready(last);
   }
 
   get isClientFull(): boolean {
-    return this.#told.isFull;
+    return this.#output.isFull;
   }
 
   get isClientGone(): boolean {
-    return this.#told.isGone;
+    return this.#output.isGone;
   }
 
-  get hasNews(): boolean {
-    return this.#told.hasNews;
+  get hasAsyncMessages(): boolean {
+    return this.#output.hasAsyncMessages;
   }
 
   clientDrained(): void {
-    this.#told.drained();
-    if (this.#scripts.pause === "reader") this.#proceed();
+    this.#output.drained();
+    if (this.#scripts.pause === "reader") this.#resume();
   }
 
   // ---------------------------------------------------------------- the nodes
@@ -343,68 +343,68 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   fromNode(link: Replica, chunk: Uint8Array): void {
     if (link.lost) return;
     this.wait.ticks = 0;
-    this.others.noteOwnChunk();
-    if (this.#plain.hears(link, chunk)) {
-      if (this.#plain.isRunning || this.client.ended) return;
+    this.others.onChunk();
+    if (this.#fastPath.receive(link, chunk)) {
+      if (this.#fastPath.isRunning || this.client.ended) return;
       this.#dropRetired();
-      this.client.answered();
+      this.client.onIdle();
       return;
     }
-    this.#plain.notes.catchUp();
+    this.#fastPath.deferredState.apply();
     try {
-      link.receive(copyOfChunk(chunk), this.#told);
+      link.receive(copyOfChunk(chunk), this.#output);
     } catch (error) {
       if (!(error instanceof ProtocolViolation)) throw error;
       this.nodeLost(link, "invalid message length from backend");
       return;
     }
-    this.#proceed();
+    this.#resume();
   }
 
   nodeLost(link: Replica, message: string): void {
-    this.#plain.stop();
-    this.#losses.lost(link, message);
-    this.#told.followMain();
-    this.#proceed();
+    this.#fastPath.stop();
+    this.#losses.onLost(link, message);
+    this.#output.followMain();
+    this.#resume();
   }
 
   retire(link: Replica): void {
-    this.#plain.notes.catchUp();
+    this.#fastPath.deferredState.apply();
     this.#losses.retire(link);
-    this.#proceed();
+    this.#resume();
   }
 
-  verdict(link: Replica, isAlive: boolean): void {
+  onShutdownChecked(link: Replica, isAlive: boolean): void {
     if (!isAlive) return;
-    this.#losses.isAlive(link);
-    this.#proceed();
+    this.#losses.onNodeAlive(link);
+    this.#resume();
   }
 
   nodesChanged(): void {
-    this.#plain.notes.catchUp();
-    this.#proceed();
+    this.#fastPath.deferredState.apply();
+    this.#resume();
   }
 
   adopt(id: NodeId, sink: ByteSink): Replica {
     const link = new Replica(id, sink);
     this.group.links[id] = link;
-    this.group.changed();
-    this.router.regained(id);
+    this.group.updateMembers();
+    this.router.onNodeReconnected(id);
     return link;
   }
 
-  noteCancel(sending: Promise<unknown> | undefined): void {
-    this.group.cancels.ofClient++;
-    if (this.group.turn.giveUpSnapshot()) this.#proceed();
+  onCancel(sending: Promise<unknown> | undefined): void {
+    this.group.cancels.clientCount++;
+    if (this.group.turn.cancelSnapshotWait()) this.#resume();
     if (sending === undefined) return;
-    this.#plain.stop();
+    this.#fastPath.stop();
     this.group.cancels.waitFor(sending);
   }
 
   tick(): void {
-    this.#plain.tick();
+    this.#fastPath.tick();
     this.wait.tick();
-    this.runs.abandoned.tick();
+    this.executor.abandoned.tick();
   }
 
   dependsOn(): boolean {
@@ -421,56 +421,56 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   // ---------------------------------------------------------------- state tracking
 
   /** `isParsed`: pgpool tried to parse the SQL. */
-  noteSent(facts: StatementFacts, sql: string, isParsed = true): void {
-    this.router.noteSent(facts);
-    this.ports.notes.statement(sql);
-    if (isParsed && facts.reason === "unparsable") this.ports.notes.unparsable(sql);
+  onSent(analysis: StatementAnalysis, sql: string, isParsed = true): void {
+    this.router.onSent(analysis);
+    this.ports.recorder.statement(sql);
+    if (isParsed && analysis.reason === "unparsable") this.ports.recorder.unparsable(sql);
   }
 
   /** Called when a statement's response is complete. */
-  noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
+  onDone(analysis: StatementAnalysis, failed: boolean, replicas: readonly Replica[]): void {
     const { router, group } = this;
-    router.noteReady(router.transaction.told);
+    router.onReady(router.transaction.reportedStatus);
     if (failed) {
-      router.noteError("primary", group.inTransaction);
-      if (!group.inTransaction) router.noteOver();
-      if (mayLastInPart(facts, group.inTransaction)) router.noteDoneInPart(facts);
+      router.onError("primary", group.inTransaction);
+      if (!group.inTransaction) router.onTransactionOver();
+      if (mayPartlyPersist(analysis, group.inTransaction)) router.onPartialSuccess(analysis);
       return;
     }
-    this.names.sqlDone(facts);
-    router.noteDone(
-      facts,
+    this.names.onSqlDone(analysis);
+    router.onDone(
+      analysis,
       replicas.map(({ id }) => id),
     );
-    this.client.noteLeft(facts);
+    this.client.recordState(analysis);
   }
 
-  queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void {
-    this.noteDone(facts, failed, replicas);
-    if (!failed) this.group.noteRead(facts, replicas);
+  onQueryDone(analysis: StatementAnalysis, failed: boolean, replicas: readonly Replica[]): void {
+    this.onDone(analysis, failed, replicas);
+    if (!failed) this.group.recordRead(analysis, replicas);
     if (this.group.inTransaction) return;
-    this.router.noteReady("I"); // its DDL is committed
+    this.router.onReady("I"); // its DDL is committed
     this.names.queryEnded();
   }
 
   // ---------------------------------------------------------------- termination
 
   violation(message: string): void {
-    this.client.violation(message);
+    this.client.protocolViolation(message);
   }
 
   /** Considers only messages before the current one. */
-  get #isAnswering(): boolean {
+  get #hasPendingResponses(): boolean {
     if (this.#scripts.hasScript && !this.#scripts.isStepping)
       return this.#scripts.pause !== "client";
-    return this.group.members.some(({ rests }) => !rests);
+    return this.group.members.some(({ isDrained }) => !isDrained);
   }
 
   /** Work started on some nodes must finish on all, even after the client disconnects. */
-  leave(error: Uint8Array | undefined): boolean {
-    if (this.#told.isGone) return this.#scripts.isStepping; // a script that runs now cannot continue
-    this.#plain.stop();
-    if (error !== undefined && fieldOf(error, "C") === "08P01" && this.#isAnswering) {
+  prepareToEnd(error: Uint8Array | undefined): boolean {
+    if (this.#output.isGone) return this.#scripts.isStepping; // a script that runs now cannot continue
+    this.#fastPath.stop();
+    if (error !== undefined && fieldOf(error, "C") === "08P01" && this.#hasPendingResponses) {
       this.#violation ??= fieldOf(error, "M");
       return false;
     }
@@ -480,19 +480,19 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       if (replica.isCancellable) void this.replication.cancel(replica);
     }
     if (progress === "free" || this.#scripts.isStepping || this.#scripts.pause === "client") {
-      if (!this.lastCommit.isDue) return true;
+      if (!this.lastCommit.isPending) return true;
       // Abandon the script, but let the main node finish its commit.
-      this.#scripts.replace(this.lastCommit.hear());
+      this.#scripts.replace(this.lastCommit.wait());
     }
-    this.#told.isGone = true;
-    this.group.abandon();
+    this.#output.isGone = true;
+    this.group.markRollbackOnly();
     this.clientDrained();
     return false;
   }
 
   finished(): void {
-    this.#plain.notes.catchUp();
-    this.#told.isGone = true;
-    this.group.turn.leave();
+    this.#fastPath.deferredState.apply();
+    this.#output.isGone = true;
+    this.group.turn.release();
   }
 }

@@ -1,6 +1,6 @@
 /** Runs a session's scripts one at a time, and resumes them when their wait ends. */
 import { ProtocolViolation } from "../../../core/base/errors.ts";
-import { type StatementText, statementAhead } from "../statements/statement_ahead.ts";
+import { peekStatement, type StatementText } from "../statements/statement_ahead.ts";
 import type { Destinations } from "./destinations.ts";
 import { hasRequestAt } from "./extended/segment_messages.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
@@ -46,17 +46,17 @@ export class ScriptRunner {
   }
 
   /** Whether the client's next request has been received. */
-  get isFollowed(): boolean {
+  get hasNextRequest(): boolean {
     return this.#received !== undefined && hasRequestAt(this.#received, this.#nextAt);
   }
 
   get nextStatement(): StatementText | undefined {
-    return this.#received && this.isFollowed
-      ? statementAhead(this.#session.router, this.#received, this.#nextAt)
+    return this.#received && this.hasNextRequest
+      ? peekStatement(this.#session.router, this.#received, this.#nextAt)
       : undefined;
   }
 
-  forgetNextRequest(): void {
+  clearNextRequest(): void {
     this.#received = undefined;
   }
 
@@ -94,7 +94,7 @@ export class ScriptRunner {
       return script.next().value ?? undefined;
     } catch (error) {
       if (!(error instanceof ProtocolViolation)) throw error;
-      this.#session.client.violation(error.message);
+      this.#session.client.protocolViolation(error.message);
       return undefined;
     }
   }
@@ -103,25 +103,25 @@ export class ScriptRunner {
     const session = this.#session;
     const { group } = session;
     // The nodes would differ after a write that pgpool could not parse.
-    const { parserReloading } = session.router.texts;
+    const { parserReloading } = session.router.rewriter;
     if (parserReloading !== undefined && this.#pause !== "client") {
       void parserReloading.then(() => session.wake());
       return true;
     }
     // Commit nothing while a disconnected node may stay in the cluster and miss it.
-    if (this.#losses.areJudged && this.#pause !== "client") return true;
+    if (this.#losses.hasSuspects && this.#pause !== "client") return true;
     switch (this.#pause) {
       case undefined:
       case "client":
         return false;
       case "answers":
-        return group.cancels.areUnderWay || group.members.some(({ rests }) => !rests);
+        return group.cancels.areInFlight || group.members.some(({ isDrained }) => !isDrained);
       case "reader":
         return session.isClientFull;
       case "turn":
         return group.turn.isAwaited;
       case "columns":
-        return session.destinations.presentColumns.isAwaited;
+        return session.destinations.currentColumns.isAwaited;
     }
   }
 }

@@ -3,7 +3,7 @@
  * generator that handles messages of the client step by step, and yields what it waits for.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { OtherSessions } from "../handler/other_sessions.ts";
@@ -25,7 +25,7 @@ export type Script<T = void> = Generator<Pause, T, void>;
 /** Messages of the client that run together, on one node or on several. */
 export type NodeRequest = {
   readonly sql: string;
-  readonly facts: StatementFacts;
+  readonly analysis: StatementAnalysis;
   readonly protocol: Protocol;
   /** The messages execute something, and do not only parse or describe. */
   readonly executes: boolean;
@@ -36,21 +36,21 @@ export type NodeRequest = {
   /**
    * The messages execute something or create a portal, so a Sync after them would end their work.
    */
-  readonly lasting: boolean;
+  readonly needsTransaction: boolean;
   /** Whether a node takes its snapshot for these messages, unless it has one. */
-  readonly looks: boolean;
+  readonly requiresSnapshot: boolean;
   /**
    * Setup in the same transaction: locks, and main node queries whose results are substituted into
    * the messages. Returns the error, if any.
    */
   readonly prelude: PreludeSteps | undefined;
   /** The locks that `prelude` takes on the tables whose sequences the statement uses. */
-  readonly numbered: readonly InsertLock[];
+  readonly sequenceLocks: readonly InsertLock[];
   /**
    * Receives the transaction start time, requested from the main node in the same write. It is
    * substituted into the other nodes' messages.
    */
-  readonly along: Question["answer"] | undefined;
+  readonly onTimestamp: ValueLookup["onValues"] | undefined;
   /** The messages for this node, ending with one that produces ReadyForQuery. */
   message(replica: Replica): Uint8Array;
   /** Changes a ParameterDescription for the client. */
@@ -58,7 +58,7 @@ export type NodeRequest = {
   /** What this node needs before the messages. */
   before(replica: Replica): MissingStatements | undefined;
   /** Called when the messages are queued for this node. `exchange` receives the response. */
-  note(replica: Replica, exchange: Exchange): void;
+  onSend(replica: Replica, exchange: Exchange): void;
   /** The statements that the messages of a batch execute. */
   readonly statements?: readonly Executed[];
   /** The client's leading BEGIN, savepoints and SETs, not yet sent to any node. */
@@ -66,7 +66,7 @@ export type NodeRequest = {
 };
 
 /** `at` is the index of the Execute message in its batch. */
-type Executed = Pick<NodeRequest, "facts" | "sql"> & { readonly at: number };
+type Executed = Pick<NodeRequest, "analysis" | "sql"> & { readonly at: number };
 
 export type Opening = {
   readonly begin: NodeRequest;
@@ -95,9 +95,9 @@ export type Outcome = {
   /** The number of messages completed before any error. */
   readonly completed: number;
   /** The last CommandComplete or similar message, if the client has not received it yet. */
-  readonly untold: Uint8Array | undefined;
+  readonly unsentCompletion: Uint8Array | undefined;
   /** The client has received ReadyForQuery too. */
-  readonly readyTold: boolean;
+  readonly isReadySent: boolean;
   /**
    * Set if the only executing node was lost: the number of CommandComplete messages forwarded until
    * then.
@@ -112,13 +112,13 @@ export type PreludeSteps = (main: Replica, others: readonly Replica[]) => Script
 export type Values = readonly (string | null)[];
 
 /** Expressions that the main node evaluates, and the function that receives the values. */
-export type Question = {
-  readonly asked: readonly string[];
-  answer(values: Values): void;
+export type ValueLookup = {
+  readonly expressions: readonly string[];
+  onValues(values: Values): void;
 };
 
 /** One node's result for an internal query. */
-export type OwnAnswer = {
+export type InternalResult = {
   readonly rows: readonly Uint8Array[];
   readonly error: Uint8Array | undefined;
   readonly lost: boolean;
@@ -139,15 +139,15 @@ export interface ReplicaGroupHost {
 }
 
 /** A node and its exchange. */
-export type Asked = { readonly replica: Replica; readonly exchange: Exchange };
+export type NodeExchange = { readonly replica: Replica; readonly exchange: Exchange };
 
 /** Sends each node a Sync, which has no effect inside the client's transaction block. */
 export function* syncAll(replicas: readonly Replica[]): Script {
-  for (const replica of replicas) replica.ask(new Exchange("nothing"), syncMessage);
+  for (const replica of replicas) replica.send(new Exchange("nothing"), syncMessage);
   yield "answers";
 }
 
 /** The session has ended: this script is never resumed. */
-export function* over(): Script<never> {
+export function* suspendForever(): Script<never> {
   for (;;) yield "answers";
 }

@@ -4,20 +4,20 @@
  * must not run on the others. The transaction still holds the lock, so no other session uses the
  * sequences meanwhile.
  */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import {
   catchUpSql,
-  readSequenceLevels,
-  sequenceLevelsSql,
+  parseSequenceValues,
+  sequenceValuesSql,
 } from "../../../core/sql/rewrite/sequences.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import { FAILED, IDLE } from "../protocol/due_response.ts";
-import { mayHoldSeveral } from "../protocol/effects.ts";
+import { mayBeMultiStatement } from "../protocol/effects.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { NodeRequest, OwnAnswer, ReplicaGroupHost, Script } from "./scripts.ts";
+import type { InternalResult, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 
 /** The savepoints of the open transaction, the innermost last; undefined when they are not known. */
 export class Savepoints {
@@ -42,13 +42,13 @@ export class Savepoints {
    * A statement has succeeded, or a query string has run up to an error. `status` is the transaction status
    * afterwards.
    */
-  note(facts: StatementFacts, sql: string, status: number, failed: boolean): void {
+  record(analysis: StatementAnalysis, sql: string, status: number, failed: boolean): void {
     if (status === IDLE) {
       this.#names = [];
       return;
     }
-    const { statement } = facts;
-    if (mayHoldSeveral(facts)) {
+    const { statement } = analysis;
+    if (mayBeMultiStatement(analysis)) {
       if (controlWords.test(sql)) this.#names = undefined;
       return;
     }
@@ -59,10 +59,10 @@ export class Savepoints {
         this.#names?.push(control.name);
         return;
       case "release":
-        this.#leave(control.name, false);
+        this.#popTo(control.name, false);
         return;
       case "rollback_to":
-        this.#leave(control.name, true);
+        this.#popTo(control.name, true);
         return;
       case "commit":
       case "rollback":
@@ -74,17 +74,17 @@ export class Savepoints {
     }
   }
 
-  #leave(name: string, stays: boolean): void {
+  #popTo(name: string, keepsTarget: boolean): void {
     const names = this.#names;
     const at = names?.lastIndexOf(name) ?? -1;
-    if (at >= 0) names?.splice(stays ? at + 1 : at);
+    if (at >= 0) names?.splice(keepsTarget ? at + 1 : at);
   }
 }
 
 const controlWords = /\b(?:savepoint|release|rollback|begin|start|commit|end|abort)\b/i;
 
 /** Handles sequence values that failed statements consumed on only some nodes. */
-export class UsedNumbers {
+export class SequenceSync {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   readonly #abandoned: AbandonedWork;
@@ -100,65 +100,65 @@ export class UsedNumbers {
    * Advances sequences to match the first node, which got furthest. The transaction has failed on
    * some of the nodes.
    */
-  *level(unit: NodeRequest, replicas: readonly Replica[]): Script {
-    if (unit.numbered.length === 0) return;
+  *sync(request: NodeRequest, replicas: readonly Replica[]): Script {
+    if (request.sequenceLocks.length === 0) return;
     const undo = this.#group.internal ? "ROLLBACK AND CHAIN" : this.savepoints.undo;
     if (undo === undefined) {
-      this.warn(unit, "savepoints were set among other statements");
+      this.warn(request, "savepoints were set among other statements");
       return;
     }
     for (const replica of replicas) this.#group.open(replica);
-    this.#abandoned.mainBegins();
-    this.#abandoned.isDoneBy(replicas);
-    const why = yield* this.#catchUp(unit, replicas, undo);
-    this.#abandoned.isDoneBy();
-    this.#abandoned.forgetCancelled();
-    if (why !== undefined) this.warn(unit, why);
+    this.#abandoned.onMainStart();
+    this.#abandoned.setRunningOn(replicas);
+    const why = yield* this.#catchUp(request, replicas, undo);
+    this.#abandoned.setRunningOn();
+    this.#abandoned.clearCancelled();
+    if (why !== undefined) this.warn(request, why);
   }
 
   /**
    * Like `sync`, when it is unknown which node got furthest. The statement must have succeeded on
    * one node, which still holds the lock.
    */
-  *levelAmong(unit: NodeRequest, replicas: readonly Replica[]): Script {
+  *syncAll(request: NodeRequest, replicas: readonly Replica[]): Script {
     for (const first of replicas)
-      yield* this.level(unit, [first, ...replicas.filter((each) => each !== first)]);
+      yield* this.sync(request, [first, ...replicas.filter((each) => each !== first)]);
   }
 
   /** After `undo` a failed transaction accepts statements again. Returns the reason if not all sequences were set. */
   *#catchUp(
-    { numbered, protocol }: NodeRequest,
+    { sequenceLocks, protocol }: NodeRequest,
     replicas: readonly Replica[],
     undo: string,
   ): Script<string | undefined> {
-    const ask = (some: readonly Replica[], sql: string) => this.#group.ask(some, sql, protocol);
+    const query = (some: readonly Replica[], sql: string) => this.#group.query(some, sql, protocol);
     const failed = replicas.filter(({ status }) => status === FAILED);
-    const undone = yield* ask(failed, undo);
+    const undone = yield* query(failed, undo);
     if (undone.some(({ error }) => error !== undefined)) return errorOf(undone);
     const [first, ...others] = replicas.filter(({ lost }) => !lost);
     if (first === undefined || others.length === 0) return undefined;
-    const told = yield* ask([first], sequenceLevelsSql(numbered));
-    if (told.some(({ error }) => error !== undefined)) return errorOf(told);
+    const reported = yield* query([first], sequenceValuesSql(sequenceLocks));
+    if (reported.some(({ error }) => error !== undefined)) return errorOf(reported);
     if (first.lost) return `node ${first.id} was lost`;
-    const { levels, unsure } = readSequenceLevels(
-      this.#host.router.valuesIn(told[0]?.rows[0])?.[0],
+    const { values, unreadable } = parseSequenceValues(
+      this.#host.router.decodeRow(reported[0]?.rows[0])?.[0],
     );
-    if (levels.length > 0) {
-      const taken = yield* ask(others, catchUpSql(levels));
+    if (values.length > 0) {
+      const taken = yield* query(others, catchUpSql(values));
       if (taken.some(({ error }) => error !== undefined)) return errorOf(taken);
     }
-    return unsure.length > 0 ? unsure.join(", ") : undefined;
+    return unreadable.length > 0 ? unreadable.join(", ") : undefined;
   }
 
-  warn({ numbered, sql }: NodeRequest, why: string): void {
-    if (numbered.length === 0) return;
-    const tables = numbered.map(({ table }) => table).join(", ");
+  warn({ sequenceLocks, sql }: NodeRequest, why: string): void {
+    if (sequenceLocks.length === 0) return;
+    const tables = sequenceLocks.map(({ table }) => table).join(", ");
     const message = `sequences of ${tables} may differ among the nodes`;
     this.#host.replication.warn(message, `${why}: ${sql}`);
   }
 }
 
-function errorOf(answers: readonly OwnAnswer[]): string {
-  const error = answers.find((each) => each.error !== undefined)?.error;
+function errorOf(responses: readonly InternalResult[]): string {
+  const error = responses.find((each) => each.error !== undefined)?.error;
   return (error && fieldOf(error, "M")) ?? "unknown error";
 }

@@ -6,16 +6,16 @@
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import type { Observer } from "../handler/ports.ts";
-import { endOfText, readyWith, text } from "../protocol/messages.ts";
+import { cstringEnd, readyWith, text } from "../protocol/messages.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica, ReplicaEvents } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 
 const none: readonly never[] = [];
-const nothing = new Uint8Array(0);
+const noBytes = new Uint8Array(0);
 
-export class ToldClient implements ReplicaEvents {
+export class ClientOutput implements ReplicaEvents {
   readonly #host: ReplicaGroupHost;
   readonly #group: ReplicaGroup;
   observer: Observer | undefined;
@@ -23,7 +23,7 @@ export class ToldClient implements ReplicaEvents {
   isGone = false;
   #isFull = false;
   /** The ParameterStatus messages by name that the client has received. */
-  readonly #told: Map<string, Uint8Array>;
+  readonly #sentParameters: Map<string, Uint8Array>;
   /** The parameters that have changed since the client's last ReadyForQuery. */
   readonly #parameters = new Map<string, Uint8Array>();
   /** The last ParameterStatus of each name from each node. */
@@ -38,7 +38,7 @@ export class ToldClient implements ReplicaEvents {
   ) {
     this.#host = host;
     this.#group = group;
-    this.#told = new Map(parameters);
+    this.#sentParameters = new Map(parameters);
   }
 
   toClient(bytes: Uint8Array): void {
@@ -60,28 +60,28 @@ export class ToldClient implements ReplicaEvents {
   }
 
   /** `last` is the message that has completed the statement, if the client has not received it. */
-  ready(last: Uint8Array = nothing): void {
+  ready(last: Uint8Array = noBytes): void {
     const ready = readyWith(this.#group.status);
     this.toClient(Buffer.concat([last, ...this.beforeReady(), ready]));
   }
 
   /** Whether something must come before the next ReadyForQuery. */
-  get hasNews(): boolean {
+  get hasAsyncMessages(): boolean {
     return this.#parameters.size > 0 || this.#notifications.length > 0;
   }
 
   beforeReady(): readonly Uint8Array[] {
-    if (!this.hasNews) return none;
+    if (!this.hasAsyncMessages) return none;
     return [...this.#notifications.splice(0), ...this.#newParameters()];
   }
 
   /** Omits settings reverted by the rollback of an internal transaction. */
   #newParameters(): readonly Uint8Array[] {
     const changed = [...this.#parameters].filter(([name, frame]) => {
-      const old = this.#told.get(name);
+      const old = this.#sentParameters.get(name);
       return old === undefined || !areEqual(old, frame);
     });
-    for (const [name, frame] of changed) this.#told.set(name, frame);
+    for (const [name, frame] of changed) this.#sentParameters.set(name, frame);
     this.#parameters.clear();
     return changed.map(([, frame]) => frame);
   }
@@ -92,38 +92,39 @@ export class ToldClient implements ReplicaEvents {
     return this.#group.status;
   }
 
-  noteError(replica: Replica, frame: Uint8Array): void {
-    this.#host.ports.notes.refused(replica, frame, false);
+  onError(replica: Replica, frame: Uint8Array): void {
+    this.#host.ports.recorder.onError(replica, frame, false);
   }
 
-  noteFatal(replica: Replica, frame: Uint8Array): void {
-    this.#host.ports.notes.serverEnds?.(replica, frame);
+  onFatal(replica: Replica, frame: Uint8Array): void {
+    this.#host.ports.recorder.onFatal?.(replica, frame);
   }
 
-  noteFrame(replica: Replica, type: number): void {
+  onFrame(replica: Replica, type: number): void {
     this.observer?.fromNode(replica.id, type);
   }
 
-  aside(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void {
+  onAsyncMessage(replica: Replica, frame: Uint8Array, exchange: Exchange | undefined): void {
     const { ports } = this.#host;
     const type = frame[0];
     if (type === BACKEND.ParameterStatus) {
       ports.parameterStatus(replica, frame);
       if (exchange) exchange.hasChangedParameter = true;
       const reported = this.#reported.get(replica) ?? new Map<string, Uint8Array>();
-      reported.set(text(frame, 5, endOfText(frame, 5, frame.length)), frame.slice());
+      reported.set(text(frame, 5, cstringEnd(frame, 5, frame.length)), frame.slice());
       this.#reported.set(replica, reported);
     }
-    const passes = exchange === undefined || exchange.audience === "all";
+    const forwardsNow = exchange === undefined || exchange.forwardMode === "all";
     // An error undoes the transaction's settings. The client gets this node's ReadyForQuery before the main node has failed.
-    const isReverted = type === BACKEND.ParameterStatus && passes && exchange?.error !== undefined;
+    const isReverted =
+      type === BACKEND.ParameterStatus && forwardsNow && exchange?.error !== undefined;
     if (replica !== this.#group.main && !isReverted) return;
     if (type === BACKEND.ParameterStatus) {
-      this.#noteParameter(frame.slice());
-      if (passes) for (const each of this.beforeReady()) this.toClient(each);
+      this.#recordParameter(frame.slice());
+      if (forwardsNow) for (const each of this.beforeReady()) this.toClient(each);
     } else if (type === BACKEND.NotificationResponse) {
       this.#notifications.push(frame.slice());
-      if (passes) for (const each of this.#notifications.splice(0)) this.toClient(each);
+      if (forwardsNow) for (const each of this.#notifications.splice(0)) this.toClient(each);
     } else this.toClient(frame);
   }
 
@@ -131,10 +132,10 @@ export class ToldClient implements ReplicaEvents {
   followMain(): void {
     const { main } = this.#group;
     const reported = main && this.#reported.get(main);
-    for (const frame of reported?.values() ?? none) this.#noteParameter(frame);
+    for (const frame of reported?.values() ?? none) this.#recordParameter(frame);
   }
 
-  #noteParameter(frame: Uint8Array): void {
-    this.#parameters.set(this.#host.router.noteParameter(frame), frame);
+  #recordParameter(frame: Uint8Array): void {
+    this.#parameters.set(this.#host.router.onParameterStatus(frame), frame);
   }
 }

@@ -4,263 +4,297 @@
  */
 
 import type { Agreement } from "../../../core/routing/agreement.ts";
-import { endOf, isChained } from "../../../core/sql/analysis/transaction_end.ts";
+import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
 import { connectionLost } from "../forwarding/failover/lost_server.ts";
 import { IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
-import { begins } from "../protocol/effects.ts";
+import { beginsTransaction } from "../protocol/effects.ts";
 import { cancelled } from "../protocol/messages.ts";
-import { endOfLocks, undoingSql } from "../protocol/transaction_ends.ts";
+import { endOfLocks, undoSql } from "../protocol/transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import { CopyToAll } from "./copy_to_all.ts";
-import { type Audience, Exchange } from "./exchange.ts";
-import type { GroupEnds } from "./group_ends.ts";
+import { Exchange, type ForwardMode } from "./exchange.ts";
+import type { CommitCoordinator } from "./group_ends.ts";
 import type { LastCommit } from "./last_commit.ts";
-import { forgetLateError, undoLateErrors } from "./late_errors.ts";
-import { furthestFirst, isGivenUp, isSame, mayRunAtOnce } from "./node_requests.ts";
-import { beginWith, takeTurn, undoBegin } from "./opening_begin.ts";
-import { OwnBlock } from "./own_block.ts";
-import type { Replica } from "./replica.ts";
-import { askOwn, type OwnQuestion, ownMessages, type ReplicaGroup } from "./replica_group.ts";
+import { ignoreLateError, undoLateErrors } from "./late_errors.ts";
 import {
-  type Asked,
+  allSucceededAlike,
+  furthestFirst,
+  isInterrupted,
+  mayRunInParallel,
+} from "./node_requests.ts";
+import { beginWith, rollBackBegin, takeTurn } from "./opening_begin.ts";
+import { InternalTransaction } from "./own_block.ts";
+import type { Replica } from "./replica.ts";
+import {
+  type InternalExchange,
+  internalMessages,
+  type ReplicaGroup,
+  sendInternal,
+} from "./replica_group.ts";
+import {
+  type NodeExchange,
   type NodeRequest,
   type Opening,
   type Outcome,
-  over,
   type PreludeSteps,
   type ReplicaGroupHost,
   type Script,
+  suspendForever,
   type Undo,
 } from "./scripts.ts";
-import { UsedNumbers } from "./sequences.ts";
+import { SequenceSync } from "./sequences.ts";
 import {
-  forOthers,
-  haveOtherSavepoints,
-  mayHaveLeftSteps,
-  mayOutlastError,
+  haveDivergentSavepoints,
+  mayBePartlyCommitted,
+  maySurviveError,
+  requestForOthers,
 } from "./stopped_queries.ts";
-import { timeIn, timeQuestion } from "./time_question.ts";
+import { decodeTimestamp, timestampRequest } from "./time_question.ts";
 
 const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
 const STOPPED = "it was stopped on the main node";
 const CANCELLED = "it was cancelled on some nodes";
-const STEPS_LEFT = "the nodes may differ after a statement that commits in steps";
+const PARTLY_COMMITTED = "the nodes may differ after a statement that commits in steps";
 const same: Agreement = { kind: "same" };
 
 const failure = ({ completed }: { readonly completed: number }): Outcome => ({
   failed: true,
   completed,
-  untold: undefined,
-  readyTold: false,
+  unsentCompletion: undefined,
+  isReadySent: false,
 });
 
 interface Session extends ReplicaGroupHost {
   readonly lastCommit: LastCommit;
 }
 
-export class UnitRuns {
+export class RequestExecutor {
   readonly #host: Session;
   readonly #group: ReplicaGroup;
-  readonly #ends: GroupEnds;
-  readonly #block: OwnBlock;
-  readonly #numbers: UsedNumbers;
+  readonly #coordinator: CommitCoordinator;
+  readonly #internalTransaction: InternalTransaction;
+  readonly #sequences: SequenceSync;
   readonly copyIn: CopyToAll;
   readonly abandoned: AbandonedWork;
   /** The running request, once sent to a node. */
   #sent: NodeRequest | undefined;
 
-  constructor(host: Session, group: ReplicaGroup, ends: GroupEnds) {
+  constructor(host: Session, group: ReplicaGroup, endKind: CommitCoordinator) {
     this.#host = host;
     this.#group = group;
-    this.#ends = ends;
-    this.#block = new OwnBlock(host, group, ends);
+    this.#coordinator = endKind;
+    this.#internalTransaction = new InternalTransaction(host, group, endKind);
     this.copyIn = new CopyToAll(host);
     this.abandoned = new AbandonedWork(host, group.cancels);
-    this.#numbers = new UsedNumbers(host, group, this.abandoned);
+    this.#sequences = new SequenceSync(host, group, this.abandoned);
   }
 
-  *run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
-    const { opening } = unit;
-    const outcome = yield* opening ? this.#open(unit, opening, targets) : this.#run(unit, targets);
+  *run(request: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
+    const { opening } = request;
+    const outcome = yield* opening
+      ? this.#runWithBegin(request, opening, targets)
+      : this.#run(request, targets);
     this.#sent = undefined;
-    if (this.#brought.length > 0) {
-      for (const { exchange, undo } of this.#brought.splice(0)) {
+    if (this.#preparations.length > 0) {
+      for (const { exchange, undo } of this.#preparations.splice(0)) {
         if (exchange.error !== undefined) for (const each of undo) each(exchange);
       }
     }
-    this.#group.checked();
+    this.#group.clearUnchecked();
     // BEGIN failed, so the transaction stays internal
-    if (this.#isQuiet && outcome.failed) this.#host.router.transaction.own = "doomed";
-    const { statement, multiStatement } = unit.facts;
-    const hasEnded = unit.executes && !outcome.failed && !multiStatement && isChained(statement);
+    if (this.#suppressesNotices && outcome.failed)
+      this.#host.router.transaction.internalState = "doomed";
+    const { statement, multiStatement } = request.analysis;
+    const hasEnded = request.executes && !outcome.failed && !multiStatement && isChained(statement);
     if (hasEnded || this.#group.main?.status === IDLE) this.#group.hasSnapshot = false;
-    if (unit.executes && !this.#group.internal) this.noteRun(unit, outcome.failed);
+    if (request.executes && !this.#group.internal) this.recordExecuted(request, outcome.failed);
     return outcome;
   }
 
   /** The client's statement was executed. */
-  noteRun({ facts, sql }: Pick<NodeRequest, "facts" | "sql">, failed: boolean): void {
-    this.#numbers.savepoints.note(facts, sql, this.#group.main?.status ?? IDLE, failed);
+  recordExecuted({ analysis, sql }: Pick<NodeRequest, "analysis" | "sql">, failed: boolean): void {
+    this.#sequences.savepoints.record(analysis, sql, this.#group.main?.status ?? IDLE, failed);
   }
 
-  #noteLeading({ begin }: Opening, completed: number): void {
-    for (const each of begin.statements ?? none) if (each.at < completed) this.noteRun(each, false);
+  #recordLeading({ begin }: Opening, completed: number): void {
+    for (const each of begin.statements ?? none)
+      if (each.at < completed) this.recordExecuted(each, false);
   }
 
   hasSavepoint(name: string): boolean {
-    return this.#numbers.savepoints.has(name);
+    return this.#sequences.savepoints.has(name);
   }
 
   /**
    * A lost connection terminates the session, so only some nodes may have run the current
    * statement.
    */
-  noteBroken(why: string): void {
-    if (this.#sent !== undefined) this.#numbers.warn(this.#sent, why);
+  onConnectionLost(why: string): void {
+    if (this.#sent !== undefined) this.#sequences.warn(this.#sent, why);
   }
 
-  *#run(unit: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
-    const ownError = this.#group.ownError();
-    if (ownError !== undefined) return yield* this.#fail(ownError);
-    if (unit.executes) this.#group.showReads(unit.facts);
-    const wraps = yield* this.#block.prepare(unit, targets);
+  *#run(request: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
+    const internalError = this.#group.internalError();
+    if (internalError !== undefined) return yield* this.#fail(internalError);
+    if (request.executes) this.#group.propagateReads(request.analysis);
+    const wraps = yield* this.#internalTransaction.prepare(request, targets);
     if (wraps instanceof Uint8Array) return yield* this.#fail(wraps);
     // When these messages are the whole transaction, only their nodes need a snapshot.
-    const isWhole = wraps && unit.last;
-    if (this.#group.isSnapshotMode && unit.lasting) {
-      const isTaken = yield* this.#group.takeSnapshot(unit, isWhole ? targets : undefined);
+    const isWhole = wraps && request.last;
+    if (this.#group.isSnapshotMode && request.needsTransaction) {
+      const isTaken = yield* this.#group.takeSnapshot(request, isWhole ? targets : undefined);
       if (!isTaken) return yield* this.#fail(cancelled);
     }
     const only = targets[0];
-    if (only === undefined) return yield* this.#group.nobodyLeft();
+    if (only === undefined) return yield* this.#group.terminateNoNodes();
     if (targets.length === 1) {
       // Include the reading node, since the read may fail before it takes a snapshot.
-      if (unit.looks && this.#group.lacksSnapshots) this.#group.shareSnapshot(this.#group.members);
+      if (request.requiresSnapshot && this.#group.lacksSnapshots)
+        this.#group.shareSnapshot(this.#group.members);
       this.#group.syncEarly(only);
-      if (!isWhole || !unit.facts.isPlainRead || unit.prelude)
-        return yield* this.#alone(unit, only);
-      const sent = this.#ask(unit, only, "answer");
-      this.#ends.endBehindRead(only, unit.protocol);
-      return yield* this.#alone(unit, only, sent);
+      if (!isWhole || !request.analysis.isStatelessRead || request.prelude)
+        return yield* this.#runOnOne(request, only);
+      const sent = this.#send(request, only, "answer");
+      this.#coordinator.commitAfterRead(only, request.protocol);
+      return yield* this.#runOnOne(request, only, sent);
     }
-    const ends = unit.executes ? endOfLocks(unit.facts) : undefined;
-    if (ends !== undefined) return yield* this.#endByClient(unit, targets, ends);
-    this.#group.progress = unit.executes ? "bound" : "free";
-    const isOwn = !this.#group.internal && !this.#group.inTransaction;
-    const lasts = unit.executes && (isOwn || undoingSql(unit.facts) !== undefined);
-    const outcome = yield* this.#together(unit, targets, lasts);
-    this.#group.release();
+    const endKind = request.executes ? endOfLocks(request.analysis) : undefined;
+    if (endKind !== undefined) return yield* this.#endByClient(request, targets, endKind);
+    this.#group.progress = request.executes ? "bound" : "free";
+    const isAutocommit = !this.#group.internal && !this.#group.inTransaction;
+    const commitsItself =
+      request.executes && (isAutocommit || undoSql(request.analysis) !== undefined);
+    const outcome = yield* this.#runOnAll(request, targets, commitsItself);
+    this.#group.clearCommitRoles();
     return outcome;
   }
 
   /** Runs the request pipelined after the client's BEGIN. */
-  *#open(unit: NodeRequest, opening: Opening, targets: readonly Replica[]): Script<Outcome> {
+  *#runWithBegin(
+    request: NodeRequest,
+    opening: Opening,
+    targets: readonly Replica[],
+  ): Script<Outcome> {
     const group = this.#group;
     const [replica] = targets;
-    if (replica === undefined) return yield* group.nobodyLeft();
+    if (replica === undefined) return yield* group.terminateNoNodes();
     if (!(yield* takeTurn(group, opening))) return yield* this.#fail(cancelled);
-    const isAlone = targets.length === 1;
-    if (!isAlone && unit.executes) group.progress = "bound";
+    const isSingle = targets.length === 1;
+    if (!isSingle && request.executes) group.progress = "bound";
     let outcome: Outcome;
-    if (!isAlone && mayRunAtOnce(unit) && opening.snapshotAfter === 0) {
-      outcome = yield* this.#together(opening.whole, targets, false);
-      this.#noteLeading(opening, outcome.completed);
+    if (!isSingle && mayRunInParallel(request) && opening.snapshotAfter === 0) {
+      outcome = yield* this.#runOnAll(opening.whole, targets, false);
+      this.#recordLeading(opening, outcome.completed);
     } else {
-      this.abandoned.mainBegins();
-      const sharesSnapshot = isAlone && unit.looks && group.lacksSnapshots;
-      const audience: Audience = isAlone && !sharesSnapshot ? "answer" : "rows";
-      const ask = this.#ask.bind(this);
-      const options = { host: this.#host, group, opening, replica, audience, sharesSnapshot, ask };
+      this.abandoned.onMainStart();
+      const sharesSnapshot = isSingle && request.requiresSnapshot && group.lacksSnapshots;
+      const forwardMode: ForwardMode = isSingle && !sharesSnapshot ? "answer" : "rows";
+      const send = this.#send.bind(this);
+      const options = {
+        host: this.#host,
+        group,
+        opening,
+        replica,
+        forwardMode,
+        sharesSnapshot,
+        send,
+      };
       const begun = yield* beginWith(options);
-      this.#noteLeading(opening, begun.kind === "begun" ? opening.count : begun.completed);
+      this.#recordLeading(opening, begun.kind === "begun" ? opening.count : begun.completed);
       if (begun.kind === "failed") outcome = failure(begun);
-      else if (begun.first === undefined) outcome = yield* this.#run(unit, targets);
-      else if (isAlone) outcome = yield* this.#alone(unit, replica, begun.first.exchange);
-      else if (begun.first.exchange.lost) outcome = yield* this.#tellLost(begun.first);
-      else outcome = yield* this.#together(unit, targets, false, begun.first);
+      else if (begun.first === undefined) outcome = yield* this.#run(request, targets);
+      else if (isSingle) outcome = yield* this.#runOnOne(request, replica, begun.first.exchange);
+      else if (begun.first.exchange.lost) outcome = yield* this.#reportLost(begun.first);
+      else outcome = yield* this.#runOnAll(request, targets, false, begun.first);
     }
-    group.release();
+    group.clearCommitRoles();
     return outcome;
   }
 
   /** BEGIN would warn about the internal transaction, which the client must not see. */
-  get #isQuiet(): boolean {
-    return this.#host.router.transaction.own === "adopted";
+  get #suppressesNotices(): boolean {
+    return this.#host.router.transaction.internalState === "adopted";
   }
 
-  #ask(unit: NodeRequest, replica: Replica, audience: Audience): Exchange {
-    this.#sent = unit;
+  #send(request: NodeRequest, replica: Replica, forwardMode: ForwardMode): Exchange {
+    this.#sent = request;
     this.#group.open(replica);
-    const before = this.#bring(unit, replica);
+    const before = this.#prepareMissing(request, replica);
     // If setup fails, the client must get that error rather than the follow-on one.
-    const passes = audience === "all" || audience === "answer";
-    const held = passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : audience;
-    const options = { before, quiet: this.#isQuiet, parameters: unit.parameters };
-    const exchange = replica.ask(new Exchange(held, options), unit.message(replica));
-    exchange.endsTransaction = unit.executes && undoingSql(unit.facts) !== undefined;
-    unit.note(replica, exchange);
+    const passes = forwardMode === "all" || forwardMode === "answer";
+    const effectiveMode =
+      passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : forwardMode;
+    const options = {
+      before,
+      suppressNotices: this.#suppressesNotices,
+      parameters: request.parameters,
+    };
+    const exchange = replica.send(new Exchange(effectiveMode, options), request.message(replica));
+    exchange.endsTransaction = request.executes && undoSql(request.analysis) !== undefined;
+    request.onSend(replica, exchange);
     return exchange;
   }
 
-  #bring(unit: NodeRequest, replica: Replica): Exchange | undefined {
-    const lacking = unit.before(replica);
-    if (lacking === undefined || lacking.messages.length === 0) return undefined;
-    const messages = Buffer.concat(lacking.messages);
-    const exchange = this.#group.askInFront(replica, new Exchange("nothing"), messages);
-    this.#brought.push({ exchange, undo: lacking.undo });
+  #prepareMissing(request: NodeRequest, replica: Replica): Exchange | undefined {
+    const missing = request.before(replica);
+    if (missing === undefined || missing.messages.length === 0) return undefined;
+    const messages = Buffer.concat(missing.messages);
+    const exchange = this.#group.sendBefore(replica, new Exchange("nothing"), messages);
+    this.#preparations.push({ exchange, undo: missing.undo });
     return exchange;
   }
 
-  readonly #brought: { readonly exchange: Exchange; readonly undo: Undo[] }[] = [];
+  readonly #preparations: { readonly exchange: Exchange; readonly undo: Undo[] }[] = [];
 
   /**
    * Runs the request on one node and streams its response. `sent`: the exchange, if already sent.
    */
-  *#alone(unit: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
-    if (unit.prelude !== undefined) {
-      const prelude = yield* this.#prelude(unit.prelude, [replica]);
+  *#runOnOne(request: NodeRequest, replica: Replica, sent?: Exchange): Script<Outcome> {
+    if (request.prelude !== undefined) {
+      const prelude = yield* this.#prelude(request.prelude, [replica]);
       if (prelude === undefined) {
         const next = this.#group.main;
-        if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
-        if (unit.repeatable) return yield* this.#alone(unit, next);
-        return yield* this.#fail(connectionLost("ERROR", replica, replica.why));
+        if (next === undefined) return yield* this.#group.terminateNoNodes(replica.lossReason);
+        if (request.repeatable) return yield* this.#runOnOne(request, next);
+        return yield* this.#fail(connectionLost("ERROR", replica, replica.lossReason));
       }
       if (prelude !== "done") return prelude;
     }
     // If BEGIN fails inside the internal transaction, the transaction stays internal.
-    const isOver = unit.last && !this.#group.internal && !this.#isQuiet;
-    const exchange = sent ?? this.#ask(unit, replica, isOver ? "all" : "answer");
+    const isFinal = request.last && !this.#group.internal && !this.#suppressesNotices;
+    const exchange = sent ?? this.#send(request, replica, isFinal ? "all" : "answer");
     yield "answers";
-    if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], unit);
+    if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], request);
     if (exchange.lost) {
       const next = this.#group.main;
-      if (next === undefined) return yield* this.#group.nobodyLeft(replica.why);
-      if (!exchange.isHeardBehind(0) && unit.repeatable) return yield* this.#alone(unit, next);
-      return yield* this.#tellLost({ replica, exchange });
+      if (next === undefined) return yield* this.#group.terminateNoNodes(replica.lossReason);
+      if (!exchange.hasForwardedAfter(0) && request.repeatable)
+        return yield* this.#runOnOne(request, next);
+      return yield* this.#reportLost({ replica, exchange });
     }
-    const isHeld = exchange.audience === "rows";
-    const error = this.#group.ownError() ?? exchange.failure;
+    const isHeld = exchange.forwardMode === "rows";
+    const error = this.#group.internalError() ?? exchange.failure;
     if (error !== undefined) {
       if (isHeld) this.#host.toClient(error);
-      yield* this.#group.failTogether();
+      yield* this.#group.abortOnAll();
     }
     return {
       failed: error !== undefined,
       completed: exchange.completed,
-      untold: isHeld && error === undefined ? exchange.outcome : undefined,
-      readyTold: exchange.audience === "all",
+      unsentCompletion: isHeld && error === undefined ? exchange.completion : undefined,
+      isReadySent: exchange.forwardMode === "all",
     };
   }
 
   /** If the main node was lost, forwards the rest of the response from another node. */
-  #tellKept(main: Exchange | undefined, asked: readonly Asked[]): void {
+  #forwardBuffered(main: Exchange | undefined, exchanges: readonly NodeExchange[]): void {
     if (main?.lost === false) return;
-    const next = asked.find(({ exchange }) => !exchange.lost)?.exchange;
+    const next = exchanges.find(({ exchange }) => !exchange.lost)?.exchange;
     if (next === undefined) return;
-    const rest = main?.unheardOf(next.whole) ?? [...next.whole];
+    const rest = main?.notYetForwarded(next.allBuffered) ?? [...next.allBuffered];
     // The completion waits until all nodes agree, unless a later notice has already flushed it.
-    next.outcome = rest.at(-1) === next.outcome ? rest.pop() : undefined;
+    next.completion = rest.at(-1) === next.completion ? rest.pop() : undefined;
     for (const frame of rest) this.#host.toClient(frame);
   }
 
@@ -270,80 +304,89 @@ export class UnitRuns {
     return failure(answered ?? { completed: 0 });
   }
 
-  *#tellLost({ replica, exchange }: Asked): Script<Outcome> {
-    const outcome = yield* this.#fail(connectionLost("ERROR", replica, replica.why), exchange);
-    return { ...outcome, lostAfter: exchange.statementsHeard };
+  *#reportLost({ replica, exchange }: NodeExchange): Script<Outcome> {
+    const outcome = yield* this.#fail(
+      connectionLost("ERROR", replica, replica.lossReason),
+      exchange,
+    );
+    return { ...outcome, lostAfter: exchange.statementsForwarded };
   }
 
   /**
    * Runs the request on the main node, then on the others, and compares the responses. `sent`: the
    * main node has already run it.
    */
-  *#together(
-    unit: NodeRequest,
+  *#runOnAll(
+    request: NodeRequest,
     targets: readonly Replica[],
-    lasts: boolean,
-    sent?: Asked,
+    commitsItself: boolean,
+    sent?: NodeExchange,
   ): Script<Outcome> {
-    const asked: Asked[] = [];
+    const exchanges: NodeExchange[] = [];
     const isInBlock = this.#group.internal || this.#group.inTransaction;
-    if (sent === undefined) this.abandoned.mainBegins();
+    if (sent === undefined) this.abandoned.onMainStart();
     const { standardStrings, encoding } = this.#host.router;
     const texts = { standardStrings, encoding }; // the response may change them
-    const isAlone = this.#host.replication.settings().num_init_children === 1;
-    const isHarmless = sent === undefined && mayRunAtOnce(unit);
-    const isReady = unit.prelude === undefined && unit.along === undefined && sent === undefined;
-    if (isHarmless || (isAlone && isReady)) {
+    const isSingle = this.#host.replication.settings().num_init_children === 1;
+    const isParallel = sent === undefined && mayRunInParallel(request);
+    const isReady =
+      request.prelude === undefined && request.onTimestamp === undefined && sent === undefined;
+    if (isParallel || (isSingle && isReady)) {
       for (const replica of this.#group.alive(targets)) {
-        const audience = asked.length === 0 ? "rows" : isHarmless ? "kept" : "nothing";
-        asked.push(this.#asking(unit, replica, audience));
+        const forwardMode = exchanges.length === 0 ? "rows" : isParallel ? "kept" : "nothing";
+        exchanges.push(this.#sendTo(request, replica, forwardMode));
       }
       yield "answers";
-      if (isHarmless) this.#tellKept(asked[0]?.exchange, asked);
-      else if (asked[0]?.exchange.lost === true) return yield* this.#tellLost(asked[0]);
+      if (isParallel) this.#forwardBuffered(exchanges[0]?.exchange, exchanges);
+      else if (exchanges[0]?.exchange.lost === true) return yield* this.#reportLost(exchanges[0]);
     } else {
-      const first = sent ?? (yield* this.#first(unit, targets));
+      const first = sent ?? (yield* this.#runOnMain(request, targets));
       if (!("replica" in first)) return first;
-      forgetLateError(unit, first, texts);
+      ignoreLateError(request, first, texts);
       const { exchange } = first;
-      const ownError = this.#group.ownError(first.replica);
-      const isUnbrought = (ownError ?? exchange.before?.error) !== undefined;
-      const rest = forOthers(unit, first, texts);
-      if (!isUnbrought && mayHaveLeftSteps(unit, first))
-        this.#host.replication.warn(STEPS_LEFT, `${STOPPED}: ${unit.sql}`);
-      if (exchange.failure !== undefined && (isUnbrought || rest === undefined)) {
+      const internalError = this.#group.internalError(first.replica);
+      const hasSetupFailed = (internalError ?? exchange.before?.error) !== undefined;
+      const rest = requestForOthers(request, first, texts);
+      if (!hasSetupFailed && mayBePartlyCommitted(request, first))
+        this.#host.replication.warn(PARTLY_COMMITTED, `${STOPPED}: ${request.sql}`);
+      if (exchange.failure !== undefined && (hasSetupFailed || rest === undefined)) {
         // If setup failed on the main node, the request did not run there and must not run
         // elsewhere.
-        if (!isUnbrought)
+        if (!hasSetupFailed)
           this.#host.replication.warn(
-            `received ${ABORTED_BY} error message from main node. query: ${unit.sql}`,
+            `received ${ABORTED_BY} error message from main node. query: ${request.sql}`,
           );
-        this.#host.toClient(ownError ?? exchange.failure);
-        if (!isUnbrought && isInBlock) yield* this.#numbers.level(unit, targets);
-        else if (!isUnbrought) this.#numbers.warn(unit, STOPPED);
-        yield* this.#group.failTogether();
+        this.#host.toClient(internalError ?? exchange.failure);
+        if (!hasSetupFailed && isInBlock) yield* this.#sequences.sync(request, targets);
+        else if (!hasSetupFailed) this.#sequences.warn(request, STOPPED);
+        yield* this.#group.abortOnAll();
         return failure(exchange);
       }
-      if (rest !== unit) this.#numbers.warn(unit, STOPPED);
-      asked.push(first);
-      if (lasts) this.#group.bind(targets);
-      if (unit.executes) this.#group.progress = "others_run";
-      const hasNoEnd = !unit.facts.endsWithin && exchange.commits === 0;
-      this.#group.mayUndoMain = hasNoEnd && (!lasts || begins(unit.facts));
+      if (rest !== request) this.#sequences.warn(request, STOPPED);
+      exchanges.push(first);
+      if (commitsItself) this.#group.setCommitRole(targets);
+      if (request.executes) this.#group.progress = "others_run";
+      const hasNoEnd = !request.analysis.containsTransactionEnd && exchange.commits === 0;
+      this.#group.mayRollBackMain =
+        hasNoEnd && (!commitsItself || beginsTransaction(request.analysis));
       for (const replica of this.#group.alive(targets)) {
-        if (replica !== first.replica) asked.push(this.#asking(rest ?? unit, replica, "nothing"));
+        if (replica !== first.replica)
+          exchanges.push(this.#sendTo(rest ?? request, replica, "nothing"));
       }
-      const isVain = exchange.failure !== undefined && hasNoEnd;
-      this.abandoned.isDoneBy(isVain ? asked.slice(1).map(({ replica }) => replica) : none);
+      const isDoomed = exchange.failure !== undefined && hasNoEnd;
+      this.abandoned.setRunningOn(
+        isDoomed ? exchanges.slice(1).map(({ replica }) => replica) : none,
+      );
       yield "answers";
-      this.abandoned.isDoneBy();
+      this.abandoned.setRunningOn();
     }
-    if (asked.some(({ exchange }) => exchange.copying)) yield* this.copyIn.run(asked, unit);
-    for (const each of asked) forgetLateError(unit, each, texts);
-    this.#group.savepointsDiffer = haveOtherSavepoints(unit, asked, texts);
-    const heard = asked.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
-    if (heard.length < asked.length) this.#numbers.warn(unit, CANCELLED);
-    return yield* this.#agree(unit, heard, isInBlock);
+    if (exchanges.some(({ exchange }) => exchange.copying))
+      yield* this.copyIn.run(exchanges, request);
+    for (const each of exchanges) ignoreLateError(request, each, texts);
+    this.#group.savepointsDiffer = haveDivergentSavepoints(request, exchanges, texts);
+    const uncancelled = exchanges.filter(({ replica }) => !this.abandoned.wasCancelledOn(replica));
+    if (uncancelled.length < exchanges.length) this.#sequences.warn(request, CANCELLED);
+    return yield* this.#compare(request, uncancelled, isInBlock);
   }
 
   /** Undefined if the main node was lost; the caller retries on the next one. */
@@ -354,150 +397,170 @@ export class UnitRuns {
     for (const replica of replicas) this.#group.open(replica);
     const [main, ...others] = replicas;
     const prelude = main && (yield* steps(main, others));
-    const result = prelude === "done" ? (this.#group.ownError() ?? prelude) : prelude;
+    const result = prelude === "done" ? (this.#group.internalError() ?? prelude) : prelude;
     return result instanceof Uint8Array ? yield* this.#fail(result) : result;
   }
 
-  #asking(unit: NodeRequest, replica: Replica, audience: Audience): Asked {
-    return { replica, exchange: this.#ask(unit, replica, audience) };
+  #sendTo(request: NodeRequest, replica: Replica, forwardMode: ForwardMode): NodeExchange {
+    return { replica, exchange: this.#send(request, replica, forwardMode) };
   }
 
   /** If the first node is lost, retries on the next, since no other node has run the request. */
-  *#first(unit: NodeRequest, targets: readonly Replica[]): Script<Asked | Outcome> {
+  *#runOnMain(request: NodeRequest, targets: readonly Replica[]): Script<NodeExchange | Outcome> {
     for (;;) {
       const alive = this.#group.alive(targets);
       const [replica] = alive;
-      if (replica === undefined) return yield* this.#group.nobodyLeft();
-      if (unit.prelude !== undefined) {
-        const prelude = yield* this.#prelude(unit.prelude, alive);
+      if (replica === undefined) return yield* this.#group.terminateNoNodes();
+      if (request.prelude !== undefined) {
+        const prelude = yield* this.#prelude(request.prelude, alive);
         if (prelude === undefined) continue;
         if (prelude !== "done") return prelude;
       }
-      const told = this.#askAlong(unit, replica);
-      const asked = this.#asking(unit, replica, "rows");
+      const timestamp = this.#requestTimestamp(request, replica);
+      const exchanges = this.#sendTo(request, replica, "rows");
       yield "answers";
-      const { exchange } = asked;
-      if (told?.exchange.error !== undefined) {
-        return yield* this.#fail(told.exchange.error, exchange);
+      const { exchange } = exchanges;
+      if (timestamp?.exchange.error !== undefined) {
+        return yield* this.#fail(timestamp.exchange.error, exchange);
       }
       if (!exchange.lost) {
         // The others run the request even after an error here, since it may have side effects such
         // as consumed sequence values.
-        const time = told?.rows[0];
-        if (time !== undefined) unit.along?.([timeIn(time)]);
-        return asked;
+        const time = timestamp?.rows[0];
+        if (time !== undefined) request.onTimestamp?.([decodeTimestamp(time)]);
+        return exchanges;
       }
-      if (exchange.isHeardBehind(0)) return yield* this.#tellLost(asked);
+      if (exchange.hasForwardedAfter(0)) return yield* this.#reportLost(exchanges);
     }
   }
 
   /** `isInBlock`: the statement has run in a transaction that was open before, and so under its locks. */
-  *#agree(unit: NodeRequest, all: readonly Asked[], isInBlock: boolean): Script<Outcome> {
-    const asked = all.filter(({ exchange }) => !exchange.lost);
-    const main = asked[0]?.exchange;
-    if (main === undefined) return yield* this.#group.nobodyLeft();
-    const ownError = this.#group.ownError();
-    if (ownError !== undefined) return yield* this.#abort(ownError, unit, all, isInBlock, main);
-    const agreement = isSame(asked) ? same : this.#group.differences.agreementOf(asked);
-    const mayFail = agreement !== same && this.#mayStillFail(unit, asked);
+  *#compare(
+    request: NodeRequest,
+    all: readonly NodeExchange[],
+    isInBlock: boolean,
+  ): Script<Outcome> {
+    const exchanges = all.filter(({ exchange }) => !exchange.lost);
+    const main = exchanges[0]?.exchange;
+    if (main === undefined) return yield* this.#group.terminateNoNodes();
+    const internalError = this.#group.internalError();
+    if (internalError !== undefined)
+      return yield* this.#abort(internalError, request, all, isInBlock, main);
+    const agreement = allSucceededAlike(exchanges)
+      ? same
+      : this.#group.mismatches.compare(exchanges);
+    const mayFail = agreement !== same && this.#canRollBack(request, exchanges);
     switch (agreement.kind) {
       case "same":
-        if (main.failure !== undefined && asked.some(({ exchange }) => isGivenUp(exchange)))
-          this.#numbers.warn(unit, CANCELLED);
+        if (main.failure !== undefined && exchanges.some(({ exchange }) => isInterrupted(exchange)))
+          this.#sequences.warn(request, CANCELLED);
         break;
       case "rows": {
         // The main node has released its locks at its error, so the others may have failed at another statement.
-        if (main.failure !== undefined && !asked.some((each) => mayOutlastError(unit, each))) {
-          if (isInBlock) yield* this.#numbers.level(unit, furthestFirst(asked));
+        if (
+          main.failure !== undefined &&
+          !exchanges.some((each) => maySurviveError(request, each))
+        ) {
+          if (isInBlock) yield* this.#sequences.sync(request, furthestFirst(exchanges));
           break;
         }
-        const error = this.#group.differences.rowsDiffer(unit.sql, agreement);
-        if (error === undefined) return yield* over();
-        if (mayFail && isInBlock) yield* this.#numbers.levelAmong(unit, furthestFirst(asked));
+        const error = this.#group.mismatches.onRowCountMismatch(request.sql, agreement);
+        if (error === undefined) return yield* suspendForever();
+        if (mayFail && isInBlock) yield* this.#sequences.syncAll(request, furthestFirst(exchanges));
         return yield* this.#fail(error, main);
       }
       case "kinds": {
-        const undo = undoingSql(unit.facts);
+        const undo = undoSql(request.analysis);
         if (undo !== undefined)
-          return failure(yield* this.#ends.undo(undo, unit, asked, agreement));
-        if (!isInBlock && mayRunAtOnce(unit) && (yield* undoBegin(this.#group, asked))) break;
-        const areGivenUp = asked.every(
-          ({ exchange }) => exchange.failure === undefined || isGivenUp(exchange),
+          return failure(yield* this.#coordinator.undo(undo, request, exchanges, agreement));
+        if (
+          !isInBlock &&
+          mayRunInParallel(request) &&
+          (yield* rollBackBegin(this.#group, exchanges))
+        )
+          break;
+        const areInterrupted = exchanges.every(
+          ({ exchange }) => exchange.failure === undefined || isInterrupted(exchange),
         );
-        const error = asked.find(({ exchange }) => isGivenUp(exchange))?.exchange.failure;
-        if (mayFail && areGivenUp && error !== undefined)
-          return yield* this.#abort(error, unit, all, isInBlock, main);
-        const { differences } = this.#group;
-        const isRace = mayFail && differences.isRace(unit, main, agreement);
-        if (mayFail && isInBlock) yield* this.#numbers.levelAmong(unit, furthestFirst(asked));
-        if (!isRace) return yield* differences.kindsDiffer(unit.sql, agreement);
+        const error = exchanges.find(({ exchange }) => isInterrupted(exchange))?.exchange.failure;
+        if (mayFail && areInterrupted && error !== undefined)
+          return yield* this.#abort(error, request, all, isInBlock, main);
+        const { mismatches } = this.#group;
+        const isRace = mayFail && mismatches.isRace(request, main, agreement);
+        if (mayFail && isInBlock) yield* this.#sequences.syncAll(request, furthestFirst(exchanges));
+        if (!isRace) return yield* mismatches.onKindMismatch(request.sql, agreement);
       }
     }
     if (main.failure === undefined) {
-      const { completed, outcome: untold } = main;
-      return { failed: false, completed, untold, readyTold: false };
+      const { completed, completion: unsentCompletion } = main;
+      return { failed: false, completed, unsentCompletion, isReadySent: false };
     }
     return yield* this.#fail(main.failure, main);
   }
 
   /** Whether the statement can be undone on all these nodes. */
-  #mayStillFail({ facts, executes }: NodeRequest, asked: readonly Asked[]): boolean {
-    const commits = asked[0]?.exchange.commits;
-    if (endOfLocks(facts) !== undefined) return false;
-    if (asked.some(({ exchange }) => exchange.commits !== commits)) return false;
+  #canRollBack({ analysis, executes }: NodeRequest, exchanges: readonly NodeExchange[]): boolean {
+    const commits = exchanges[0]?.exchange.commits;
+    if (endOfLocks(analysis) !== undefined) return false;
+    if (exchanges.some(({ exchange }) => exchange.commits !== commits)) return false;
     return this.#group.internal || this.#group.inTransaction || !executes;
   }
 
   /** Aborts on all nodes after one aborted because of concurrent sessions or a cancel request. */
   *#abort(
     error: Uint8Array,
-    unit: NodeRequest,
-    all: readonly Asked[],
+    request: NodeRequest,
+    all: readonly NodeExchange[],
     isInBlock: boolean,
     main: Exchange,
   ): Script<Outcome> {
     this.#host.toClient(error);
-    if (isInBlock) yield* this.#numbers.level(unit, furthestFirst(all));
-    yield* this.#group.failTogether();
+    if (isInBlock) yield* this.#sequences.sync(request, furthestFirst(all));
+    yield* this.#group.abortOnAll();
     return failure(main);
   }
 
   *#endByClient(
-    unit: NodeRequest,
+    request: NodeRequest,
     targets: readonly Replica[],
     end: "commit" | "rollback",
   ): Script<Outcome> {
     const commits = end === "commit" && this.#group.status === IN_TRANSACTION;
-    const otherEnd = endOf(unit.facts.statement) === "two_phase" ? "two_phase" : "rollback";
+    const otherEnd =
+      transactionEndOf(request.analysis.statement) === "two_phase" ? "two_phase" : "rollback";
     const main = targets[0];
-    const ask = (replica: Replica) => this.#ask(unit, replica, replica === main ? "rows" : "kept");
-    const rollback = ownMessages[unit.protocol].rollback;
+    const send = (replica: Replica) =>
+      this.#send(request, replica, replica === main ? "rows" : "kept");
+    const rollback = internalMessages[request.protocol].rollback;
     const last = this.#host.lastCommit;
-    const result = yield* this.#ends.conclude(
+    const result = yield* this.#coordinator.endTransaction(
       targets,
       commits ? "commit" : otherEnd,
-      ask,
+      send,
       rollback,
       last,
     );
-    if (last.isDue) {
-      const completed = result.asked[0]?.exchange.completed ?? 0;
-      return { failed: false, completed, untold: undefined, readyTold: false };
+    if (last.isPending) {
+      const completed = result.exchanges[0]?.exchange.completed ?? 0;
+      return { failed: false, completed, unsentCompletion: undefined, isReadySent: false };
     }
-    if (result.refusal === undefined) {
-      yield* undoLateErrors(this.#group, unit, result.asked);
-      this.#tellKept(result.asked.find(({ replica }) => replica === main)?.exchange, result.asked);
-      return yield* this.#agree(unit, result.asked, false);
+    if (result.rejection === undefined) {
+      yield* undoLateErrors(this.#group, request, result.exchanges);
+      this.#forwardBuffered(
+        result.exchanges.find(({ replica }) => replica === main)?.exchange,
+        result.exchanges,
+      );
+      return yield* this.#compare(request, result.exchanges, false);
     }
-    const [refused] = result.asked;
-    for (const frame of refused?.exchange.kept ?? []) this.#host.toClient(frame);
-    this.#host.toClient(result.refusal);
+    const [refused] = result.exchanges;
+    for (const frame of refused?.exchange.buffered ?? []) this.#host.toClient(frame);
+    this.#host.toClient(result.rejection);
     return failure({ completed: refused?.exchange.completed ?? 0 });
   }
 
-  #askAlong({ along }: NodeRequest, main: Replica): OwnQuestion | undefined {
-    if (along === undefined) return undefined;
+  #requestTimestamp({ onTimestamp }: NodeRequest, main: Replica): InternalExchange | undefined {
+    if (onTimestamp === undefined) return undefined;
     this.#group.open(main);
-    return askOwn(main, timeQuestion);
+    return sendInternal(main, timestampRequest);
   }
 }

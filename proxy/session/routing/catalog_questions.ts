@@ -5,31 +5,31 @@
 
 import type { Log } from "../../../core/base/ports.ts";
 import { type NodeId, replicates } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
-import type { CatalogQuestion } from "../../routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";
 import { mayChangeSettings } from "../../routing/replicated.ts";
-import { noteIsolation, type RoutingSession } from "../../routing/session_routing.ts";
+import { type RoutingSession, recordIsolation } from "../../routing/session_routing.ts";
 import type { SessionCluster } from "./session_cluster.ts";
 
 /** How long the default isolation level is cached. */
-const ISOLATION_EXPIRE_MS = 10_000;
+const ISOLATION_TTL_MS = 10_000;
 /** A session does not repeat a failed internal query for this long, because each attempt can cost a timeout. */
 export const RETRY_AFTER_MS = 10_000;
 
-export class CatalogQuestions {
+export class CatalogQueries {
   readonly #session: RoutingSession;
   readonly #catalog: SessionCatalog;
   readonly #cluster: SessionCluster;
   readonly #clock: () => number;
   readonly #log: Log | undefined;
-  #asked = false;
+  #queried = false;
   /** The last decision's results remain valid for further lookups on the same statement. */
   #decided = false;
   /** The last query sent. */
   #sql = "";
-  #isolationAskedAt = 0;
+  #isolationQueriedAt = 0;
   #retryAt = 0;
 
   constructor(options: {
@@ -47,31 +47,31 @@ export class CatalogQuestions {
   }
 
   /** Whether the decision needed a query, whose results may be valid only once. */
-  get areOpen(): boolean {
-    return this.#asked || this.#decided;
+  get areActive(): boolean {
+    return this.#queried || this.#decided;
   }
 
   /**
    * Builds one query that returns all lookups in one row. `mayTakeSnapshot`: the waiting statement
    * takes a snapshot, so this query may too.
    */
-  sqlOf(questions: readonly CatalogQuestion[], mayLook = false): string {
-    this.#asked = true;
-    this.#sql = this.#catalog.ask(questions, mayLook);
+  sqlOf(lookups: readonly CatalogLookup[], mayTakeSnapshot = false): string {
+    this.#queried = true;
+    this.#sql = this.#catalog.beginLookup(lookups, mayTakeSnapshot);
     return this.#sql;
   }
 
   /** `row` is undefined if the query failed. */
-  answered(
-    questions: readonly CatalogQuestion[],
+  onResult(
+    lookups: readonly CatalogLookup[],
     row: readonly (string | null)[] | undefined,
     node: NodeId | undefined = this.#cluster.primary,
   ): void {
     if (row === undefined) return;
-    const isolation = isolationIn(questions, row);
+    const isolation = isolationIn(lookups, row);
     if (isolation) {
-      noteIsolation(this.#session, isolation);
-      this.#isolationAskedAt = this.#clock();
+      recordIsolation(this.#session, isolation);
+      this.#isolationQueriedAt = this.#clock();
     }
     const standby = node !== this.#cluster.primary;
     const { state } = this.#cluster;
@@ -80,9 +80,9 @@ export class CatalogQuestions {
     const source = {
       oldSnapshot: this.snapshotIsOld,
       standby,
-      doubtsFunctions: replicates(state) || (hasSnapshot && state.nodes.length > 1),
+      needsCurrentFunctions: replicates(state) || (hasSnapshot && state.nodes.length > 1),
     };
-    if (this.#catalog.answer(questions, row, source) && this.#log?.enabled("DEBUG1")) {
+    if (this.#catalog.record(lookups, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
       this.#log.write("DEBUG1", "committing relation cache to cache storage", { detail });
     }
@@ -101,62 +101,59 @@ export class CatalogQuestions {
    * Whether this result may miss DDL that other sessions committed after the transaction's
    * snapshot.
    */
-  mayMissDefinitions(
-    questions: readonly CatalogQuestion[],
-    row: readonly (string | null)[],
-  ): boolean {
-    if (!this.snapshotIsOld || !this.#catalog.othersMayHaveRedefined) return false;
-    return isolationIn(questions, row)?.startsWith("read committed") !== true;
+  mayMissDdl(lookups: readonly CatalogLookup[], row: readonly (string | null)[]): boolean {
+    if (!this.snapshotIsOld || !this.#catalog.mayHaveConcurrentDdl) return false;
+    return isolationIn(lookups, row)?.startsWith("read committed") !== true;
   }
 
   /** A catalog query has failed. For a while, the session is routed like one that cannot read the catalogs. */
   suspend(): void {
-    this.#catalog.catalogAccess.doubt();
+    this.#catalog.catalogAccess.invalidate();
     this.#catalog.catalogAccess.isSuspended = true;
     this.#retryAt = this.#clock() + RETRY_AFTER_MS;
   }
 
   /** Discards results that were valid only for the previous statement. */
-  deciding(): void {
+  beforeDecision(): void {
     const { catalogAccess } = this.#catalog;
     catalogAccess.isSuspended &&= this.#clock() < this.#retryAt;
-    this.#catalog.deciding();
+    this.#catalog.beginDecision();
     if (!this.#decided) return;
     this.#decided = false;
-    this.#catalog.decided();
+    this.#catalog.endDecision();
   }
 
   /** Marks the results as used. */
-  decided(): void {
-    if (!this.#asked) return;
-    this.#asked = false;
+  afterDecision(): void {
+    if (!this.#queried) return;
+    this.#queried = false;
     this.#decided = true;
   }
 
   /** Invalidates results that this statement may affect. */
-  noteSent(facts: StatementFacts, statements: PreparedStatements): void {
-    if (facts.statement.kind === "transaction") this.doubtIsolation();
-    if (!this.#catalog.dependsOnSettings || !mayChangeSettings(facts, statements)) return;
-    this.#catalog.doubtSettings();
+  onSent(analysis: StatementAnalysis, statements: PreparedStatements): void {
+    if (analysis.statement.kind === "transaction") this.expireIsolation();
+    if (!this.#catalog.dependsOnSettings || !mayChangeSettings(analysis, statements)) return;
+    this.#catalog.invalidateSettings();
     this.#decided = true; // the next `beforeDecision` then drops the cached columns
   }
 
   /** Discards results fetched only for EXPLAIN ROUTE. */
-  explained(): void {
-    this.#asked = false;
-    this.#catalog.decided();
+  afterPreview(): void {
+    this.#queried = false;
+    this.#catalog.endDecision();
   }
 
   /**
    * A server configuration reload can silently change the default isolation level. `at`: when the
    * value is needed.
    */
-  doubtIsolation(at?: number): void {
+  expireIsolation(at?: number): void {
     if (this.#session.defaultIsolation === "unknown") return;
-    const age = (at ?? this.#clock()) - this.#isolationAskedAt;
-    if (age > ISOLATION_EXPIRE_MS) this.#session.defaultIsolation = "unknown";
+    const age = (at ?? this.#clock()) - this.#isolationQueriedAt;
+    if (age > ISOLATION_TTL_MS) this.#session.defaultIsolation = "unknown";
   }
 }
 
-const isolationIn = (questions: readonly CatalogQuestion[], row: readonly (string | null)[]) =>
-  row[questions.findIndex(({ kind }) => kind === "isolation")];
+const isolationIn = (lookups: readonly CatalogLookup[], row: readonly (string | null)[]) =>
+  row[lookups.findIndex(({ kind }) => kind === "isolation")];

@@ -1,9 +1,9 @@
 /** Decodes a session's SQL using the parameters last reported by its primary. */
 import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
-import { beginningOf, byteText, text, valuesOf } from "../protocol/messages.ts";
+import { latin1Text, prefixOf, text, valuesOf } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
 
-export type TextParameters = Readonly<Pick<ClientTexts, "standardStrings" | "encoding">>;
+export type TextParameters = Readonly<Pick<SqlDecoder, "standardStrings" | "encoding">>;
 
 export const sqlOfQuery = (query: Uint8Array, { encoding }: TextParameters): string =>
   escapeFor(text(query, 5, query.length - 1), encoding);
@@ -18,34 +18,34 @@ const UTF8_AS_NUMBER = int32(new TextEncoder().encode(UTF8), 0);
 export function encodingIn(frame: Uint8Array | undefined): string {
   // Runs at every login, so avoid decoding the common case.
   if (frame === undefined || int32(frame, ENCODING_AT) === UTF8_AS_NUMBER) return UTF8;
-  const name = byteText(frame, ENCODING_AT, frame.length - 1);
+  const name = latin1Text(frame, ENCODING_AT, frame.length - 1);
   return name === "UNICODE" ? UTF8 : name;
 }
 
-export class ClientTexts {
+export class SqlDecoder {
   /** The value of standard_conforming_strings. When it is off, a backslash in a string is an escape character. */
   standardStrings = true;
   /** The value of client_encoding. */
   encoding = UTF8;
 
   /** Reads a ParameterStatus, and returns the name in it. */
-  noteParameter(frame: Uint8Array): string {
+  onParameterStatus(frame: Uint8Array): string {
     const [name = "", value] = text(frame, 5, frame.length).split("\0");
     if (name === "standard_conforming_strings") this.standardStrings = value !== "off";
     if (name === "client_encoding") this.encoding = encodingIn(frame);
     return name;
   }
 
-  sqlIn(bytes: Uint8Array, from: number, to: number): string {
+  decodeSql(bytes: Uint8Array, from: number, to: number): string {
     return escapeFor(text(bytes, from, to), this.encoding);
   }
 
-  beginningIn(bytes: Uint8Array, from: number, to: number): string {
-    return escapeFor(beginningOf(bytes, from, to), this.encoding);
+  decodePrefix(bytes: Uint8Array, from: number, to: number): string {
+    return escapeFor(prefixOf(bytes, from, to), this.encoding);
   }
 
   /** Decodes a DataRow from an internal query on the session's connection. */
-  valuesIn(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
+  decodeRow(row: Uint8Array | undefined): readonly (string | null)[] | undefined {
     return valuesOf(row)?.map((value) => value && escapeFor(value, this.encoding));
   }
 }

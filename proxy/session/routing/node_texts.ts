@@ -3,7 +3,7 @@
  * first.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { READ_AS_WRITTEN } from "../../../core/sql/analysis/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/analysis/replicated_facts.ts";
 import { type InsertLock, insertLockOf } from "../../../core/sql/rewrite/insert_lock.ts";
@@ -19,44 +19,44 @@ import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import { type StatementParser, TEXT_LENGTH_MAX } from "../../parser/parser.ts";
 import { withExecuted } from "../../routing/prepared_statements.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
-import type { NodeText } from "../statements/settled_statements.ts";
+import type { RewrittenPrepare } from "../statements/settled_statements.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 
-const nothing: readonly never[] = [];
+const none: readonly never[] = [];
 
-type Surroundings = {
+type RewriterDeps = {
   readonly statements: StatementRegistry;
   readonly catalog: SessionCatalog;
   readonly parser: StatementParser;
   rules(): RoutingRules;
-  facts(sql: string): StatementFacts;
+  analysis(sql: string): StatementAnalysis;
 };
 
 /**
  * Compares two results of `dependenciesOf`. A statement whose table is missing is left alone, since
  * no node could re-prepare it.
  */
-export const needsRenewal = (before: readonly unknown[], now: readonly unknown[]): boolean =>
+export const needsReprepare = (before: readonly unknown[], now: readonly unknown[]): boolean =>
   now.some((each, i) => each !== before[i]) && !now.includes(undefined) && !now.includes(noTable);
 
-export class NodeTexts {
-  readonly #with: Surroundings;
+export class StatementRewriter {
+  readonly #deps: RewriterDeps;
   /** The rewritten PREPAREs of the current query, keyed by SQL because a name may occur twice. */
-  readonly rewritten = new Map<string, NodeText>();
+  readonly rewritten = new Map<string, RewrittenPrepare>();
 
-  constructor(surroundings: Surroundings) {
-    this.#with = surroundings;
+  constructor(deps: RewriterDeps) {
+    this.#deps = deps;
   }
 
   /**
    * The SQL rewrite for several nodes (core/sql/rewrite/rewrite.ts), if any. Call after routing
    * this statement and before routing the next.
    */
-  rewriting(facts: StatementFacts, sql: string): Rewriting | undefined {
+  rewriting(analysis: StatementAnalysis, sql: string): Rewriting | undefined {
     this.rewritten.clear();
-    if (!needsRewriting(facts, this.#rewriteContext)) return undefined;
-    const rewriting = this.#with.parser.rewriting(sql, facts, this.#rewriteContext);
-    for (const { sql } of rewriting === undefined ? [] : facts.prepares) {
+    if (!needsRewriting(analysis, this.#rewriteContext)) return undefined;
+    const rewriting = this.#deps.parser.rewriting(sql, analysis, this.#rewriteContext);
+    for (const { sql } of rewriting === undefined ? [] : analysis.prepares) {
       this.rewritten.set(sql, this.#preparedAs(sql));
     }
     return rewriting;
@@ -64,25 +64,29 @@ export class NodeTexts {
 
   /** Resolves when the parser has reloaded; undefined if it is ready. */
   get parserReloading(): Promise<void> | undefined {
-    return this.#with.parser.reloading;
+    return this.#deps.parser.reloading;
   }
 
   /** Whether the SQL is sent unchanged although it may need values from the main node. */
-  isLeftUnread(facts: StatementFacts, sql: string): boolean {
-    if (!facts.isAnalysed) return true;
-    return isLongerThan(sql, TEXT_LENGTH_MAX) && needsRewriting(facts, this.#rewriteContext);
+  isUnanalyzed(analysis: StatementAnalysis, sql: string): boolean {
+    if (!analysis.isAnalysed) return true;
+    return isLongerThan(sql, TEXT_LENGTH_MAX) && needsRewriting(analysis, this.#rewriteContext);
   }
 
   readonly #rewriteContext: RewriteContext = {
-    columnsOf: (table) => this.#with.catalog.columns(table),
-    addedTo: (name) => this.#with.statements.known(name)?.added ?? nothing,
+    columnsOf: (table) => this.#deps.catalog.columns(table),
+    addedParameters: (name) => this.#deps.statements.infoOf(name)?.added ?? none,
   };
 
   /** The PREPARE for the nodes, and the values that each EXECUTE must add. */
-  #preparedAs(sql: string): NodeText {
-    const rewriting = this.#with.parser.rewriting(sql, this.#with.facts(sql), this.#rewriteContext);
-    const text = rewriting === undefined ? sql : withLiterals(sql, rewriting, nothing);
-    const { asked: added = nothing, first = 0 } = rewriting?.prepares[0] ?? {};
+  #preparedAs(sql: string): RewrittenPrepare {
+    const rewriting = this.#deps.parser.rewriting(
+      sql,
+      this.#deps.analysis(sql),
+      this.#rewriteContext,
+    );
+    const text = rewriting === undefined ? sql : withLiterals(sql, rewriting, none);
+    const { expressions: added = none, first = 0 } = rewriting?.prepares[0] ?? {};
     return { text, added, first };
   }
 
@@ -90,41 +94,41 @@ export class NodeTexts {
    * The target table may have gained a current-time default since PREPARE. That must be substituted
    * too, so the statement is re-prepared on every node.
    */
-  renewPrepared(name: string): void {
-    const known = this.#with.statements.bySql(name);
-    if (known === undefined) return;
-    const filled = known.fills.map((table) => this.#with.catalog.columns(table));
-    if (!needsRenewal(known.filled, filled)) return;
-    const renewed = this.#preparedAs(known.sql);
-    if (!areSameSql([renewed.text, ...renewed.added], [known.text, ...known.added]))
-      known.nodes = nothing;
-    known.rewrite(renewed);
-    known.filled = filled;
+  reprepare(name: string): void {
+    const prepared = this.#deps.statements.bySql(name);
+    if (prepared === undefined) return;
+    const filled = prepared.fills.map((table) => this.#deps.catalog.columns(table));
+    if (!needsReprepare(prepared.targetColumns, filled)) return;
+    const renewed = this.#preparedAs(prepared.sql);
+    if (!areSameSql([renewed.text, ...renewed.added], [prepared.text, ...prepared.added]))
+      prepared.nodes = none;
+    prepared.rewrite(renewed);
+    prepared.targetColumns = filled;
   }
 
   /**
    * What the rewrite depends on: its tables' columns and the values added to the statements it
    * executes. Object identity is stable until the catalogs are queried again.
    */
-  basisOf({ fills, executed }: StatementFacts): readonly unknown[] {
-    const { columnsOf, addedTo } = this.#rewriteContext;
-    return [...fills.map(columnsOf), ...executed.map(addedTo)];
+  dependenciesOf({ fills, executed }: StatementAnalysis): readonly unknown[] {
+    const { columnsOf, addedParameters } = this.#rewriteContext;
+    return [...fills.map(columnsOf), ...executed.map(addedParameters)];
   }
 
   /**
    * The locks that the statement needs before it goes to several nodes, in the order in which all sessions
    * take them (core/sql/rewrite/insert_lock.ts). Must be called like `rewriting`.
    */
-  insertLocks(facts: StatementFacts, sql: string): readonly InsertLock[] {
-    const { executed, prepares } = facts;
-    let targets = withExecuted("inserts", facts, this.#with.statements);
-    for (const here of prepares)
-      if (executed.includes(here.name)) targets = [...targets, ...here.inserts];
-    if (targets.length === 0) return nothing;
-    const { insertLock: enabled, readBit } = this.#with.rules();
+  insertLocks(analysis: StatementAnalysis, sql: string): readonly InsertLock[] {
+    const { executed, prepares } = analysis;
+    let targets = withExecuted("inserts", analysis, this.#deps.statements);
+    for (const prepare of prepares)
+      if (executed.includes(prepare.name)) targets = [...targets, ...prepare.inserts];
+    if (targets.length === 0) return none;
+    const { insertLock: enabled, readBit } = this.#deps.rules();
     const locks: InsertLock[] = [];
     for (const target of targets) {
-      const table = this.#with.catalog.columns(target);
+      const table = this.#deps.catalog.columns(target);
       if (table === undefined || table.columns.length === 0) continue;
       const trimmed = readBit !== READ_AS_WRITTEN;
       const lock = insertLockOf({ text: sql, trimmed, enabled, table });

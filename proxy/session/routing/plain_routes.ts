@@ -2,10 +2,10 @@
 
 import type { Clock } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { FunctionName, StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { FunctionName, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { showsPrepared } from "../../../core/sql/analysis/session_objects.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
-import type { FunctionAnswer } from "../../routing/catalog_lookups.ts";
+import type { FunctionInfo } from "../../routing/catalog_lookups.ts";
 import type { Freshness } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
@@ -13,55 +13,56 @@ import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
 import { isolationIn, type Stage } from "../../routing/stage.ts";
 import { takesDefaultIsolation } from "../protocol/effects.ts";
-import type { CatalogQuestions } from "./catalog_questions.ts";
+import type { CatalogQueries } from "./catalog_questions.ts";
 import {
+  allowsRouteCaching,
   areCurrent,
-  isSteady,
-  RememberedRoutes,
-  ROUTE_LIFE_MS,
-  type RouteGrounds,
-  type RoutingFacts,
+  ROUTE_TTL_MS,
+  RouteCache,
+  type RouteDependencies,
+  type RoutingInputs,
 } from "./remembered_routes.ts";
 
 /** The subset of `SessionRouter` used here. */
 interface Router {
   readonly session: RoutingSession;
   readonly catalog: SessionCatalog;
-  readonly questions: CatalogQuestions;
+  readonly lookups: CatalogQueries;
   readonly rules: RoutingRules;
   readonly freshness: Freshness | undefined;
   readonly hasFollowedCluster: boolean;
   readonly logsDecisions: boolean;
-  decide(facts: StatementFacts, sql: string, protocol: Protocol): Route;
+  decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route;
 }
 
-type Engine = RoutingFacts["engine"] & { readonly relcache: { readonly clock: Clock } };
+type Engine = RoutingInputs["engine"] & { readonly relcache: { readonly clock: Clock } };
 
-const leavesNothing = (answer: FunctionAnswer | undefined): boolean =>
-  answer?.leaves === "nothing" &&
+const hasNoSessionEffect = (answer: FunctionInfo | undefined): boolean =>
+  answer?.sessionEffect === "nothing" &&
   !answer.mayLock &&
   !answer.mayRunDdl &&
   !answer.mayHideSettings &&
   !answer.mayCreateTemporary;
 
-export class PlainRoutes {
+export class StatelessRoutes {
   readonly #router: Router;
   readonly #engine: Engine;
-  #remembered: RememberedRoutes;
-  #remembersAlone: boolean;
+  #cache: RouteCache;
+  #hasPrivateCache: boolean;
 
   /** `shared`: the cache of all new sessions, used until this session's state changes. */
-  constructor(router: Router, engine: Engine, common: RememberedRoutes | undefined) {
+  constructor(router: Router, engine: Engine, shared: RouteCache | undefined) {
     this.#router = router;
     this.#engine = engine;
-    this.#remembered = common ?? new RememberedRoutes();
-    this.#remembersAlone = common === undefined;
+    this.#cache = shared ?? new RouteCache();
+    this.#hasPrivateCache = shared === undefined;
   }
 
   /** The current cache dependencies; undefined if routes cannot be cached. */
-  get #grounds(): RoutingFacts | undefined {
+  get #dependencies(): RoutingInputs | undefined {
     const { catalog, freshness, hasFollowedCluster, rules } = this.#router;
-    if (!hasFollowedCluster || !isSteady(rules) || freshness?.alwaysAsks) return undefined;
+    if (!hasFollowedCluster || !allowsRouteCaching(rules) || freshness?.alwaysQueries)
+      return undefined;
     const { state: cluster } = this.#engine;
     const { database } = catalog;
     return { cluster, rules, generation: database.generation, engine: this.#engine, database };
@@ -70,24 +71,25 @@ export class PlainRoutes {
   /**
    * Like `SessionRouter.decide`, for a stateless statement. Caches the route outside a transaction.
    */
-  decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
-    if (this.#router.session.status !== "I") return this.#decideInTransaction(facts, sql, protocol);
-    const grounds = this.#grounds;
-    if (grounds === undefined) return this.#router.decide(facts, sql, protocol);
+  decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
+    if (this.#router.session.status !== "I")
+      return this.#decideInTransaction(analysis, sql, protocol);
+    const dependencies = this.#dependencies;
+    if (dependencies === undefined) return this.#router.decide(analysis, sql, protocol);
     const now = this.#engine.relcache.clock();
-    const known = this.#remembered.find(facts, grounds, now);
-    if (known !== undefined) {
-      const shown = this.#isShown(facts, known);
-      if (shown === "shown") return known;
-      if (shown !== "missing") return { kind: "ask", questions: [], freshness: shown };
+    const cached = this.#cache.find(analysis, dependencies, now);
+    if (cached !== undefined) {
+      const visibility = this.#checkFreshness(analysis, cached);
+      if (visibility === "shown") return cached;
+      if (visibility !== "missing") return { kind: "ask", lookups: [], freshness: visibility };
     }
-    const { catalog, questions } = this.#router;
+    const { catalog, lookups } = this.#router;
     catalog.takeExpiry();
-    const route = this.#router.decide(facts, sql, protocol);
-    if (known !== undefined || route.kind !== "nodes" || !this.#isUsual(route)) return route;
-    if (questions.areOpen || showsPrepared(facts.readTables)) return route;
-    const until = Math.min(now + ROUTE_LIFE_MS, catalog.takeExpiry());
-    this.#remembered.keep(facts, route, grounds, until);
+    const route = this.#router.decide(analysis, sql, protocol);
+    if (cached !== undefined || route.kind !== "nodes" || !this.#isCacheable(route)) return route;
+    if (lookups.areActive || showsPrepared(analysis.readTables)) return route;
+    const until = Math.min(now + ROUTE_TTL_MS, catalog.takeExpiry());
+    this.#cache.add(analysis, route, dependencies, until);
     return route;
   }
 
@@ -95,9 +97,9 @@ export class PlainRoutes {
    * Like `decide`, outside a transaction and without `freshness`. An uncached route is decided a
    * second time, so this returns undefined if caching is impossible or decisions are logged.
    */
-  decideToRemember(facts: StatementFacts, protocol: Protocol): NodesRoute | undefined {
-    if (this.#grounds === undefined || this.#router.logsDecisions) return undefined;
-    const route = this.decide(facts, "", protocol); // no rule reads the SQL while routes are cacheable
+  decideAndCache(analysis: StatementAnalysis, protocol: Protocol): NodesRoute | undefined {
+    if (this.#dependencies === undefined || this.#router.logsDecisions) return undefined;
+    const route = this.decide(analysis, "", protocol); // no rule reads the SQL while routes are cacheable
     return route.kind === "nodes" ? route : undefined;
   }
 
@@ -105,12 +107,12 @@ export class PlainRoutes {
    * The statement may be routed again before it is sent, so only `SessionRouter.onStatelessSent`
    * records its snapshot.
    */
-  #decideInTransaction(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+  #decideInTransaction(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
     const { catalog, session } = this.#router;
     const { snapshotNode } = session;
     catalog.takeExpiry();
-    const route = this.#router.decide(facts, sql, protocol);
-    this.noteDecided();
+    const route = this.#router.decide(analysis, sql, protocol);
+    this.onDecided();
     session.snapshotNode = snapshotNode;
     return route;
   }
@@ -118,40 +120,48 @@ export class PlainRoutes {
   /**
    * Expires cached routes with the catalog entries they used, since the fast path may reuse them.
    */
-  noteDecided(): void {
-    this.#remembered.endBy(this.#router.catalog.takeExpiry());
+  onDecided(): void {
+    this.#cache.expireBy(this.#router.catalog.takeExpiry());
   }
 
   /**
    * Whether the catalogs show that these functions create no session state. Cached routes expire
    * with those entries.
    */
-  areHarmless(runs: readonly FunctionName[]): boolean {
+  areStateless(runs: readonly FunctionName[]): boolean {
     const { catalog } = this.#router;
     if (runs.length === 0) return true;
-    if (catalog.hasFactsOfTransaction) return false;
-    const areHarmless = runs.every((called) => leavesNothing(catalog.function(called)));
-    this.noteDecided();
-    return areHarmless;
+    if (catalog.hasTransactionEntries) return false;
+    const areStateless = runs.every((called) => hasNoSessionEffect(catalog.function(called)));
+    this.onDecided();
+    return areStateless;
   }
 
   /**
    * The dependencies of the last in-transaction decision; undefined if it may be invalid in the
    * next transaction.
    */
-  groundsInTransaction(facts: StatementFacts, isOnStandby: boolean): RouteGrounds | undefined {
-    const isOnce = this.#router.catalog.hasFactsOfTransaction || showsPrepared(facts.readTables);
-    return isOnStandby && isOnce ? undefined : this.currentGrounds;
+  dependenciesInTransaction(
+    analysis: StatementAnalysis,
+    isOnStandby: boolean,
+  ): RouteDependencies | undefined {
+    const isSingleUse =
+      this.#router.catalog.hasTransactionEntries || showsPrepared(analysis.readTables);
+    return isOnStandby && isSingleUse ? undefined : this.currentDependencies;
   }
 
   /**
    * Whether this BEGIN would again give the isolation level of stage `next`. The cached default
    * must outlive the dependencies, since the fast path does not check its age.
    */
-  mayBeginAgain(facts: StatementFacts, next: Stage, grounds: RouteGrounds): boolean {
-    if (!takesDefaultIsolation(facts)) return true;
-    const { questions, session } = this.#router;
-    questions.doubtIsolation(grounds.until);
+  mayReuseBegin(
+    analysis: StatementAnalysis,
+    next: Stage,
+    dependencies: RouteDependencies,
+  ): boolean {
+    if (!takesDefaultIsolation(analysis)) return true;
+    const { lookups, session } = this.#router;
+    lookups.expireIsolation(dependencies.expiresAt);
     return session.defaultIsolation === isolationIn(next);
   }
 
@@ -159,62 +169,69 @@ export class PlainRoutes {
    * The node of the statement's cached route; undefined if `decide` would need to route it or run a
    * lookup.
    */
-  knownNode(facts: StatementFacts): NodeId | undefined {
-    const grounds = this.#grounds;
-    if (grounds === undefined) return undefined;
-    const known = this.#remembered.find(facts, grounds, this.#engine.relcache.clock());
-    const node = known?.nodes.length === 1 ? known.nodes[0] : undefined;
-    if (node === undefined || this.#router.freshness?.shows(facts, node) === false)
+  cachedNode(analysis: StatementAnalysis): NodeId | undefined {
+    const dependencies = this.#dependencies;
+    if (dependencies === undefined) return undefined;
+    const cached = this.#cache.find(analysis, dependencies, this.#engine.relcache.clock());
+    const node = cached?.nodes.length === 1 ? cached.nodes[0] : undefined;
+    if (node === undefined || this.#router.freshness?.isFresh(analysis, node) === false)
       return undefined;
     return node;
   }
 
   /** Whether the route to this node, cached under these dependencies, is still valid. */
-  mayRouteAgain(facts: StatementFacts, node: NodeId, grounds: RouteGrounds): boolean {
-    const present = this.#grounds;
-    if (present === undefined || grounds !== this.#remembered.grounds) return false;
-    const isCurrent = this.#remembered.holdFor(present, this.#engine.relcache.clock());
-    return isCurrent && this.#router.freshness?.shows(facts, node) !== false;
+  mayReuseRoute(
+    analysis: StatementAnalysis,
+    node: NodeId,
+    dependencies: RouteDependencies,
+  ): boolean {
+    const current = this.#dependencies;
+    if (current === undefined || dependencies !== this.#cache.dependencies) return false;
+    const isCurrent = this.#cache.validate(current, this.#engine.relcache.clock());
+    return isCurrent && this.#router.freshness?.isFresh(analysis, node) !== false;
   }
 
   /** The dependencies of all cached routes. The object is replaced on every invalidation. */
-  get currentGrounds(): RouteGrounds | undefined {
-    const { grounds } = this.#remembered;
-    return grounds !== undefined && areCurrent(grounds) ? grounds : undefined;
+  get currentDependencies(): RouteDependencies | undefined {
+    const { dependencies } = this.#cache;
+    return dependencies !== undefined && areCurrent(dependencies) ? dependencies : undefined;
   }
 
   /** Undefined unless the statement has a cached route to this node. */
-  groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
-    return this.#remembered.groundsOf(facts, node);
+  dependenciesOf(analysis: StatementAnalysis, node: NodeId): RouteDependencies | undefined {
+    return this.#cache.dependenciesOf(analysis, node);
   }
 
   /** Whether the next such read may use the same node, subject to the freshness check. */
-  #isUsual({ notBalanced, why, nodes }: NodesRoute): boolean {
+  #isCacheable({ notBalanced, why, nodes }: NodesRoute): boolean {
     if (this.#router.freshness === undefined) {
       // Other sessions may have more function metadata, and the log must give the reason for every
       // unbalanced read.
-      return notBalanced === undefined || (this.#remembersAlone && !this.#router.logsDecisions);
+      return notBalanced === undefined || (this.#hasPrivateCache && !this.#router.logsDecisions);
     }
     return why === "load_balanced" && nodes[0] !== this.#engine.state.primary;
   }
 
-  #isShown(facts: StatementFacts, { nodes: [node] }: NodesRoute): ReturnType<Freshness["of"]> {
+  #checkFreshness(
+    analysis: StatementAnalysis,
+    { nodes: [node] }: NodesRoute,
+  ): ReturnType<Freshness["of"]> {
     const { freshness } = this.#router;
-    return freshness === undefined || node === undefined ? "shown" : freshness.of(facts, node);
+    return freshness === undefined || node === undefined ? "shown" : freshness.of(analysis, node);
   }
 
   /** Frees the routes that no other session shares. */
-  forgetOwn(): void {
-    if (this.#remembersAlone) this.#remembered.forget();
+  clearPrivate(): void {
+    if (this.#hasPrivateCache) this.#cache.clear();
   }
 
   /** Call when the session's state changes. */
-  forget(): void {
-    if (this.#remembersAlone) {
-      this.#remembered.forget();
+  invalidate(): void {
+    if (this.#hasPrivateCache) {
+      this.#cache.clear();
       return;
     }
-    this.#remembersAlone = true;
-    this.#remembered = new RememberedRoutes();
+    this.#hasPrivateCache = true;
+    this.#cache = new RouteCache();
   }
 }

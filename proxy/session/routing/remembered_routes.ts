@@ -3,19 +3,19 @@
  * expire with the earliest catalog entry they used.
  */
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 
 /** The cache is cleared after this time to make room for other statements. */
-export const ROUTE_LIFE_MS = 10_000;
+export const ROUTE_TTL_MS = 10_000;
 /** Capacity of a session's private cache, and of the one shared by a database's new sessions. */
-const OWN_COUNT_MAX = 256;
+const PRIVATE_COUNT_MAX = 256;
 const SHARED_COUNT_MAX = 1000;
 const DATABASES_MAX = 1000;
 
 /** Routing inputs that all sessions share. */
-export type RoutingFacts = {
+export type RoutingInputs = {
   readonly cluster: ClusterState;
   readonly rules: RoutingRules;
   /** Incremented whenever the database's cached table metadata is invalidated. */
@@ -26,80 +26,88 @@ export type RoutingFacts = {
 };
 
 /** The dependencies and expiry time of cached routes. */
-export type RouteGrounds = RoutingFacts & { until: number };
+export type RouteDependencies = RoutingInputs & { expiresAt: number };
 
 /**
  * Whether the routes are still valid, assuming unchanged rules. Uses the coarse clock, so expiry
  * may be up to a second late.
  */
-export const areCurrent = (grounds: RouteGrounds): boolean =>
-  grounds.engine.state === grounds.cluster &&
-  grounds.database.generation === grounds.generation &&
-  grounds.engine.coarseNow < grounds.until;
+export const areCurrent = (dependencies: RouteDependencies): boolean =>
+  dependencies.engine.state === dependencies.cluster &&
+  dependencies.database.generation === dependencies.generation &&
+  dependencies.engine.coarseNow < dependencies.expiresAt;
 
-export class RememberedRoutes {
+export class RouteCache {
   /** Stored inline: most idle sessions have one statement, and a Map would waste memory. */
-  #first: StatementFacts | undefined;
+  #first: StatementAnalysis | undefined;
   #firstRoute: NodesRoute | undefined;
-  #others: Map<StatementFacts, NodesRoute> | undefined;
-  #grounds: RouteGrounds | undefined;
+  #others: Map<StatementAnalysis, NodesRoute> | undefined;
+  #dependencies: RouteDependencies | undefined;
   readonly #countMax: number;
 
-  constructor(countMax = OWN_COUNT_MAX) {
+  constructor(countMax = PRIVATE_COUNT_MAX) {
     this.#countMax = countMax;
   }
 
-  find(facts: StatementFacts, present: RoutingFacts, now: number): NodesRoute | undefined {
-    return this.holdFor(present, now) ? this.#routeOf(facts) : undefined;
+  find(analysis: StatementAnalysis, current: RoutingInputs, now: number): NodesRoute | undefined {
+    return this.validate(current, now) ? this.#routeOf(analysis) : undefined;
   }
 
   /** Returns whether there are valid routes, and clears stale ones. */
-  holdFor({ cluster, rules, generation }: RoutingFacts, now: number): boolean {
-    const grounds = this.#grounds;
-    if (grounds === undefined) return false;
+  validate({ cluster, rules, generation }: RoutingInputs, now: number): boolean {
+    const dependencies = this.#dependencies;
+    if (dependencies === undefined) return false;
     const isSame =
-      grounds.cluster === cluster && grounds.rules === rules && grounds.generation === generation;
-    if (isSame && now < grounds.until) return true;
-    this.forget();
+      dependencies.cluster === cluster &&
+      dependencies.rules === rules &&
+      dependencies.generation === generation;
+    if (isSame && now < dependencies.expiresAt) return true;
+    this.clear();
     return false;
   }
 
-  #routeOf(facts: StatementFacts): NodesRoute | undefined {
-    return facts === this.#first ? this.#firstRoute : this.#others?.get(facts);
+  #routeOf(analysis: StatementAnalysis): NodesRoute | undefined {
+    return analysis === this.#first ? this.#firstRoute : this.#others?.get(analysis);
   }
 
   /** Call only after `find` has missed. The whole cache expires by `expiresAt`. */
-  keep(facts: StatementFacts, route: NodesRoute, grounds: RoutingFacts, until: number): void {
-    if (this.#grounds === undefined) {
-      this.#first = facts;
+  add(
+    analysis: StatementAnalysis,
+    route: NodesRoute,
+    dependencies: RoutingInputs,
+    expiresAt: number,
+  ): void {
+    if (this.#dependencies === undefined) {
+      this.#first = analysis;
       this.#firstRoute = route;
-      this.#grounds = { ...grounds, until };
+      this.#dependencies = { ...dependencies, expiresAt };
       return;
     }
-    this.endBy(until);
+    this.expireBy(expiresAt);
     this.#others ??= new Map();
-    if (this.#others.size < this.#countMax) this.#others.set(facts, route);
+    if (this.#others.size < this.#countMax) this.#others.set(analysis, route);
   }
 
   /** Moves the cache's expiry earlier if needed. */
-  endBy(until: number): void {
-    if (this.#grounds !== undefined && until < this.#grounds.until) this.#grounds.until = until;
+  expireBy(expiresAt: number): void {
+    if (this.#dependencies !== undefined && expiresAt < this.#dependencies.expiresAt)
+      this.#dependencies.expiresAt = expiresAt;
   }
 
-  get grounds(): RouteGrounds | undefined {
-    return this.#grounds;
+  get dependencies(): RouteDependencies | undefined {
+    return this.#dependencies;
   }
 
   /** Undefined unless the statement has a cached route to this node. */
-  groundsOf(facts: StatementFacts, node: NodeId): RouteGrounds | undefined {
-    return this.#routeOf(facts)?.main === node ? this.#grounds : undefined;
+  dependenciesOf(analysis: StatementAnalysis, node: NodeId): RouteDependencies | undefined {
+    return this.#routeOf(analysis)?.main === node ? this.#dependencies : undefined;
   }
 
-  forget(): void {
+  clear(): void {
     this.#first = undefined;
     this.#firstRoute = undefined;
     this.#others = undefined;
-    this.#grounds = undefined;
+    this.#dependencies = undefined;
   }
 }
 
@@ -107,22 +115,22 @@ export class RememberedRoutes {
  * Route caches for sessions that have run only stateless reads, in transactions or not. Their state
  * is identical, so a client's first read is usually a cache hit.
  */
-export class FirstRoutes {
+export class SharedRouteCaches {
   /** By database and load-balance node. */
-  readonly #routes = new Map<string, RememberedRoutes[]>();
+  readonly #routes = new Map<string, RouteCache[]>();
 
-  of(database: string, node: NodeId): RememberedRoutes {
+  of(database: string, node: NodeId): RouteCache {
     let byNode = this.#routes.get(database);
     if (byNode === undefined) {
       if (this.#routes.size >= DATABASES_MAX) this.#routes.clear();
       byNode = [];
       this.#routes.set(database, byNode);
     }
-    byNode[node] ??= new RememberedRoutes(SHARED_COUNT_MAX);
+    byNode[node] ??= new RouteCache(SHARED_COUNT_MAX);
     return byNode[node];
   }
 }
 
 /** Whether the same statement always gets the same route under these rules. */
-export const isSteady = (rules: RoutingRules): boolean =>
+export const allowsRouteCaching = (rules: RoutingRules): boolean =>
   !rules.statementLevel && !rules.tracksWrites && rules.primaryPatterns.length === 0;

@@ -2,7 +2,7 @@
 
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 
@@ -15,7 +15,7 @@ export function logChoice(log: Log | undefined, node: NodeId | undefined): void 
 export function logNotBalanced(
   log: Log,
   { why, notBalanced }: NodesRoute,
-  { readTables }: StatementFacts,
+  { readTables }: StatementAnalysis,
   writes: RecentlyWritten,
   sql: string,
 ): void {

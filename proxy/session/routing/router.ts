@@ -4,9 +4,9 @@
  */
 
 import type { Log, Random } from "../../../core/base/ports.ts";
-import { ownSet } from "../../../core/base/shared_empty.ts";
+import { writableSet } from "../../../core/base/shared_empty.ts";
 import { type ClusterState, type NodeId, roleOf } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
@@ -14,41 +14,41 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
-import { chooseLoadBalanceNode, drawsOf, primaryOf } from "../../routing/balance.ts";
-import type { ClientTransaction, FailurePlace } from "../../routing/client_transaction.ts";
+import { chooseLoadBalanceNode, primaryOf, seededRandom } from "../../routing/balance.ts";
+import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
 import type { Freshness } from "../../routing/freshness.ts";
-import { looksAtData, snapshotElsewhere } from "../../routing/one_snapshot.ts";
+import { acquiresSnapshot, standbySnapshotNode } from "../../routing/one_snapshot.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
-import { endRan, takeTemporaries } from "../../routing/ran_functions.ts";
+import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import {
-  forgetsWrites,
-  notePartialSuccess,
-  noteSuccess,
-  noteWriteSent,
+  areWritesTransactionScoped,
   RoutingSession,
+  recordPartialSuccess,
+  recordSuccess,
+  recordWriteSent,
 } from "../../routing/session_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import {
-  noteSent,
-  noteWrittenTables,
+  recordSent,
+  recordWrittenTables,
   takeChanged,
   takeCommitted,
 } from "../../routing/written_tables.ts";
-import type { CommonRequests } from "../forwarding/fast_path/known_requests.ts";
-import { endsWithTransaction, isPlainByText, mayCreateTemporary } from "../protocol/effects.ts";
-import { mayFollowFailure } from "../protocol/transaction_ends.ts";
+import type { SharedFastPathCache } from "../forwarding/fast_path/known_requests.ts";
+import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
+import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
-import { CatalogQuestions } from "./catalog_questions.ts";
-import { ClientTexts } from "./client_texts.ts";
-import { NodeTexts } from "./node_texts.ts";
-import { PlainRoutes } from "./plain_routes.ts";
-import type { FirstRoutes } from "./remembered_routes.ts";
+import { CatalogQueries } from "./catalog_questions.ts";
+import { SqlDecoder } from "./client_texts.ts";
+import { StatementRewriter } from "./node_texts.ts";
+import { StatelessRoutes } from "./plain_routes.ts";
+import type { SharedRouteCaches } from "./remembered_routes.ts";
 import { logChoice, logNotBalanced } from "./route_log.ts";
-import { routeOfPid, routeOfTakenName } from "./routes_ahead.ts";
+import { routeOfDuplicateName, routeOfPid } from "./routes_ahead.ts";
 import { SessionCluster } from "./session_cluster.ts";
 
 /** The engine state used by routing, re-read for each decision. */
@@ -64,18 +64,18 @@ export interface RoutingEngine {
   /** The node of the active or pooled connection with this backend PID. */
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
-  readonly firstRoutes?: FirstRoutes | undefined;
-  readonly commonRequests: CommonRequests;
+  readonly sharedRoutes?: SharedRouteCaches | undefined;
+  readonly commonRequests: SharedFastPathCache;
   /** Redacts passwords for logging. */
-  shown?(sql: string): string;
+  redact?(sql: string): string;
 }
 
 interface RoutedRequests {
   /** True while an in-flight message may begin a transaction. */
-  readonly mustKeepNode: boolean;
+  readonly isPinnedToNode: boolean;
 }
 
-export class SessionRouter extends ClientTexts {
+export class SessionRouter extends SqlDecoder {
   readonly #engine: RoutingEngine;
   readonly session: RoutingSession;
   readonly statements = new StatementRegistry();
@@ -83,20 +83,20 @@ export class SessionRouter extends ClientTexts {
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
-  readonly questions: CatalogQuestions;
-  readonly plain: PlainRoutes;
+  readonly lookups: CatalogQueries;
+  readonly stateless: StatelessRoutes;
   /** Used only in native replication. */
-  get texts(): NodeTexts {
-    this.#texts ??= new NodeTexts({
+  get rewriter(): StatementRewriter {
+    this.#rewriter ??= new StatementRewriter({
       statements: this.statements,
       catalog: this.catalog,
       parser: this.#engine.parser,
       rules: () => this.rules,
-      facts: (sql) => this.facts(sql),
+      analysis: (sql) => this.analysis(sql),
     });
-    return this.#texts;
+    return this.#rewriter;
   }
-  #texts: NodeTexts | undefined;
+  #rewriter: StatementRewriter | undefined;
 
   constructor(options: {
     readonly engine: RoutingEngine;
@@ -108,7 +108,7 @@ export class SessionRouter extends ClientTexts {
     /** The connections were reset, so they have no temporary tables. */
     readonly reset?: boolean;
     readonly startsSerializable?: boolean;
-    readonly lot?: number | undefined;
+    readonly balanceSeed?: number | undefined;
     readonly log?: Log;
   }) {
     super();
@@ -117,7 +117,7 @@ export class SessionRouter extends ClientTexts {
     this.session = new RoutingSession(options, this.statements);
     this.catalog = options.engine.relcache.session(options.database, this);
     this.#cluster = new SessionCluster(options.engine, this);
-    this.questions = new CatalogQuestions({
+    this.lookups = new CatalogQueries({
       session: this.session,
       catalog: this.catalog,
       cluster: this.#cluster,
@@ -126,24 +126,24 @@ export class SessionRouter extends ClientTexts {
     });
     this.#writes = options.engine.writes.of(options.database);
     for (const { id } of options.engine.state.nodes) {
-      if (!options.nodes.includes(id)) this.#leaveOut(id);
+      if (!options.nodes.includes(id)) this.#excludeNode(id);
     }
     const { state, rules, random } = options.engine;
     if (state.mode !== "raw") {
-      const draws = options.lot === undefined ? random : drawsOf(options.lot);
+      const draws = options.balanceSeed === undefined ? random : seededRandom(options.balanceSeed);
       this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, draws);
       logChoice(this.#log, this.session.loadBalanceNode);
     }
     this.catalog.temporariesPossible = options.reset !== true;
     const { loadBalanceNode, lostNodes } = this.session;
-    const { firstRoutes } = options.engine;
-    const isLikeOthers =
+    const { sharedRoutes } = options.engine;
+    const hasDefaultState =
       options.reset === true && lostNodes.size === 0 && !options.startsSerializable;
-    const common =
-      isLikeOthers && loadBalanceNode !== undefined
-        ? firstRoutes?.of(options.database, loadBalanceNode)
+    const shared =
+      hasDefaultState && loadBalanceNode !== undefined
+        ? sharedRoutes?.of(options.database, loadBalanceNode)
         : undefined;
-    this.plain = new PlainRoutes(this, options.engine, common);
+    this.stateless = new StatelessRoutes(this, options.engine, shared);
   }
 
   /** Undefined while `read_consistency` is `eventual`. */
@@ -151,13 +151,13 @@ export class SessionRouter extends ClientTexts {
 
   /** Overrides the rules after PGPOOL SET; undefined restores the global ones. */
   useRules(rules: RoutingRules | undefined): void {
-    this.plain.forget();
-    this.#ownRules = rules;
+    this.stateless.invalidate();
+    this.#sessionRules = rules;
   }
-  #ownRules: RoutingRules | undefined;
+  #sessionRules: RoutingRules | undefined;
 
   get rules(): RoutingRules {
-    return this.#ownRules ?? this.#engine.rules;
+    return this.#sessionRules ?? this.#engine.rules;
   }
 
   get loadBalanceNode(): NodeId | undefined {
@@ -166,7 +166,7 @@ export class SessionRouter extends ClientTexts {
 
   /** The session must be between two transactions, and the node must have its settings. */
   moveReads(node: NodeId): void {
-    this.plain.forget();
+    this.stateless.invalidate();
     this.session.loadBalanceNode = node;
     logChoice(this.#log, node);
   }
@@ -176,8 +176,8 @@ export class SessionRouter extends ClientTexts {
     return this.session.loadBalanceNode === node && !this.rules.statementLevel;
   }
 
-  get mustKeepNode(): boolean {
-    return this.session.status !== "I" || this.requests?.mustKeepNode === true;
+  get isPinnedToNode(): boolean {
+    return this.session.status !== "I" || this.requests?.isPinnedToNode === true;
   }
 
   get transaction(): ClientTransaction {
@@ -216,13 +216,13 @@ export class SessionRouter extends ClientTexts {
     this.#cluster.follow();
   }
 
-  facts(sql: string): StatementFacts {
+  analysis(sql: string): StatementAnalysis {
     const { parser, rules } = this.#engine;
-    if (rules.replicates) return parser.wholeFacts(sql, this.standardStrings);
-    return parser.facts(sql, this.standardStrings);
+    if (rules.replicates) return parser.fullAnalysis(sql, this.standardStrings);
+    return parser.analysis(sql, this.standardStrings);
   }
 
-  get commonRequests(): CommonRequests {
+  get commonRequests(): SharedFastPathCache {
     return this.#engine.commonRequests;
   }
 
@@ -232,20 +232,21 @@ export class SessionRouter extends ClientTexts {
   }
 
   /** Analyzes a long query from its prefix alone. */
-  factsOfBeginning(beginning: string): StatementFacts {
-    return this.#engine.parser.factsOfBeginning(beginning);
+  analyzePrefix(prefix: string): StatementAnalysis {
+    return this.#engine.parser.analyzePrefix(prefix);
   }
 
-  decide(facts: StatementFacts, sql: string, protocol: Protocol): Route {
+  decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
     const cluster = this.#cluster.follow();
-    this.questions.deciding();
-    this.#followCode();
+    this.lookups.beforeDecision();
+    this.#checkTempTables();
     const view = this.#view(cluster);
-    const { choices } = this.session;
+    const { selectionCount } = this.session;
     const route =
-      this.#ahead(facts, protocol) ?? decideRoute(facts, sql, protocol, this.session, view);
-    if (this.session.choices !== choices) {
-      this.plain.forget();
+      this.#routeOverride(analysis, protocol) ??
+      decideRoute(analysis, sql, protocol, this.session, view);
+    if (this.session.selectionCount !== selectionCount) {
+      this.stateless.invalidate();
       logChoice(this.#log, this.session.loadBalanceNode);
     }
     if (
@@ -253,23 +254,23 @@ export class SessionRouter extends ClientTexts {
       route.kind === "nodes" &&
       route.nodes.some((id) => id === cluster.primary)
     )
-      return primaryAwaited;
+      return waitForPrimary;
     if (route.kind === "nodes" && route.notBalanced !== undefined) {
       // The function may be called by a view, which the SQL does not reveal.
       if (route.why === "writing_function") {
-        if (!this.catalog.temporariesPossible) this.plain.forget();
-        this.catalog.noteTemporaries("created");
+        if (!this.catalog.temporariesPossible) this.stateless.invalidate();
+        this.catalog.recordTempChange("created");
       }
       if (this.#log?.enabled("DEBUG1"))
-        logNotBalanced(this.#log, route, facts, this.#writes, this.#engine.shown?.(sql) ?? sql);
+        logNotBalanced(this.#log, route, analysis, this.#writes, this.#engine.redact?.(sql) ?? sql);
     }
     // A view's function may create a temporary table, regardless of why the read goes to the
     // primary.
-    if (route.kind === "nodes" && route.why !== "load_balanced" && facts.readTables.length > 0)
-      this.catalog.doubtTemporaries();
-    if (route.kind !== "ask") this.questions.decided();
+    if (route.kind === "nodes" && route.why !== "load_balanced" && analysis.readTables.length > 0)
+      this.catalog.recheckTemporaries();
+    if (route.kind !== "ask") this.lookups.afterDecision();
     // The result may be cached until the next write, which therefore must not take the fast path.
-    else if (route.questions.some(({ kind }) => kind === "temporary")) this.plain.forget();
+    else if (route.lookups.some(({ kind }) => kind === "temporary")) this.stateless.invalidate();
     return route;
   }
 
@@ -281,22 +282,22 @@ export class SessionRouter extends ClientTexts {
   }
 
   /** Whether the settings may treat functions in a stateless read as writes. */
-  get mindsCalls(): boolean {
+  get tracksCalls(): boolean {
     const { onWrite, tracksWrites } = this.rules;
     return tracksWrites || onWrite === "always";
   }
 
   /** Whether a write can affect read routing beyond its transaction, or per table. */
-  get mindsWrites(): boolean {
+  get writesAffectRouting(): boolean {
     const rules = this.rules;
-    return rules.tracksWrites || rules.dmlAdaptive || !forgetsWrites(rules);
+    return rules.tracksWrites || rules.dmlAdaptive || !areWritesTransactionScoped(rules);
   }
 
   /**
    * Whether a standalone BEGIN opened the transaction, it has not failed, and its reads stay on one
    * node.
    */
-  get isInPlainTransaction(): boolean {
+  get isInStatelessTransaction(): boolean {
     const { status, failed, begunOn } = this.session;
     return status === "T" && !failed && begunOn !== "primary" && !this.rules.statementLevel;
   }
@@ -307,12 +308,12 @@ export class SessionRouter extends ClientTexts {
    * Explains the route that `decide` would return, without side effects. Lookups are handled as for
    * `decide`.
    */
-  preview(facts: StatementFacts, sql: string, protocol: Protocol): RoutePreview {
-    this.#followCode();
+  preview(analysis: StatementAnalysis, sql: string, protocol: Protocol): RoutePreview {
+    this.#checkTempTables();
     const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
-    const ahead = this.#ahead(facts, protocol);
-    const preview = previewRoute(facts, sql, protocol, this.session, view, ahead);
-    if (preview.kind !== "ask") this.questions.explained();
+    const routeOverride = this.#routeOverride(analysis, protocol);
+    const preview = previewRoute(analysis, sql, protocol, this.session, view, routeOverride);
+    if (preview.kind !== "ask") this.lookups.afterPreview();
     return preview;
   }
 
@@ -323,16 +324,16 @@ export class SessionRouter extends ClientTexts {
 
   /** The node with the transaction's only snapshot and its cursors, if it is not the primary. */
   get snapshotNode(): NodeId | undefined {
-    return snapshotElsewhere(this.session, this.#cluster.state);
+    return standbySnapshotNode(this.session, this.#cluster.state);
   }
 
   /**
    * The node for a function call with unknown effects that may read data: the primary, unless the
    * transaction has its only snapshot on another node.
    */
-  placeOfCall(primary: NodeId): NodeId {
-    const elsewhere = this.snapshotNode;
-    if (elsewhere !== undefined) return elsewhere;
+  nodeForFunctionCall(primary: NodeId): NodeId {
+    const standby = this.snapshotNode;
+    if (standby !== undefined) return standby;
     if (this.session.status !== "I") this.session.snapshotNode = primary;
     return primary;
   }
@@ -342,98 +343,100 @@ export class SessionRouter extends ClientTexts {
     return roleOf(this.#engine.state, node);
   }
 
-  #ahead(facts: StatementFacts, protocol: Protocol): Route | undefined {
+  #routeOverride(analysis: StatementAnalysis, protocol: Protocol): Route | undefined {
     if (this.session.failed) return undefined;
     const { routes } = this.rules;
-    return facts.signalledPid === undefined
-      ? routeOfTakenName(facts, this.statements, this.#cluster.state, routes)
-      : routeOfPid(facts, protocol, this.#engine, routes);
+    return analysis.signalledPid === undefined
+      ? routeOfDuplicateName(analysis, this.statements, this.#cluster.state, routes)
+      : routeOfPid(analysis, protocol, this.#engine, routes);
   }
 
   /** Set once the session exists. */
   requests: RoutedRequests | undefined;
 
   acceptAnyNode(): void {
-    this.plain.forget();
+    this.stateless.invalidate();
     this.#cluster.acceptAnyNode();
   }
 
   /** Whether statements outside of a transaction may go elsewhere because of this statement. */
-  #mayChangeRoutes(facts: StatementFacts): boolean {
-    const { isPlainRead, calledFunctions } = facts;
-    if (isPlainRead && calledFunctions.length === 0 && this.session.status === "I") return false;
-    const isShow = facts.statement.kind === "show" && !facts.multiStatement;
-    const leavesNothing = endsWithTransaction(facts) || isShow || isPlainByText(facts);
-    return !leavesNothing || this.mindsWrites || this.freshness !== undefined;
+  #mayChangeRoutes(analysis: StatementAnalysis): boolean {
+    const { isStatelessRead, calledFunctions } = analysis;
+    if (isStatelessRead && calledFunctions.length === 0 && this.session.status === "I")
+      return false;
+    const isShow = analysis.statement.kind === "show" && !analysis.multiStatement;
+    const hasNoSessionEffect = endsWithTransaction(analysis) || isShow || looksStateless(analysis);
+    return !hasNoSessionEffect || this.writesAffectRouting || this.freshness !== undefined;
   }
 
   /** Like `onSent`, for a stateless statement that may have bypassed this router. */
-  notePlainSent(facts: StatementFacts, node: NodeId): void {
-    if (looksAtData(facts)) this.session.noteSnapshot(node);
-    this.noteSent(facts);
+  onStatelessSent(analysis: StatementAnalysis, node: NodeId): void {
+    if (acquiresSnapshot(analysis)) this.session.recordSnapshot(node);
+    this.onSent(analysis);
   }
 
-  noteSent(facts: StatementFacts): void {
-    const mayCreate = mayCreateTemporary(facts);
-    if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(facts))
-      this.plain.forget();
-    if (mayCreate) this.catalog.noteTemporaries("created");
-    else if (discardsAll(facts.statement)) this.catalog.noteTemporaries("discarded");
-    this.questions.noteSent(facts, this.statements);
-    if (mayFollowFailure(facts)) this.catalog.doubtTemporaries();
-    this.session.serializable.noteSent(facts, this.session.hasBegun);
-    noteSent(this.session, facts, this.rules);
-    noteWriteSent(this.session, facts, this.rules);
+  onSent(analysis: StatementAnalysis): void {
+    const mayCreate = mayCreateTemporary(analysis);
+    if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(analysis))
+      this.stateless.invalidate();
+    if (mayCreate) this.catalog.recordTempChange("created");
+    else if (discardsAll(analysis.statement)) this.catalog.recordTempChange("discarded");
+    this.lookups.onSent(analysis, this.statements);
+    if (isAllowedWhenAborted(analysis)) this.catalog.recheckTemporaries();
+    this.session.serializable.onSent(analysis, this.session.hasBegun);
+    recordSent(this.session, analysis, this.rules);
+    recordWriteSent(this.session, analysis, this.rules);
   }
 
   /** Lets later statements be routed while this BEGIN is pending. `onDone` must still follow. */
-  assumeBegun(facts: StatementFacts): void {
-    noteSuccess(this.session, facts, this.rules, this.catalog, []);
+  assumeBegun(analysis: StatementAnalysis): void {
+    recordSuccess(this.session, analysis, this.rules, this.catalog, []);
   }
 
-  noteReady(status: TransactionStatus): void {
-    this.session.noteReady(status);
+  onReady(status: TransactionStatus): void {
+    this.session.onReady(status);
     // In a pipeline each statement can be a separate transaction with separate changes.
     if (!this.session.hasBegun) this.catalog.transactionEnded();
   }
 
-  noteOver(): void {
-    if (this.session.failed || this.session.begunOn !== "none") this.plain.forget();
-    this.session.noteOver();
-    if (this.session.ran.size > 0) endRan(this.session);
+  onTransactionOver(): void {
+    if (this.session.failed || this.session.begunOn !== "none") this.stateless.invalidate();
+    this.session.onTransactionOver();
+    if (this.session.executedFunctions.size > 0) endFunctionEffects(this.session);
   }
 
-  noteDone(facts: StatementFacts, nodes: readonly NodeId[]): void {
-    if (this.#mayChangeRoutes(facts)) this.plain.forget();
+  onDone(analysis: StatementAnalysis, nodes: readonly NodeId[]): void {
+    if (this.#mayChangeRoutes(analysis)) this.stateless.invalidate();
     const rules = this.rules;
     const { failed } = this.session;
-    this.statements.sqlDone(facts, nodes, this.catalog, this.#texts?.rewritten);
-    noteSuccess(this.session, facts, rules, this.catalog, nodes);
+    this.statements.onSqlDone(analysis, nodes, this.catalog, this.#rewriter?.rewritten);
+    recordSuccess(this.session, analysis, rules, this.catalog, nodes);
     // A function has not been looked up yet, or may have changed session state.
-    if (facts.runs.length > 0 && this.session.ran.size > 0) this.plain.forget();
-    if (this.session.mayHaveCreated) this.#followCode();
-    if (!this.session.hasBegun) this.session.serializable.noteCommitted(facts);
-    if (rules.dmlAdaptive) this.#noteTables(facts, failed);
-    this.catalog.noteSuccess(facts, this.session.hasBegun && !isChained(facts.statement));
+    if (analysis.userFunctions.length > 0 && this.session.executedFunctions.size > 0)
+      this.stateless.invalidate();
+    if (this.session.mayHaveCreatedTemp) this.#checkTempTables();
+    if (!this.session.hasBegun) this.session.serializable.onCommitted(analysis);
+    if (rules.dmlAdaptive) this.#recordTables(analysis, failed);
+    this.catalog.onSuccess(analysis, this.session.hasBegun && !isChained(analysis.statement));
   }
 
   /** The query string failed, but effects before the error may persist. */
-  noteDoneInPart(facts: StatementFacts): void {
-    this.plain.forget();
-    notePartialSuccess(this.session, facts, this.rules, this.catalog);
-    if (this.rules.dmlAdaptive) this.#noteTables(facts, false);
-    this.catalog.noteRedefinitions(facts, this.session.hasBegun);
+  onPartialSuccess(analysis: StatementAnalysis): void {
+    this.stateless.invalidate();
+    recordPartialSuccess(this.session, analysis, this.rules, this.catalog);
+    if (this.rules.dmlAdaptive) this.#recordTables(analysis, false);
+    this.catalog.trackDdl(analysis, this.session.hasBegun);
   }
 
-  #noteTables(facts: StatementFacts, hadFailed: boolean): void {
+  #recordTables(analysis: StatementAnalysis, hadFailed: boolean): void {
     const { session, rules } = this;
     if (rules.replicates) return;
-    noteWrittenTables(session, facts, rules);
-    if (rules.tracksWrites) this.#record(takeCommitted(session, facts, rules, hadFailed));
+    recordWrittenTables(session, analysis, rules);
+    if (rules.tracksWrites) this.#record(takeCommitted(session, analysis, rules, hadFailed));
   }
 
   /** A request of the client has ended outside of a transaction block, so its implicit transaction may be committed. */
-  noteIdle(): void {
+  onIdle(): void {
     if (this.session.changedTables.size > 0) this.#record(takeChanged(this.session));
   }
 
@@ -446,8 +449,8 @@ export class SessionRouter extends ClientTexts {
   /**
    * The client is pinned to a connection with unknown settings, which cannot be replayed elsewhere.
    */
-  noteSettingsStay(): void {
-    this.noteObjectsFound();
+  onSettingsPinned(): void {
+    this.invalidateTempTables();
     this.session.setOnPrimary = "session";
   }
 
@@ -455,45 +458,45 @@ export class SessionRouter extends ClientTexts {
    * Transaction pooling: the client has no connection, and its settings are replayed on each one it
    * acquires.
    */
-  noteSettingsFollow(): void {
-    const { setOnPrimary, ran } = this.session;
-    if (setOnPrimary !== "session" && ran.size === 0) return;
-    this.plain.forget();
+  onSettingsReplayable(): void {
+    const { setOnPrimary, executedFunctions } = this.session;
+    if (setOnPrimary !== "session" && executedFunctions.size === 0) return;
+    this.stateless.invalidate();
     if (setOnPrimary === "session") this.session.setOnPrimary = "nothing";
-    ran.clear();
+    executedFunctions.clear();
   }
 
-  #followCode(): void {
-    if (takeTemporaries(this.session, this.catalog)) this.noteObjectsFound();
+  #checkTempTables(): void {
+    if (takeCreatedTempFlag(this.session, this.catalog)) this.invalidateTempTables();
   }
 
   /** A function may have created a temporary table that shadows a cached one. */
-  noteObjectsFound(): void {
-    this.plain.forget();
-    this.catalog.forgetTemporaries();
+  invalidateTempTables(): void {
+    this.stateless.invalidate();
+    this.catalog.clearTemporaries();
   }
 
-  noteError(where: FailurePlace, inTransaction: boolean): void {
-    this.plain.forget();
-    this.session.noteError(where, inTransaction);
+  onError(where: FailureOrigin, inTransaction: boolean): void {
+    this.stateless.invalidate();
+    this.session.onError(where, inTransaction);
   }
 
-  lost(node: NodeId): void {
-    this.plain.forget();
-    this.#leaveOut(node);
+  onNodeLost(node: NodeId): void {
+    this.stateless.invalidate();
+    this.#excludeNode(node);
     if (this.session.loadBalanceNode === node) this.session.loadBalanceNode = undefined;
   }
 
-  #leaveOut(node: NodeId): void {
-    this.session.lostNodes = ownSet(this.session.lostNodes);
+  #excludeNode(node: NodeId): void {
+    this.session.lostNodes = writableSet(this.session.lostNodes);
     this.session.lostNodes.add(node);
   }
 
-  regained(node: NodeId): void {
-    this.plain.forget();
+  onNodeReconnected(node: NodeId): void {
+    this.stateless.invalidate();
     this.session.lostNodes.delete(node);
     this.statements.reconnected(node);
   }
 }
 
-const primaryAwaited: Route = { kind: "ask", questions: [], freshness: "ahead" };
+const waitForPrimary: Route = { kind: "ask", lookups: [], freshness: "ahead" };

@@ -3,14 +3,14 @@
  * rules.
  */
 import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Route, RouteTable } from "../../routing/routes.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 
 /** pg_terminate_backend() and pg_cancel_backend() go to the node on which that server process serves a client of pgpool. */
 export function routeOfPid(
-  { signalledPid, multiStatement }: StatementFacts,
+  { signalledPid, multiStatement }: StatementAnalysis,
   protocol: Protocol,
   engine: { nodeOfPid(pid: number): NodeId | undefined },
   routes: RouteTable,
@@ -24,15 +24,15 @@ export function routeOfPid(
  * A PREPARE with a duplicate name goes to a node that has it, so that PostgreSQL reports the error.
  * If no node does, the name is reserved on the primary.
  */
-export function routeOfTakenName(
-  { statement }: StatementFacts,
+export function routeOfDuplicateName(
+  { statement }: StatementAnalysis,
   statements: StatementRegistry,
   cluster: ClusterState,
   routes: RouteTable,
 ): Route | undefined {
   if (statement.kind !== "prepare") return undefined;
   const { name } = statement;
-  const nodes = statements.isOwn(name) ? [] : statements.known(name)?.nodes;
+  const nodes = statements.isInternal(name) ? [] : statements.infoOf(name)?.nodes;
   if (nodes === undefined) return undefined;
   const primary = primaryOrMain(cluster);
   const first = nodes[0] ?? primary;

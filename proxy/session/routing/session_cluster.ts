@@ -11,7 +11,7 @@ import {
 
 interface RoutedClient {
   /** Whether the client is in a transaction, or a running message may begin one. */
-  readonly mustKeepNode: boolean;
+  readonly isPinnedToNode: boolean;
 }
 
 export class SessionCluster {
@@ -47,7 +47,7 @@ export class SessionCluster {
     if (state === this.state) return state;
     const moved = primaryOrMain(state) !== primaryOrMain(this.state);
     const isOpen = !this.#acceptsAnyNode && settledPrimaryOrMain(state) === undefined;
-    if (moved && (isOpen || this.#client.mustKeepNode)) return this.state;
+    if (moved && (isOpen || this.#client.isPinnedToNode)) return this.state;
     this.state = state;
     return state;
   }

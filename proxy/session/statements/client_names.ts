@@ -3,14 +3,14 @@
  * query replaces or SQL closes. If the server discards a message, the name's previous entry is
  * restored.
  */
-import { emptySet, ownSet } from "../../../core/base/shared_empty.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import type { NodeLink, Outcome } from "../protocol/due_response.ts";
-import { declares, portalsClosed } from "../protocol/effects.ts";
-import { endOfText, text } from "../protocol/messages.ts";
-import type { OwnStatements } from "./own_statements.ts";
+import { isDeclareCursor, portalsClosed } from "../protocol/effects.ts";
+import { cstringEnd, text } from "../protocol/messages.ts";
+import type { InternalStatements } from "./own_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import { type NamedStatement, Portal, PortalNames, Prepared } from "./statements.ts";
 
@@ -52,7 +52,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** Cursors from DECLARE. Some may have closed with their transaction. */
   cursors: Set<string> = emptySet;
   /** Created lazily, since few sessions have internal statements. */
-  own: OwnStatements | undefined;
+  internal: InternalStatements | undefined;
   #serial = 0;
   /** The serial numbers of the last simple queries that removed the unnamed statement and portal. */
   #lastQuery = 0;
@@ -60,7 +60,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   /** The portal of the last Execute, unless a simple query has followed. Nothing is sent while CLOSE ALL runs. */
   #running: string | undefined;
   /** Counts Close messages for named statements only. */
-  #closings = 0;
+  #pendingCloses = 0;
   /** While any Close is pending: the segment of each name's last Close. */
   #closedIn: Map<string, number> | undefined;
 
@@ -75,7 +75,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
 
   /** Reads a Describe or Close message. Undefined if its name is unterminated. */
   named(bytes: Uint8Array, at: number, end: number): Named<S, L> | undefined {
-    const nameEnd = endOfText(bytes, at + 6, end);
+    const nameEnd = cstringEnd(bytes, at + 6, end);
     if (nameEnd < 0) return undefined;
     const name = text(bytes, at + 6, nameEnd);
     const kind: NameTarget = bytes[at + 5] === 0x53 ? "S" : "P";
@@ -86,12 +86,12 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   // ---------------------------------------------------------------- optimistic updates
 
   parse(statement: S): S {
-    this.statements.make(statement);
+    this.statements.create(statement);
     return statement;
   }
 
   bind(portal: Portal<S, L>): Portal<S, L> {
-    this.portals.make(portal);
+    this.portals.create(portal);
     return portal;
   }
 
@@ -103,7 +103,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       return closing;
     }
     if (name !== "") {
-      this.#closings++;
+      this.#pendingCloses++;
       this.#closedIn ??= new Map();
       this.#closedIn.set(name, segment);
     }
@@ -113,7 +113,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   }
 
   /** Confirms or undoes the change once `links` have responded to its message. */
-  settled(change: NameChange<S, L>, links: readonly NodeLink[], outcome: Outcome): void {
+  resolve(change: NameChange<S, L>, links: readonly NodeLink[], outcome: Outcome): void {
     if (change instanceof Closing) this.#closed(change, outcome);
     else if (change instanceof Prepared) this.#parsed(change, links, outcome);
     else if (outcome === "skipped" || change.state === "refused") this.portals.undo(change);
@@ -125,13 +125,13 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
 
   #parsed(statement: S, links: readonly NodeLink[], outcome: Outcome): void {
     if (outcome === "good") statement.previous = undefined;
-    else this.statements.notParsed(statement, links, outcome === "skipped");
+    else this.statements.undoParse(statement, links, outcome === "skipped");
     if (outcome === "good" || statement.exists) statement.state = "confirmed";
   }
 
   #closed(closing: Closing<S, L>, outcome: Outcome): void {
     const { kind, name, serial, statement, portal } = closing;
-    if (kind === "S" && name !== "" && --this.#closings === 0) this.#closedIn = undefined;
+    if (kind === "S" && name !== "" && --this.#pendingCloses === 0) this.#closedIn = undefined;
     if (outcome === "good") {
       if (kind === "S") this.statements.closed(name, serial);
       else this.portals.closed(name);
@@ -139,7 +139,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     }
     const removed = kind === "S" ? this.#lastQuery : this.#lastExecuted;
     if (name === "" && serial < removed) return; // a later query removed it anyway
-    this.statements.notClosed(statement);
+    this.statements.undoClose(statement);
     this.portals.reopen(portal);
   }
 
@@ -149,16 +149,16 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
    * A simple query was sent. It removes the unnamed statement, and the unnamed portal when it is executed.
    * `isFailed`: the transaction has failed.
    */
-  querySent({ statement }: StatementFacts, isFailed: boolean): void {
+  querySent({ statement }: StatementAnalysis, isFailed: boolean): void {
     this.#running = undefined;
     this.statements.delete("");
     this.#lastQuery = this.nextSerial();
-    const isRefused = isFailed && statement.kind !== "transaction";
-    if (!isRefused && statement.kind !== "empty") {
+    const isRejected = isFailed && statement.kind !== "transaction";
+    if (!isRejected && statement.kind !== "empty") {
       this.portals.delete("");
       this.#lastExecuted = this.#lastQuery;
     }
-    this.own?.forgetPortal("");
+    this.internal?.deletePortal("");
   }
 
   /** The Execute of this portal was sent. */
@@ -167,18 +167,18 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   }
 
   /** A statement has succeeded, and may have opened or closed cursors and portals. */
-  sqlDone(facts: StatementFacts): void {
-    const { statement, cursor } = facts;
-    if (cursor !== undefined && declares(facts)) {
-      this.cursors = ownSet(this.cursors);
+  onSqlDone(analysis: StatementAnalysis): void {
+    const { statement, cursor } = analysis;
+    if (cursor !== undefined && isDeclareCursor(analysis)) {
+      this.cursors = writableSet(this.cursors);
       this.cursors.add(cursor);
     }
-    this.#close(portalsClosed(facts));
+    this.#close(portalsClosed(analysis));
     if (discardsAll(statement)) {
       this.portals.transactionEnded();
       this.cursors.clear();
-      this.own?.clearPortals();
-      if (!this.owns("S", "")) this.own = undefined;
+      this.internal?.clearPortals();
+      if (!this.isInternal("S", "")) this.internal = undefined;
     }
   }
 
@@ -188,26 +188,26 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
       if (closed === "others" && last.name === this.#running) continue;
       // A Bind after the statement creates a new portal, unless it is discarded.
       for (let portal: Portal<S, L> | undefined = last; portal; portal = portal.previous)
-        if (portal.isAnswered) portal.isOpen = closed === "some" ? "maybe" : "no";
+        if (portal.isComplete) portal.isOpen = closed === "some" ? "maybe" : "no";
     }
   }
 
   transactionEnded(): void {
     this.portals.clear();
-    this.own?.clearPortals();
+    this.internal?.clearPortals();
   }
 
   /** A Query ended its transaction. Later pipelined messages may already have created portals. */
   queryEnded(): void {
     this.portals.transactionEnded();
-    this.own?.clearPortals();
+    this.internal?.clearPortals();
   }
 
   // ---------------------------------------------------------------- lookups
 
   /** Whether a closed name may be restored, since the server discards a Close after an error. */
   get mayReopen(): boolean {
-    return this.#closings > 0;
+    return this.#pendingCloses > 0;
   }
 
   /** Whether the name is free now, but would be restored if its Close is discarded. */
@@ -229,14 +229,14 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   }
 
   /** Whether pgpool handles messages for this name without a server. */
-  owns(kind: NameTarget, name: string): boolean {
-    return this.own?.has(kind, name) === true;
+  isInternal(kind: NameTarget, name: string): boolean {
+    return this.internal?.has(kind, name) === true;
   }
 
   /** The name in a DEALLOCATE of an internal statement. */
-  ownDeallocated({ statement, multiStatement }: StatementFacts): string | undefined {
+  deallocatedInternal({ statement, multiStatement }: StatementAnalysis): string | undefined {
     if (statement.kind !== "deallocate" || multiStatement) return undefined;
     const { name } = statement;
-    return name !== undefined && this.owns("S", name) ? name : undefined;
+    return name !== undefined && this.isInternal("S", name) ? name : undefined;
   }
 }

@@ -1,5 +1,5 @@
 /** Reads a statement's result columns and compares them with those described to the client. */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
@@ -21,38 +21,44 @@ export const columnsChanged = encodeBackend({
  * Compares names and types but not source tables, as PostgreSQL does. `arePhysicalReplicas`:
  * user-defined types have the same OIDs on all servers.
  */
-export function areSame(told: Columns, found: Columns, areCopies: boolean): boolean {
-  if (told === undefined || found === undefined) return true;
-  if (told.length !== found.length) return false;
+export function areSameColumns(
+  described: Columns,
+  found: Columns,
+  arePhysicalReplicas: boolean,
+): boolean {
+  if (described === undefined || found === undefined) return true;
+  if (described.length !== found.length) return false;
   // A plain loop avoids allocation. This runs for every Bind in transaction pooling.
-  for (let at = 0; at < told.length; at++) {
-    if (!isSameColumn(told[at] as RowField, found[at] as RowField, areCopies)) return false;
+  for (let at = 0; at < described.length; at++) {
+    if (!isSameColumn(described[at] as RowField, found[at] as RowField, arePhysicalReplicas))
+      return false;
   }
   return true;
 }
 
-function isSameColumn(a: RowField, b: RowField, areCopies: boolean): boolean {
+function isSameColumn(a: RowField, b: RowField, arePhysicalReplicas: boolean): boolean {
   if (a.name !== b.name) return false;
-  if (!areCopies && a.typeId >= FIRST_OWN_OID && b.typeId >= FIRST_OWN_OID) return true;
+  if (!arePhysicalReplicas && a.typeId >= FIRST_NORMAL_OID && b.typeId >= FIRST_NORMAL_OID)
+    return true;
   return a.typeId === b.typeId && a.typeModifier === b.typeModifier;
 }
 
 /** Types with a lower OID are built in, and the same on every server. */
-export const FIRST_OWN_OID = 16384;
+export const FIRST_NORMAL_OID = 16384;
 
 /** Empty for a statement that returns no rows; undefined while they are not known. */
 export type Columns = readonly RowField[] | undefined;
 
 /** Returns a handler that passes the columns of a Describe response to `described`. */
-export const columnsFor =
-  (told: (columns: Columns) => void) =>
+export const columnsReader =
+  (described: (columns: Columns) => void) =>
   (frame: Uint8Array): void => {
-    if (frame[0] !== BACKEND.ParameterDescription) told(columnsOf(frame));
+    if (frame[0] !== BACKEND.ParameterDescription) described(columnsOf(frame));
   };
 
 /** The response to a statement Describe. */
 export type Description = {
-  readonly answer: Uint8Array;
+  readonly response: Uint8Array;
   /** The DDL generation when the statement was parsed. */
   readonly generation: number;
 };
@@ -61,11 +67,12 @@ export type Description = {
  * Returns a handler for a statement Describe response. `described` gets both messages concatenated,
  * and the columns.
  */
-export function descriptionFor(told: (description: Uint8Array, columns: Columns) => void) {
+export function descriptionReader(described: (description: Uint8Array, columns: Columns) => void) {
   let parameters: Uint8Array | undefined;
   return (frame: Uint8Array): void => {
     if (frame[0] === BACKEND.ParameterDescription) parameters = frame.slice();
-    else if (parameters !== undefined) told(Buffer.concat([parameters, frame]), columnsOf(frame));
+    else if (parameters !== undefined)
+      described(Buffer.concat([parameters, frame]), columnsOf(frame));
   };
 }
 
@@ -91,9 +98,9 @@ export function columnsOf(frame: Uint8Array): Columns {
  * Whether DDL can change the result columns, which requires the statement to use a table or
  * function.
  */
-export const mayChange = ({
+export const mayChangeColumns = ({
   readTables,
   calledFunctions,
   changedTables,
-}: StatementFacts): boolean =>
+}: StatementAnalysis): boolean =>
   readTables.length + calledFunctions.length + changedTables.length > 0;

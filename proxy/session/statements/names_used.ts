@@ -4,9 +4,9 @@
  * however many statements are prepared.
  */
 
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { namesIn } from "../../../core/sql/analysis/prepared_facts.ts";
-import { mayHoldSeveral, mayUseNames } from "../protocol/effects.ts";
+import { mayBeMultiStatement, mayUseNames } from "../protocol/effects.ts";
 import type { StatementText } from "./statement_ahead.ts";
 
 const none: readonly never[] = [];
@@ -26,17 +26,17 @@ export function namesUsed(
   executed: readonly StatementText[],
 ): ReadonlyMap<string, Use> {
   const uses = new Map<string, Use>();
-  for (const { facts, sql } of [text, ...executed].reverse()) {
-    for (const name of possibleNames(facts, sql))
-      if (uses.get(name) !== "statement") uses.set(name, useOf(facts, name));
+  for (const { analysis, sql } of [text, ...executed].reverse()) {
+    for (const name of possibleNames(analysis, sql))
+      if (uses.get(name) !== "statement") uses.set(name, useOf(analysis, name));
   }
   return uses;
 }
 
-function possibleNames(facts: StatementFacts, sql: string): Iterable<string> {
-  if (!mayUseNames(facts, sql)) return none;
-  if (mayHoldSeveral(facts)) return namesIn(sql);
-  const { statement, executes } = facts;
+function possibleNames(analysis: StatementAnalysis, sql: string): Iterable<string> {
+  if (!mayUseNames(analysis, sql)) return none;
+  if (mayBeMultiStatement(analysis)) return namesIn(sql);
+  const { statement, executes } = analysis;
   switch (statement.kind) {
     case "execute":
     case "deallocate":
@@ -47,14 +47,15 @@ function possibleNames(facts: StatementFacts, sql: string): Iterable<string> {
   }
 }
 
-function useOf(facts: StatementFacts, name: string): Use {
-  const { statement, multiStatement, deallocates, prepares, executesFirst, runs } = facts;
+function useOf(analysis: StatementAnalysis, name: string): Use {
+  const { statement, multiStatement, deallocates, prepares, executesFirst, userFunctions } =
+    analysis;
   if (!multiStatement)
     return statement.kind === "prepare" || statement.kind === "deallocate" ? "name" : "statement";
   if (executesFirst.includes(name)) return "statement";
-  if (facts.changesFirst.some((each) => each === name || each === "")) return "name";
+  if (analysis.changesFirst.some((each) => each === name || each === "")) return "name";
   // The code of a function may execute any statement.
-  if (runs.length > 0) return "statement";
+  if (userFunctions.length > 0) return "statement";
   const changes = deallocates.length > 0 || prepares.some((each) => each.name === name);
   return changes ? "name" : "statement";
 }

@@ -4,63 +4,63 @@
  * so they need no entry in the pending queue (manual: "Extended Query").
  */
 
-import { type AdminAnswer, encodeAnswer } from "../../../core/admin/answer.ts";
+import { type AdminResponse, encodeAdminResponse } from "../../../core/admin/answer.ts";
 import { ROUTE_COLUMNS, ROUTE_TYPE } from "../../../core/admin/show_route.ts";
 import { type Table, type TextType, writeColumns, writeRows } from "../../../core/admin/table.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { commandComplete, errorResponse, writeBackend } from "../../../core/wire/backend.ts";
 import { ByteWriter } from "../../../core/wire/bytes.ts";
 import type { Frame } from "../../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
-import type { AskRoute } from "../../routing/routes.ts";
+import type { LookupRoute } from "../../routing/routes.ts";
 import { explainedBy } from "../protocol/effects.ts";
 import { bindComplete, closeComplete } from "../protocol/messages.ts";
-import { type OwnAction, OwnStatement } from "./settled_statements.ts";
+import { type InternalAction, InternalStatement } from "./settled_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import { Names } from "./statements.ts";
 
 type Portal = {
-  readonly statement: OwnAction;
+  readonly statement: InternalAction;
   readonly type: TextType;
   /** The rows that were not fetched yet; undefined before the first Execute. */
   rows: Table["rows"] | undefined;
 };
 
-export type OwnAnswer =
+export type InternalResponse =
   /** `bound` is the name of a new portal, which replaces one on a server. */
   | { readonly kind: "done"; readonly bytes: Uint8Array; readonly bound?: string }
   | { readonly kind: "error"; readonly response: Uint8Array }
   /** The bytes are not a valid message. */
   | { readonly kind: "broken"; readonly why: string }
   /** A catalog lookup is needed; retry the message afterwards. */
-  | AskRoute;
+  | LookupRoute;
 
-type Explain = (sql: string) => Table | AskRoute;
-type AnswerAdmin = (sql: string, facts: StatementFacts) => AdminAnswer;
+type Explain = (sql: string) => Table | LookupRoute;
+type RunAdmin = (sql: string, analysis: StatementAnalysis) => AdminResponse;
 
-export class OwnStatements {
+export class InternalStatements {
   readonly #statements: StatementRegistry;
   readonly #portals = new Names<Portal>();
   readonly #explain: Explain;
-  readonly #answerAdmin: AnswerAdmin;
+  readonly #runAdmin: RunAdmin;
 
-  constructor(statements: StatementRegistry, explain: Explain, answer: AnswerAdmin) {
+  constructor(statements: StatementRegistry, explain: Explain, response: RunAdmin) {
     this.#statements = statements;
     this.#explain = explain;
-    this.#answerAdmin = answer;
+    this.#runAdmin = response;
   }
 
   has(kind: "S" | "P", name: string): boolean {
     return (kind === "S" ? this.#actionOf(name) : this.#portals.get(name)) !== undefined;
   }
 
-  #actionOf(name: string): OwnAction | undefined {
+  #actionOf(name: string): InternalAction | undefined {
     const statement = this.#statements.get(name);
-    return statement instanceof OwnStatement ? statement.action : undefined;
+    return statement instanceof InternalStatement ? statement.action : undefined;
   }
 
-  forgetPortal(name: string): void {
+  deletePortal(name: string): void {
     this.#portals.delete(name);
   }
 
@@ -68,31 +68,34 @@ export class OwnStatements {
     this.#portals.clear();
   }
 
-  /** Prepares a statement for which `isAnsweredByPgpool` is true. */
-  prepare(name: string, sql: string, facts: StatementFacts): void {
-    const explained = explainedBy(facts);
-    const action: OwnAction =
+  /** Prepares a statement for which `isAdminStatement` is true. */
+  prepare(name: string, sql: string, analysis: StatementAnalysis): void {
+    const explained = explainedBy(analysis);
+    const action: InternalAction =
       explained === undefined
-        ? { kind: "command", sql, facts }
+        ? { kind: "command", sql, analysis }
         : { kind: "explain", sql: explained };
-    this.#statements.set(name, new OwnStatement(name, action));
+    this.#statements.set(name, new InternalStatement(name, action));
   }
 
   prepareDeallocate(name: string, deallocated: string): void {
-    this.#statements.set(name, new OwnStatement(name, { kind: "deallocate", name: deallocated }));
+    this.#statements.set(
+      name,
+      new InternalStatement(name, { kind: "deallocate", name: deallocated }),
+    );
   }
 
   /** Responds to a Bind, Describe, Execute or Close of an internal statement or portal. */
-  answer(frame: Frame): OwnAnswer {
+  response(frame: Frame): InternalResponse {
     try {
-      return this.#answer(decodeFrontend(frame));
+      return this.#respond(decodeFrontend(frame));
     } catch (error) {
       if (!(error instanceof PgpoolError)) throw error;
       return { kind: "broken", why: error.message };
     }
   }
 
-  #answer(message: FrontendMessage): OwnAnswer {
+  #respond(message: FrontendMessage): InternalResponse {
     switch (message.kind) {
       case "Bind":
         return this.#bind(message);
@@ -108,7 +111,7 @@ export class OwnStatements {
     }
   }
 
-  #bind(message: Extract<FrontendMessage, { kind: "Bind" }>): OwnAnswer {
+  #bind(message: Extract<FrontendMessage, { kind: "Bind" }>): InternalResponse {
     const { portal, parameters, resultFormats } = message;
     const statement = this.#actionOf(message.statement);
     if (statement === undefined) throw new Error(`no statement ${message.statement}`);
@@ -122,7 +125,7 @@ export class OwnStatements {
       const columns = this.#columnsOf(statement);
       if ("kind" in columns) return columns;
       if (columns.length !== resultFormats.length) {
-        return failed("08P01", otherFormats(resultFormats.length, columns.length));
+        return failed("08P01", formatCountMismatch(resultFormats.length, columns.length));
       }
     }
     const type = { ...ROUTE_TYPE, formats: resultFormats };
@@ -131,15 +134,15 @@ export class OwnStatements {
   }
 
   /** Empty for a statement that returns no rows. */
-  #columnsOf(statement: OwnAction): readonly string[] | OwnAnswer {
+  #columnsOf(statement: InternalAction): readonly string[] | InternalResponse {
     if (statement.kind === "explain") return ROUTE_COLUMNS;
-    if (statement.kind === "deallocate" || !returnsRows(statement.facts)) return [];
-    const answer = this.#answerAdmin(statement.sql, statement.facts);
-    if (answer.kind === "table") return answer.table.columns;
-    return { kind: "error", response: encodeAnswer(answer) };
+    if (statement.kind === "deallocate" || !returnsRows(statement.analysis)) return [];
+    const response = this.#runAdmin(statement.sql, statement.analysis);
+    if (response.kind === "table") return response.table.columns;
+    return { kind: "error", response: encodeAdminResponse(response) };
   }
 
-  #describe(target: "S" | "P", name: string): OwnAnswer {
+  #describe(target: "S" | "P", name: string): InternalResponse {
     const writer = new ByteWriter();
     if (target === "S") writeBackend(writer, { kind: "ParameterDescription", parameterTypes: [] });
     const portal = target === "S" ? undefined : this.#portals.get(name);
@@ -151,22 +154,23 @@ export class OwnStatements {
     return done(writer.take());
   }
 
-  #execute(name: string, rowsMax: number): OwnAnswer {
+  #execute(name: string, rowsMax: number): InternalResponse {
     const portal = this.#portals.get(name);
     if (portal === undefined) throw new Error(`no portal ${name}`);
     const { statement } = portal;
     if (statement.kind === "deallocate") return this.#runDeallocate(statement.name);
     let { rows } = portal;
     if (rows === undefined) {
-      const answer =
+      const response =
         statement.kind === "explain"
           ? this.#explain(statement.sql)
-          : this.#answerAdmin(statement.sql, statement.facts);
-      if (!("kind" in answer)) rows = answer.rows;
-      else if (answer.kind === "ask") return answer;
-      else if (answer.kind === "error") return { kind: "error", response: encodeAnswer(answer) };
-      else if (answer.kind === "done") return done(encodeAnswer(answer));
-      else rows = answer.table.rows;
+          : this.#runAdmin(statement.sql, statement.analysis);
+      if (!("kind" in response)) rows = response.rows;
+      else if (response.kind === "ask") return response;
+      else if (response.kind === "error")
+        return { kind: "error", response: encodeAdminResponse(response) };
+      else if (response.kind === "done") return done(encodeAdminResponse(response));
+      else rows = response.table.rows;
     }
     const count = rowsMax > 0 ? Math.min(rowsMax, rows.length) : rows.length;
     portal.rows = rows.slice(count);
@@ -178,7 +182,7 @@ export class OwnStatements {
     return done(writer.take());
   }
 
-  #runDeallocate(name: string): OwnAnswer {
+  #runDeallocate(name: string): InternalResponse {
     if (!this.has("S", name)) {
       return failed("26000", `prepared statement "${name}" does not exist`);
     }
@@ -187,9 +191,9 @@ export class OwnStatements {
   }
 }
 
-const done = (bytes: Uint8Array): OwnAnswer => ({ kind: "done", bytes });
+const done = (bytes: Uint8Array): InternalResponse => ({ kind: "done", bytes });
 
-const failed = (code: string, message: string): OwnAnswer => ({
+const failed = (code: string, message: string): InternalResponse => ({
   kind: "error",
   response: errorResponse({ severity: "ERROR", code, message }),
 });
@@ -211,20 +215,20 @@ export const alreadyOpen = (portal: string): Uint8Array =>
   });
 
 /** Matches PostgreSQL's message. */
-export const severalCommands = errorResponse({
+export const multipleCommandsError = errorResponse({
   severity: "ERROR",
   code: "42601",
   message: "cannot insert multiple commands into a prepared statement",
 });
 
-const otherFormats = (count: number, columns: number): string =>
+const formatCountMismatch = (count: number, columns: number): string =>
   `bind message has ${count} result formats but query has ${columns} columns`;
 
 const tooManyParameters = (count: number, statement: string): string =>
   `bind message supplies ${count} parameters, but prepared statement "${statement}" requires 0`;
 
 /** SET, RESET and the like return none. */
-function returnsRows({ statement }: StatementFacts): boolean {
+function returnsRows({ statement }: StatementAnalysis): boolean {
   if (statement.kind !== "pgpool") return true;
   const { kind } = statement.command;
   return kind === "show" || kind === "show_all";

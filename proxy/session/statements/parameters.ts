@@ -1,10 +1,10 @@
 /** The parameters of a prepared statement. Their types are fixed by its first Parse. */
-import { TokenText } from "../../../core/sql/syntax/tokens.ts";
+import { TokenizedSql } from "../../../core/sql/syntax/tokens.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { endOfFrame, int32 } from "../protocol/server_frames.ts";
-import { FIRST_OWN_OID, parametersIn } from "./columns.ts";
+import { FIRST_NORMAL_OID, parametersIn } from "./columns.ts";
 import type { SqlStatement } from "./settled_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import type { Prepared } from "./statements.ts";
@@ -17,8 +17,8 @@ const INFERRED = [0, 705];
  * described.
  */
 export function parametersOf(statement: Prepared): Uint8Array | undefined {
-  const answer = statement.description?.answer;
-  if (answer !== undefined) return parametersIn(answer);
+  const response = statement.description?.response;
+  if (response !== undefined) return parametersIn(response);
   const parameterTypes = declaredTypes(statement);
   return parameterTypes && encodeBackend({ kind: "ParameterDescription", parameterTypes });
 }
@@ -40,15 +40,15 @@ export const infersTypes = (statement: Prepared): boolean => declaredTypes(state
  * server could infer different types and misread binary values. `arePhysicalReplicas`: user-defined
  * types have the same OIDs on all servers.
  */
-export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array {
+export function typedParse(statement: Prepared, arePhysicalReplicas: boolean): Uint8Array {
   const { message, description, parameterTypes } = statement;
   if (description === undefined || !infersTypes(statement)) return message;
   const typesAt = message.length - parameterTypes.length;
-  const types = parametersIn(description.answer).subarray(5);
+  const types = parametersIn(description.response).subarray(5);
   const parse = Buffer.concat([message.subarray(0, typesAt), types]);
   parse.writeInt32BE(parse.length - 1, 1);
-  for (let at = typesAt + 2; at < parse.length && !areCopies; at += 4) {
-    if (parse.readUInt32BE(at) < FIRST_OWN_OID) continue;
+  for (let at = typesAt + 2; at < parse.length && !arePhysicalReplicas; at += 4) {
+    if (parse.readUInt32BE(at) < FIRST_NORMAL_OID) continue;
     parse.writeInt32BE(at < message.length ? int32(message, at) : 0, at);
   }
   return parse;
@@ -59,16 +59,18 @@ export function typedParse(statement: Prepared, areCopies: boolean): Uint8Array 
  * original SQL must be replayed: no type is inferred, or a declared type has a different OID there.
  */
 export function typedParseOfSql(
-  { name, sql, told }: Pick<SqlStatement, "name" | "sql" | "told">,
-  areCopies: boolean,
+  { name, sql, described }: Pick<SqlStatement, "name" | "sql" | "described">,
+  arePhysicalReplicas: boolean,
 ): Uint8Array | undefined {
-  if (told === undefined) return undefined;
-  const { description } = told;
+  if (described === undefined) return undefined;
+  const { description } = described;
   const count = int16(description, 5);
   const types = Array.from({ length: count }, (_, i) => int32(description, 7 + 4 * i) >>> 0);
-  const parameterTypes = types.map((type) => (areCopies || type < FIRST_OWN_OID ? type : 0));
+  const parameterTypes = types.map((type) =>
+    arePhysicalReplicas || type < FIRST_NORMAL_OID ? type : 0,
+  );
   // PREPARE name [ ( type [, ...] ) ] AS statement
-  const text = new TokenText(sql);
+  const text = new TokenizedSql(sql);
   const open = text.is(2, "uescape") ? 4 : 2;
   const asAt = text.is(open, "(") ? text.close(open) + 1 : open;
   const declared = text
@@ -119,7 +121,7 @@ function declaredTypes({ parameterCount, parameterTypes }: Prepared): number[] |
  * PostgreSQL's error for a Bind whose value count does not match its formats or the statement's
  * parameters. The formats begin at `at`.
  */
-export function miscountError(
+export function parameterCountError(
   bytes: Uint8Array,
   at: number,
   end: number,

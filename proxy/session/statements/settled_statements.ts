@@ -7,23 +7,23 @@ import type {
   Changes,
   FunctionName,
   RelationName,
-  StatementFacts,
+  StatementAnalysis,
 } from "../../../core/sql/analysis/facts.ts";
-import { type SnapshotPlace, snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
+import { type SnapshotTarget, snapshotTarget } from "../../../core/sql/analysis/snapshot_place.ts";
 import type { TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
-import type { KnownStatement } from "../../routing/prepared_statements.ts";
+import type { PreparedInfo } from "../../routing/prepared_statements.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
-import { bareStatement } from "../protocol/messages.ts";
+import { emptyDescription } from "../protocol/messages.ts";
 import { type Columns, hasColumns, parametersIn } from "./columns.ts";
 
 /** The form in which nodes get a PREPARE. Native replication may rewrite it. */
-export type NodeText = Pick<SqlStatement, "text" | "added" | "first">;
+export type RewrittenPrepare = Pick<SqlStatement, "text" | "added" | "first">;
 
 const none: readonly never[] = [];
 /** A PREPARE that declares no types and has no `$n`. The group is the first word of a write. */
 const withoutParameters = /^\s*PREPARE\s+\w+\s+AS\s(INSERT|UPDATE|DELETE|MERGE)?[^$]*$/i;
 
-abstract class SettledStatement {
+abstract class ConfirmedStatement {
   readonly name: string;
   previous: undefined;
   readonly state = "confirmed";
@@ -33,7 +33,7 @@ abstract class SettledStatement {
    * The registry's set of names that may exist on a node. The statement adds its name when prepared
    * on one.
    */
-  placedNames: Set<string> | undefined;
+  namesOnServers: Set<string> | undefined;
 
   constructor(name: string) {
     this.name = name;
@@ -44,66 +44,67 @@ abstract class SettledStatement {
 }
 
 /** An SQL-level prepared statement and the nodes that have it. */
-export class SqlStatement extends SettledStatement implements KnownStatement {
+export class SqlStatement extends ConfirmedStatement implements PreparedInfo {
   /** Replaced rather than mutated, since routes refer to it. */
   nodes: readonly NodeId[];
   readonly sql: string;
   readonly reads: boolean;
-  readonly readFacts: StatementFacts | undefined;
+  readonly readAnalysis: StatementAnalysis | undefined;
   readonly readTables: readonly RelationName[];
   readonly calledFunctions: readonly FunctionName[];
   readonly changedTables: readonly string[];
   readonly fills: readonly RelationName[];
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
-  readonly snapshotPlace: SnapshotPlace;
-  readonly setting: KnownStatement["setting"];
+  readonly snapshotPlace: SnapshotTarget;
+  readonly setting: PreparedInfo["setting"];
   /** The columns of the tables in `fills`. */
-  filled: readonly (TableColumns | undefined)[] = none;
+  targetColumns: readonly (TableColumns | undefined)[] = none;
   /** The SQL used to prepare it on another node. */
   text: string;
   added: readonly string[] = none;
   /** The number of the first parameter in `added`. */
   first = 0;
   /** The Describe response and its columns; undefined until described. */
-  told: { readonly description: Uint8Array; readonly columns: Columns } | undefined;
+  described: { readonly description: Uint8Array; readonly columns: Columns } | undefined;
 
   /** `analysis` covers the whole query string that contains `prepare`. */
   constructor(
-    prepare: StatementFacts["prepares"][number],
-    facts: StatementFacts,
+    prepare: StatementAnalysis["prepares"][number],
+    analysis: StatementAnalysis,
     nodes: readonly NodeId[],
   ) {
     super(prepare.name);
     this.nodes = nodes;
     this.sql = this.text = prepare.sql;
-    this.reads = facts.destination === "either" && !facts.multiStatement;
-    this.readFacts = this.reads ? facts : undefined;
-    this.calledFunctions = facts.calledFunctions;
-    this.readTables = this.reads ? facts.maybeTemporary : none;
+    this.reads = analysis.destination === "either" && !analysis.multiStatement;
+    this.readAnalysis = this.reads ? analysis : undefined;
+    this.calledFunctions = analysis.calledFunctions;
+    this.readTables = this.reads ? analysis.maybeTemporary : none;
     this.changedTables = prepare.changedTables;
     this.fills = prepare.fills;
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
-    this.snapshotPlace = snapshotPlace(facts);
-    this.setting = facts;
+    this.snapshotPlace = snapshotTarget(analysis);
+    this.setting = analysis;
   }
 
   /** Its ParameterDescription; undefined if it may have parameters and has not been described. */
   get parameters(): Uint8Array | undefined {
-    if (this.told !== undefined) return parametersIn(this.told.description);
-    return withoutParameters.test(this.sql) ? parametersIn(bareStatement) : undefined;
+    if (this.described !== undefined) return parametersIn(this.described.description);
+    return withoutParameters.test(this.sql) ? parametersIn(emptyDescription) : undefined;
   }
 
   /** The Describe response, if the statement is known to return no columns. */
   get descriptionWithoutColumns(): Uint8Array | undefined {
-    const { told, sql } = this;
-    if (told !== undefined) return hasColumns(told.description) ? undefined : told.description;
+    const { described, sql } = this;
+    if (described !== undefined)
+      return hasColumns(described.description) ? undefined : described.description;
     const isWrite = withoutParameters.exec(sql)?.[1] !== undefined;
-    return isWrite && !/returning/i.test(sql) ? bareStatement : undefined;
+    return isWrite && !/returning/i.test(sql) ? emptyDescription : undefined;
   }
 
-  rewrite({ text, added, first }: NodeText): void {
+  rewrite({ text, added, first }: RewrittenPrepare): void {
     this.text = text;
     this.added = added;
     this.first = first;
@@ -115,7 +116,7 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
 
   addNode(node: NodeId): void {
     if (!this.nodes.includes(node)) this.nodes = [...this.nodes, node].sort((a, b) => a - b);
-    this.placedNames?.add(this.name);
+    this.namesOnServers?.add(this.name);
   }
 
   removeNode(node: NodeId): void {
@@ -123,17 +124,17 @@ export class SqlStatement extends SettledStatement implements KnownStatement {
   }
 }
 
-export type OwnAction =
+export type InternalAction =
   /** PGPOOL EXPLAIN ROUTE of `sql`. */
   | { readonly kind: "explain"; readonly sql: string }
-  | { readonly kind: "command"; readonly sql: string; readonly facts: StatementFacts }
+  | { readonly kind: "command"; readonly sql: string; readonly analysis: StatementAnalysis }
   | { readonly kind: "deallocate"; readonly name: string };
 
 /** A protocol-level statement that pgpool handles without a server. */
-export class OwnStatement extends SettledStatement {
-  readonly action: OwnAction;
+export class InternalStatement extends ConfirmedStatement {
+  readonly action: InternalAction;
 
-  constructor(name: string, action: OwnAction) {
+  constructor(name: string, action: InternalAction) {
     super(name);
     this.action = action;
   }

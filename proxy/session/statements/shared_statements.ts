@@ -6,7 +6,7 @@
 
 import { encodeText } from "../../../core/wire/text.ts";
 import type { NodeLink } from "../protocol/due_response.ts";
-import { byteText } from "../protocol/messages.ts";
+import { latin1Text } from "../protocol/messages.ts";
 import { closeOf } from "../protocol/own_messages.ts";
 import type { Columns, Description } from "./columns.ts";
 
@@ -50,7 +50,7 @@ export interface StatementSharing {
    * Call before parsing the statement there again. Returns an evicted statement, which must be
    * closed.
    */
-  renew(link: NodeLink, statement: SharedStatement): SharedStatement | undefined;
+  reprepare(link: NodeLink, statement: SharedStatement): SharedStatement | undefined;
   /**
    * Call for each Parse response, in `reprepare` order. Returns whether the SQL means the same for
    * other clients.
@@ -59,11 +59,11 @@ export interface StatementSharing {
   /** The server has sent the columns of the statement. */
   describe(link: NodeLink, statement: SharedStatement, columns: Columns): void;
   /** The statement may not exist there any more. */
-  doubt(link: NodeLink, statement: SharedStatement): void;
+  invalidate(link: NodeLink, statement: SharedStatement): void;
 }
 
 /** At this size the cache is cleared, and statements get new names. */
-const TEXTS_MAX = 10_000;
+const STATEMENTS_MAX = 10_000;
 
 /** The shared statements of one user and database. */
 export class SharedStatements {
@@ -71,11 +71,11 @@ export class SharedStatements {
   #count = 0;
 
   of(parse: Uint8Array, settings: string): SharedStatement {
-    const text = byteText(parse, parse.indexOf(0, 5) + 1, parse.length);
+    const text = latin1Text(parse, parse.indexOf(0, 5) + 1, parse.length);
     const key = `${settings}\0${text}`;
     let statement = this.#byText.get(key);
     if (statement === undefined) {
-      if (this.#byText.size >= TEXTS_MAX) this.#byText.clear();
+      if (this.#byText.size >= STATEMENTS_MAX) this.#byText.clear();
       statement = new SharedStatement(`pgpool_${++this.#count}`, parse, settings);
       this.#byText.set(key, statement);
     }
@@ -84,17 +84,17 @@ export class SharedStatements {
 }
 
 /** Limited because PostgreSQL keeps a plan for each statement. */
-const KEPT_MAX = 200;
+const PER_CONNECTION_MAX = 200;
 
-type Kept = {
+type CacheEntry = {
   /** Undefined when the statement of this name may have changed or may not exist. */
   found: { readonly columns: Columns } | undefined;
-  underWay: number;
+  pendingParses: number;
 };
 
-export class KeptStatements {
+export class StatementCache {
   /** In the order in which they were prepared. */
-  readonly #all = new Map<SharedStatement, Kept>();
+  readonly #all = new Map<SharedStatement, CacheEntry>();
 
   get size(): number {
     return this.#all.size;
@@ -104,32 +104,32 @@ export class KeptStatements {
     return this.#all.get(statement)?.found;
   }
 
-  renew(statement: SharedStatement): SharedStatement | undefined {
-    const underWay = (this.#all.get(statement)?.underWay ?? 0) + 1;
+  reprepare(statement: SharedStatement): SharedStatement | undefined {
+    const pendingParses = (this.#all.get(statement)?.pendingParses ?? 0) + 1;
     this.#all.delete(statement);
-    this.#all.set(statement, { found: undefined, underWay });
-    if (this.#all.size <= KEPT_MAX) return undefined;
+    this.#all.set(statement, { found: undefined, pendingParses });
+    if (this.#all.size <= PER_CONNECTION_MAX) return undefined;
     const [oldest] = this.#all.keys();
     if (oldest !== undefined) this.#all.delete(oldest);
     return oldest;
   }
 
   /** Only the last Parse shows whether the statement exists. It may have been closed since. */
-  parsed(statement: SharedStatement, isKept: boolean): void {
-    const kept = this.#all.get(statement);
-    if (kept === undefined) return;
-    kept.underWay--;
-    kept.found = isKept && kept.underWay === 0 ? { columns: undefined } : undefined;
+  parsed(statement: SharedStatement, isCached: boolean): void {
+    const entry = this.#all.get(statement);
+    if (entry === undefined) return;
+    entry.pendingParses--;
+    entry.found = isCached && entry.pendingParses === 0 ? { columns: undefined } : undefined;
   }
 
   describe(statement: SharedStatement, columns: Columns): void {
-    const kept = this.#all.get(statement);
-    if (kept?.found !== undefined) kept.found = { columns };
+    const entry = this.#all.get(statement);
+    if (entry?.found !== undefined) entry.found = { columns };
   }
 
-  doubt(statement: SharedStatement): void {
-    const kept = this.#all.get(statement);
-    if (kept !== undefined) kept.found = undefined;
+  invalidate(statement: SharedStatement): void {
+    const entry = this.#all.get(statement);
+    if (entry !== undefined) entry.found = undefined;
   }
 
   clear(): void {
@@ -138,18 +138,22 @@ export class KeptStatements {
 }
 
 /** Returns the error with the client's name of the statement; undefined when the error does not name it. */
-export function inWordsOf(
+export function withClientName(
   name: string,
-  { name: ours }: SharedStatement,
+  { name: serverName }: SharedStatement,
   error: Uint8Array,
 ): Uint8Array | undefined {
   const bytes = Buffer.from(error.buffer, error.byteOffset, error.length);
-  const at = bytes.indexOf(`"${ours}"`);
+  const at = bytes.indexOf(`"${serverName}"`);
   if (at < 0) return undefined;
-  const end = at + 1 + ours.length;
-  const said = Buffer.concat([bytes.subarray(0, at + 1), encodeText(name), bytes.subarray(end)]);
-  said.writeInt32BE(said.length - 1, 1);
-  return said;
+  const end = at + 1 + serverName.length;
+  const rewritten = Buffer.concat([
+    bytes.subarray(0, at + 1),
+    encodeText(name),
+    bytes.subarray(end),
+  ]);
+  rewritten.writeInt32BE(rewritten.length - 1, 1);
+  return rewritten;
 }
 
 /** Returns the message with another name at `at`. The end of the message may not have arrived yet. */

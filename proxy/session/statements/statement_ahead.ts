@@ -1,12 +1,12 @@
 /** Peeks at the statement of a message that was received but not yet handled. */
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { endOfText, text, WHOLE_SIZE_MAX } from "../protocol/messages.ts";
+import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
 
-export type StatementText = { readonly facts: StatementFacts; readonly sql: string };
+export type StatementText = { readonly analysis: StatementAnalysis; readonly sql: string };
 
 /** The session has not checked the length yet. */
 export const endOfMessage = (bytes: Uint8Array, at: number): number =>
@@ -16,7 +16,7 @@ export const endOfMessage = (bytes: Uint8Array, at: number): number =>
  * The statement of the Query, Parse or Bind at `at`. SQL whose first two characters match `ignored`
  * is not analyzed.
  */
-export function statementAhead(
+export function peekStatement(
   router: SessionRouter,
   bytes: Uint8Array,
   at: number,
@@ -27,11 +27,11 @@ export function statementAhead(
   // Parse starts with the statement name, and Bind with the portal name.
   const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
   if (!hasName && type !== FRONTEND.Query) return undefined;
-  const from = hasName ? endOfText(bytes, at + HEADER_SIZE, end) + 1 : at + HEADER_SIZE;
-  const to = endOfText(bytes, from, end);
-  if (to < 0 || end - at > WHOLE_SIZE_MAX) return undefined;
+  const from = hasName ? cstringEnd(bytes, at + HEADER_SIZE, end) + 1 : at + HEADER_SIZE;
+  const to = cstringEnd(bytes, from, end);
+  if (to < 0 || end - at > BUFFERED_SIZE_MAX) return undefined;
   if (type === FRONTEND.Bind) return router.statements.parsed(text(bytes, from, to));
   if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
-  const sql = router.sqlIn(bytes, from, to);
-  return { sql, facts: router.facts(sql) };
+  const sql = router.decodeSql(bytes, from, to);
+  return { sql, analysis: router.analysis(sql) };
 }

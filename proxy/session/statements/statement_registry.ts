@@ -7,20 +7,20 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
-import { changesByCallsToo } from "../../../core/sql/analysis/cache_facts.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
-import { leftPrepared } from "../../../core/sql/analysis/prepared_facts.ts";
-import { snapshotPlace } from "../../../core/sql/analysis/snapshot_place.ts";
+import { changesIncludingCalls } from "../../../core/sql/analysis/cache_facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { stillPrepared } from "../../../core/sql/analysis/prepared_facts.ts";
+import { snapshotTarget } from "../../../core/sql/analysis/snapshot_place.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
-import type { KnownStatement, PreparedStatements } from "../../routing/prepared_statements.ts";
-import { type NodeLink, nowhere } from "../protocol/due_response.ts";
+import type { PreparedInfo, PreparedStatements } from "../../routing/prepared_statements.ts";
+import { type NodeLink, nullLink } from "../protocol/due_response.ts";
 import { mayUseNames } from "../protocol/effects.ts";
-import { type NodeText, OwnStatement, SqlStatement } from "./settled_statements.ts";
-import { type NamedStatement, Prepared, TrustedNames } from "./statements.ts";
+import { InternalStatement, type RewrittenPrepare, SqlStatement } from "./settled_statements.ts";
+import { type NamedStatement, OptimisticNames, Prepared } from "./statements.ts";
 
 /** Locates statements on the session's current connections. */
-export interface ParsedPlaces<S extends Prepared> {
+export interface StatementLocator<S extends Prepared> {
   /**
    * The nodes where a protocol-level statement is visible to SQL, ascending; undefined if it does
    * not exist for SQL.
@@ -31,47 +31,47 @@ export interface ParsedPlaces<S extends Prepared> {
 const none: readonly never[] = [];
 
 export class StatementRegistry<S extends Prepared = Prepared>
-  extends TrustedNames<NamedStatement<S>>
+  extends OptimisticNames<NamedStatement<S>>
   implements PreparedStatements
 {
   /** Set once the session exists. */
-  places: ParsedPlaces<S> | undefined;
+  locator: StatementLocator<S> | undefined;
   /** The number of SQL-level prepared statements. */
   #sqlCount = 0;
   /**
    * Names that may exist on a node. A client may have thousands of statements, while a pooled
    * connection has only those of the last transaction.
    */
-  #placed: Set<string> | undefined;
+  #onServers: Set<string> | undefined;
 
   override set(name: string, statement: NamedStatement<S>): void {
     this.#uncount(name);
     if (statement instanceof SqlStatement) this.#sqlCount++;
     super.set(name, statement);
-    this.#notePlaced(statement);
+    this.#trackName(statement);
   }
 
   override delete(name: string): void {
     this.#uncount(name);
-    this.#placed?.delete(name);
+    this.#onServers?.delete(name);
     super.delete(name);
   }
 
   override clearNamed(): void {
     this.#sqlCount = 0;
-    this.#placed?.clear();
+    this.#onServers?.clear();
     super.clearNamed();
   }
 
   override reopen(closed: NamedStatement<S> | undefined): void {
     super.reopen(closed);
-    if (closed !== undefined) this.#notePlaced(closed);
+    if (closed !== undefined) this.#trackName(closed);
   }
 
-  #notePlaced(statement: NamedStatement): void {
+  #trackName(statement: NamedStatement): void {
     if (statement.name === "") return;
-    this.#placed ??= new Set();
-    statement.placedNames = this.#placed.add(statement.name);
+    this.#onServers ??= new Set();
+    statement.namesOnServers = this.#onServers.add(statement.name);
   }
 
   #uncount(name: string): void {
@@ -95,7 +95,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
    * The SQL-level prepared statement of this name. A later Parse of the name is expected to fail.
    */
   bySql(name: string): SqlStatement | undefined {
-    return sqlIn(this.getNamed(name));
+    return findSqlStatement(this.getNamed(name));
   }
 
   get hasBySql(): boolean {
@@ -107,18 +107,18 @@ export class StatementRegistry<S extends Prepared = Prepared>
     return this.getNamed(name) !== undefined;
   }
 
-  isOwn(name: string): boolean {
-    return this.getNamed(name) instanceof OwnStatement;
+  isInternal(name: string): boolean {
+    return this.getNamed(name) instanceof InternalStatement;
   }
 
   /**
    * The internal statement names that a query prepares or deallocates. No server has them, so they
    * must be reserved where it runs.
    */
-  ownNamesIn({ prepares, deallocates }: StatementFacts): readonly string[] {
+  internalNamesIn({ prepares, deallocates }: StatementAnalysis): readonly string[] {
     if (prepares.length === 0 && deallocates.length === 0) return none;
     const names = new Set([...prepares.map(({ name }) => name), ...deallocates]);
-    return [...names].filter((name) => this.isOwn(name));
+    return [...names].filter((name) => this.isInternal(name));
   }
 
   /** The names of all statements but the unnamed one. */
@@ -129,14 +129,14 @@ export class StatementRegistry<S extends Prepared = Prepared>
   /**
    * The chain of statements that EXECUTE runs. A protocol-level statement can itself be an EXECUTE.
    */
-  executedBy({ statement }: StatementFacts): readonly S[] {
+  executedBy({ statement }: StatementAnalysis): readonly S[] {
     const found: S[] = [];
     let executes = statement;
     while (executes.kind === "execute") {
       const next = this.parsed(executes.name);
       if (next === undefined || found.includes(next)) break;
       found.push(next);
-      executes = next.facts.statement;
+      executes = next.analysis.statement;
     }
     return found;
   }
@@ -145,18 +145,18 @@ export class StatementRegistry<S extends Prepared = Prepared>
    * For an EXECUTE of a protocol-level SET or RESET, returns that statement's analysis; otherwise
    * `analysis`.
    */
-  settingRunBy(facts: StatementFacts): StatementFacts {
-    if (facts.statement.kind !== "execute" || facts.multiStatement) return facts;
-    const run = this.executedBy(facts).at(-1)?.facts;
-    return run?.statement.kind === "set" ? run : facts;
+  settingRunBy(analysis: StatementAnalysis): StatementAnalysis {
+    if (analysis.statement.kind !== "execute" || analysis.multiStatement) return analysis;
+    const run = this.executedBy(analysis).at(-1)?.analysis;
+    return run?.statement.kind === "set" ? run : analysis;
   }
 
-  known(name: string): KnownStatement | undefined {
+  infoOf(name: string): PreparedInfo | undefined {
     const bySql = this.bySql(name);
     if (bySql !== undefined) return bySql;
     const statement = this.parsedNamed(name);
-    const nodes = statement && this.places?.nodesOf(statement);
-    return statement && nodes && knownAs(statement, nodes);
+    const nodes = statement && this.locator?.nodesOf(statement);
+    return statement && nodes && toPreparedInfo(statement, nodes);
   }
 
   // ---------------------------------------------------------------- node tracking
@@ -177,44 +177,44 @@ export class StatementRegistry<S extends Prepared = Prepared>
     const { names } = this;
     const last =
       names.findLast((name) => this.bySql(name)) ?? names.findLast((name) => this.parsed(name));
-    return this.known(last ?? "")?.nodes ?? none;
+    return this.infoOf(last ?? "")?.nodes ?? none;
   }
 
   /**
    * Marks all statements as missing on this connection. Returns whether it may have had one under a
    * client's name.
    */
-  moveAway(link: NodeLink): boolean {
+  evictFrom(link: NodeLink): boolean {
     // A replayed PREPARE may have taken effect despite an error.
-    let hadNames = this.parsed("")?.moveAway(link) === true || this.hasBySql;
-    for (const name of this.#placed ?? none) {
+    let hadNames = this.parsed("")?.evictFrom(link) === true || this.hasBySql;
+    for (const name of this.#onServers ?? none) {
       const bySql = this.bySql(name);
       bySql?.removeNode(link.id);
-      if (this.parsed(name)?.moveAway(link) === true || bySql !== undefined) hadNames = true;
-      this.#checkPlaced(name);
+      if (this.parsed(name)?.evictFrom(link) === true || bySql !== undefined) hadNames = true;
+      this.#pruneName(name);
     }
     return hadNames;
   }
 
   /** The node does not have this shared statement any more. */
-  loseShared(link: NodeLink, shared: S["shared"], except?: S): void {
-    for (const name of ["", ...(this.#placed ?? none)]) {
+  evictShared(link: NodeLink, shared: S["shared"], except?: S): void {
+    for (const name of ["", ...(this.#onServers ?? none)]) {
       const each = this.parsed(name);
       if (each === undefined || each.shared !== shared || each === except) continue;
-      each.loseOn(link);
-      this.#checkPlaced(name);
+      each.markMissingOn(link);
+      this.#pruneName(name);
     }
   }
 
-  #checkPlaced(name: string): void {
-    const isPlaced =
-      this.parsed(name)?.isPlaced === true || this.bySql(name)?.nodes[0] !== undefined;
-    if (!isPlaced) this.#placed?.delete(name);
+  #pruneName(name: string): void {
+    const isOnAnyNode =
+      this.parsed(name)?.isOnAnyNode === true || this.bySql(name)?.nodes[0] !== undefined;
+    if (!isOnAnyNode) this.#onServers?.delete(name);
   }
 
   /** Called for a new connection to this node. Protocol-level statements refer to the old link. */
   reconnected(node: NodeId): void {
-    for (const statement of this.values()) sqlIn(statement)?.removeNode(node);
+    for (const statement of this.values()) findSqlStatement(statement)?.removeNode(node);
   }
 
   // ---------------------------------------------------------------- SQL
@@ -223,33 +223,33 @@ export class StatementRegistry<S extends Prepared = Prepared>
    * Applies the PREPAREs and DEALLOCATEs of a query that succeeded on these nodes. `rewritten` has
    * the PREPAREs that were rewritten.
    */
-  sqlDone(
-    facts: StatementFacts,
+  onSqlDone(
+    analysis: StatementAnalysis,
     nodes: readonly NodeId[],
     catalog: Pick<CatalogLookups, "columns">,
-    rewritten?: ReadonlyMap<string, NodeText>,
+    rewritten?: ReadonlyMap<string, RewrittenPrepare>,
   ): void {
-    const { statement, deallocates, multiStatement } = facts;
+    const { statement, deallocates, multiStatement } = analysis;
     // DISCARD PLANS removes plans, not statements. (Pgpool-II drops the statements too.)
     if (discardsAll(statement)) this.clearNamed();
     if (statement.kind === "deallocate" && !multiStatement) this.#deallocate(statement.name ?? "");
     for (const name of deallocates) this.#deallocate(name);
-    this.prepared(facts, leftPrepared(facts), nodes, catalog, rewritten);
+    this.prepared(analysis, stillPrepared(analysis), nodes, catalog, rewritten);
   }
 
   /** Registers `prepares` that ran on these nodes. A later error does not undo PREPARE. */
   prepared(
-    facts: StatementFacts,
-    prepares: StatementFacts["prepares"],
+    analysis: StatementAnalysis,
+    prepares: StatementAnalysis["prepares"],
     nodes: readonly NodeId[],
     catalog: Pick<CatalogLookups, "columns">,
-    rewritten?: ReadonlyMap<string, NodeText>,
+    rewritten?: ReadonlyMap<string, RewrittenPrepare>,
   ): void {
     for (const prepare of prepares) {
-      const made = new SqlStatement(prepare, facts, nodes);
-      made.filled = made.fills.map((table) => catalog.columns(table));
-      made.rewrite(rewritten?.get(prepare.sql) ?? made);
-      this.#add(made);
+      const created = new SqlStatement(prepare, analysis, nodes);
+      created.targetColumns = created.fills.map((table) => catalog.columns(table));
+      created.rewrite(rewritten?.get(prepare.sql) ?? created);
+      this.#add(created);
     }
   }
 
@@ -273,7 +273,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
     if (later === undefined) this.set(statement.name, statement);
     else {
       later.previous = statement;
-      this.#notePlaced(statement);
+      this.#trackName(statement);
     }
   }
 
@@ -292,7 +292,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
   }
 
   /** The Close of this statement was discarded. */
-  notClosed(closing: NamedStatement<S> | undefined): void {
+  undoClose(closing: NamedStatement<S> | undefined): void {
     let statement = closing;
     while (statement instanceof Prepared && !statement.exists) statement = statement.previous;
     this.reopen(statement);
@@ -302,11 +302,11 @@ export class StatementRegistry<S extends Prepared = Prepared>
    * The Parse has failed on `links`. `skipped`: it was discarded. An unnamed Parse removes the earlier
    * statement only when the server has read it.
    */
-  notParsed(statement: S, links: readonly NodeLink[], skipped: boolean): void {
-    for (const link of links) statement.forget(link);
+  undoParse(statement: S, links: readonly NodeLink[], skipped: boolean): void {
+    for (const link of links) statement.removeLink(link);
     // The shared statement may have been evicted meanwhile, although it never existed for the
     // client.
-    if (statement.state === "sent") statement.forget(nowhere);
+    if (statement.state === "sent") statement.removeLink(nullLink);
     if (statement.exists) return;
     if (!skipped && statement.name === "") statement.previous = undefined;
     this.undo(statement);
@@ -314,25 +314,28 @@ export class StatementRegistry<S extends Prepared = Prepared>
 }
 
 /** The SQL-level statement that has the name, skipping pending Parse messages. */
-function sqlIn(named: NamedStatement | undefined): SqlStatement | undefined {
+function findSqlStatement(named: NamedStatement | undefined): SqlStatement | undefined {
   let statement = named;
   while (statement instanceof Prepared) statement = statement.previous;
   return statement instanceof SqlStatement ? statement : undefined;
 }
 
 /** Adapts a protocol-level statement for routing EXECUTE and DEALLOCATE. */
-const knownAs = ({ facts, sql, added }: Prepared, nodes: readonly NodeId[]): KnownStatement => ({
+const toPreparedInfo = (
+  { analysis, sql, added }: Prepared,
+  nodes: readonly NodeId[],
+): PreparedInfo => ({
   nodes,
-  reads: facts.destination === "either",
-  readFacts: facts.destination === "either" ? facts : undefined,
-  readTables: facts.maybeTemporary,
-  calledFunctions: facts.calledFunctions,
-  changedTables: facts.changedTables,
-  fills: facts.fills,
-  inserts: facts.inserts,
-  added: added?.asked ?? none,
-  changes: changesByCallsToo(facts.cache),
-  snapshotPlace: snapshotPlace(facts),
-  setting: facts,
-  usesNames: mayUseNames(facts, sql),
+  reads: analysis.destination === "either",
+  readAnalysis: analysis.destination === "either" ? analysis : undefined,
+  readTables: analysis.maybeTemporary,
+  calledFunctions: analysis.calledFunctions,
+  changedTables: analysis.changedTables,
+  fills: analysis.fills,
+  inserts: analysis.inserts,
+  added: added?.expressions ?? none,
+  changes: changesIncludingCalls(analysis.cache),
+  snapshotPlace: snapshotTarget(analysis),
+  setting: analysis,
+  usesNames: mayUseNames(analysis, sql),
 });

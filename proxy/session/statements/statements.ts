@@ -3,20 +3,20 @@
  * prepared on the node of its Parse. For a Bind on another node it is first prepared there.
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
 import type { RowField } from "../../../core/wire/backend.ts";
-import { type NodeLink, nowhere } from "../protocol/due_response.ts";
+import { type NodeLink, nullLink } from "../protocol/due_response.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
-import { byteText } from "../protocol/messages.ts";
+import { latin1Text } from "../protocol/messages.ts";
 import type { Description } from "./columns.ts";
-import type { OwnStatement, SqlStatement } from "./settled_statements.ts";
+import type { InternalStatement, SqlStatement } from "./settled_statements.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
 export const UNKNOWN = "unknown";
 
 /** A protocol-level, SQL-level or internal prepared statement. */
-export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | OwnStatement;
+export type NamedStatement<S extends Prepared = Prepared> = S | SqlStatement | InternalStatement;
 
 /**
  * The state of a statement's latest Parse. `sent`: pending, so later segments cannot rely on it.
@@ -35,17 +35,17 @@ type BindState = Exclude<ParseState, "repeated"> | "refused";
 export class Prepared {
   readonly name: string;
   readonly sql: string;
-  readonly facts: StatementFacts;
+  readonly analysis: StatementAnalysis;
   /** The Parse message as the client sent it. */
   readonly message: Uint8Array;
   /** The Parse message without the options that standbys reject. */
-  readonly otherMessage: Uint8Array | undefined;
+  readonly standbyMessage: Uint8Array | undefined;
   readonly #on: NodeLink[] = [];
   /**
    * The registry's set of names that may exist on a node. The statement adds its name when prepared
    * on one.
    */
-  placedNames: Set<string> | undefined;
+  namesOnServers: Set<string> | undefined;
   /** Set in transaction pooling; undefined if the server uses the client's name. */
   shared: SharedStatement | undefined;
   /** Nodes that have a shared statement also under the client's name, for SQL's EXECUTE. */
@@ -65,13 +65,13 @@ export class Prepared {
    * For the query cache: the DDL generation when a server last parsed or executed the statement,
    * and when it was last sent. PostgreSQL may reject an older plan if its columns changed.
    */
-  definitions = 0;
-  sentUnder = 0;
+  ddlGeneration = 0;
+  sentDdlGeneration = 0;
   /**
    * For the query cache: the generation, at Parse time, of the settings that affect how literals
    * are parsed.
    */
-  styles = 0;
+  styleGeneration = 0;
   /**
    * The first Describe response. In transaction pooling, pgpool sends a Describe after the Parse.
    */
@@ -80,13 +80,13 @@ export class Prepared {
    * Whether the description was valid for this client when its Parse completed; other clients may
    * see different tables. Undefined until then.
    */
-  isDescriptionRight: boolean | undefined;
+  isDescriptionValid: boolean | undefined;
   /** The DDL generation at which the result columns were last verified. */
   generation = 0;
   /** The columns described to the client, if any. */
   columns: readonly RowField[] | undefined;
   /** The parameters that each Bind appends to the client's, and the number of the first. */
-  added: { readonly asked: readonly string[]; readonly first: number } | undefined;
+  added: { readonly expressions: readonly string[]; readonly first: number } | undefined;
   parsedIn: number;
   /** The segment (messages up to a Sync) in which the statement was last routed, and its nodes. */
   segment: number;
@@ -98,9 +98,9 @@ export class Prepared {
   constructor(options: {
     readonly name: string;
     readonly sql: string;
-    readonly facts: StatementFacts;
+    readonly analysis: StatementAnalysis;
     readonly message: Uint8Array;
-    readonly otherMessage?: Uint8Array | undefined;
+    readonly standbyMessage?: Uint8Array | undefined;
     readonly serial?: number;
     readonly segment?: number;
     readonly links: readonly NodeLink[];
@@ -108,9 +108,9 @@ export class Prepared {
   }) {
     this.name = options.name;
     this.sql = options.sql;
-    this.facts = options.facts;
+    this.analysis = options.analysis;
     this.message = options.message;
-    this.otherMessage = options.otherMessage;
+    this.standbyMessage = options.standbyMessage;
     this.serial = options.serial ?? 0;
     this.parsedIn = this.segment = options.segment ?? 0;
     this.links = options.links;
@@ -125,7 +125,7 @@ export class Prepared {
 
   addLink(link: NodeLink): void {
     this.#on.push(link);
-    this.placedNames?.add(this.name);
+    this.namesOnServers?.add(this.name);
   }
 
   setLinks(links: readonly NodeLink[]): void {
@@ -134,18 +134,18 @@ export class Prepared {
   }
 
   /** Whether any node has the statement, under whichever name. */
-  get isPlaced(): boolean {
-    return this.#named.length > 0 || this.#on.some(isSomewhere);
+  get isOnAnyNode(): boolean {
+    return this.#named.length > 0 || this.#on.some(isRealLink);
   }
 
   /** The same Parse was sent again, to these nodes only. Types and columns may differ this time. */
-  parsedAnew(links: readonly NodeLink[], why: RouteReason): void {
+  onReparsed(links: readonly NodeLink[], why: RouteReason): void {
     this.links = links;
     this.why = why;
     this.previous = undefined;
     this.state = "confirmed";
     this.parsedIn = this.segment = 0;
-    this.description = this.isDescriptionRight = this.columns = undefined;
+    this.description = this.isDescriptionValid = this.columns = undefined;
     const isSame = links.length === 1 && this.#on.length === 1 && this.#on[0] === links[0];
     if (!isSame) this.setLinks(links);
   }
@@ -157,7 +157,7 @@ export class Prepared {
 
   /** The number of values that a Bind must have; undefined when pgpool does not know it. */
   get parameterCount(): number | undefined {
-    const { statement, lastParameter } = this.facts;
+    const { statement, lastParameter } = this.analysis;
     if (statement.kind === "unparsable" || this.hasNoParse) return undefined;
     if (lastParameter === undefined) return undefined;
     return Math.max(
@@ -178,7 +178,7 @@ export class Prepared {
     if (this.#parameterTypes === undefined) {
       const sqlAt = this.message.indexOf(0, 5) + 1;
       const typesAt = this.message.indexOf(0, sqlAt) + 1;
-      this.#parameterTypes = byteText(this.message, typesAt, this.message.length);
+      this.#parameterTypes = latin1Text(this.message, typesAt, this.message.length);
     }
     return this.#parameterTypes;
   }
@@ -188,7 +188,7 @@ export class Prepared {
   get isBare(): boolean {
     if (this.parameterCount !== 0) return false;
     return this.columns === undefined
-      ? !mayReturnRows(this.facts, this.sql)
+      ? !mayReturnRows(this.analysis, this.sql)
       : this.columns.length === 0;
   }
 
@@ -211,12 +211,12 @@ export class Prepared {
     return links.every((link) => this.#on.includes(link));
   }
 
-  nameOn(link: NodeLink): void {
+  addAlias(link: NodeLink): void {
     this.#named.push(link);
-    this.placedNames?.add(this.name);
+    this.namesOnServers?.add(this.name);
   }
 
-  get nameThere(): string {
+  get serverName(): string {
     return this.shared?.name ?? this.name;
   }
 
@@ -224,38 +224,38 @@ export class Prepared {
    * Marks the statement as missing on the node, so the next Bind re-prepares it. Returns whether
    * the node had it under a client's name.
    */
-  moveAway(link: NodeLink): boolean {
-    const wasThere = this.loseOn(link);
+  evictFrom(link: NodeLink): boolean {
+    const wasThere = this.markMissingOn(link);
     if (this.shared === undefined) return wasThere && this.name !== "";
-    return this.unnameOn(link);
+    return this.removeAlias(link);
   }
 
   /**
    * Makes the statement unavailable to Bind on this node, though SQL may still find it. Returns
    * whether it was available.
    */
-  loseOn(link: NodeLink): boolean {
+  markMissingOn(link: NodeLink): boolean {
     const index = this.#on.indexOf(link);
     if (index < 0) return false;
-    if (this.#on.includes(nowhere)) this.#on.splice(index, 1);
-    else this.#on[index] = nowhere;
+    if (this.#on.includes(nullLink)) this.#on.splice(index, 1);
+    else this.#on[index] = nullLink;
     return true;
   }
 
   /** Returns whether the node had the shared statement under the client's name. */
-  unnameOn(link: NodeLink): boolean {
+  removeAlias(link: NodeLink): boolean {
     const namedAt = this.#named.indexOf(link);
     if (namedAt >= 0) this.#named.splice(namedAt, 1);
     return namedAt >= 0;
   }
 
-  forget(link: NodeLink): void {
+  removeLink(link: NodeLink): void {
     const index = this.#on.indexOf(link);
     if (index >= 0) this.#on.splice(index, 1);
   }
 }
 
-const isSomewhere = (link: NodeLink): boolean => link !== nowhere;
+const isRealLink = (link: NodeLink): boolean => link !== nullLink;
 
 export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
   readonly name: string;
@@ -279,7 +279,7 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   }
 
   /** Whether the Bind response is complete. */
-  get isAnswered(): boolean {
+  get isComplete(): boolean {
     return this.state === "confirmed" || this.state === "discarded";
   }
 }
@@ -333,7 +333,7 @@ export class Names<T> {
 }
 
 /** A statement or portal created by an extended protocol message. */
-interface Trusted<T> {
+interface OptimisticEntry<T> {
   readonly name: string;
   previous: T | undefined;
   state: ParseState | BindState;
@@ -343,21 +343,21 @@ interface Trusted<T> {
  * A name map that is updated without waiting for responses. After an error, a message may be
  * discarded when later ones with the same name were already sent.
  */
-export class TrustedNames<T extends Trusted<T>> extends Names<T> {
-  make(made: T): void {
-    made.previous = this.get(made.name);
-    this.set(made.name, made);
+export class OptimisticNames<T extends OptimisticEntry<T>> extends Names<T> {
+  create(created: T): void {
+    created.previous = this.get(created.name);
+    this.set(created.name, created);
   }
 
   /**
    * The message was discarded. Earlier ones with the same name may have been discarded too, and are
    * skipped.
    */
-  undo(made: T): void {
-    made.state = "discarded";
-    const { name } = made;
-    if (this.get(name) !== made) return;
-    let before = made.previous;
+  undo(created: T): void {
+    created.state = "discarded";
+    const { name } = created;
+    if (this.get(name) !== created) return;
+    let before = created.previous;
     while (before?.state === "discarded") before = before.previous;
     if (before === undefined) this.delete(name);
     else this.set(name, before);
@@ -365,21 +365,21 @@ export class TrustedNames<T extends Trusted<T>> extends Names<T> {
 
   /** The Close was discarded, so the entry still exists. */
   reopen(closed: T | undefined): void {
-    let made = closed;
-    while (made?.state === "discarded") made = made.previous;
-    if (made === undefined) return;
-    let later = this.get(made.name);
+    let created = closed;
+    while (created?.state === "discarded") created = created.previous;
+    if (created === undefined) return;
+    let later = this.get(created.name);
     while (later?.previous !== undefined) later = later.previous;
-    if (later === undefined) this.set(made.name, made);
-    else later.previous = made;
+    if (later === undefined) this.set(created.name, created);
+    else later.previous = created;
   }
 }
 
-export class PortalNames<S extends Prepared, L extends NodeLink> extends TrustedNames<
+export class PortalNames<S extends Prepared, L extends NodeLink> extends OptimisticNames<
   Portal<S, L>
 > {
   /** The statement of this portal may close the other ones. */
-  doubtOthers(running: Portal<S, L>): void {
+  markOthersMaybeClosed(running: Portal<S, L>): void {
     for (const portal of this.values()) {
       if (portal !== running && portal.isOpen === "yes") portal.isOpen = "maybe";
     }
@@ -397,8 +397,8 @@ export class PortalNames<S extends Prepared, L extends NodeLink> extends Trusted
   closed(name: string): void {
     let later = this.get(name);
     if (later === undefined) return;
-    if (later.isAnswered) this.delete(name);
-    while (later.previous?.isAnswered === false) later = later.previous;
+    if (later.isComplete) this.delete(name);
+    while (later.previous?.isComplete === false) later = later.previous;
     later.previous = undefined;
   }
 }

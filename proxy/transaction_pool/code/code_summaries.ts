@@ -3,7 +3,7 @@
  * only supplement the quick check of `ImplicitCode`.
  */
 import type { Log } from "../../../core/base/ports.ts";
-import type { KnownFunctions } from "./known_functions.ts";
+import type { FunctionCache } from "./known_functions.ts";
 
 export class CodeSummaries {
   readonly #log: Pick<Log, "write">;
@@ -20,17 +20,17 @@ export class CodeSummaries {
   }
 
   /** A standby may lag, so only the primary can clear a flag. */
-  learn(known: KnownFunctions, isPrimary: boolean): void {
-    const { isInReads, wronglyImmutable, state } = known;
+  update(cache: FunctionCache, isPrimary: boolean): void {
+    const { isInReads, wronglyImmutable, state } = cache;
     if (state === "unread") this.#warnUnread();
     if (state !== "read") return;
-    const isFinal = isPrimary && known.isBelieved;
+    const isFinal = isPrimary && cache.isValid;
     if (isInReads || isFinal) this.isInReads = isInReads;
-    if (wronglyImmutable !== undefined) this.#noteImmutable(wronglyImmutable);
+    if (wronglyImmutable !== undefined) this.#warnImmutable(wronglyImmutable);
     else if (isFinal) this.hasSettingsInPlans = false;
   }
 
-  #noteImmutable(name: string): void {
+  #warnImmutable(name: string): void {
     if (this.hasSettingsInPlans) return;
     this.hasSettingsInPlans = true;
     const which = `function "${name}" in database "${this.#database}"`;

@@ -2,14 +2,14 @@
 import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";
 import { asciiName } from "./function_effects.ts";
-import { namesIn, namesInFunctionsSql } from "./function_settings.ts";
+import { namesInFunctionsSql, parseNames } from "./function_settings.ts";
 import { writeCatalogs } from "./setting_calls.ts";
 import {
-  isLasting,
-  isLastingRule,
-  isOf,
+  isInCatalogs,
+  isPermanent,
+  isPermanentRule,
+  isUserFunction,
   isUserOid,
-  isUsersFunction,
   sourceWithoutComments,
 } from "./source_patterns.ts";
 import {
@@ -24,8 +24,8 @@ const versionOf = (rows: string): string =>
 
 /** An SQL expression whose value changes with each function, view and rule that is not temporary, and with each use of a function. */
 export const codeVersionSql = `pg_catalog.concat(${[
-  versionOf(`pg_proc WHERE ${isUserOid("oid")} AND ${isLasting("pronamespace")}`),
-  versionOf(`pg_rewrite WHERE ${isLastingRule}`),
+  versionOf(`pg_proc WHERE ${isUserOid("oid")} AND ${isPermanent("pronamespace")}`),
+  versionOf(`pg_rewrite WHERE ${isPermanentRule}`),
   versionOf(
     `pg_depend WHERE refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUserOid("refobjid")}`,
   ),
@@ -44,7 +44,7 @@ export type CodeSummary = {
   /** Whether a view or rule directly calls a built-in function that may change session state. */
   readonly isInViews: boolean;
   /** Whether the change by a view may outlast its transaction. */
-  readonly lastsInViews: boolean;
+  readonly persistsInViews: boolean;
   /** The functions of views, rules, policies, defaults and constraints, including those of extensions, and the trigger functions that `ofTriggers` leaves out. */
   readonly ofRelations: readonly string[];
   /** The name of an IMMUTABLE function that reads a setting such as `app.tenant`. */
@@ -56,16 +56,16 @@ const calledBy = (
   condition = "function.oid >= 16384",
 ): string => `ARRAY(
   SELECT DISTINCT ${asciiName} FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc AS function ON function.oid = refobjid
-  WHERE ${isOf(catalogs)} AND refclassid = ${catalogOid("pg_proc")} AND ${condition})`;
+  WHERE ${isInCatalogs(catalogs)} AND refclassid = ${catalogOid("pg_proc")} AND ${condition})`;
 
 /** Whether a row of pg_depend is that of an extension's trigger function on a table of an extension. */
-const isExtensionsTrigger = `CASE WHEN objid IN (SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid = ANY (ARRAY(
+const isExtensionTrigger = `CASE WHEN objid IN (SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid = ANY (ARRAY(
     SELECT objid FROM pg_catalog.pg_depend WHERE refclassid = ${catalogOid("pg_extension")} AND classid = ${catalogOid("pg_class")} AND deptype = 'e')))
-  THEN NOT (${isUsersFunction}) ELSE false END`;
+  THEN NOT (${isUserFunction}) ELSE false END`;
 
 const callers = ["rewrite", "policy", "attrdef", "constraint", "type", "operator", "cast", "proc"];
 
-const readsOwnSetting = String.raw`current_setting"?\s*\(\s*e?'+[^']*\.`;
+const readsCustomSetting = String.raw`current_setting"?\s*\(\s*e?'+[^']*\.`;
 
 /** pg_get_functiondef() would wait for the locks on the tables of a body. */
 const wronglyImmutable = `(SELECT ${asciiName} FROM (
@@ -74,34 +74,37 @@ const wronglyImmutable = `(SELECT ${asciiName} FROM (
         WHERE classid = function.tableoid AND objid = function.oid AND refclassid = ${catalogOid("pg_class")})
       THEN pg_catalog.pg_get_functiondef(oid) END AS prosrc
     FROM pg_catalog.pg_proc AS function
-    WHERE provolatile = 'i' AND ${isLasting("pronamespace")} AND ${isUsersFunction} OFFSET 0) AS sources
-  WHERE ${sourceWithoutComments} ~* ${literal(readsOwnSetting)} ORDER BY proname LIMIT 1)`;
+    WHERE provolatile = 'i' AND ${isPermanent("pronamespace")} AND ${isUserFunction} OFFSET 0) AS sources
+  WHERE ${sourceWithoutComments} ~* ${literal(readsCustomSetting)} ORDER BY proname LIMIT 1)`;
 
 /** Returns one row: the names of the settings, and the rest as JSON. */
 export const codeSummarySql = `SELECT ${namesInFunctionsSql}, pg_catalog.json_strip_nulls(pg_catalog.json_build_object(
   'ofTriggers', CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE NOT tgisinternal)
     OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE oid >= 16384 AND rulename <> '_RETURN')
-    THEN ${calledBy(["pg_trigger"], `function.oid >= 16384 AND NOT ${isExtensionsTrigger}`)} END,
+    THEN ${calledBy(["pg_trigger"], `function.oid >= 16384 AND NOT ${isExtensionTrigger}`)} END,
   'unnamed', ${calledBy(
     callers.map((name) => `pg_${name}`),
-    isUsersFunction,
+    isUserFunction,
   )},
   'trees', ${changingTreesSql},
   'calls', ${callsInBodiesSql},
-  'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs], `function.oid >= 16384 AND (NOT ${isOf(["pg_trigger"])} OR ${isExtensionsTrigger})`)},
+  'ofRelations', ${calledBy(["pg_policy", ...writeCatalogs], `function.oid >= 16384 AND (NOT ${isInCatalogs(["pg_trigger"])} OR ${isExtensionTrigger})`)},
   'wronglyImmutable', ${wronglyImmutable}))`;
 
-type Told = Omit<CodeSummary, "settings" | "isInViews" | "lastsInViews"> & {
+type SummaryJson = Omit<CodeSummary, "settings" | "isInViews" | "persistsInViews"> & {
   readonly trees: readonly string[];
   readonly calls: readonly string[];
 };
 
-export function codeSummaryIn([settings, json = ""]: readonly (string | undefined)[]): CodeSummary {
-  const { trees, calls, ...told } = JSON.parse(json) as Told;
+export function parseCodeSummary([settings, json = ""]: readonly (
+  | string
+  | undefined
+)[]): CodeSummary {
+  const { trees, calls, ...rest } = JSON.parse(json) as SummaryJson;
   return {
-    ...told,
-    settings: namesIn(settings, namesInTrees([...calls, ...trees.filter(outlastsTransaction)])),
+    ...rest,
+    settings: parseNames(settings, namesInTrees([...calls, ...trees.filter(outlastsTransaction)])),
     isInViews: trees.length > 0,
-    lastsInViews: trees.some(outlastsTransaction),
+    persistsInViews: trees.some(outlastsTransaction),
   };
 }

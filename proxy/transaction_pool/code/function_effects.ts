@@ -2,10 +2,10 @@
  * Determines whether functions may change session state. Follows calls in SQL and PL/pgSQL source
  * by name, in any schema. Other languages and volatile C functions are assumed stateful.
  */
-import { lastingFunctions, writingFunctions } from "../../../core/sql/analysis/own_functions.ts";
+import { pinningFunctions, writingFunctions } from "../../../core/sql/analysis/own_functions.ts";
 import { literal } from "../session_settings.ts";
 import {
-  isUsersFunction,
+  isUserFunction,
   settingPattern,
   sourceWithoutComments,
   statementStart,
@@ -34,7 +34,7 @@ const parserSettings = [
  * SET LOCAL of a parser setting counts too, since it persists in statements that the transaction
  * prepares.
  */
-const leaving = [
+const statefulPattern = [
   settingPattern,
   String.raw`(\mset\s+local\s+"?|set_config\s*\(\s*(e?'|\$\w*\$))(${parserSettings})\M`,
   String.raw`"set_config"|\mexecute\M|pg_temp|pg_settings|with\s+hold|\mdo\s+(language|\$|')`,
@@ -43,14 +43,14 @@ const leaving = [
 ].join("|");
 
 /** These can make `sourceWithoutComments` mistake code for a comment, or a comment for a string. */
-const misread = String.raw`\\'|\$\w*\$|/\*(?:[^*]|\*+[^*/])*/\*`;
+const ambiguousSyntax = String.raw`\\'|\$\w*\$|/\*(?:[^*]|\*+[^*/])*/\*`;
 
 /** The group is the name. */
-const plainCall = String.raw`((?:[\w$]|[^\x01-\x7f])+)\s*\(`;
+const unquotedCall = String.raw`((?:[\w$]|[^\x01-\x7f])+)\s*\(`;
 const quotedCall = String.raw`"([^"]+)"\s*\(`;
 
 /** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
-const computing = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
+const statelessCFunctions = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
 
 /** An SQL expression: `proname`, or '' if it would need encoding conversion. */
 export const asciiName = "CASE WHEN proname ~ '^[ -~]+$' THEN proname::pg_catalog.text ELSE '' END";
@@ -60,7 +60,7 @@ export const array = (names: readonly string[]): string =>
 
 /** A query: each `name` that `code` seems to call. */
 export const calledNamesSql = `
-  SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(plainCall)}, 'g') AS found
+  SELECT pg_catalog.lower(found[1] COLLATE pg_catalog."C") AS name FROM pg_catalog.regexp_matches(code, ${literal(unquotedCall)}, 'g') AS found
   UNION SELECT found[1] FROM pg_catalog.regexp_matches(code, ${literal(quotedCall)}, 'g') AS found`;
 
 /** An item for FROM: the `code` of the row `function` of pg_proc. It is null unless it is a user's SQL or PL/pgSQL. */
@@ -75,35 +75,35 @@ export const codeOfFunction = `LATERAL (
  * Returns a row for each function with one of these names: the name, the effect of its own code, and the names of the
  * functions that it calls, as JSON. An extension's IMMUTABLE function counts as calling none, as it does for routing.
  */
-const describedSql = (names: readonly string[]): string => `
+const functionInfoSql = (names: readonly string[]): string => `
   SELECT proname, CASE
-    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...lastingFunctions])}) THEN 'leaves' END
-    WHEN code ~* ${literal(leaving)} THEN 'leaves'
-    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(misread)} THEN 'leaves'
+    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...pinningFunctions])}) THEN 'leaves' END
+    WHEN code ~* ${literal(statefulPattern)} THEN 'leaves'
+    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(ambiguousSyntax)} THEN 'leaves'
     WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END
     WHEN prosrc = 'aggregate_dummy' THEN 'reads'
     WHEN prolang NOT IN (12, 13) THEN 'leaves'
-    WHEN provolatile = 'v' AND proname !~ ${literal(computing)}
+    WHEN provolatile = 'v' AND proname !~ ${literal(statelessCFunctions)}
       AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
     (SELECT pg_catalog.json_agg(${asciiName}) FROM (${calledNamesSql}) AS names,
       LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called
-      WHERE provolatile <> 'i' OR ${isUsersFunction})
+      WHERE provolatile <> 'i' OR ${isUserFunction})
   FROM pg_catalog.pg_proc AS function, ${codeOfFunction}
   WHERE proname = ANY (${array(names)})`;
 
 type Rows = readonly (readonly (string | undefined)[])[];
 /** Covers all overloads of a name. */
-type Described = { effect: FunctionEffect; readonly calls: Set<string> };
+type FunctionInfo = { effect: FunctionEffect; readonly calls: Set<string> };
 
 /** Resolves to undefined if `query` does, which signals failure. */
 export async function readEffects(
   names: readonly string[],
   query: (sql: string) => Promise<Rows | undefined>,
 ): Promise<ReadonlyMap<string, FunctionEffect> | undefined> {
-  const described = new Map<string, Described>();
+  const described = new Map<string, FunctionInfo>();
   const seen = new Set(names);
   for (let next = names; next.length > 0; ) {
-    const rows = await query(describedSql(next));
+    const rows = await query(functionInfoSql(next));
     if (rows === undefined) return undefined;
     const count = seen.size;
     for (const [name = "", word, calls = "[]"] of rows) {
@@ -121,7 +121,10 @@ export async function readEffects(
 }
 
 /** An unknown name counts as stateful, since the function may be created at any time. */
-function effectWithCalls(name: string, described: ReadonlyMap<string, Described>): FunctionEffect {
+function effectWithCalls(
+  name: string,
+  described: ReadonlyMap<string, FunctionInfo>,
+): FunctionEffect {
   let worst: FunctionEffect = "nothing";
   const reached = new Set([name]);
   for (const each of reached) {

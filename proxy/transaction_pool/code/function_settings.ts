@@ -5,12 +5,12 @@
 import { settingName } from "../../../core/sql/analysis/tree_findings.ts";
 import { EQUALS } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";
-import { isUsersFunction } from "./source_patterns.ts";
+import { isUserFunction } from "./source_patterns.ts";
 
 const NAMES_MAX = 200;
 
 const part = "[a-z_][a-z0-9_$]*";
-const ownName = new RegExp(String.raw`^${part}(?:\.${part})+$`);
+const customName = new RegExp(String.raw`^${part}(?:\.${part})+$`);
 /** Quotes are doubled inside a string literal. Captures the name, whose parts may be quoted. */
 const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)?)("?${part}(?:"?\."?${part})+)`;
 
@@ -18,13 +18,16 @@ const assignment = String.raw`(?:\mset_config\s*\(\s*E?'+|\mset\s+(?:session\s+)
 export const namesInFunctionsSql = `(SELECT pg_catalog.string_agg(name, ' ') FROM (
   SELECT DISTINCT found[1] AS name
   FROM pg_catalog.pg_proc AS function, pg_catalog.regexp_matches(prosrc, ${literal(assignment)}, 'gi') AS found
-  WHERE ${isUsersFunction} ORDER BY name LIMIT ${NAMES_MAX}) AS names)`;
+  WHERE ${isUserFunction} ORDER BY name LIMIT ${NAMES_MAX}) AS names)`;
 
 /** Parses the result of `namesInFunctionsSql` and adds the custom names from `inTrees`. */
-export function namesIn(column: string | undefined, inTrees: readonly string[]): readonly string[] {
+export function parseNames(
+  column: string | undefined,
+  inTrees: readonly string[],
+): readonly string[] {
   const inSource = (column ?? "").replaceAll('"', "").split(" ");
   const names = new Set([...inSource, ...inTrees].map(settingName));
-  return [...names].filter((name) => ownName.test(name)).slice(0, NAMES_MAX);
+  return [...names].filter((name) => customName.test(name)).slice(0, NAMES_MAX);
 }
 
 /**

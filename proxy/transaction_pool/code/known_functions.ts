@@ -8,11 +8,11 @@ import { type FunctionEffect, worseOf } from "./function_effects.ts";
 import { noSetters, type Setters } from "./setting_calls.ts";
 
 /** The version is polled because functions can be replaced directly on the server. */
-const RENEWED_AFTER_MS = 10_000;
+const REFRESH_INTERVAL_MS = 10_000;
 /** Until a refresh succeeds, one call per interval triggers it. */
-const RETRIED_AFTER_MS = 1000;
+const RETRY_INTERVAL_MS = 1000;
 /** Without a refresh, all calls count as stateful after this time. */
-const BELIEVED_MS = 60_000;
+const TTL_MS = 60_000;
 const EFFECTS_MAX = 10_000;
 
 /** Catalog lookups. Each resolves to undefined on failure. */
@@ -22,26 +22,26 @@ export interface FunctionReader {
   settersAmong(names: readonly string[]): Promise<Setters | undefined>;
 }
 
-export class KnownFunctions {
+export class FunctionCache {
   readonly #clock: () => number;
   /** Custom settings that the functions may set. */
   settings: readonly string[] = [];
   /** Whether views, defaults, operators and the like may change session state. */
-  mayUnnamedLeave = true;
+  implicitCallsChangeState = true;
   /** The same for the triggers, rules, defaults and constraints that a write reaches. */
-  mayWritesLeave = true;
+  writesChangeState = true;
   /** Whether views or policies probably change session state. Does not expire. */
   isInReads = false;
   wronglyImmutable: CodeSummary["wronglyImmutable"];
   #effects = new Map<string, FunctionEffect>();
   /** Cache misses to load. */
-  readonly #wanted = new Set<string>();
+  readonly #missing = new Set<string>();
   /** The value of `codeVersionSql` for which the summary was read, or is being read. */
   #version: string | undefined;
   #reading: Promise<void> | undefined;
-  #askAt = Number.NEGATIVE_INFINITY;
-  #renewAt = Number.NEGATIVE_INFINITY;
-  #until = Number.NEGATIVE_INFINITY;
+  #checkAt = Number.NEGATIVE_INFINITY;
+  #refreshAt = Number.NEGATIVE_INFINITY;
+  #validUntil = Number.NEGATIVE_INFINITY;
   /** Incremented on invalidation. */
   generation = 0;
 
@@ -51,7 +51,7 @@ export class KnownFunctions {
 
   /** Whether the next inspection must include the version. */
   get needsVersion(): boolean {
-    return this.#clock() >= this.#askAt;
+    return this.#clock() >= this.#checkAt;
   }
 
   /** `unread`: no version yet, or loading failed. */
@@ -60,33 +60,33 @@ export class KnownFunctions {
     return this.#reading === undefined ? "read" : "reading";
   }
 
-  get isBelieved(): boolean {
-    return this.#clock() < this.#until;
+  get isValid(): boolean {
+    return this.#clock() < this.#validUntil;
   }
 
-  doubt(): void {
+  invalidate(): void {
     this.generation++;
-    this.#askAt = this.#until = Number.NEGATIVE_INFINITY;
+    this.#checkAt = this.#validUntil = Number.NEGATIVE_INFINITY;
   }
 
   /** The worst effect of these functions. The next `loadEffects` loads unknown ones. */
   effectOf(names: readonly string[]): FunctionEffect {
-    let worst: FunctionEffect = this.isBelieved ? "nothing" : "leaves";
+    let worst: FunctionEffect = this.isValid ? "nothing" : "leaves";
     for (const name of names) {
       const effect = this.#effects.get(name);
       // Other names would have to be converted from the client's encoding.
-      if (effect === undefined && /^[ -~]+$/.test(name) && this.#wanted.size < EFFECTS_MAX)
-        this.#wanted.add(name);
+      if (effect === undefined && /^[ -~]+$/.test(name) && this.#missing.size < EFFECTS_MAX)
+        this.#missing.add(name);
       worst = worseOf(worst, effect ?? "leaves");
     }
     return worst;
   }
 
   /** Whether the caller must trigger an inspection to refresh the version. */
-  takeRenewal(): boolean {
+  claimRefresh(): boolean {
     const now = this.#clock();
-    if (now < this.#renewAt) return false;
-    this.#renewAt = now + RETRIED_AFTER_MS;
+    if (now < this.#refreshAt) return false;
+    this.#refreshAt = now + RETRY_INTERVAL_MS;
     return true;
   }
 
@@ -94,7 +94,7 @@ export class KnownFunctions {
    * Records the `version` from a query started at `generation`; undefined if the user lacks the
    * privilege. Resolves when its summary is loaded. Concurrent callers share one load.
    */
-  async learnVersion(
+  async updateVersion(
     version: string | undefined,
     generation: number,
     reader: FunctionReader,
@@ -102,22 +102,22 @@ export class KnownFunctions {
     if (version !== undefined && version !== this.#version) {
       this.#version = version;
       this.#effects = new Map();
-      this.mayUnnamedLeave = this.mayWritesLeave = true;
+      this.implicitCallsChangeState = this.writesChangeState = true;
       this.#reading = this.#read(version, reader);
     }
     await this.#reading;
     if (generation !== this.generation) return;
     const now = this.#clock();
-    const isTold = version !== undefined && this.#version !== undefined;
-    this.#askAt = this.#renewAt = now + (isTold ? RENEWED_AFTER_MS : BELIEVED_MS);
-    if (isTold) this.#until = now + BELIEVED_MS;
+    const hasVersion = version !== undefined && this.#version !== undefined;
+    this.#checkAt = this.#refreshAt = now + (hasVersion ? REFRESH_INTERVAL_MS : TTL_MS);
+    if (hasVersion) this.#validUntil = now + TTL_MS;
   }
 
   async #read(version: string, reader: FunctionReader): Promise<void> {
     const summary = await reader.summary();
     const effects = summary && (await reader.effectsOf(functionsOf(summary)));
-    const leaves = (name: string) => effects?.get(name) === "leaves";
-    const suspects = summary?.ofRelations.filter(leaves) ?? [];
+    const changesState = (name: string) => effects?.get(name) === "leaves";
+    const suspects = summary?.ofRelations.filter(changesState) ?? [];
     const setters = suspects.length === 0 ? noSetters : await reader.settersAmong(suspects);
     if (this.#version !== version) return;
     this.#reading = undefined;
@@ -127,22 +127,22 @@ export class KnownFunctions {
       return;
     }
     const { isInViews, ofTriggers, unnamed } = summary;
-    this.mayUnnamedLeave = isInViews || unnamed.some(leaves);
+    this.implicitCallsChangeState = isInViews || unnamed.some(changesState);
     const byTriggers =
-      ofTriggers !== undefined && (this.mayUnnamedLeave || ofTriggers.some(leaves));
-    this.mayWritesLeave = byTriggers || setters.inWrites;
-    this.isInReads = summary.lastsInViews || setters.inReads;
+      ofTriggers !== undefined && (this.implicitCallsChangeState || ofTriggers.some(changesState));
+    this.writesChangeState = byTriggers || setters.inWrites;
+    this.isInReads = summary.persistsInViews || setters.inReads;
     this.wronglyImmutable = summary.wronglyImmutable;
   }
 
   /** Reads the effects of the functions that were called. */
-  async learnEffects(reader: FunctionReader): Promise<void> {
-    if (this.#wanted.size === 0 || !this.isBelieved) return;
+  async loadEffects(reader: FunctionReader): Promise<void> {
+    if (this.#missing.size === 0 || !this.isValid) return;
     if (this.#effects.size >= EFFECTS_MAX) this.#effects = new Map();
     // A new version replaces the map, which discards this stale result.
     const effects = this.#effects;
-    const names = [...this.#wanted];
-    this.#wanted.clear();
+    const names = [...this.#missing];
+    this.#missing.clear();
     for (const name of names) effects.set(name, "leaves");
     const read = await reader.effectsOf(names);
     if (read === undefined) this.#version = undefined; // forces a full reload

@@ -6,7 +6,12 @@
 import { catalogOid } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";
 import { array, asciiName, calledNamesSql, codeOfFunction } from "./function_effects.ts";
-import { isOf, isViewRule, settingPattern, sourceWithoutComments } from "./source_patterns.ts";
+import {
+  isInCatalogs,
+  isViewRule,
+  settingPattern,
+  sourceWithoutComments,
+} from "./source_patterns.ts";
 
 const usedBy = (dependents: string): string => `SELECT refobjid FROM pg_catalog.pg_depend
   WHERE refclassid = ${catalogOid("pg_proc")} AND refobjid >= 16384 AND (${dependents})`;
@@ -32,16 +37,16 @@ export type Setters = { readonly inReads: boolean; readonly inWrites: boolean };
 export const noSetters: Setters = { inReads: false, inWrites: false };
 
 export const writeCatalogs = ["pg_rewrite", "pg_attrdef", "pg_constraint", "pg_type", "pg_trigger"];
-const isRead = `${isOf(["pg_policy"])} OR ${isOf(["pg_rewrite"])}
+const isRead = `${isInCatalogs(["pg_policy"])} OR ${isInCatalogs(["pg_rewrite"])}
   AND (SELECT ${isViewRule} FROM pg_catalog.pg_rewrite WHERE oid = objid)`;
 
 /** Returns one row. Reading source is slow, so the search begins only at functions with these names. */
 export const settersSql = (names: readonly string[]): string => `
   WITH suspects AS (SELECT oid FROM pg_catalog.pg_proc
     WHERE oid >= 16384 AND (${asciiName})::pg_catalog.name IN (SELECT pg_catalog.unnest(${array(names)})))
-  SELECT ${reachesSetter(isRead)}, ${reachesSetter(`${isOf(writeCatalogs)} AND NOT (${isRead})`)}`;
+  SELECT ${reachesSetter(isRead)}, ${reachesSetter(`${isInCatalogs(writeCatalogs)} AND NOT (${isRead})`)}`;
 
-export const settersIn = ([reads, writes]: readonly (string | undefined)[]): Setters => ({
+export const parseSetters = ([reads, writes]: readonly (string | undefined)[]): Setters => ({
   inReads: reads === "t",
   inWrites: writes === "t",
 });

@@ -8,18 +8,18 @@ import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
 export const isUserOid = (oid: string): string => `${oid} OPERATOR(pg_catalog.>=) '16384'`;
 
 /** Whether the row `function` of pg_proc belongs neither to PostgreSQL nor to an extension. */
-export const isUsersFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
+export const isUserFunction = `function.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
   WHERE classid = function.tableoid AND objid = function.oid AND deptype = 'e')`;
 
-export const isLasting = (schema: string): string =>
+export const isPermanent = (schema: string): string =>
   `NOT ${schema} ${EQUALS} ANY (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname OPERATOR(pg_catalog.~) '^pg_temp_')`;
 
 /** Whether a pg_rewrite row is user-defined and permanent, and whether it is a SELECT rule. */
-export const isLastingRule = `${isUserOid("oid")} AND (SELECT ${isLasting("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
+export const isPermanentRule = `${isUserOid("oid")} AND (SELECT ${isPermanent("relnamespace")} FROM pg_catalog.pg_class WHERE oid ${EQUALS} ev_class)`;
 export const isViewRule = "ev_type = '1'";
 
 /** Whether the dependent object in a row of pg_depend is in one of these catalogs. */
-export const isOf = (catalogs: readonly string[]): string =>
+export const isInCatalogs = (catalogs: readonly string[]): string =>
   `classid ${EQUALS} ANY (ARRAY[${catalogs.map(catalogOid).join(", ")}])`;
 
 /** An SQL expression: `prosrc` without its comments. The first group is a string, which stays. */

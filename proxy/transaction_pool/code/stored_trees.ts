@@ -3,13 +3,13 @@
  * built-in functions, but their OIDs are stable across versions.
  */
 import { literal } from "../session_settings.ts";
-import { isLastingRule, isUsersFunction, isViewRule } from "./source_patterns.ts";
+import { isPermanentRule, isUserFunction, isViewRule } from "./source_patterns.ts";
 
 const SET_CONFIG = ":funcid 2078 ";
 const SETSEED = ":funcid 1599 ";
 /** The OIDs from 2880 to 2889 are those of the session's advisory locks. 2884 and 2885 release one. */
 const ADVISORY = ":funcid 288";
-const lastingCall = `${SETSEED}|${ADVISORY}[0-36-9] `;
+const sessionLevelCall = `${SETSEED}|${ADVISORY}[0-36-9] `;
 
 /** This search is much quicker than a regular expression. */
 const mayCall = [SET_CONFIG, SETSEED, ADVISORY]
@@ -22,12 +22,12 @@ const mayCall = [SET_CONFIG, SETSEED, ADVISORY]
  */
 export const changingTreesSql = `ARRAY(
   SELECT CASE WHEN ${isViewRule} THEN pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g') ELSE '' END FROM (
-    SELECT ev_type, pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE ${isLastingRule} OFFSET 0) AS trees
-  WHERE CASE WHEN ${mayCall} THEN tree ~ '${SET_CONFIG}|${lastingCall}' END)`;
+    SELECT ev_type, pg_catalog.concat(ev_action) AS tree FROM pg_catalog.pg_rewrite WHERE ${isPermanentRule} OFFSET 0) AS trees
+  WHERE CASE WHEN ${mayCall} THEN tree ~ '${SET_CONFIG}|${sessionLevelCall}' END)`;
 
 /** Whether a call in the tree has an effect beyond its transaction. */
 export function outlastsTransaction(tree: string): boolean {
-  if (new RegExp(lastingCall).test(tree)) return true;
+  if (new RegExp(sessionLevelCall).test(tree)) return true;
   for (const { index } of tree.matchAll(new RegExp(SET_CONFIG, "g")))
     if (!constantTrue.test(lastArgument(tree.slice(index)))) return true;
   return false;
@@ -42,7 +42,7 @@ const namedCall = String.raw`${SET_CONFIG}[^{]*\{CONST [^}]*:constvalue \d+ \[(?
  */
 export const callsInBodiesSql = `ARRAY(SELECT DISTINCT found[1] FROM (
     SELECT pg_catalog.concat(function) AS tree FROM pg_catalog.pg_proc AS function
-    WHERE prosrc = '' AND ${isUsersFunction} OFFSET 0) AS trees,
+    WHERE prosrc = '' AND ${isUserFunction} OFFSET 0) AS trees,
   pg_catalog.regexp_matches(tree, ${literal(`(${namedCall})`)}, 'g') AS found)`;
 
 /** The names that these trees, or parts of trees, give to set_config() as constants. */

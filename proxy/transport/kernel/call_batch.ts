@@ -7,13 +7,13 @@ import { type Pointer, toArrayBuffer } from "bun:ffi";
 import {
   aioCalls,
   aioRing,
+  type CpuArch,
   IOCB_CMD_PREAD,
   IOCB_CMD_PWRITE,
   iocb,
   ioEvent,
   MSG_DONTWAIT,
   MSG_NOSIGNAL,
-  type Processor,
 } from "./layout.ts";
 import { addressOf, errno, fixedMemory, highHalf, libc, lowHalf } from "./libc.ts";
 
@@ -41,8 +41,8 @@ export class CallBatch {
   /** The byte count or negated errno of each call in the last batch. */
   readonly results = new Int32Array(BATCH_MAX);
 
-  constructor(operation: "read" | "write", processor: Processor) {
-    const { setup, submit } = aioCalls[processor];
+  constructor(operation: "read" | "write", cpuArch: CpuArch) {
+    const { setup, submit } = aioCalls[cpuArch];
     const memory = fixedMemory(BATCH_MAX * (iocb.size + POINTER_SIZE));
     this.#reads = operation === "read";
     this.#submitCall = submit;
@@ -76,7 +76,7 @@ export class CallBatch {
     const ring = this.#ring;
     // io_submit stops at the first call it rejects.
     const done = count > 1 && ring !== undefined ? this.#submit(count, ring) : 0;
-    for (let call = done; call < count; call++) this.results[call] = this.#runAlone(call);
+    for (let call = done; call < count; call++) this.results[call] = this.#runSingle(call);
   }
 
   /** Returns the number of calls submitted. */
@@ -93,7 +93,7 @@ export class CallBatch {
     return Math.max(0, done);
   }
 
-  #runAlone(call: number): number {
+  #runSingle(call: number): number {
     const calls = this.#calls;
     const at = call * CALL_WORDS;
     const descriptor = calls[at + DESCRIPTOR] as number;

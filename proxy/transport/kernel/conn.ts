@@ -41,8 +41,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
    * handed to the runtime. `secured`: the runtime owns it.
    */
   #phase: "open" | "ending" | "closed" | "securing" | "secured" = "open";
-  #peerFinished = false;
-  #secured: Conn | undefined;
+  #peerEnded = false;
+  #tlsConn: Conn | undefined;
   #linger: ReturnType<typeof setTimeout> | undefined;
   readonly delivery = new Delivery(this);
 
@@ -53,38 +53,38 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   }
 
   get tls(): TlsInfo | undefined {
-    return this.#secured?.tls;
+    return this.#tlsConn?.tls;
   }
 
-  get reportsLeaving(): boolean {
-    return this.#secured === undefined;
+  get reportsHangup(): boolean {
+    return this.#tlsConn === undefined;
   }
 
-  get peerAccountId(): number | undefined {
+  get peerUid(): number | undefined {
     if (this.peer.kind !== "unix" || this.#phase !== "open") return undefined;
     const credentials = new Int32Array(3); // pid, uid, gid: unix(7)
     const [into, size] = [addressOf(credentials), new Int32Array([credentials.byteLength])];
     const { getsockopt } = libc();
-    const asked = getsockopt(this.#descriptor, SOL_SOCKET, SO_PEERCRED, into, addressOf(size));
-    return asked === 0 ? credentials[1] : undefined;
+    const result = getsockopt(this.#descriptor, SOL_SOCKET, SO_PEERCRED, into, addressOf(size));
+    return result === 0 ? credentials[1] : undefined;
   }
 
   get handler(): ConnHandler {
-    return (this.#secured ?? this.delivery).handler;
+    return (this.#tlsConn ?? this.delivery).handler;
   }
 
   set handler(handler: ConnHandler) {
-    (this.#secured ?? this.delivery).handler = handler;
+    (this.#tlsConn ?? this.delivery).handler = handler;
   }
 
   get buffered(): number {
-    if (this.#secured !== undefined) return this.#secured.buffered;
+    if (this.#tlsConn !== undefined) return this.#tlsConn.buffered;
     return this.#phase === "closed" ? 0 : this.#socket.unsent;
   }
 
   send(bytes: Uint8Array): boolean {
     if (this.#phase === "open") return bytes.length === 0 || this.#socket.send(bytes);
-    return this.#secured?.send(bytes) ?? this.buffered === 0;
+    return this.#tlsConn?.send(bytes) ?? this.buffered === 0;
   }
 
   setTcpOptions({ idleSeconds, intervalSeconds, count, userTimeoutMs }: TcpOptions): void {
@@ -101,8 +101,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   }
 
   pause(): void {
-    if (this.#secured !== undefined) {
-      this.#secured.pause();
+    if (this.#tlsConn !== undefined) {
+      this.#tlsConn.pause();
       return;
     }
     if (this.delivery.paused || this.#phase === "closed" || this.#phase === "ending") return;
@@ -112,37 +112,37 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
 
   /** If the peer disconnected while paused, delivers the remaining data and then the close. */
   resume(): void {
-    if (this.#secured !== undefined) {
-      this.#secured.resume();
+    if (this.#tlsConn !== undefined) {
+      this.#tlsConn.resume();
       return;
     }
     if (!this.delivery.paused) return;
     this.delivery.resume();
     // Resume reading only after the queued data is delivered, or the queue would grow.
-    if (!this.delivery.holdsData) this.#readOn();
+    if (!this.delivery.hasQueuedData) this.#resumeReading();
   }
 
-  onThrown(error: Error): void {
+  onHandlerError(error: Error): void {
     this.#abort(error);
   }
 
   onDelivered(): void {
-    this.#readOn();
+    this.#resumeReading();
   }
 
-  #readOn(): void {
+  #resumeReading(): void {
     if (this.#phase === "open") this.#socket.resume();
   }
 
-  end(peerLeaves = false): void {
-    if (this.#secured !== undefined) {
-      this.#secured.end();
+  end(peerIsClosing = false): void {
+    if (this.#tlsConn !== undefined) {
+      this.#tlsConn.end();
       return;
     }
     if (this.#phase === "securing") this.#abort(undefined);
     if (this.#phase !== "open") return;
-    this.#socket.writeGathered();
-    if (peerLeaves && this.#socket.unsent === 0) {
+    this.#socket.flushBatch();
+    if (peerIsClosing && this.#socket.unsent === 0) {
       this.#close();
       return;
     }
@@ -152,11 +152,11 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     // last message.
     this.#socket.resume();
     if (this.#socket.unsent === 0) this.#finishSending();
-    else this.#socket.tellWhenSent();
+    else this.#socket.notifyWhenSent();
   }
 
   destroy(): void {
-    if (this.#secured !== undefined) this.#secured.destroy();
+    if (this.#tlsConn !== undefined) this.#tlsConn.destroy();
     else this.#abort(undefined);
   }
 
@@ -171,26 +171,26 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
    * Handles EOF. The protocol does not use half-open connections, so flush queued data while the
    * peer keeps reading, then close.
    */
-  onPeerFinished(): void {
-    this.#peerFinished = true;
+  onPeerEnd(): void {
+    this.#peerEnded = true;
     const wasOpen = this.#phase === "open";
     if (wasOpen) {
       this.#phase = "ending";
       this.delivery.close();
     }
-    this.#socket.writeGathered();
+    this.#socket.flushBatch();
     if (this.#socket.unsent === 0) this.#close();
     else if (wasOpen) {
-      this.#socket.tellWhenSent();
+      this.#socket.notifyWhenSent();
       this.#startLinger();
     }
   }
 
-  onFinishedInPause(): void {
-    if (this.#phase === "open") this.delivery.leaving();
+  onPeerEndWhilePaused(): void {
+    if (this.#phase === "open") this.delivery.hangup();
   }
 
-  onBroken(error: Error): void {
+  onError(error: Error): void {
     if (this.#phase === "closed") return;
     this.#phase = "closed";
     clearTimeout(this.#linger);
@@ -201,7 +201,7 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
 
   /** Everything is sent. Linger so that the peer can read it and close. */
   #finishSending(): void {
-    if (this.#peerFinished) {
+    if (this.#peerEnded) {
       this.#close();
       return;
     }
@@ -232,23 +232,23 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
   // ---------------------------------------------------------------- TLS
 
   startServerTls(options: ServerTls, received?: Uint8Array): Promise<void> {
-    return this.#secure((conn) => conn.startServerTls(options, received));
+    return this.#startTls((conn) => conn.startServerTls(options, received));
   }
 
   startClientTls(options: ClientTls): Promise<void> {
-    return this.#secure((conn) => conn.startClientTls(options));
+    return this.#startTls((conn) => conn.startClientTls(options));
   }
 
-  async #secure(handshake: (conn: Conn) => Promise<void>): Promise<void> {
+  async #startTls(handshake: (conn: Conn) => Promise<void>): Promise<void> {
     if (this.#phase !== "open") throw new Error("connection is closed");
-    if (this.delivery.holdsData) {
+    if (this.delivery.hasQueuedData) {
       const refusal = plainBytesBeforeTls();
       this.#abort(refusal);
       throw refusal;
     }
     this.#phase = "securing";
     const detached = await this.#socket.detach();
-    if (this.#isGone()) {
+    if (this.#isClosed()) {
       if (detached !== undefined) libc().close(detached.descriptor);
       throw new Error("connection was destroyed during the TLS handshake");
     }
@@ -263,15 +263,15 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     const conn = await adoptDescriptor(descriptor, this.peer, received);
     conn.handler = this.delivery.handler;
     if (this.delivery.paused) conn.pause();
-    this.#secured = conn;
-    const wasGivenUp = this.#isGone();
+    this.#tlsConn = conn;
+    const wasClosed = this.#isClosed();
     this.#phase = "secured";
-    if (wasGivenUp) conn.destroy();
+    if (wasClosed) conn.destroy();
     await handshake(conn);
   }
 
   /** Whether the owner has closed the connection meanwhile. */
-  #isGone(): boolean {
+  #isClosed(): boolean {
     return this.#phase === "closed";
   }
 }

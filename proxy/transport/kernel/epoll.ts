@@ -1,17 +1,17 @@
 /**
  * Sockets by epoll(7). The kernel reports which sockets are ready,
- * and these are read and written in batches (`EpollTurn`). The poller owns the descriptors passed to it.
+ * and these are read and written in batches (`EpollBatch`). The poller owns the descriptors passed to it.
  */
 import { EpollShared } from "./epoll_shared.ts";
 import { EpollSocket, type SocketOwner } from "./epoll_socket.ts";
 import {
+  type CpuArch,
   EAGAIN,
   ECONNABORTED,
   EINPROGRESS,
   EINTR,
   EPOLLIN,
   EPOLLOUT,
-  type Processor,
   SO_ERROR,
   SOCK_CLOEXEC,
   SOCK_NONBLOCK,
@@ -35,8 +35,8 @@ export class EpollPoller {
   #runtimeReady = false;
 
   /** `runtimeDescriptor` is the epoll descriptor on which the runtime waits for its own events. */
-  constructor(runtimeDescriptor: number, processor: Processor) {
-    this.#shared = new EpollShared(processor);
+  constructor(runtimeDescriptor: number, cpuArch: CpuArch) {
+    this.#shared = new EpollShared(cpuArch);
     this.#shared.watch(runtimeDescriptor, EPOLLIN, {
       ready: () => {
         this.#runtimeReady = true;
@@ -45,7 +45,7 @@ export class EpollPoller {
   }
 
   /** The number of sockets, listeners and unfinished connects. While it is 0 the loop need not run. */
-  get subjects(): number {
+  get handleCount(): number {
     return this.#shared.watched - 1;
   }
 
@@ -55,9 +55,9 @@ export class EpollPoller {
   }
 
   /** Waits for events and reports them. Returns their number. */
-  turn(limitMs: number): number {
+  turn(timeoutMs: number): number {
     this.#runtimeReady = false;
-    return this.#shared.wait(limitMs);
+    return this.#shared.wait(timeoutMs);
   }
 
   /** Whether the runtime's own event loop has events. */
@@ -84,7 +84,7 @@ export class EpollPoller {
           }
           const error = errno();
           if (error === EAGAIN || error === EINTR || error === ECONNABORTED) return;
-          shared.forget(descriptor);
+          shared.unwatch(descriptor);
           retry = setTimeout(begin, ACCEPT_PAUSE_MS);
           return;
         }
@@ -98,7 +98,7 @@ export class EpollPoller {
     return {
       async close() {
         clearTimeout(retry);
-        shared.forget(descriptor);
+        shared.unwatch(descriptor);
         libc.close(descriptor);
       },
     };
@@ -118,21 +118,21 @@ export class EpollPoller {
     const { libc } = shared;
     return new Promise((resolve, reject) => {
       const fail = (reason: unknown) => {
-        signal.removeEventListener("abort", giveUp);
-        shared.forget(descriptor);
+        signal.removeEventListener("abort", abort);
+        shared.unwatch(descriptor);
         libc.close(descriptor);
         reject(reason);
       };
-      const giveUp = () => fail(signal.reason);
+      const abort = () => fail(signal.reason);
       if (libc.connect(descriptor, addressOf(address), address.length) === 0) return resolve();
       const error = errno();
       if (error !== EINPROGRESS) return fail(errorOf(error, "connect"));
-      signal.addEventListener("abort", giveUp, { once: true });
+      signal.addEventListener("abort", abort, { once: true });
       const ready = () => {
         const failure = errorOfSocket(libc, descriptor);
         if (failure !== 0) return fail(errorOf(failure, "connect"));
-        signal.removeEventListener("abort", giveUp);
-        shared.forget(descriptor);
+        signal.removeEventListener("abort", abort);
+        shared.unwatch(descriptor);
         resolve();
       };
       shared.watch(descriptor, EPOLLOUT, { ready });

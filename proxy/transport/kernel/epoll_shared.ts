@@ -1,11 +1,11 @@
 /** State shared by all sockets on an epoll descriptor: the watchers and the I/O batch. */
-import { EPOLL_BUFFER_SIZE, EpollTurn } from "./epoll_turn.ts";
+import { EPOLL_BUFFER_SIZE, EpollBatch } from "./epoll_turn.ts";
 import {
+  type CpuArch,
   EPOLL_CTL_ADD,
   EPOLL_CTL_DEL,
   EPOLL_CTL_MOD,
   epollEvent,
-  type Processor,
   SOCK_CLOEXEC,
 } from "./layout.ts";
 import { addressOf, errno, errorOf, fixedMemory, type Libc, libc } from "./libc.ts";
@@ -25,9 +25,9 @@ export class EpollShared {
   watched = 0;
   onWork: () => void = () => {};
 
-  readonly turn: EpollTurn;
+  readonly batch: EpollBatch;
   /** Staging buffer for unbatched writes. */
-  readonly toSend = fixedMemory(EPOLL_BUFFER_SIZE);
+  readonly sendBuffer = fixedMemory(EPOLL_BUFFER_SIZE);
 
   readonly #eventWords: number;
   readonly #dataWord: number;
@@ -36,9 +36,9 @@ export class EpollShared {
   readonly #change: Int32Array;
   readonly #changeAt: ReturnType<typeof addressOf>;
 
-  constructor(processor: Processor) {
-    const layout = epollEvent[processor];
-    this.turn = new EpollTurn(processor);
+  constructor(cpuArch: CpuArch) {
+    const layout = epollEvent[cpuArch];
+    this.batch = new EpollBatch(cpuArch);
     this.#eventWords = layout.size / 4;
     this.#dataWord = layout.data / 4;
     this.#events = new Int32Array(EVENTS_MAX * this.#eventWords);
@@ -61,7 +61,7 @@ export class EpollShared {
   }
 
   /** Must be called before the descriptor is closed or passed on. */
-  forget(descriptor: number): void {
+  unwatch(descriptor: number): void {
     if (this.#watchers[descriptor] === undefined) return;
     this.#watchers[descriptor] = undefined;
     this.watched--;
@@ -75,14 +75,14 @@ export class EpollShared {
   }
 
   /** Waits for events and calls their watchers. Returns the number of events. */
-  wait(limitMs: number): number {
-    const count = this.libc.epoll_wait(this.#descriptor, this.#eventsAt, EVENTS_MAX, limitMs);
+  wait(timeoutMs: number): number {
+    const count = this.libc.epoll_wait(this.#descriptor, this.#eventsAt, EVENTS_MAX, timeoutMs);
     for (let index = 0; index < count; index++) {
       const at = index * this.#eventWords;
       const descriptor = this.#events[at + this.#dataWord] as number;
       this.#watchers[descriptor]?.ready(this.#events[at] as number);
     }
-    this.turn.serve();
+    this.batch.serve();
     return Math.max(0, count);
   }
 }

@@ -5,7 +5,7 @@
 import type { Pointer } from "bun:ffi";
 import { SendQueue } from "../send_queue.ts";
 import type { EpollShared, Watcher } from "./epoll_shared.ts";
-import { type BatchedSocket, EPOLL_BUFFER_SIZE, type EpollTurn } from "./epoll_turn.ts";
+import { type BatchedSocket, EPOLL_BUFFER_SIZE, type EpollBatch } from "./epoll_turn.ts";
 import {
   EAGAIN,
   EINTR,
@@ -28,24 +28,24 @@ export interface SocketOwner {
     /** `chunk` is valid until this function returns. */
     data(chunk: Uint8Array): void;
   };
-  /** All data were sent. Called after `send` has returned false, or after `tellWhenSent`. */
+  /** All data were sent. Called after `send` has returned false, or after `notifyWhenSent`. */
   onSent(): void;
   /** The peer will send no more. */
-  onPeerFinished(): void;
-  /** The same during a pause. `onPeerFinished` follows after the pause. */
-  onFinishedInPause(): void;
+  onPeerEnd(): void;
+  /** The same during a pause. `onPeerEnd` follows after the pause. */
+  onPeerEndWhilePaused(): void;
   /** The connection is broken. The descriptor is closed already. */
-  onBroken(error: Error): void;
+  onError(error: Error): void;
 }
 
 const FLAGS = MSG_DONTWAIT | MSG_NOSIGNAL;
 /** Bytes still read while paused. Most pauses end before this limit. */
 const PAUSED_BYTES_MAX = 32 * 1024;
-const nothing = new Uint8Array(0);
+const NO_BYTES = new Uint8Array(0);
 
 export class EpollSocket implements Watcher, BatchedSocket {
   readonly #shared: EpollShared;
-  readonly #turn: EpollTurn;
+  readonly #batch: EpollBatch;
   readonly descriptor: number;
   readonly #owner: SocketOwner;
   readonly #delivery: SocketOwner["delivery"];
@@ -55,19 +55,19 @@ export class EpollSocket implements Watcher, BatchedSocket {
   #pausedBytes = 0;
   /** A read is in the batch and `onRead` is pending. */
   #isBeingRead = false;
-  gatheredAt = 0;
-  gatheredSize = 0;
+  batchOffset = 0;
+  batchSize = 0;
   /** Data that the kernel has not accepted. Writes are not batched until it drains. */
   #queue: SendQueue | undefined;
   /** The errno of a failed write, or 0. Reported after all of the peer's data has been read. */
   #failure = 0;
   /** The owner waits for `onSent`. */
-  #isAwaited = false;
+  #needsDrain = false;
   #detached: { resolve(detached: Detached | undefined): void; received: Uint8Array } | undefined;
 
   constructor(shared: EpollShared, descriptor: number, owner: SocketOwner) {
     this.#shared = shared;
-    this.#turn = shared.turn;
+    this.#batch = shared.batch;
     this.descriptor = descriptor;
     this.#owner = owner;
     this.#delivery = owner.delivery;
@@ -76,7 +76,7 @@ export class EpollSocket implements Watcher, BatchedSocket {
 
   /** The number of buffered bytes. */
   get unsent(): number {
-    return this.gatheredSize + this.#queued;
+    return this.batchSize + this.#queued;
   }
 
   get #queued(): number {
@@ -87,54 +87,56 @@ export class EpollSocket implements Watcher, BatchedSocket {
 
   /** Sends bytes, like `Conn.send`. Returns false when much is buffered: stop until `onSent`. */
   send(bytes: Uint8Array): boolean {
-    if (this.#queued === 0 && this.#turn.gather(this, bytes)) return true;
-    this.writeGathered();
+    if (this.#queued === 0 && this.#batch.addToBatch(this, bytes)) return true;
+    this.flushBatch();
     const sent = this.#queued > 0 ? 0 : this.#write(bytes);
     if (sent === bytes.length) return true;
-    this.notSent(sent === 0 ? bytes : bytes.subarray(sent));
-    this.#isAwaited = true;
+    this.queueUnsent(sent === 0 ? bytes : bytes.subarray(sent));
+    this.#needsDrain = true;
     return false;
   }
 
-  notSent(rest: Uint8Array, error = 0): void {
-    this.#noteError(error);
+  queueUnsent(rest: Uint8Array, error = 0): void {
+    this.#recordError(error);
     this.#queue ??= new SendQueue();
     this.#queue.push(rest);
-    this.#want(this.#events | EPOLLOUT);
+    this.#setEvents(this.#events | EPOLLOUT);
   }
 
-  #noteError(error: number): void {
+  #recordError(error: number): void {
     if (this.#failure === 0 && error !== EAGAIN && error !== EINTR) this.#failure = error;
   }
 
   /** Gives the kernel the bytes that wait for the end of the turn, if the socket can do so now. */
-  writeGathered(): void {
-    if (this.gatheredSize > 0) this.#turn.write();
+  flushBatch(): void {
+    if (this.batchSize > 0) this.#batch.write();
   }
 
   /** Writes as much as the kernel accepts, and returns the number of bytes. */
   #write(bytes: Uint8Array): number {
-    const { toSend, libc } = this.#shared;
+    const { sendBuffer, libc } = this.#shared;
     const { length } = bytes;
-    const place = this.#turn.placeOf(bytes);
-    if (place >= 0) {
-      const address = (this.#turn.memory.address + place) as Pointer;
-      return this.#taken(libc.send(this.descriptor, address, length, FLAGS));
+    const offset = this.#batch.offsetOf(bytes);
+    if (offset >= 0) {
+      const address = (this.#batch.memory.address + offset) as Pointer;
+      return this.#bytesSent(libc.send(this.descriptor, address, length, FLAGS));
     }
     let sent = 0;
     while (sent < length) {
       const end = Math.min(sent + EPOLL_BUFFER_SIZE, length);
-      toSend.bytes.set(sent === 0 && end === length ? bytes : bytes.subarray(sent, end));
-      const taken = this.#taken(libc.send(this.descriptor, toSend.address, end - sent, FLAGS));
-      sent += taken;
+      sendBuffer.bytes.set(sent === 0 && end === length ? bytes : bytes.subarray(sent, end));
+      const written = this.#bytesSent(
+        libc.send(this.descriptor, sendBuffer.address, end - sent, FLAGS),
+      );
+      sent += written;
       if (sent < end) break;
     }
     return sent;
   }
 
-  #taken(result: number): number {
+  #bytesSent(result: number): number {
     if (result >= 0) return result;
-    this.#noteError(errno());
+    this.#recordError(errno());
     return 0;
   }
 
@@ -145,18 +147,18 @@ export class EpollSocket implements Watcher, BatchedSocket {
       queue?.consume(sent);
       if (sent < chunk.length) return;
     }
-    this.#want(this.#events & ~EPOLLOUT);
-    if (this.#detached !== undefined) this.#giveUpWhenDone();
-    else if (this.#isAwaited) {
-      this.#isAwaited = false;
+    this.#setEvents(this.#events & ~EPOLLOUT);
+    if (this.#detached !== undefined) this.#finishDetach();
+    else if (this.#needsDrain) {
+      this.#needsDrain = false;
       this.#owner.onSent();
     }
   }
 
   /** Makes the socket call `onSent` when all data were sent, even if `send` has not returned false. */
-  tellWhenSent(): void {
-    this.#isAwaited = true;
-    this.#want(this.#events | EPOLLOUT);
+  notifyWhenSent(): void {
+    this.#needsDrain = true;
+    this.#setEvents(this.#events | EPOLLOUT);
   }
 
   /** Ends the sending direction. Call this only when all data were sent. */
@@ -167,18 +169,18 @@ export class EpollSocket implements Watcher, BatchedSocket {
   // ---------------------------------------------------------------- receiving
 
   ready(events: number): void {
-    const isGone = (events & (EPOLLHUP | EPOLLERR)) !== 0;
-    if ((this.#events & EPOLLOUT) !== 0 && (isGone || (events & EPOLLOUT) !== 0)) this.#flush();
+    const isHangup = (events & (EPOLLHUP | EPOLLERR)) !== 0;
+    if ((this.#events & EPOLLOUT) !== 0 && (isHangup || (events & EPOLLOUT) !== 0)) this.#flush();
     if (!this.#isOpen) return;
-    if ((this.#events & EPOLLIN) !== 0) this.#turn.read(this);
-    else if (this.#failure !== 0) this.#break(this.#failure);
-    else if (isGone) this.#stopWatching();
+    if ((this.#events & EPOLLIN) !== 0) this.#batch.read(this);
+    else if (this.#failure !== 0) this.#failWithErrno(this.#failure);
+    else if (isHangup) this.#stopWatching();
   }
 
   /** Unregisters a paused socket, because epoll would report the hangup repeatedly. */
   #stopWatching(): void {
     this.#isWatched = false;
-    this.#shared.forget(this.descriptor);
+    this.#shared.unwatch(this.descriptor);
   }
   #isWatched = true;
 
@@ -187,28 +189,28 @@ export class EpollSocket implements Watcher, BatchedSocket {
     return this.#isBeingRead;
   }
 
-  received(result: number, buffer: number): void {
+  onRead(result: number, buffer: number): void {
     this.#isBeingRead = false;
     if (!this.#isOpen) return;
-    if (result < 0) this.#noteError(-result);
-    if (result <= 0 && this.#failure !== 0) this.#break(this.#failure);
+    if (result < 0) this.#recordError(-result);
+    if (result <= 0 && this.#failure !== 0) this.#failWithErrno(this.#failure);
     else if (this.#detached !== undefined) {
-      if (result > 0) this.#detached.received = this.#turn.lend(buffer, result).slice();
-      this.#giveUpWhenDone();
+      if (result > 0) this.#detached.received = this.#batch.view(buffer, result).slice();
+      this.#finishDetach();
     } else if (result > 0) {
-      if (this.#paused) this.#receivedInPause(result);
-      this.#delivery.data(this.#turn.lend(buffer, result));
+      if (this.#paused) this.#countPausedBytes(result);
+      this.#delivery.data(this.#batch.view(buffer, result));
     } else if (result === 0) {
-      this.#want(this.#events & ~EPOLLIN);
+      this.#setEvents(this.#events & ~EPOLLIN);
       // EOF is read again on resume.
-      if (this.#paused) this.#owner.onFinishedInPause();
-      else this.#owner.onPeerFinished();
+      if (this.#paused) this.#owner.onPeerEndWhilePaused();
+      else this.#owner.onPeerEnd();
     }
   }
 
-  #receivedInPause(length: number): void {
+  #countPausedBytes(length: number): void {
     this.#pausedBytes += length;
-    if (this.#pausedBytes >= PAUSED_BYTES_MAX) this.#want(this.#events & ~EPOLLIN);
+    if (this.#pausedBytes >= PAUSED_BYTES_MAX) this.#setEvents(this.#events & ~EPOLLIN);
   }
 
   /** Stops reading soon. Data that were read meanwhile are still reported. */
@@ -220,10 +222,10 @@ export class EpollSocket implements Watcher, BatchedSocket {
     if (!this.#paused) return;
     this.#paused = false;
     this.#pausedBytes = 0;
-    this.#want(this.#events | EPOLLIN);
+    this.#setEvents(this.#events | EPOLLIN);
   }
 
-  #want(events: number): void {
+  #setEvents(events: number): void {
     if (!this.#isOpen) return;
     if (!this.#isWatched) {
       this.#isWatched = true;
@@ -234,30 +236,30 @@ export class EpollSocket implements Watcher, BatchedSocket {
 
   // ---------------------------------------------------------------- closing
 
-  #break(error: number): void {
+  #failWithErrno(error: number): void {
     this.fail(errorOf(error, "connection lost"));
   }
 
   fail(error: Error): void {
     const isOwned = this.#detached === undefined;
     this.close();
-    if (isOwned) this.#owner.onBroken(error);
+    if (isOwned) this.#owner.onError(error);
   }
 
   /** Closes the socket. The owner gets no more events. */
   close(): void {
     if (!this.#isOpen) return;
-    this.writeGathered();
-    this.#forget();
+    this.flushBatch();
+    this.#unregister();
     this.#queue?.clear();
     this.#shared.libc.close(this.descriptor);
     this.#detached?.resolve(undefined);
     this.#detached = undefined;
   }
 
-  #forget(): void {
+  #unregister(): void {
     this.#isOpen = false;
-    this.#shared.forget(this.descriptor);
+    this.#shared.unwatch(this.descriptor);
   }
 
   /**
@@ -267,19 +269,19 @@ export class EpollSocket implements Watcher, BatchedSocket {
   detach(): Promise<Detached | undefined> {
     return new Promise((resolve) => {
       if (!this.#isOpen) return resolve(undefined);
-      this.#want(this.#events & ~EPOLLIN);
-      this.writeGathered();
-      this.#detached = { resolve, received: nothing };
-      this.#giveUpWhenDone();
+      this.#setEvents(this.#events & ~EPOLLIN);
+      this.flushBatch();
+      this.#detached = { resolve, received: NO_BYTES };
+      this.#finishDetach();
     });
   }
 
   /** Completes `detach` once no writes or reads are pending. */
-  #giveUpWhenDone(): void {
+  #finishDetach(): void {
     const detached = this.#detached;
     if (detached === undefined || this.unsent > 0 || this.#isBeingRead) return;
     this.#detached = undefined;
-    this.#forget();
+    this.#unregister();
     detached.resolve({ descriptor: this.descriptor, received: detached.received });
   }
 }

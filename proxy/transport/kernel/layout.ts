@@ -3,7 +3,7 @@
  * headers for both architectures.
  */
 
-export type Processor = "x64" | "arm64";
+export type CpuArch = "x64" | "arm64";
 
 /** socket(2), as in <sys/socket.h>. */
 export const AF_UNIX = 1;
@@ -65,7 +65,7 @@ export const EPOLL_CTL_MOD = 3;
 
 export type EpollEventLayout = { readonly size: number; readonly data: number };
 
-export const epollEvent: Readonly<Record<Processor, EpollEventLayout>> = {
+export const epollEvent: Readonly<Record<CpuArch, EpollEventLayout>> = {
   x64: { size: 12, data: 4 },
   arm64: { size: 16, data: 8 },
 };
@@ -74,7 +74,7 @@ export const epollEvent: Readonly<Record<Processor, EpollEventLayout>> = {
 export const IOCB_CMD_PREAD = 0;
 export const IOCB_CMD_PWRITE = 1;
 
-export const aioCalls: Readonly<Record<Processor, { setup: number; submit: number }>> = {
+export const aioCalls: Readonly<Record<CpuArch, { setup: number; submit: number }>> = {
   x64: { setup: 206, submit: 209 },
   arm64: { setup: 0, submit: 2 },
 };

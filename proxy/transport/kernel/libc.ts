@@ -2,9 +2,9 @@
 import { dlopen, type Pointer, ptr, read, FFIType as T, toArrayBuffer } from "bun:ffi";
 import { getSystemErrorMap } from "node:util";
 import { systemError } from "../refusal.ts";
-import { MAP_PRIVATE_ANONYMOUS, PROT_READ_WRITE, type Processor } from "./layout.ts";
+import { type CpuArch, MAP_PRIVATE_ANONYMOUS, PROT_READ_WRITE } from "./layout.ts";
 
-export const processor: Processor | undefined =
+export const cpuArch: CpuArch | undefined =
   process.arch === "x64" || process.arch === "arm64" ? process.arch : undefined;
 
 /** glibc, then musl. */
@@ -41,8 +41,8 @@ const symbols = {
 } as const;
 
 /** syscall(2) is variadic, so each signature needs a separate binding. */
-const setupForm = { syscall: { args: [T.i64, T.u32, T.ptr], returns: T.i32 } } as const;
-const submitForm = {
+const setupSignature = { syscall: { args: [T.i64, T.u32, T.ptr], returns: T.i32 } } as const;
+const submitSignature = {
   syscall: { args: [T.i64, T.ptr, T.u64_fast, T.ptr], returns: T.i32 },
 } as const;
 
@@ -53,8 +53,8 @@ function open() {
   if (name === undefined) throw new Error(`none of ${names.join(", ")} can be loaded`);
   return {
     ...dlopen(name, symbols).symbols,
-    ioSetup: dlopen(name, setupForm).symbols.syscall,
-    ioSubmit: dlopen(name, submitForm).symbols.syscall,
+    ioSetup: dlopen(name, setupSignature).symbols.syscall,
+    ioSubmit: dlopen(name, submitSignature).symbols.syscall,
   };
 }
 

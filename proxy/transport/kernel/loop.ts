@@ -23,35 +23,35 @@ export class SocketLoop {
     poller.onWork = () => {
       if (this.#isRunning) return;
       this.#isRunning = true;
-      setImmediate(this.#turns);
+      setImmediate(this.#run);
     };
   }
 
-  readonly #turns = (): void => {
-    const began = performance.now();
-    let now = began;
+  readonly #run = (): void => {
+    const startedAt = performance.now();
+    let now = startedAt;
     let isQuiet = false;
     try {
-      while (now - began < TURN_MS && !isQuiet) {
-        const happened = this.#poller.turn(this.#patienceMs(now));
+      while (now - startedAt < TURN_MS && !isQuiet) {
+        const eventCount = this.#poller.turn(this.#pollTimeoutMs(now));
         drainMicrotasks();
         now = performance.now();
-        if (happened > 0) this.#busyAt = now;
+        if (eventCount > 0) this.#busyAt = now;
         if (this.#poller.runtimeIsReady() || hasPendingImmediate()) break;
-        isQuiet = happened === 0;
+        isQuiet = eventCount === 0;
       }
     } finally {
-      this.#goOn(isQuiet);
+      this.#scheduleNext(isQuiet);
     }
   };
 
-  #patienceMs(now: number): number {
+  #pollTimeoutMs(now: number): number {
     if (hasPendingImmediate()) return 0;
     return now - this.#busyAt > IDLE_AFTER_MS ? IDLE_TURN_MS : TURN_MS;
   }
 
-  #goOn(isQuiet: boolean): void {
-    if (isQuiet && this.#poller.subjects === 0) this.#isRunning = false;
-    else setImmediate(this.#turns);
+  #scheduleNext(isQuiet: boolean): void {
+    if (isQuiet && this.#poller.handleCount === 0) this.#isRunning = false;
+    else setImmediate(this.#run);
   }
 }

@@ -23,9 +23,9 @@ export function socketPair(): readonly [number, number] {
 
 export const closeDescriptor = (descriptor: number): void => void libc().close(descriptor);
 
-export const closeWhenRunning = (descriptor: number): void =>
+export const setCloseOnExec = (descriptor: number): void =>
   void libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
 
 /** Has the kernel kill this process when its parent exits. */
-export const endWithParent = (): void =>
+export const killOnParentExit = (): void =>
   void libc().prctl(PR_SET_PDEATHSIG, constants.signals.SIGKILL);

@@ -44,14 +44,14 @@ function message(): Message {
 }
 
 /** Sends a duplicate of the descriptor over `socket`. Throws if the socket is full or closed. */
-export function sendDescriptor(way: number, descriptor: number, label: number): void {
+export function sendDescriptor(socket: number, descriptor: number, label: number): void {
   const { memory, view } = message();
   view.setFloat64(at.label, label, true);
   view.setUint32(at.control + cmsghdr.length, CONTROL_SIZE, true);
   view.setInt32(at.control + cmsghdr.level, SOL_SOCKET, true);
   view.setInt32(at.control + cmsghdr.type, SCM_RIGHTS, true);
   view.setInt32(at.control + cmsghdr.size, descriptor, true);
-  const sent = libc().sendmsg(way, memory.address, MSG_DONTWAIT | MSG_NOSIGNAL);
+  const sent = libc().sendmsg(socket, memory.address, MSG_DONTWAIT | MSG_NOSIGNAL);
   if (sent !== LABEL_SIZE) throw errorOf(errno(), "sendmsg");
 }
 
@@ -62,13 +62,13 @@ export type Received = {
 };
 
 /** Receives the next message from `sendDescriptor`, if any. */
-export function receiveDescriptor(way: number): Received | undefined {
+export function receiveDescriptor(socket: number): Received | undefined {
   const { memory, view } = message();
-  const size = libc().recvmsg(way, memory.address, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
+  const size = libc().recvmsg(socket, memory.address, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
   if (size !== LABEL_SIZE) return undefined;
-  const hasOne = view.getUint32(msghdr.controlLength, true) >= CONTROL_SIZE;
+  const hasDescriptor = view.getUint32(msghdr.controlLength, true) >= CONTROL_SIZE;
   return {
-    descriptor: hasOne ? view.getInt32(at.control + cmsghdr.size, true) : undefined,
+    descriptor: hasDescriptor ? view.getInt32(at.control + cmsghdr.size, true) : undefined,
     label: view.getFloat64(at.label, true),
   };
 }

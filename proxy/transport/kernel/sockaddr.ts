@@ -1,5 +1,5 @@
 /** Encodes and decodes socket addresses: struct sockaddr_in, _in6 and _un (ip(7), unix(7)). */
-import { plainAddress } from "../address.ts";
+import { unmapIpv4 } from "../address.ts";
 import type { PeerAddress } from "../conn.ts";
 import { AF_INET, AF_INET6, AF_UNIX } from "./layout.ts";
 
@@ -52,7 +52,7 @@ export function decodePeer(bytes: Uint8Array): PeerAddress | undefined {
     return { kind: "tcp", host: [bytes[4], bytes[5], bytes[6], bytes[7]].join("."), port };
   if (family !== AF_INET6) return undefined;
   const groups = Array.from({ length: 8 }, (_, at) => pairOf(bytes[8 + 2 * at], bytes[9 + 2 * at]));
-  return { kind: "tcp", host: plainAddress(textOf(groups)), port };
+  return { kind: "tcp", host: unmapIpv4(textOf(groups)), port };
 }
 
 const pairOf = (high = 0, low = 0): number => high * 256 + low;

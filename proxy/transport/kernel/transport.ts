@@ -33,7 +33,7 @@ import {
   SOL_SOCKET,
   TCP_NODELAY,
 } from "./layout.ts";
-import { addressOf, errno, errorOf, libc, processor } from "./libc.ts";
+import { addressOf, cpuArch, errno, errorOf, libc } from "./libc.ts";
 import { SocketLoop } from "./loop.ts";
 import { runtimeDescriptor } from "./runtime_loop.ts";
 import {
@@ -46,10 +46,10 @@ import {
 
 /** Starts the event loop for sockets in this thread. Rejects outside Linux, or with an unknown CPU or libc. */
 export async function openKernelTransport(inherited?: InheritedSockets): Promise<Transport> {
-  if (process.platform !== "linux" || processor === undefined) {
+  if (process.platform !== "linux" || cpuArch === undefined) {
     throw new Error(`sockets of ${process.platform} on ${process.arch} are not known here`);
   }
-  const poller = new EpollPoller(await runtimeDescriptor(), processor);
+  const poller = new EpollPoller(await runtimeDescriptor(), cpuArch);
   new SocketLoop(poller);
   const raw = rawSocketsOn(poller, inherited);
   return {
@@ -71,7 +71,7 @@ function rawSocketsOn(poller: EpollPoller, inherited?: InheritedSockets): RawSoc
     const descriptor = inherited?.take(name);
     if (inherited === undefined || descriptor === undefined)
       return listenOn(poller, address, name, backlog, onAccepted);
-    return goOnListening(poller, { descriptor, name }, backlog, inherited.mayAccept, onAccepted);
+    return listenInherited(poller, { descriptor, name }, backlog, inherited.mayAccept, onAccepted);
   };
   return {
     async listen(address, onSocket) {
@@ -86,7 +86,7 @@ function rawSocketsOn(poller: EpollPoller, inherited?: InheritedSockets): RawSoc
       const { path, backlog = UNIX_BACKLOG } = address;
       const bind = async () => listenAt({ kind: "unix", path }, backlog, onAccepted);
       const isInherited = inherited?.has(path) === true;
-      return await listenUnix(address, bind, isInherited ? () => inherited.areTheirs : undefined);
+      return await listenUnix(address, bind, isInherited ? () => inherited.areShared : undefined);
     },
     open: (socket, onConn) => open(poller, socket, onConn),
     adopt(socket, onConn) {
@@ -126,15 +126,15 @@ function listenOn(
 }
 
 function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
-  const own = nameOf(libc().getsockname, socket.descriptor);
+  const local = nameOf(libc().getsockname, socket.descriptor);
   const close = () => acceptor.close();
-  return { port: own?.kind === "tcp" ? own.port : undefined, close, sockets: [socket] };
+  return { port: local?.kind === "tcp" ? local.port : undefined, close, sockets: [socket] };
 }
 
 /**
  * Adopts an inherited listening socket. The other process keeps accepting until this one starts.
  */
-function goOnListening(
+function listenInherited(
   poller: EpollPoller,
   socket: SharedSocket,
   backlog: number,

@@ -95,7 +95,11 @@ describe.each([
       expect(await attempt(pgpool, "nobody", "secret")).toStartWith("28P01 ");
     }
     expect(await attempt(pgpool, "bob", "wrong")).toBe(refused);
-    const client = await pgpool.loginWhole({ user: "alice", database: "test", password: "secret" });
+    const client = await pgpool.loginAllNodes({
+      user: "alice",
+      database: "test",
+      password: "secret",
+    });
     await client.during(async () => {
       const ports = new Set<string | null | undefined>();
       const both = async () => {
@@ -166,14 +170,14 @@ test("a check before startup verifies the role's privileges", async () => {
     const { code, stdout, stderr } = await runCommand([
       ...([path, "check", "--connect", "-f", pgpool.configPath] as const),
     ]);
-    return { code, said: stdout + stderr };
+    return { code, output: stdout + stderr };
   };
   const good = await check("postgres");
   expect(good).toMatchObject({ code: 0 });
-  expect(good.said).toContain("auth_query succeeded on backend 0");
+  expect(good.output).toContain("auth_query succeeded on backend 0");
   const bad = await check("test");
   expect(bad.code).not.toBe(0);
-  expect(bad.said).toContain('In database "test": GRANT SELECT (rolname, rolpassword');
+  expect(bad.output).toContain('In database "test": GRANT SELECT (rolname, rolpassword');
 });
 
 test("the auth query, user and database can be set per database", async () => {
@@ -252,19 +256,22 @@ describe("an unavailable primary", () => {
     ["by_rule", "session", { hba }],
     ["in_session", "session", {}],
     ["sharing", "transaction", {}],
-  ])("does not count as a wrong password or delay later logins: %s", async (role, pool_mode, rules) => {
-    await using own = new Scope();
-    await primary.createRole(role, "secret");
-    await primary.sql(grant.replace("checker", role), "postgres");
-    await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT 0`);
-    const config = { pool_mode, auth_user: role, login_delay_after: 1 };
-    const pgpool = await start(own, { ...rules, config });
-    for (const user of ["alice", "nobody"])
-      expect(await attempt(pgpool, user, "secret")).toBe(unchecked);
-    expect(await pgpool.show("pool_login_delays")).toEqual([]);
-    await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT -1`);
-    expect(await attempt(pgpool, "alice", "secret")).toBe("in");
-  });
+  ])(
+    "does not count as a wrong password or delay later logins: %s",
+    async (role, pool_mode, rules) => {
+      await using own = new Scope();
+      await primary.createRole(role, "secret");
+      await primary.sql(grant.replace("checker", role), "postgres");
+      await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT 0`);
+      const config = { pool_mode, auth_user: role, login_delay_after: 1 };
+      const pgpool = await start(own, { ...rules, config });
+      for (const user of ["alice", "nobody"])
+        expect(await attempt(pgpool, user, "secret")).toBe(unchecked);
+      expect(await pgpool.show("pool_login_delays")).toEqual([]);
+      await primary.sql(`ALTER ROLE ${role} CONNECTION LIMIT -1`);
+      expect(await attempt(pgpool, "alice", "secret")).toBe("in");
+    },
+  );
 
   test("is detached when it refuses the connection", async () => {
     await using own = new Scope();

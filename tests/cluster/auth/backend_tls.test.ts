@@ -1,6 +1,6 @@
 /** backend_ssl* against PostgreSQL. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   cancelRequest,
   eventually,
@@ -14,8 +14,8 @@ import {
 } from "../harness/harness.ts";
 
 let scope: Scope;
-let ca: Authority;
-let otherCa: Authority;
+let ca: CertificateAuthority;
+let otherCa: CertificateAuthority;
 let trusted: ServerCertificate;
 let untrusted: ServerCertificate;
 let server: Postgres;
@@ -23,8 +23,11 @@ let plainStandby: Postgres;
 
 beforeAll(async () => {
   scope = new Scope();
-  scope.giveToOwner(scope.dir);
-  [ca, otherCa] = [await Authority.create(scope, "ca"), await Authority.create(scope, "other")];
+  scope.chownToOwner(scope.dir);
+  [ca, otherCa] = [
+    await CertificateAuthority.create(scope, "ca"),
+    await CertificateAuthority.create(scope, "other"),
+  ];
   [trusted, untrusted] = [await ca.issue("by_cert"), await otherCa.issue("by_cert")];
   const { cert, key } = await ca.issue("localhost");
   const settings = { ssl: "on", ssl_cert_file: cert, ssl_key_file: key, ssl_ca_file: ca.cert };
@@ -129,14 +132,14 @@ test.each([
     () => presenting(untrusted),
     /rejected the TLS handshake.*backend_sslcert must/s,
   ],
-])("%s is reported and causes no failover", async (_, mistake, message) => {
+])("%s is reported and causes no failover", async (_, error, message) => {
   await using mine = new Scope();
   const checks = {
     health_check_period: 1,
     health_check_user: "postgres",
     failover_on_backend_error: true,
   };
-  const config = { ...verifyFull(), ...checks, ...mistake() };
+  const config = { ...verifyFull(), ...checks, ...error() };
   const pgpool = await start(mine, config, { backends: [server, plainStandby] });
   expect(await encryption(pgpool)).toMatch(message);
   await pgpool.logged(message);

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { createServer, connect as dial, type Socket } from "node:net";
 import { createServer as createTlsServer, connect as dialTls } from "node:tls";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   findPostgres,
   freePort,
@@ -34,17 +34,17 @@ let server: Postgres;
 async function secureServer(options: Parameters<typeof Postgres.create>[1]): Promise<Postgres> {
   const { cert, key } = await serverCertificate(scope);
   const settings = { ssl: "on", ssl_cert_file: cert, ssl_key_file: key };
-  const made = await Postgres.create(scope, { ...options, settings });
-  await made.createRole("alice", "secret");
-  await made.setHba(hba);
-  return made;
+  const created = await Postgres.create(scope, { ...options, settings });
+  await created.createRole("alice", "secret");
+  await created.setHba(hba);
+  return created;
 }
 
 beforeAll(async () => {
   scope = new Scope();
-  scope.giveToOwner(scope.dir);
-  const authority = await Authority.create(scope, "authority");
-  [own, other] = [await authority.issue("localhost"), await authority.issue("localhost")];
+  scope.chownToOwner(scope.dir);
+  const ca = await CertificateAuthority.create(scope, "authority");
+  [own, other] = [await ca.issue("localhost"), await ca.issue("localhost")];
   server = await secureServer({});
 }, 300_000);
 
@@ -120,16 +120,13 @@ psqlTest(
   },
 );
 
-psqlTest(
-  "server logins use channel binding and fail through a man in the middle",
-  async () => {
-    await using mine = new Scope();
-    const port = await between(mine, server);
-    const backends = [{ host: "127.0.0.1", port }];
-    const pgpool = await start(mine, { backends, config: { sr_check_period: 0 } });
-    expect(await ask(pgpool)).toContain("SCRAM channel binding check failed");
-  },
-);
+psqlTest("server logins use channel binding and fail through a man in the middle", async () => {
+  await using mine = new Scope();
+  const port = await between(mine, server);
+  const backends = [{ host: "127.0.0.1", port }];
+  const pgpool = await start(mine, { backends, config: { sr_check_period: 0 } });
+  expect(await ask(pgpool)).toContain("SCRAM channel binding check failed");
+});
 
 psqlTest("with a shared certificate, a client can use channel binding to the server", async () => {
   await using mine = new Scope();

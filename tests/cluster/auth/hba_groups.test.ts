@@ -57,20 +57,23 @@ async function admitted(pgpool: Pgpool): Promise<readonly string[]> {
   return all;
 }
 
-groupTest("+group and samerole include indirect members and do not special-case superusers", async () => {
-  await using own = new Scope();
-  const group = await start(own, ["host all +staff all trust"]);
-  expect(await admitted(group)).toEqual(["alice"]);
-  const same = await start(own, ["host samerole all all trust"]);
-  expect(await admitted(same)).toEqual(["bob"]);
-  const rejected = await start(own, ["host all +staff all reject", "host all all all trust"]);
-  expect(await admitted(rejected)).toEqual(["bob", "root"]);
-  // A change counts at once, because nothing is remembered by default.
-  await primary.sql("GRANT staff TO bob");
-  expect(await admitted(group)).toEqual(["alice", "bob"]);
-  await primary.sql("REVOKE staff FROM bob");
-  expect(await admitted(group)).toEqual(["alice"]);
-});
+groupTest(
+  "+group and samerole include indirect members and do not special-case superusers",
+  async () => {
+    await using own = new Scope();
+    const group = await start(own, ["host all +staff all trust"]);
+    expect(await admitted(group)).toEqual(["alice"]);
+    const same = await start(own, ["host samerole all all trust"]);
+    expect(await admitted(same)).toEqual(["bob"]);
+    const rejected = await start(own, ["host all +staff all reject", "host all all all trust"]);
+    expect(await admitted(rejected)).toEqual(["bob", "root"]);
+    // A change counts at once, because nothing is remembered by default.
+    await primary.sql("GRANT staff TO bob");
+    expect(await admitted(group)).toEqual(["alice", "bob"]);
+    await primary.sql("REVOKE staff FROM bob");
+    expect(await admitted(group)).toEqual(["alice"]);
+  },
+);
 
 groupTest("a failed membership lookup does not fall through to later rules", async () => {
   await using own = new Scope();

@@ -1,8 +1,8 @@
 /** External authentication in pool_hba.conf: LDAP, peer and client certificates. */
 import { afterAll, beforeAll, expect, spyOn } from "bun:test";
 import dns from "node:dns/promises";
-import { askLdap } from "../../../proxy/auth/ldap.ts";
-import { Authority } from "../harness/authority.ts";
+import { authenticateLdap } from "../../../proxy/auth/ldap.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   freePort,
   mustRun,
@@ -56,8 +56,8 @@ ldapTest(
   "ldap: simple bind and search+bind, with and without TLS, on the first available server",
   async () => {
     await using own = new Scope();
-    const authority = await Authority.create(own, "ldap");
-    const tls = await authority.issue("localhost");
+    const ca = await CertificateAuthority.create(own, "ldap");
+    const tls = await ca.issue("localhost");
     const people = { alice: "ldap-secret", bob: "ldap-secret" };
     const { port, tlsPort }: LdapServer = await startSlapd(own, tls, people);
     const nobody = await freePort();
@@ -75,7 +75,7 @@ ldapTest(
     for (const [name, rule] of Object.entries(rules)) {
       const pgpool = await start(own, {
         hba: [admin, `host all all all ldap ${rule}`],
-        config: { ssl: true, ssl_ca_cert: authority.cert },
+        config: { ssl: true, ssl_ca_cert: ca.cert },
       });
       const log = (pattern: RegExp) => pgpool.logged(pattern);
       if (name === "unreachable") {
@@ -99,7 +99,7 @@ ldapTest(
 
 ldapTest("ldap: the password is used for server logins if the rule enables it", async () => {
   await using own = new Scope();
-  const tls = await (await Authority.create(own, "ldap")).issue("localhost");
+  const tls = await (await CertificateAuthority.create(own, "ldap")).issue("localhost");
   const { port } = await startSlapd(own, tls, { alice: "secret", bob: "other" });
   const rule = `ldapserver=127.0.0.1 ldapport=${port} ldapprefix="uid=" ldapsuffix=",${ldapBase}"`;
   const pgpool = await start(own, {
@@ -113,26 +113,26 @@ ldapTest("ldap: the password is used for server logins if the rule enables it", 
 
 ldapTest("ldap: LDAPTLS_CACERT takes precedence over ssl_ca_cert", async () => {
   await using own = new Scope();
-  const authority = await Authority.create(own, "ldap");
-  const other = await Authority.create(own, "clients");
-  const { tlsPort } = await startSlapd(own, await authority.issue("localhost"), {
+  const ca = await CertificateAuthority.create(own, "ldap");
+  const other = await CertificateAuthority.create(own, "clients");
+  const { tlsPort } = await startSlapd(own, await ca.issue("localhost"), {
     alice: "secret",
   });
   const rule = `ldapurl=ldaps://localhost:${tlsPort} ldapprefix="uid=" ldapsuffix=",${ldapBase}"`;
   const pgpool = await start(own, {
     hba: [admin, `host all all all ldap ${rule}`],
     config: { ssl: true, ssl_ca_cert: other.cert },
-    env: { LDAPTLS_CACERT: authority.cert },
+    env: { LDAPTLS_CACERT: ca.cert },
   });
   expect(await attempt(pgpool.tcp, "alice", "secret")).toBeUndefined();
-  await Bun.write(authority.cert, "");
+  await Bun.write(ca.cert, "");
   expect(await attempt(pgpool.tcp, "alice", "secret")).toMatchObject({ C: "28P01" });
   await pgpool.logged(/LDAPTLS_CACERT file ".*" contains no PEM certificate/);
 });
 
 ldapTest("ldap: a rule without a server uses SRV records, else localhost", async () => {
   await using own = new Scope();
-  const tls = await (await Authority.create(own, "ldap")).issue("localhost");
+  const tls = await (await CertificateAuthority.create(own, "ldap")).issue("localhost");
   const { port } = await startSlapd(own, tls, { alice: "secret" });
   const options = new Map([
     ["ldapbasedn", ldapBase],
@@ -140,7 +140,8 @@ ldapTest("ldap: a rule without a server uses SRV records, else localhost", async
     ["ldapbindpasswd", ldapReader.password],
     ["ldapport", String(await freePort())],
   ]);
-  const login = () => askLdap({ options, user: "alice", password: "secret", ca: undefined });
+  const login = () =>
+    authenticateLdap({ options, user: "alice", password: "secret", ca: undefined });
   using resolveSrv = spyOn(dns, "resolveSrv");
   resolveSrv.mockResolvedValue([{ name: "127.0.0.1", port, priority: 0, weight: 0 }]);
   expect(await login()).toBeUndefined();
@@ -199,10 +200,10 @@ hbaTest("peer: authenticates the OS user by name or user map", async () => {
 
 psqlTest("certificates: with a user map, and in addition to a password", async () => {
   await using own = new Scope();
-  const authority = await Authority.create(own, "clients");
-  const server = await authority.issue("localhost");
-  const [alice, carol] = [await authority.issue("alice"), await authority.issue("carol@x.org")];
-  const staff = await authority.issue("alice/OU=Staff");
+  const ca = await CertificateAuthority.create(own, "clients");
+  const server = await ca.issue("localhost");
+  const [alice, carol] = [await ca.issue("alice"), await ca.issue("carol@x.org")];
+  const staff = await ca.issue("alice/OU=Staff");
   const pgpool = await start(own, {
     hba: [
       admin,
@@ -214,7 +215,7 @@ psqlTest("certificates: with a user map, and in addition to a password", async (
     ],
     files: { "pool_ident.conf": 'mail /^carol@x\\.org$ bob\nstaff "/^OU=Staff,CN=(.*)$" \\1' },
     passwd: ["alice:TEXTsecret", "bob:TEXTsecret", `${wholeName}:TEXTsecret`],
-    config: { ssl: true, ssl_cert: server.cert, ssl_key: server.key, ssl_ca_cert: authority.cert },
+    config: { ssl: true, ssl_cert: server.cert, ssl_key: server.key, ssl_ca_cert: ca.cert },
   });
   const ask = async (database: string, user: string, files?: typeof alice, password = "secret") => {
     const { code, stderr } = await runCommand(["psql", "-XAtwc", "SELECT 1"], {

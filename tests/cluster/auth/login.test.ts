@@ -73,7 +73,7 @@ describe("nodes that disagree", () => {
       () => pgpool.show("pool_nodes"),
       (rows) => rows.every(({ status }) => status === "up"),
     );
-    const wrong = pgpool.loginWhole({ user: "alice", database: "test", password: "wrong" });
+    const wrong = pgpool.loginAllNodes({ user: "alice", database: "test", password: "wrong" });
     await expect(wrong).rejects.toThrow(": authentication failed ");
     expect(await attempt(pgpool, "alice", "secret")).toBeUndefined();
     expect(await attempt(pgpool, "alice", "secret")).toBeUndefined();
@@ -153,7 +153,7 @@ describe("a login that hangs", () => {
     ["before its TLS handshake", [sslRequest], "S"],
     ["at its password", [begin], "R"],
   ];
-  test.each(stuck)("%s does not block shutdown", async (_, bytes, answer) => {
+  test.each(stuck)("%s does not block shutdown", async (_, bytes, response) => {
     await using own = new Scope();
     const { key, cert } = await serverCertificate(scope);
     const config = { ssl: true, ssl_key: key, ssl_cert: cert, log_connections: true };
@@ -161,7 +161,7 @@ describe("a login that hangs", () => {
     const before = pgpool.log().split("new connection received").length;
     const client = await RawClient.connect(pgpool.tcp, 20_000);
     client.send(...bytes);
-    expect((await client.bytes(answer.length)).toString()).toBe(answer);
+    expect((await client.bytes(response.length)).toString()).toBe(response);
     await eventually(() => pgpool.log().split("new connection received").length > before);
     const stoppingAt = performance.now();
     expect(await pgpool.stop("fast")).toBe("exit 0");
@@ -179,11 +179,11 @@ describe("a login that hangs", () => {
     const client = await RawClient.connect(pgpool.tcp, 20_000);
     client.send(begin);
     await holder.rows("SELECT pg_sleep(3)");
-    const askedAt = performance.now();
+    const requestedAt = performance.now();
     await holder.terminate();
     expect((await client.next())?.type).toBe("R");
     expect(await client.closed()).toEqual([]);
-    expect(performance.now() - askedAt).toBeGreaterThan(1500);
+    expect(performance.now() - requestedAt).toBeGreaterThan(1500);
     await pgpool.logged(/authentication timeout/);
   });
 });

@@ -158,9 +158,9 @@ test("authentication requests do not reveal which users exist", async () => {
     await client.until("R");
     const first = Buffer.from("n,,n=,r=abcdefgh");
     client.send(frame("p", cString("SCRAM-SHA-256"), int32s(first.length), first));
-    const answer = (await client.next())?.body.toString("latin1") ?? "";
+    const response = (await client.next())?.body.toString("latin1") ?? "";
     client.destroy();
-    return answer.replace(/r=[^,]+/, "r").replace(/s=[^,]+/, ({ length }) => `s of ${length}`);
+    return response.replace(/r=[^,]+/, "r").replace(/s=[^,]+/, ({ length }) => `s of ${length}`);
   };
   expect(await challenge("nobody")).toBe(await challenge("slow"));
 });

@@ -49,59 +49,65 @@ const setups = {
   },
 } as const;
 
-describe.each(Object.keys(setups) as (keyof typeof setups)[])("when %s requests the password", (kind) => {
-  test("only the guessing client is delayed, and it holds no slot", async () => {
-    await using own = new Scope();
-    const httpPort = await freePort();
-    const setup = setups[kind];
-    const pgpool = await Pgpool.create(own, {
-      ...setup,
-      backends: [primary],
-      config: {
-        ...{ num_init_children: 3, login_delay_after: 2, login_delay_max: "1min" },
-        ...{ http_port: httpPort, ...("config" in setup ? setup.config : {}) },
-      },
-    });
-    const served = await RawClient.login(pgpool.tcp, {
-      ...{ user: "ann", database: "test", password: "secret" },
-    });
-    // At once, since the later ones would wait: the next one now does so for a minute.
-    const errors = await Promise.all(Array.from({ length: 12 }, () => attempt(pgpool, "wrong")));
-    expect(errors.map((error) => error?.C)).toEqual(Array(12).fill("28P01"));
-    await pgpool.logged(/log-ins of user "ann" from 127\.0\.0\.1 are delayed from now on/);
-    const guesses = await Promise.all(
-      Array.from({ length: 5 }, async () => {
-        const client = await RawClient.connect(pgpool.tcp, 60_000);
-        return { client, outcome: client.login({ user: "ann", database: "test", password: "no" }) };
-      }),
-    );
-    const delays = () => pgpool.show("pool_login_delays");
-    const waiters = (count: string) =>
-      eventually(delays, (rows) => rows.some(({ waiting }) => waiting === count), {
-        what: `${count} who wait`,
+describe.each(Object.keys(setups) as (keyof typeof setups)[])(
+  "when %s requests the password",
+  (kind) => {
+    test("only the guessing client is delayed, and it holds no slot", async () => {
+      await using own = new Scope();
+      const httpPort = await freePort();
+      const setup = setups[kind];
+      const pgpool = await Pgpool.create(own, {
+        ...setup,
+        backends: [primary],
+        config: {
+          ...{ num_init_children: 3, login_delay_after: 2, login_delay_max: "1min" },
+          ...{ http_port: httpPort, ...("config" in setup ? setup.config : {}) },
+        },
       });
-    await waiters("5");
-    expect(await delays()).toMatchObject([
-      { username: "ann", client_host: "127.0.0.1", failed_logins: "12" },
-    ]);
-    const metrics = await (await fetch(`http://127.0.0.1:${httpPort}/metrics`)).text();
-    expect(metrics).toContain("\npgpool_logins_delayed 5\n");
+      const served = await RawClient.login(pgpool.tcp, {
+        ...{ user: "ann", database: "test", password: "secret" },
+      });
+      // At once, since the later ones would wait: the next one now does so for a minute.
+      const errors = await Promise.all(Array.from({ length: 12 }, () => attempt(pgpool, "wrong")));
+      expect(errors.map((error) => error?.C)).toEqual(Array(12).fill("28P01"));
+      await pgpool.logged(/log-ins of user "ann" from 127\.0\.0\.1 are delayed from now on/);
+      const guesses = await Promise.all(
+        Array.from({ length: 5 }, async () => {
+          const client = await RawClient.connect(pgpool.tcp, 60_000);
+          return {
+            client,
+            outcome: client.login({ user: "ann", database: "test", password: "no" }),
+          };
+        }),
+      );
+      const delays = () => pgpool.show("pool_login_delays");
+      const waiters = (count: string) =>
+        eventually(delays, (rows) => rows.some(({ waiting }) => waiting === count), {
+          what: `${count} who wait`,
+        });
+      await waiters("5");
+      expect(await delays()).toMatchObject([
+        { username: "ann", client_host: "127.0.0.1", failed_logins: "12" },
+      ]);
+      const metrics = await (await fetch(`http://127.0.0.1:${httpPort}/metrics`)).text();
+      expect(metrics).toContain("\npgpool_logins_delayed 5\n");
 
-    // More than there are places: nobody waits for those who wait.
-    expect(await served.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
-    await RawClient.session(
-      pgpool.tcp,
-      { user: "bob", database: "test", password: "secret" },
-      async (bob) => expect(await bob.rows("SHOW pool_login_delays")).toEqual([]),
-    );
-    expect(await attempt(pgpool, "secret", { path: pgpool.socketPath })).toBeUndefined();
+      // More than there are places: nobody waits for those who wait.
+      expect(await served.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+      await RawClient.session(
+        pgpool.tcp,
+        { user: "bob", database: "test", password: "secret" },
+        async (bob) => expect(await bob.rows("SHOW pool_login_delays")).toEqual([]),
+      );
+      expect(await attempt(pgpool, "secret", { path: pgpool.socketPath })).toBeUndefined();
 
-    for (const { client } of guesses) client.destroy();
-    await waiters("0");
-    await Promise.allSettled(guesses.map(({ outcome }) => outcome));
-    await served.terminate();
-  }, 60_000);
-});
+      for (const { client } of guesses) client.destroy();
+      await waiters("0");
+      await Promise.allSettled(guesses.map(({ outcome }) => outcome));
+      await served.terminate();
+    }, 60_000);
+  },
+);
 
 const psqlTest = await testNeeding("psql");
 

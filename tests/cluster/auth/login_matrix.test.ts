@@ -6,7 +6,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { createHash } from "node:crypto";
 import { derivePoolKey, encryptPassword } from "../../../core/auth/pool_key.ts";
-import { Pgpool, Postgres, RawClient, Scope, usualChecks } from "../harness/harness.ts";
+import { defaultChecks, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
 const right = "pw:123 ä";
 const wrong = "pw:123 a";
@@ -229,7 +229,7 @@ describe.each([
         key: poolKey,
         ...(hba && { hba: rules }),
         config: {
-          ...usualChecks,
+          ...defaultChecks,
           backend_clustering_mode: mode,
           allow_clear_text_frontend_auth: allowClear,
           num_init_children: 1, // the next client comes when the last one's connections are pooled

@@ -5,7 +5,7 @@ import { derivePoolKey, encryptPassword } from "../../../core/auth/pool_key.ts";
 import { parseVerifier } from "../../../core/auth/scram_keys.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys } from "../../core/auth/passwords.ts";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   cString,
   frame,
@@ -61,13 +61,13 @@ afterAll(() => scope.close());
 const login = { user: "alice", database: "test" };
 
 /** What pgpool says of itself, in each way that it has. */
-async function told(pgpool: Pgpool, httpPort: number): Promise<string> {
+async function received(pgpool: Pgpool, httpPort: number): Promise<string> {
   const operator = await RawClient.login(pgpool.tcp, {
     ...{ user: superuser, database: "pgpool", password: "operator-secret" },
   });
   const shows = ["CONFIG", "CLIENTS", "SERVERS", "POOLS", "USERS", "DATABASES", "STATS", "LISTS"];
-  const answers: unknown[] = [];
-  for (const what of shows) answers.push(await operator.rows(`SHOW ${what}`));
+  const responses: unknown[] = [];
+  for (const what of shows) responses.push(await operator.rows(`SHOW ${what}`));
   await operator.terminate();
   const tables = [
     "pool_status",
@@ -76,18 +76,18 @@ async function told(pgpool: Pgpool, httpPort: number): Promise<string> {
     "pool_login_delays",
     "pool_clients",
   ];
-  for (const name of tables) answers.push(await pgpool.show(name));
-  answers.push(await pgpool.sql("PGPOOL SHOW ALL"));
+  for (const name of tables) responses.push(await pgpool.show(name));
+  responses.push(await pgpool.sql("PGPOOL SHOW ALL"));
   for (const words of [["pool-status"], ["proc-info", "-a"], ["status"]]) {
     const { code, stdout, stderr } = await pgpool.pcp(words);
     expect({ words, code, stderr }).toEqual({ words, code: 0, stderr: "" });
-    answers.push(stdout);
+    responses.push(stdout);
   }
   const ask = async (path: string, authorization: string) => {
     const headers = { authorization };
-    const answer = await fetch(`http://127.0.0.1:${httpPort}${path}`, { headers });
-    answers.push([answer.status, await answer.text(), [...answer.headers]]);
-    return answer.status;
+    const response = await fetch(`http://127.0.0.1:${httpPort}${path}`, { headers });
+    responses.push([response.status, await response.text(), [...response.headers]]);
+    return response.status;
   };
   for (const path of ["/metrics", "/api", "/api/config", "/api/clients"]) {
     expect(await ask(path, "Bearer monitoring-secret")).not.toBe(401);
@@ -95,7 +95,7 @@ async function told(pgpool: Pgpool, httpPort: number): Promise<string> {
   for (const wrong of ["Bearer other-secret", `Basic ${btoa("admin:http-secret")}`]) {
     expect(await ask("/api/config", wrong)).toBe(401);
   }
-  return JSON.stringify(answers);
+  return JSON.stringify(responses);
 }
 
 /** A password is set by statements, some of them without the quotes that it needs. */
@@ -142,14 +142,14 @@ async function nothingLeaks(
     },
   });
   /** What clients are told, notices included. */
-  const heard: string[] = [];
+  const observed: string[] = [];
   const attempt = async (word: string) => {
     const client = await RawClient.connect(pgpool.tcp);
     const { error } = await client.login({ ...login, password: word });
-    if (error !== undefined) heard.push(JSON.stringify(error));
+    if (error !== undefined) observed.push(JSON.stringify(error));
     else {
       client.send(frame("Q", cString("SELECT 1")));
-      for (const { body } of await client.until("Z")) heard.push(body.toString("latin1"));
+      for (const { body } of await client.until("Z")) observed.push(body.toString("latin1"));
     }
     client.destroy();
     return error?.C;
@@ -160,17 +160,17 @@ async function nothingLeaks(
   await setPassword(pgpool);
   pgpool.reload();
   await pgpool.logged(/reload/i);
-  const said = [await told(pgpool, httpPort), ...heard, pgpool.log()].join("\n");
-  expect(said).toContain("alice");
-  const around = (at: number) => said.slice(Math.max(0, at - 100), at + 20);
-  const found = secrets.filter((secret) => said.includes(secret));
-  expect(found.map((secret) => around(said.indexOf(secret)))).toEqual([]);
+  const output = [await received(pgpool, httpPort), ...observed, pgpool.log()].join("\n");
+  expect(output).toContain("alice");
+  const around = (at: number) => output.slice(Math.max(0, at - 100), at + 20);
+  const found = secrets.filter((secret) => output.includes(secret));
+  expect(found.map((secret) => around(output.indexOf(secret)))).toEqual([]);
 }
 
 const hba = (method: string) => [admin, `host all all all ${method}`];
 
 /** How the client is asked, and where its password is. */
-const ways: readonly [string, () => Partial<PgpoolOptions>, string?][] = [
+const variants: readonly [string, () => Partial<PgpoolOptions>, string?][] = [
   ["by the server itself", () => ({})],
   ["by the server itself, with md5", () => ({}), "md5"],
   ["in clear text", () => ({ config: { allow_clear_text_frontend_auth: true } })],
@@ -210,8 +210,8 @@ const ways: readonly [string, () => Partial<PgpoolOptions>, string?][] = [
   ],
 ];
 
-for (const [way, options, asks] of ways) {
-  test(`password requested ${way}`, () => nothingLeaks(options(), asks), 60_000);
+for (const [variant, options, asks] of variants) {
+  test(`password requested ${variant}`, () => nothingLeaks(options(), asks), 60_000);
 }
 
 const ldapTest = await testNeeding("slapd", "openssl");
@@ -220,7 +220,7 @@ ldapTest(
   "password requested for LDAP",
   async () => {
     await using own = new Scope();
-    const tls = await (await Authority.create(own, "ldap")).issue("localhost");
+    const tls = await (await CertificateAuthority.create(own, "ldap")).issue("localhost");
     const { port } = await startSlapd(own, tls, { alice: "ldap-secret" });
     const reader = `ldapbinddn="${ldapReader.name}" ldapbindpasswd=${ldapReader.password}`;
     const rule = `ldap ldapserver=127.0.0.1 ldapport=${port} ldapbasedn="${ldapBase}" ${reader}`;

@@ -55,7 +55,7 @@ async function prepare(own: Scope, pool_mode: string, database: string) {
   await pgpool.untilServing();
   const login = { user: "app", database };
   // This client leaves connections behind that are older than the trigger.
-  await pgpool.sessionWhole(login, (client) => client.rows(state));
+  await pgpool.sessionAllNodes(login, (client) => client.rows(state));
   await primary.sql(trigger, database);
   return { pgpool, login };
 }
@@ -68,7 +68,7 @@ for (const mode of ["session", "transaction"]) {
     const clients: RawClient[] = [];
     for (const tenant of tenants) {
       await primary.sql(`UPDATE tenant SET name = '${tenant}'`, login.database);
-      clients.push(await pgpool.loginWhole({ ...login, parameters: { work_mem: "5MB" } }));
+      clients.push(await pgpool.loginAllNodes({ ...login, parameters: { work_mem: "5MB" } }));
     }
     for (const [index, client] of clients.entries()) {
       const expected = { role: "reader", tenant: tenants[index] ?? "", memory: "11MB" };
@@ -105,7 +105,7 @@ triggerTest(
     await using own = new Scope();
     const { pgpool, login } = await prepare(own, "transaction", "busy");
     const count = async () => Number(await primary.value("SELECT last_value FROM logins", "busy"));
-    const holder = await pgpool.loginWhole(login);
+    const holder = await pgpool.loginAllNodes(login);
     await holder.rows("BEGIN; LOCK tenant IN ACCESS SHARE MODE");
     const before = await count();
     await (await RawClient.login(pgpool.tcp, login)).terminate();
@@ -130,24 +130,21 @@ triggerTest("in transaction pooling a superuser can bypass a broken trigger", as
   await RawClient.session(pgpool.tcp, admin, (client) => client.rows("SELECT 1"));
 });
 
-triggerTest(
-  "neither idle connections nor unauthenticated clients block a login",
-  async () => {
-    await using own = new Scope();
-    const { pgpool } = await prepare(own, "transaction", "crowded");
-    await primary.createRole("ann", "secret");
-    await primary.sql("ALTER ROLE ann CONNECTION LIMIT 1");
-    await primary.setHba(["host all ann all scram-sha-256", "host all all all trust"]);
-    const login = { user: "ann", database: "crowded", password: "secret" };
-    const visit = () => RawClient.session(pgpool.tcp, login, (client) => client.rows("SELECT 1"));
-    await visit();
-    const silent = await RawClient.connect(pgpool.tcp);
-    silent.send(startupPacket({ user: login.user, database: login.database }));
-    await silent.until("R");
-    await visit();
-    silent.destroy();
-  },
-);
+triggerTest("neither idle connections nor unauthenticated clients block a login", async () => {
+  await using own = new Scope();
+  const { pgpool } = await prepare(own, "transaction", "crowded");
+  await primary.createRole("ann", "secret");
+  await primary.sql("ALTER ROLE ann CONNECTION LIMIT 1");
+  await primary.setHba(["host all ann all scram-sha-256", "host all all all trust"]);
+  const login = { user: "ann", database: "crowded", password: "secret" };
+  const visit = () => RawClient.session(pgpool.tcp, login, (client) => client.rows("SELECT 1"));
+  await visit();
+  const silent = await RawClient.connect(pgpool.tcp);
+  silent.send(startupPacket({ user: login.user, database: login.database }));
+  await silent.until("R");
+  await visit();
+  silent.destroy();
+});
 
 triggerTest("logins alternate with transactions at the role's connection limit", async () => {
   await using own = new Scope();

@@ -60,11 +60,11 @@ function pamService(own: Scope): { readonly name: string; readonly dir: string }
 /** The processes that speak to PAM, without the commands of modules, which come and go. */
 const helpersOf = ({ pid }: Pgpool): readonly number[] =>
   processTree(pid).filter((each) => {
-    return toldOf(each, "cmdline").includes("\0pam-helper");
+    return receivedOf(each, "cmdline").includes("\0pam-helper");
   });
 
 /** Nothing of a process that has ended. */
-function toldOf(pid: number, what: "cmdline" | "environ"): string {
+function receivedOf(pid: number, what: "cmdline" | "environ"): string {
   try {
     return readFileSync(`/proc/${pid}/${what}`, "latin1");
   } catch {
@@ -99,15 +99,15 @@ pamTest("pam: checks password and account without blocking other logins", async 
   expect(await attempt(pgpool.tcp, "bob", "right horse")).toMatchObject({ C: "28P01" });
   await pgpool.logged(new RegExp(`PAM service "${name}", account: .+\\n`));
   expect(await attempt(pgpool.tcp, "alice", "")).toMatchObject({ C: "28P01" });
-  const asked = readFileSync(join(dir, "asked"), "utf8");
-  expect(asked).toContain("auth alice 127.0.0.1\n");
-  expect(asked).toContain("account alice \n"); // on the Unix socket
+  const requested = readFileSync(join(dir, "asked"), "utf8");
+  expect(requested).toContain("auth alice 127.0.0.1\n");
+  expect(requested).toContain("account alice \n"); // on the Unix socket
   // Carol's helper has her password: neither its arguments nor its environment do.
   const helpers = helpersOf(pgpool);
   expect(helpers.length).toBeGreaterThan(1);
   for (const pid of helpers) {
-    expect(toldOf(pid, "cmdline")).not.toContain("horse");
-    expect(toldOf(pid, "environ")).not.toContain("horse");
+    expect(receivedOf(pid, "cmdline")).not.toContain("horse");
+    expect(receivedOf(pid, "environ")).not.toContain("horse");
   }
   writeFileSync(join(dir, "go"), "");
   expect(await slow).toBeUndefined();

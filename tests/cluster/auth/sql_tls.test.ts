@@ -2,9 +2,9 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { chmodSync, copyFileSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { ownAccount } from "../../../cmd/cli/account.ts";
+import { findAccountSync } from "../../../cmd/cli/account.ts";
 import { SqlClient } from "../../../cmd/cli/sql_client.ts";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   mustRun,
   ourBinary,
@@ -17,12 +17,12 @@ import {
 const tlsTest = await testNeeding("dist/pgpool", "postgres", "psql", "openssl");
 
 let scope: Scope;
-let authority: Authority;
+let authority: CertificateAuthority;
 let server: Postgres;
 
 beforeAll(async () => {
   scope = new Scope();
-  authority = await Authority.create(scope, "ca");
+  authority = await CertificateAuthority.create(scope, "ca");
   const { cert, key } = await authority.issue("localhost");
   server = await Postgres.create(scope, {
     settings: {
@@ -83,7 +83,7 @@ tlsTest("PGSSLROOTCERT verifies the server", async () => {
   await expectAsPsql({ ...full, PGSSLROOTCERT: "system" }, "TLS handshake");
   await expectAsPsql({ ...full, PGSSLROOTCERT: "/dev/null" }, "contains no certificate");
   await expectAsPsql({ PGSSLMODE: "verify-ca" }, 'root.crt" does not exist');
-  const other = await Authority.create(scope, "other");
+  const other = await CertificateAuthority.create(scope, "other");
   await expectAsPsql({ PGSSLMODE: "require", PGSSLROOTCERT: other.cert }, "TLS handshake");
   await expectAsPsql({ PGUSER: "plaintext", PGSSLROOTCERT: other.cert });
   // libpq knows "system" only since version 16.
@@ -109,7 +109,7 @@ tlsTest("a password that needs SASLprep and PGTARGETSESSIONATTRS=any work", asyn
 tlsTest("the default user is the operating system user, not $USER", async () => {
   // pg_hba.conf has no entry for this connection, so the error names the user.
   const env = { PGUSER: "", USER: "other", PGSSLMODE: "disable" };
-  await expectAsPsql(env, `user "${ownAccount()?.name}"`);
+  await expectAsPsql(env, `user "${findAccountSync()?.name}"`);
 });
 
 tlsTest("PGSSLCRL rejects a revoked certificate", async () => {

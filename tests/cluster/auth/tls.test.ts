@@ -6,7 +6,7 @@ import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type ConnectionOptions, type TLSSocket, connect as tlsConnect } from "node:tls";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   type ConfigValue,
   cString,
@@ -31,17 +31,17 @@ const psqlTest = await testNeeding("psql", "openssl");
 const gssRequest = int32s(8, 80877104);
 
 let scope: Scope;
-let authority: Authority;
-let stranger: Authority;
+let ca: CertificateAuthority;
+let stranger: CertificateAuthority;
 let own: ServerCertificate;
 let server: Postgres;
 
 beforeAll(async () => {
   scope = new Scope();
-  scope.giveToOwner(scope.dir);
-  authority = await Authority.create(scope, "authority");
-  stranger = await Authority.create(scope, "stranger");
-  own = await authority.issue("localhost");
+  scope.chownToOwner(scope.dir);
+  ca = await CertificateAuthority.create(scope, "authority");
+  stranger = await CertificateAuthority.create(scope, "stranger");
+  own = await ca.issue("localhost");
   server = await Postgres.create(scope);
   for (const user of ["alice", "bob"]) await server.createRole(user, "secret");
 }, 300_000);
@@ -105,8 +105,8 @@ describe("psql", () => {
       ["alice", "disable", {}, refused("off")],
       ["alice", "prefer", {}, "alice"],
       ["alice", "require", {}, "alice"],
-      ["alice", "verify-ca", root(authority.cert), "alice"],
-      ["alice", "verify-full", root(authority.cert), "alice"],
+      ["alice", "verify-ca", root(ca.cert), "alice"],
+      ["alice", "verify-full", root(ca.cert), "alice"],
       ["alice", "verify-full", root(stranger.cert), alien],
       ["bob", "disable", {}, "bob"],
       ["bob", "allow", {}, "bob"],
@@ -114,9 +114,13 @@ describe("psql", () => {
       ["alice", "require", { PGGSSENCMODE: "prefer" }, "alice"],
     ];
     await withPgpool({ hba, config: tlsConfig() }, async (pgpool) => {
-      for (const [PGUSER, PGSSLMODE, env, answer] of rows) {
-        const said = await psql(pgpool, { PGUSER, PGSSLMODE, ...env });
-        expect({ PGUSER, PGSSLMODE, said }).toEqual({ PGUSER, PGSSLMODE, said: answer as string });
+      for (const [PGUSER, PGSSLMODE, env, response] of rows) {
+        const output = await psql(pgpool, { PGUSER, PGSSLMODE, ...env });
+        expect({ PGUSER, PGSSLMODE, output }).toEqual({
+          PGUSER,
+          PGSSLMODE,
+          output: response as string,
+        });
       }
     });
   });
@@ -130,13 +134,13 @@ describe("psql", () => {
 
   psqlTest("can log in only as its certificate's user under a cert rule", async () => {
     const [alice, shouting, nul, forged] = await Promise.all([
-      authority.issue("alice"),
-      authority.issue("ALICE"),
-      authority.issueWithNul("alice_evil"),
+      ca.issue("alice"),
+      ca.issue("ALICE"),
+      ca.issueWithNul("alice_evil"),
       stranger.issue("alice"),
     ]);
     const hba = ["host all postgres all trust", "hostssl all all all cert"];
-    const config = { ...tlsConfig(), ssl_ca_cert: authority.cert };
+    const config = { ...tlsConfig(), ssl_ca_cert: ca.cert };
     const failed = expect.stringContaining("CERT authentication failed");
     const rows: [user: string, files: ServerCertificate | undefined, answer: unknown][] = [
       ["alice", alice, "alice"],
@@ -147,10 +151,10 @@ describe("psql", () => {
       ["alice", forged, expect.stringMatching(/FATAL: .*TLS handshake failed: unable to verify/)],
     ];
     await withPgpool({ hba, config }, async (pgpool) => {
-      for (const [PGUSER, files, answer] of rows) {
+      for (const [PGUSER, files, response] of rows) {
         const env = { PGUSER, PGSSLMODE: "require", PGSSLCERT: files?.cert ?? "/nowhere" };
-        const said = await psql(pgpool, { ...env, PGSSLKEY: files?.key ?? "/nowhere" });
-        expect({ PGUSER, files, said }).toEqual({ PGUSER, files, said: answer as string });
+        const output = await psql(pgpool, { ...env, PGSSLKEY: files?.key ?? "/nowhere" });
+        expect({ PGUSER, files, output }).toEqual({ PGUSER, files, output: response as string });
       }
       expect(await psql(pgpool, { PGUSER: "alice", PGSSLMODE: "disable" })).toContain("SSL off");
       await pgpool.logged(/could not accept SSL connection/);
@@ -202,12 +206,12 @@ describe("a client", () => {
     "that uses direct TLS and offers %p is rejected",
     async (ALPNProtocols) => {
       await withPgpool({ config: tlsConfig() }, async (pgpool) => {
-        const answer = dial(pgpool, { ALPNProtocols }).then(async (socket) => {
+        const response = dial(pgpool, { ALPNProtocols }).then(async (socket) => {
           const client = new RawClient(socket, 10_000);
           client.send(login);
           return (await client.closed()).map(({ type }) => type).join("");
         });
-        expect(await answer.catch(() => "")).not.toContain("Z");
+        expect(await response.catch(() => "")).not.toContain("Z");
         expect(await pgpool.sql("SELECT 1 AS one")).toEqual([{ one: "1" }]);
       });
     },
@@ -223,9 +227,9 @@ describe("a client", () => {
     await withPgpool({ config: tlsConfig() }, async (pgpool) => {
       const client = await RawClient.connect(pgpool.tcp);
       client.send(bytes);
-      const answer = (await client.bytes(10_000)).toString("latin1");
-      expect(answer).toMatch(/^N?S?(E|$)/);
-      expect(answer).not.toMatch(/^N?SR/);
+      const response = (await client.bytes(10_000)).toString("latin1");
+      expect(response).toMatch(/^N?S?(E|$)/);
+      expect(response).not.toMatch(/^N?SR/);
       expect(await pgpool.sql("SELECT 1 AS one")).toEqual([{ one: "1" }]);
     });
   });
@@ -257,14 +261,14 @@ test("the statement of a client that leaves while it waits for a shared connecti
         async () => (await holder.rows("SHOW pool_server_pools"))[0]?.["waiting"],
         (waiting) => waiting === count,
       );
-    for (const farewell of [[], [frame("X")]]) {
+    for (const shutdownError of [[], [frame("X")]]) {
       const client = await RawClient.connect(pgpool.tcp);
       await client.requestTls();
       await client.login(login);
       await holder.rows("BEGIN; SELECT 1");
       client.send(frame("Q", cString("INSERT INTO left_behind VALUES (1)")));
       await untilWaiting("1");
-      client.send(...farewell);
+      client.send(...shutdownError);
       client.end();
       await untilWaiting("0");
       await holder.rows("COMMIT");
@@ -276,7 +280,7 @@ test("the statement of a client that leaves while it waits for a shared connecti
 
 test("an unusable TLS file fails startup and is named in the error", async () => {
   await using mine = new Scope();
-  const config = { ...tlsConfig(), ssl_key: (await authority.issue("another")).key };
+  const config = { ...tlsConfig(), ssl_key: (await ca.issue("another")).key };
   const pgpool = await Pgpool.create(mine, { backends: [server], config, startLater: true });
   const { code, stderr } = await runCommand(pgpool.argv, { deadlineMs: 20_000, cwd: mine.dir });
   expect(code).toBe(3);
@@ -297,7 +301,7 @@ describe("a reload", () => {
       const client = await RawClient.connect(pgpool.tcp);
       expect(await client.requestTls()).toBe("S");
       await client.login({ user: "postgres", database: "test" });
-      install(await authority.issue("localhost"));
+      install(await ca.issue("localhost"));
       pgpool.reload();
       const after = await eventually(
         () => fingerprint(pgpool),
@@ -319,7 +323,7 @@ describe("PostgreSQL", () => {
 
   beforeAll(async () => {
     secured = await Postgres.create(scope, { hba: ["hostssl all all all trust"] });
-    for (const [name, path] of Object.entries(await authority.issue("some server"))) {
+    for (const [name, path] of Object.entries(await ca.issue("some server"))) {
       secured.addFile(path, `server.${name === "key" ? "key" : "crt"}`);
     }
     secured.configure({ ssl: "on" });
@@ -330,7 +334,7 @@ describe("PostgreSQL", () => {
   const encrypted = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
   test.each([
-    ["verified against ssl_ca_cert", () => ({ ssl_ca_cert: authority.cert })],
+    ["verified against ssl_ca_cert", () => ({ ssl_ca_cert: ca.cert })],
     ["taken as it is without one", () => ({})],
   ])("that requires TLS is %s", async (_, extra) => {
     const config = { ...tlsConfig(), ...extra() };

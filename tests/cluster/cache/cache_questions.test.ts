@@ -1,6 +1,6 @@
 /** Catalog lookups of the query cache. */
 import { expect, test } from "bun:test";
-import { cacheSql, databaseAnswer } from "../../../proxy/cache/cache_questions.ts";
+import { cacheSql, parseDatabaseInfo } from "../../../proxy/cache/cache_questions.ts";
 import { Postgres, Scope } from "../harness/harness.ts";
 
 test("a trigger in C may write anything, with and without PL/pgSQL in the database", async () => {
@@ -10,8 +10,9 @@ test("a trigger in C may write anything, with and without PL/pgSQL in the databa
     `CREATE TABLE t (a int); CREATE TRIGGER c BEFORE UPDATE ON t
      FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()`,
   );
-  const answer = async () => databaseAnswer(await server.value(cacheSql([{ kind: "database" }])));
-  expect(await answer()).toMatchObject({ odd: false, wild: ["t"] });
+  const response = async () =>
+    parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));
+  expect(await response()).toMatchObject({ odd: false, wild: ["t"] });
   await server.sql("DROP EXTENSION plpgsql");
-  expect(await answer()).toMatchObject({ odd: false, wild: ["t"] });
+  expect(await response()).toMatchObject({ odd: false, wild: ["t"] });
 }, 60_000);

@@ -19,8 +19,8 @@ import {
   Scope,
   sync,
 } from "../harness/harness.ts";
-import { forgotten, kept, notKept, objects, settings } from "./query_cache_cases.ts";
-import { countHits, hitsOf, run, shown, Twins } from "./query_cache_stage.ts";
+import { cacheable, invalidations, objects, settings, uncacheable } from "./query_cache_cases.ts";
+import { countHits, hitsOf, run, SessionPair, shown } from "./query_cache_stage.ts";
 
 let scope: Scope;
 let server: Postgres;
@@ -53,48 +53,54 @@ afterAll(async () => {
   await scope.close();
 });
 
-const open: Twins[] = [];
+const open: SessionPair[] = [];
 afterEach(() => {
-  for (const each of open.splice(0)) each.leave();
+  for (const each of open.splice(0)) each.disconnect();
 });
 
 async function twins(
   user = "postgres",
   parameters: Record<string, string> = {},
   database = "test",
-): Promise<Twins> {
-  const made = await Twins.login(pgpool, server, { user, database, parameters });
-  open.push(made);
-  return made;
+): Promise<SessionPair> {
+  const created = await SessionPair.login(pgpool, server, { user, database, parameters });
+  open.push(created);
+  return created;
 }
 
 describe("is cached", () => {
-  test.each([...kept])("%s", async (sql) => {
+  test.each([...cacheable])("%s", async (sql) => {
     const client = await twins();
-    expect(await countHits(pgpool, () => client.thrice(sql))).toBeGreaterThanOrEqual(2);
+    expect(await countHits(pgpool, () => client.expectSameThrice(sql))).toBeGreaterThanOrEqual(2);
   });
 });
 
 describe("is correct and not cached", () => {
-  test.each(notKept.map((row) => [...row] as [string, string]))("%s: %s", async (_, sql) => {
+  test.each(uncacheable.map((row) => [...row] as [string, string]))("%s: %s", async (_, sql) => {
     const client = await twins("postgres");
-    expect(await countHits(pgpool, () => client.thrice(sql))).toBe(0);
+    expect(await countHits(pgpool, () => client.expectSameThrice(sql))).toBe(0);
   });
 
   test("a table in the unsafe list", async () => {
     await writer.rows("CREATE TABLE unsafe_one AS SELECT 1 AS i");
     const client = await twins();
-    expect(await countHits(pgpool, () => client.thrice("SELECT * FROM unsafe_one"))).toBe(0);
+    expect(await countHits(pgpool, () => client.expectSameThrice("SELECT * FROM unsafe_one"))).toBe(
+      0,
+    );
   });
 
   test("a temporary table that shadows another table", async () => {
     const [first, second] = [await twins(), await twins()];
-    await first.thrice("SELECT b FROM t WHERE i = 1");
+    await first.expectSameThrice("SELECT b FROM t WHERE i = 1");
     await second.both("CREATE TEMP TABLE t AS SELECT 1 AS i, 'temporary' AS b");
-    expect((await second.thrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([["temporary"]]);
-    expect((await first.thrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([["row 1"]]);
+    expect((await second.expectSameThrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([
+      ["temporary"],
+    ]);
+    expect((await first.expectSameThrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([["row 1"]]);
     await second.both("DROP TABLE t");
-    expect((await second.thrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([["row 1"]]);
+    expect((await second.expectSameThrice("SELECT b FROM t WHERE i = 1")).rows).toEqual([
+      ["row 1"],
+    ]);
   });
 });
 
@@ -103,62 +109,64 @@ describe("is keyed by settings and role", () => {
 
   test.each([...settings])("%s", async (setting) => {
     const [plain, set] = [await twins("alice"), await twins("alice")];
-    await plain.thrice(everything);
-    await set.thrice(everything);
+    await plain.expectSameThrice(everything);
+    await set.expectSameThrice(everything);
     await set.both(setting);
-    await set.thrice(everything);
-    await plain.thrice(everything);
+    await set.expectSameThrice(everything);
+    await plain.expectSameThrice(everything);
     await set.both("DISCARD ALL");
-    await set.thrice(everything);
+    await set.expectSameThrice(everything);
     await set.both("BEGIN");
-    await set.same(everything);
+    await set.expectSame(everything);
     await set.both(setting.replace("SET ", "SET LOCAL ").replace("false)", "true)"));
-    await set.thrice(everything);
+    await set.expectSameThrice(everything);
     await set.both("ROLLBACK");
-    await set.thrice(everything);
+    await set.expectSameThrice(everything);
   });
 
   test("a startup parameter", async () => {
     const sql = "SELECT at, b FROM t WHERE i = 3";
     const plain = await twins("alice");
-    await plain.thrice(sql);
+    await plain.expectSameThrice(sql);
     for (const options of ["-c TimeZone=Asia/Tokyo", "-c search_path=other,public"]) {
-      await (await twins("alice", { options })).thrice(sql);
+      await (await twins("alice", { options })).expectSameThrice(sql);
     }
-    await (await twins("alice", { TimeZone: "America/New_York" })).thrice(sql);
-    await plain.thrice(sql);
+    await (await twins("alice", { TimeZone: "America/New_York" })).expectSameThrice(sql);
+    await plain.expectSameThrice(sql);
   });
 
   test("ALTER ROLE and ALTER DATABASE SET apply to later logins", async () => {
     const sql = "SELECT at FROM t WHERE i = 4";
     const before = await twins("alice");
-    await before.thrice(sql);
+    await before.expectSameThrice(sql);
     for (const what of ["ROLE alice", "DATABASE test"]) {
       await writer.rows(`ALTER ${what} SET TimeZone TO 'Asia/Tokyo'`);
-      await before.thrice(sql);
+      await before.expectSameThrice(sql);
       // A start-up packet of its own, so that no connection of before is used again.
-      await (await twins("alice", { application_name: what })).thrice(sql);
-      await before.thrice(sql);
+      await (await twins("alice", { application_name: what })).expectSameThrice(sql);
+      await before.expectSameThrice(sql);
       await writer.rows(`ALTER ${what} RESET TimeZone`);
     }
   });
 
   test("the user, and the database", async () => {
     await writer.rows("CREATE TABLE private AS SELECT 1 AS i; GRANT SELECT ON private TO alice");
-    await (await twins("alice")).thrice("SELECT * FROM private");
-    expect((await (await twins("bob")).same("SELECT * FROM private")).codes).toEqual(["42501"]);
+    await (await twins("alice")).expectSameThrice("SELECT * FROM private");
+    expect((await (await twins("bob")).expectSame("SELECT * FROM private")).codes).toEqual([
+      "42501",
+    ]);
     const there = await twins("postgres", {}, "second");
-    expect((await there.same("SELECT * FROM private")).codes).toEqual(["42P01"]);
+    expect((await there.expectSame("SELECT * FROM private")).codes).toEqual(["42P01"]);
   });
 
   test("a transaction-local role", async () => {
     const client = await twins("alice");
     await writer.rows("CREATE TABLE mine AS SELECT 1 AS i; GRANT SELECT ON mine TO alice");
-    await client.thrice("SELECT * FROM mine");
+    await client.expectSameThrice("SELECT * FROM mine");
     await client.both("BEGIN; SET LOCAL ROLE team");
-    expect((await client.same("SELECT * FROM mine")).codes).toEqual(["42501"]);
+    expect((await client.expectSame("SELECT * FROM mine")).codes).toEqual(["42501"]);
     await client.both("ROLLBACK");
-    await client.thrice("SELECT * FROM mine");
+    await client.expectSameThrice("SELECT * FROM mine");
   });
 
   test.each([
@@ -168,35 +176,37 @@ describe("is keyed by settings and role", () => {
   ])("%s", async (_, before, after) => {
     const client = await twins();
     const sql = "SELECT b FROM t WHERE i = 2";
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     for (const statement of before.split("|")) await client.both(statement);
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     await client.both(after);
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
   });
 
   test("a schema in the search path that becomes accessible", async () => {
     const client = await twins("alice", { options: "-c search_path=hidden,public" });
-    await client.thrice("SELECT b FROM t WHERE i = 3");
+    await client.expectSameThrice("SELECT b FROM t WHERE i = 3");
     await writer.rows("GRANT USAGE ON SCHEMA hidden TO alice");
-    expect((await client.thrice("SELECT b FROM t WHERE i = 3")).rows).toEqual([["hidden"]]);
+    expect((await client.expectSameThrice("SELECT b FROM t WHERE i = 3")).rows).toEqual([
+      ["hidden"],
+    ]);
   });
 });
 
 describe("is invalidated by", () => {
-  test.each(forgotten.map((row) => [...row] as [string, string, string, string]))(
+  test.each(invalidations.map((row) => [...row] as [string, string, string, string]))(
     "%s",
-    async (_, made, read, change) => {
-      await writer.rows(made);
+    async (_, created, read, change) => {
+      await writer.rows(created);
       await writer.rows("GRANT SELECT ON ALL TABLES IN SCHEMA public TO alice");
       const client = await twins("alice");
       const others = await twins("postgres");
-      await client.same(read);
-      await others.thrice(read);
+      await client.expectSame(read);
+      await others.expectSameThrice(read);
       for (const statement of change.split("|")) await writer.rows(statement);
-      await client.same(read);
-      await others.thrice(read);
-      await client.thrice(read);
+      await client.expectSame(read);
+      await others.expectSameThrice(read);
+      await client.expectSameThrice(read);
     },
   );
 
@@ -205,7 +215,7 @@ describe("is invalidated by", () => {
     await writer.rows("CREATE TABLE y (i int)");
     const hits = await countHits(pgpool, async () => {
       for (let i = 0; i < 5; i++) {
-        await client.thrice("TABLE y");
+        await client.expectSameThrice("TABLE y");
         await writer.rows("INSERT INTO y VALUES (1)");
       }
     });
@@ -215,35 +225,35 @@ describe("is invalidated by", () => {
   test("unrelated writes do not invalidate it", async () => {
     await writer.rows("CREATE TABLE calm AS SELECT 1 AS i; CREATE TABLE busy (i int)");
     const client = await twins();
-    await client.thrice("TABLE calm");
-    await client.thrice("TABLE busy");
+    await client.expectSameThrice("TABLE calm");
+    await client.expectSameThrice("TABLE busy");
     await writer.rows("INSERT INTO busy VALUES (1)");
-    expect(await countHits(pgpool, () => client.same("TABLE calm"))).toBe(1);
+    expect(await countHits(pgpool, () => client.expectSame("TABLE calm"))).toBe(1);
   });
 
   test("monitoring and reset queries do not invalidate it", async () => {
     const client = await twins();
-    await client.thrice("TABLE t");
-    const asked = [
+    await client.expectSameThrice("TABLE t");
+    const requested = [
       "SELECT pg_last_xact_replay_timestamp(), gen_random_uuid(), pg_blocking_pids(1)",
       "SELECT pg_stat_get_xact_blocks_hit(1), pg_current_wal_lsn(), pg_control_system()",
       "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL",
     ];
-    for (const sql of asked) {
+    for (const sql of requested) {
       await writer.rows(sql);
       await writer.extended(sql.split(";")[0] as string);
     }
-    expect(await countHits(pgpool, () => client.same("TABLE t"))).toBe(1);
+    expect(await countHits(pgpool, () => client.expectSame("TABLE t"))).toBe(1);
   });
 
   test("COPY", async () => {
     await writer.rows("CREATE TABLE x_copy (i int)");
     const client = await twins();
-    await client.thrice("TABLE x_copy");
+    await client.expectSameThrice("TABLE x_copy");
     const data = frame("d", Buffer.from("1\n2\n"));
     writer.send(frame("Q", cString("COPY x_copy FROM STDIN")), data, frame("c"));
     await writer.until("Z");
-    expect((await client.thrice("TABLE x_copy")).rows).toHaveLength(2);
+    expect((await client.expectSameThrice("TABLE x_copy")).rows).toHaveLength(2);
   });
 });
 
@@ -255,12 +265,12 @@ describe("in the extended protocol", () => {
     const hits = await countHits(pgpool, async () => {
       for (let i = 0; i < 3; i++) {
         for (const value of ["1", "2", null, "99"]) {
-          await client.sameFrames(parse("", one), ...run("", [value]));
-          await client.sameFrames(parse("", one), ...run("", [value], [1]));
-          await client.sameFrames(parse("", one, [20]), ...run("", [value], [0, 1, 0]));
+          await client.expectSameFrames(parse("", one), ...run("", [value]));
+          await client.expectSameFrames(parse("", one), ...run("", [value], [1]));
+          await client.expectSameFrames(parse("", one, [20]), ...run("", [value], [0, 1, 0]));
           const [bind, , execute] = run("", [value]) as [Buffer, Buffer, Buffer];
-          await client.sameFrames(parse("", one), bind, execute, sync);
-          await client.sameFrames(bind, execute, sync);
+          await client.expectSameFrames(parse("", one), bind, execute, sync);
+          await client.expectSameFrames(bind, execute, sync);
         }
       }
     });
@@ -269,20 +279,21 @@ describe("in the extended protocol", () => {
 
   test("a statement not yet sent to a server exists when needed", async () => {
     const client = await twins();
-    for (let i = 0; i < 3; i++) await client.sameFrames(parse("", one), ...run("", ["1"]));
-    await client.sameFrames(describeStatement(""), sync);
-    await client.sameFrames(parse("", one), ...run("", ["1"]));
-    await client.sameFrames(...run("", ["7"]));
-    await client.sameFrames(parse("", one), ...run("", ["1"]));
-    await client.same("SELECT 1");
-    await client.sameFrames(...run("", ["1"])); // a simple query has taken its name
+    for (let i = 0; i < 3; i++) await client.expectSameFrames(parse("", one), ...run("", ["1"]));
+    await client.expectSameFrames(describeStatement(""), sync);
+    await client.expectSameFrames(parse("", one), ...run("", ["1"]));
+    await client.expectSameFrames(...run("", ["7"]));
+    await client.expectSameFrames(parse("", one), ...run("", ["1"]));
+    await client.expectSame("SELECT 1");
+    await client.expectSameFrames(...run("", ["1"])); // a simple query has taken its name
   });
 
   test("a value relative to the current date is not cached", async () => {
     const client = await twins();
     const sql = "SELECT count(*) FROM t WHERE d < $1::date";
     const again = async () => {
-      for (let i = 0; i < 3; i++) await client.sameFrames(parse("", sql), ...run("", ["Today"]));
+      for (let i = 0; i < 3; i++)
+        await client.expectSameFrames(parse("", sql), ...run("", ["Today"]));
     };
     expect(await countHits(pgpool, again)).toBe(0);
   });
@@ -291,16 +302,16 @@ describe("in the extended protocol", () => {
     await writer.rows("CREATE TABLE px AS SELECT 1 AS i");
     const [old, fresh] = [await twins(), await twins()];
     const sql = "SELECT * FROM px";
-    await old.sameFrames(parse("s", sql), sync);
-    for (let i = 0; i < 3; i++) await old.sameFrames(...run("s"));
+    await old.expectSameFrames(parse("s", sql), sync);
+    for (let i = 0; i < 3; i++) await old.expectSameFrames(...run("s"));
     await writer.rows("ALTER TABLE px ADD j int");
-    for (let i = 0; i < 3; i++) await fresh.sameFrames(parse("", sql), ...run(""));
-    await fresh.sameFrames(parse("s", sql), sync);
-    for (let i = 0; i < 3; i++) await fresh.sameFrames(...run("s"));
-    expect(await old.sameFrames(...run("s"))).toBe("EZ");
+    for (let i = 0; i < 3; i++) await fresh.expectSameFrames(parse("", sql), ...run(""));
+    await fresh.expectSameFrames(parse("s", sql), sync);
+    for (let i = 0; i < 3; i++) await fresh.expectSameFrames(...run("s"));
+    expect(await old.expectSameFrames(...run("s"))).toBe("EZ");
     await writer.rows("CREATE TABLE of_no_concern (i int)");
     const hits = await countHits(pgpool, async () => {
-      for (let i = 0; i < 4; i++) await fresh.sameFrames(...run("s"));
+      for (let i = 0; i < 4; i++) await fresh.expectSameFrames(...run("s"));
     });
     expect(hits).toBeGreaterThanOrEqual(2);
   });
@@ -310,21 +321,21 @@ describe("in a transaction", () => {
   test("a setting that is undone with a savepoint", async () => {
     const client = await twins();
     const sql = "SELECT at FROM t WHERE i = 5";
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     for (const statement of ["BEGIN", "SAVEPOINT a", "SET TimeZone TO 'Asia/Tokyo'"]) {
       await client.both(statement);
     }
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     await client.both("ROLLBACK TO a");
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     await client.both("COMMIT");
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
   });
 
   test("READ COMMITTED uses the cache until the first write", async () => {
     await writer.rows("CREATE TABLE tx AS SELECT 1 AS i");
     const client = await twins();
-    await client.thrice("TABLE tx");
+    await client.expectSameThrice("TABLE tx");
     await client.proxied.rows("BEGIN");
     const read = () => client.proxied.rows("TABLE tx");
     expect(await countHits(pgpool, read)).toBe(1);
@@ -339,10 +350,10 @@ describe("in a transaction", () => {
 
   test("SET TRANSACTION accounts for an earlier cache hit", async () => {
     const client = await twins();
-    await client.thrice("TABLE t");
+    await client.expectSameThrice("TABLE t");
     await client.both("BEGIN");
-    await client.same("TABLE t");
-    const { codes } = await client.same("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE");
+    await client.expectSame("TABLE t");
+    const { codes } = await client.expectSame("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE");
     expect(codes).toEqual(["25001"]);
     await client.both("ROLLBACK");
   });
@@ -350,14 +361,14 @@ describe("in a transaction", () => {
   test.each(["REPEATABLE READ", "SERIALIZABLE"])("%s has its own snapshot", async (level) => {
     await writer.rows("CREATE TABLE IF NOT EXISTS snap AS SELECT 1 AS i");
     const client = await twins();
-    await client.thrice("TABLE snap");
+    await client.expectSameThrice("TABLE snap");
     await client.proxied.rows(`BEGIN ISOLATION LEVEL ${level}`);
     const [before] = await client.proxied.rows("TABLE snap");
     await writer.rows("UPDATE snap SET i = i + 1");
     await client.direct.rows("TABLE snap");
     expect(await client.proxied.rows("TABLE snap")).toEqual([before as { i: string }]);
     await client.proxied.rows("COMMIT");
-    await client.thrice("TABLE snap");
+    await client.expectSameThrice("TABLE snap");
   });
 });
 
@@ -365,13 +376,13 @@ describe("user-defined code", () => {
   test("a temporary function that writes", async () => {
     await writer.rows("CREATE TABLE by_temp (i int)");
     const [reader, client] = [await twins(), await twins()];
-    await reader.thrice("TABLE by_temp");
+    await reader.expectSameThrice("TABLE by_temp");
     await client.proxied.rows(
       "CREATE FUNCTION pg_temp.w() RETURNS int LANGUAGE sql AS 'INSERT INTO by_temp VALUES (1) RETURNING i'",
     );
-    await reader.thrice("TABLE by_temp");
+    await reader.expectSameThrice("TABLE by_temp");
     await client.proxied.rows("SELECT pg_temp.w()");
-    expect((await reader.thrice("TABLE by_temp")).rows).toEqual([["1"]]);
+    expect((await reader.expectSameThrice("TABLE by_temp")).rows).toEqual([["1"]]);
   });
 
   test("a non-volatile function that changes a setting", async () => {
@@ -380,9 +391,9 @@ describe("user-defined code", () => {
     );
     const client = await twins();
     const sql = "SELECT at FROM t WHERE i = 6";
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     await client.both("SELECT f_sets()");
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
   });
 
   test.each([
@@ -397,14 +408,14 @@ describe("user-defined code", () => {
       "CREATE VIEW v_sets AS SELECT set_config('search_path', 'other', false)",
       "TABLE v_sets",
     ],
-  ])("%s that changes a setting", async (_, made, setting) => {
-    await writer.rows(made);
+  ])("%s that changes a setting", async (_, created, setting) => {
+    await writer.rows(created);
     const [reader, client] = [await twins(), await twins()];
     const sql = "SELECT b FROM t WHERE i = 5";
-    await client.thrice(sql);
+    await client.expectSameThrice(sql);
     await client.both(setting);
-    await client.thrice(sql);
-    await reader.thrice(sql);
+    await client.expectSameThrice(sql);
+    await reader.expectSameThrice(sql);
   });
 
   test("every fetch from a cursor", async () => {
@@ -414,18 +425,18 @@ describe("user-defined code", () => {
     const [reader, client] = [await twins(), await twins()];
     await client.proxied.rows("BEGIN");
     await client.proxied.rows("DECLARE c CURSOR FOR SELECT f_fetch()");
-    await reader.thrice("TABLE by_fetch");
+    await reader.expectSameThrice("TABLE by_fetch");
     await client.proxied.rows("FETCH 1 FROM c");
-    await reader.thrice("TABLE by_fetch");
+    await reader.expectSameThrice("TABLE by_fetch");
     await client.proxied.rows("COMMIT");
-    expect((await reader.thrice("TABLE by_fetch")).rows).toEqual([["1"]]);
+    expect((await reader.expectSameThrice("TABLE by_fetch")).rows).toEqual([["1"]]);
   });
 });
 
 test("the cache waits for a writer that disconnects mid-statement", async () => {
   await writer.rows("CREATE TABLE left_behind AS SELECT 1 AS i");
   const reader = await twins();
-  await reader.thrice("TABLE left_behind");
+  await reader.expectSameThrice("TABLE left_behind");
   const leaving = await twins();
   leaving.proxied.send(frame("Q", cString("UPDATE left_behind SET i = 2 FROM pg_sleep(1) AS s")));
   await eventually(
@@ -433,18 +444,18 @@ test("the cache waits for a writer that disconnects mid-statement", async () => 
     (count) => count === "1",
     { what: "the UPDATE to begin" },
   );
-  leaving.leave();
+  leaving.disconnect();
   await eventually(
     async () => {
-      await reader.same("TABLE left_behind");
+      await reader.expectSame("TABLE left_behind");
       return await server.value("SELECT i FROM left_behind");
     },
     (i) => i === "2",
     { what: "the UPDATE to end without its client" },
   );
-  await reader.thrice("TABLE left_behind");
+  await reader.expectSameThrice("TABLE left_behind");
   await eventually(
-    () => countHits(pgpool, () => reader.thrice("TABLE left_behind")),
+    () => countHits(pgpool, () => reader.expectSameThrice("TABLE left_behind")),
     (hits) => hits > 0,
     { what: "the table to be kept again" },
   );
@@ -476,15 +487,15 @@ test("size and entry limits hold for any queries", async () => {
 
 test("admins can inspect and clear it", async () => {
   const client = await twins();
-  await client.thrice("SELECT * FROM t WHERE i = 9");
-  expect(await countHits(pgpool, () => client.same("SELECT * FROM t WHERE i = 9"))).toBe(1);
+  await client.expectSameThrice("SELECT * FROM t WHERE i = 9");
+  expect(await countHits(pgpool, () => client.expectSame("SELECT * FROM t WHERE i = 9"))).toBe(1);
   const { notices } = await client.proxied.query(
     "PGPOOL SET CACHE DELETE 'SELECT * FROM t WHERE i = 9'",
   );
   expect(notices.map(({ M }) => M)).toEqual([
     'query cache deleted. query: "SELECT * FROM t WHERE i = 9"',
   ]);
-  expect(await countHits(pgpool, () => client.same("SELECT * FROM t WHERE i = 9"))).toBe(0);
+  expect(await countHits(pgpool, () => client.expectSame("SELECT * FROM t WHERE i = 9"))).toBe(0);
   const done = await pgpool.pcp(["invalidate-query-cache"]);
   expect(done.code).toBe(0);
   await pgpool.logged(/all query cache in shared memory deleted/);
@@ -557,5 +568,5 @@ test.each([
   const rows = await server.sql(
     `BEGIN; ${sql}; ${cacheSql([{ kind: "settings" }])} AS answer; ROLLBACK`,
   );
-  expect(rows.map(({ answer }) => mayReadDatabase(answer))).toEqual([may]);
+  expect(rows.map(({ answer: response }) => mayReadDatabase(response))).toEqual([may]);
 });

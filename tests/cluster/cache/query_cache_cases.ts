@@ -30,7 +30,7 @@ export const objects: readonly string[] = [
 ];
 
 /** Statements that the cache answers when they are repeated. */
-export const kept: readonly string[] = [
+export const cacheable: readonly string[] = [
   "SELECT * FROM t WHERE i = 1",
   "SELECT count(*), sum(n), max(at) FROM t",
   "select b from t where b like 'row 1%' order by i",
@@ -48,7 +48,7 @@ export const kept: readonly string[] = [
 ];
 
 /** Statements that PostgreSQL must answer each time. */
-export const notKept: readonly (readonly [why: string, sql: string])[] = [
+export const uncacheable: readonly (readonly [why: string, sql: string])[] = [
   ["a comment that says no", "/*NO QUERY CACHE*/ SELECT * FROM t WHERE i = 1"],
   ["a table under row-level security", "SELECT * FROM secret ORDER BY 1"],
   ["a view", "SELECT count(*) FROM v"],
@@ -94,9 +94,9 @@ export const settings: readonly string[] = [
 ];
 
 /** `change` can have several statements, with bars between them. */
-export type Forgotten = readonly [title: string, made: string, read: string, change: string];
+export type Invalidation = readonly [title: string, made: string, read: string, change: string];
 
-export const forgotten: readonly Forgotten[] = [
+export const invalidations: readonly Invalidation[] = [
   ["INSERT", "CREATE TABLE x1 (i int)", "SELECT count(*) FROM x1", "INSERT INTO x1 VALUES (1)"],
   ["UPDATE", "CREATE TABLE x2 AS SELECT 1 AS i", "TABLE x2", "UPDATE x2 SET i = 2"],
   ["DELETE", "CREATE TABLE x3 AS SELECT 1 AS i", "TABLE x3", "DELETE FROM x3"],

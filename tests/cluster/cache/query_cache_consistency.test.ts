@@ -6,7 +6,7 @@
 // No second run: a client may have been told what is no longer true.
 
 import { describe, expect, test } from "bun:test";
-import { keys, objects, play, seed } from "../harness/counter_load.ts";
+import { keys, objects, runLoad, seed } from "../harness/counter_load.ts";
 import { type ConfigValue, eventually, Pgpool, Postgres, Scope } from "../harness/harness.ts";
 import { History } from "./query_cache_history.ts";
 import { hitsOf } from "./query_cache_stage.ts";
@@ -30,7 +30,7 @@ describe(`with the query cache (seed ${seed})`, () => {
     const server = await Postgres.create(scope);
     for (const sql of objects) await server.sql(sql);
     const pgpool = await start(scope, [server], {});
-    const { watched } = await play(pgpool, {
+    const { watched } = await runLoad(pgpool, {
       writers: 3,
       readers: Array(5).fill("reader"),
       isEnough: async ({ watched }) => watched.writes > 20 && (await hitsOf(pgpool)) > 100,
@@ -56,7 +56,7 @@ describe(`with the query cache (seed ${seed})`, () => {
     });
     // Only readers whose own answers are the primary's can tell what must not have been kept.
     const readers = ["reader", "elsewhere", "reader", "elsewhere", "elsewhere"];
-    const { watched } = await play(pgpool, {
+    const { watched } = await runLoad(pgpool, {
       writers: 2,
       readers,
       isEnough: async ({ others }) => others.reads > 100 && (await hitsOf(pgpool)) > 20,

@@ -2,7 +2,13 @@
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { pcp, primaryOf, type Team, untilStatuses, withTeam } from "../harness/failover_stage.ts";
+import {
+  pcp,
+  primaryOf,
+  type TestCluster,
+  untilStatuses,
+  withTestCluster,
+} from "../harness/failover_stage.ts";
 import {
   cString,
   eventually,
@@ -14,7 +20,7 @@ import {
   Scope,
   sync,
 } from "../harness/harness.ts";
-import { countHits, run, Twins } from "./query_cache_stage.ts";
+import { countHits, run, SessionPair } from "./query_cache_stage.ts";
 
 let scope: Scope;
 let server: Postgres;
@@ -52,7 +58,7 @@ const untilBlocked = () => untilValue("SELECT count(*) FROM pg_locks WHERE NOT g
 
 test("a lost writer is awaited, although it is newer than a transaction's view of pg_stat_activity", async () => {
   await pgpool.sql("CREATE TABLE lost AS SELECT 1 AS i");
-  const reader = await Twins.login(pgpool, server);
+  const reader = await SessionPair.login(pgpool, server);
   await reader.proxied.rows("BEGIN");
   await reader.proxied.rows("SELECT pid FROM pg_stat_activity");
   const holder = await locking("SELECT FROM lost FOR UPDATE");
@@ -72,19 +78,19 @@ test("a lost writer is awaited, although it is newer than a transaction's view o
   expect(await reader.proxied.rows("TABLE lost")).toEqual([{ i: "2" }]);
   await reader.proxied.rows("COMMIT");
   await eventually(
-    () => countHits(pgpool, () => reader.thrice("TABLE lost")),
+    () => countHits(pgpool, () => reader.expectSameThrice("TABLE lost")),
     (hits) => hits > 0,
     { what: "the table's results to be kept again" },
   );
-  reader.leave();
+  reader.disconnect();
 });
 
 test("a trigger created while a pipeline waits applies to its writes", async () => {
   await pgpool.sql(`CREATE TABLE fired AS SELECT 1 AS i; CREATE TABLE noted AS SELECT 1 AS i;
     CREATE TABLE later (i int); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
     'BEGIN UPDATE noted SET i = new.i; RETURN new; END'`);
-  const reader = await Twins.login(pgpool, server);
-  await reader.thrice("TABLE noted");
+  const reader = await SessionPair.login(pgpool, server);
+  await reader.expectSameThrice("TABLE noted");
   const [ofLater, ofNoted] = [
     await locking("LOCK later"),
     await locking("LOCK noted IN SHARE MODE"),
@@ -96,15 +102,15 @@ test("a trigger created while a pipeline waits applies to its writes", async () 
   writer.send(query("UPDATE fired SET i = 2"), query("INSERT INTO later VALUES (1)"));
   await untilBlocked();
   await definer.rows("COMMIT");
-  await reader.thrice("TABLE noted");
+  await reader.expectSameThrice("TABLE noted");
   await ofNoted.terminate();
   await writer.until("Z");
-  expect((await reader.same("TABLE noted")).rows).toEqual([["2"]]);
+  expect((await reader.expectSame("TABLE noted")).rows).toEqual([["2"]]);
   await ofLater.terminate();
   await writer.until("Z");
-  expect(await countHits(pgpool, () => reader.thrice("TABLE noted"))).toBe(2);
+  expect(await countHits(pgpool, () => reader.expectSameThrice("TABLE noted"))).toBe(2);
   for (const client of [definer, writer]) client.destroy();
-  reader.leave();
+  reader.disconnect();
 });
 
 test.each(["SELECT fill($)", "SELECT 1; SELECT fill($)", "INSERT INTO filling VALUES ($)"])(
@@ -117,14 +123,17 @@ test.each(["SELECT fill($)", "SELECT 1; SELECT fill($)", "INSERT INTO filling VA
       CREATE OR REPLACE FUNCTION fills() RETURNS trigger LANGUAGE plpgsql AS
       'BEGIN PERFORM fill(new.i); RETURN new; END';
       CREATE OR REPLACE TRIGGER t AFTER INSERT ON filling FOR EACH ROW EXECUTE FUNCTION fills()`);
-    const clients = [await Twins.login(pgpool, server), await Twins.login(pgpool, server)];
+    const clients = [
+      await SessionPair.login(pgpool, server),
+      await SessionPair.login(pgpool, server),
+    ];
     for (const [n, client] of clients.entries()) {
       await client.both("DELETE FROM plain WHERE false");
-      expect((await client.same("TABLE own")).codes).toEqual(["42P01"]);
+      expect((await client.expectSame("TABLE own")).codes).toEqual(["42P01"]);
       await client.both(call.replace("$", String(n)));
     }
-    for (const client of clients) await client.thrice("TABLE own");
-    for (const client of clients) client.leave();
+    for (const client of clients) await client.expectSameThrice("TABLE own");
+    for (const client of clients) client.disconnect();
   },
 );
 
@@ -136,32 +145,37 @@ test.each([
   await pgpool.sql(`CREATE TABLE IF NOT EXISTS times AS
     SELECT timestamptz '2026-01-01 20:00+00' AS at, date '2026-02-01' AS day, interval '-1 day' AS span`);
   const parameters = { TimeZone: "UTC", DateStyle: "ISO, MDY" };
-  const early = await Twins.login(pgpool, server, { parameters });
-  const late = await Twins.login(pgpool, server, { parameters });
+  const early = await SessionPair.login(pgpool, server, { parameters });
+  const late = await SessionPair.login(pgpool, server, { parameters });
   const prepare = [parse("s", `SELECT ${what} FROM times`), sync];
-  await early.sameFrames(...prepare);
+  await early.expectSameFrames(...prepare);
   for (const client of [early, late]) await client.both(`SET ${name} TO '${value}'`);
-  await late.sameFrames(...prepare);
+  await late.expectSameFrames(...prepare);
   const hits = await countHits(pgpool, async () => {
-    for (const client of [early, late, late, early, early]) await client.sameFrames(...run("s"));
+    for (const client of [early, late, late, early, early])
+      await client.expectSameFrames(...run("s"));
   });
   expect(hits).toBe(1);
-  for (const client of [early, late]) client.leave();
+  for (const client of [early, late]) client.disconnect();
 });
 
 /** The primary is detached, and its standby has not replayed that `i` has become 2. */
-const withoutPrimary = (body: (team: Team, standby: Postgres) => Promise<void>) =>
-  withTeam(1, { memory_cache_enabled: true, search_primary_node_timeout: 1 }, async (team) => {
-    const [primary, standby] = team.nodes;
-    if (primary === undefined || standby === undefined) throw new Error("a server is missing");
-    await primary.sql("CREATE TABLE t AS SELECT 1 AS i");
-    await standby.catchUpWith(primary);
-    await standby.sql("SELECT pg_wal_replay_pause()");
-    await team.pgpool.sql("UPDATE t SET i = 2");
-    await pcp(team.pgpool, "detach-node", "0");
-    await untilStatuses(team.pgpool, "down up");
-    await body(team, standby);
-  });
+const withoutPrimary = (body: (testCluster: TestCluster, standby: Postgres) => Promise<void>) =>
+  withTestCluster(
+    1,
+    { memory_cache_enabled: true, search_primary_node_timeout: 1 },
+    async (testCluster) => {
+      const [primary, standby] = testCluster.nodes;
+      if (primary === undefined || standby === undefined) throw new Error("a server is missing");
+      await primary.sql("CREATE TABLE t AS SELECT 1 AS i");
+      await standby.catchUpWith(primary);
+      await standby.sql("SELECT pg_wal_replay_pause()");
+      await testCluster.pgpool.sql("UPDATE t SET i = 2");
+      await pcp(testCluster.pgpool, "detach-node", "0");
+      await untilStatuses(testCluster.pgpool, "down up");
+      await body(testCluster, standby);
+    },
+  );
 
 const untilPrimary = (within: Pgpool, node: number) =>
   eventually(
@@ -171,22 +185,22 @@ const untilPrimary = (within: Pgpool, node: number) =>
   );
 
 test("results from a standby that stood in for the primary are invalidated on promotion", () =>
-  withoutPrimary(async (team, standby) => {
-    expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "1" }]);
+  withoutPrimary(async (testCluster, standby) => {
+    expect(await testCluster.pgpool.sql("TABLE t")).toEqual([{ i: "1" }]);
     await standby.promote();
-    await untilPrimary(team.pgpool, 1);
-    expect(await team.pgpool.sql("TABLE t")).toEqual([{ i: "2" }]);
+    await untilPrimary(testCluster.pgpool, 1);
+    expect(await testCluster.pgpool.sql("TABLE t")).toEqual([{ i: "2" }]);
   }));
 
 test("a session that stays on that standby when the primary is back caches no results", () =>
-  withoutPrimary(async (team) => {
-    const staying = await RawClient.login(team.pgpool.tcp, login);
+  withoutPrimary(async (testCluster) => {
+    const staying = await RawClient.login(testCluster.pgpool.tcp, login);
     await staying.rows("SELECT pg_advisory_lock(1)");
-    await pcp(team.pgpool, "attach-node", "0");
-    await untilPrimary(team.pgpool, 0);
+    await pcp(testCluster.pgpool, "attach-node", "0");
+    await untilPrimary(testCluster.pgpool, 0);
     const sql = "/*NO LOAD BALANCE*/ TABLE t";
     expect(await staying.rows(sql)).toEqual([{ i: "1" }]);
-    expect(await team.pgpool.sql(sql)).toEqual([{ i: "2" }]);
+    expect(await testCluster.pgpool.sql(sql)).toEqual([{ i: "2" }]);
     staying.destroy();
   }));
 
@@ -196,7 +210,9 @@ test("a RESET ALL that leaves the time zone as it was lets prepared statements u
   const sharing = await Pgpool.create(own, { backends: [server], config });
   await sharing.untilServing();
   await sharing.sql("CREATE TABLE zoned AS SELECT timestamptz '2026-01-01 20:00+00' AS at");
-  const client = await Twins.login(sharing, server, { parameters: { TimeZone: "Asia/Tokyo" } });
+  const client = await SessionPair.login(sharing, server, {
+    parameters: { TimeZone: "Asia/Tokyo" },
+  });
   const prepare = (name: string) => [parse(name, "SELECT at > '2026-01-02' FROM zoned"), sync];
   const hitsOf = (name: string) =>
     countHits(sharing, async () => {
@@ -205,12 +221,12 @@ test("a RESET ALL that leaves the time zone as it was lets prepared statements u
         await client.proxied.until("Z");
       }
     });
-  await client.sameFrames(...prepare("same"));
+  await client.expectSameFrames(...prepare("same"));
   await client.both("RESET ALL");
   expect(await hitsOf("same")).toBe(2);
   await client.both("SET TimeZone TO 'UTC'");
-  await client.sameFrames(...prepare("other"));
+  await client.expectSameFrames(...prepare("other"));
   await client.both("RESET ALL");
   expect(await hitsOf("other")).toBe(0);
-  client.leave();
+  client.disconnect();
 });

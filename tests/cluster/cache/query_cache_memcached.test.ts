@@ -18,7 +18,7 @@ import {
   Scope,
   type ServerProcess,
 } from "../harness/harness.ts";
-import { countHits, hitsOf, Twins } from "./query_cache_stage.ts";
+import { countHits, hitsOf, SessionPair } from "./query_cache_stage.ts";
 
 let scope: Scope;
 let server: Postgres;
@@ -34,22 +34,23 @@ async function startMemcached(): Promise<ServerProcess> {
     argv: [program, "-u", "nobody", "-l", "127.0.0.1", "-p", String(port), "-m", "64"],
     logPath: `${scope.dir}/memcached.log`,
   });
-  await started.untilReady(async () => (await say("version")).startsWith("VERSION"));
+  await started.untilReady(async () => (await send("version")).startsWith("VERSION"));
   return started;
 }
 
 /** One command of memcached's text protocol, up to a line that ends an answer. */
-async function say(command: string): Promise<string> {
+async function send(command: string): Promise<string> {
   const socket = connect(port, "127.0.0.1");
   try {
     return await new Promise((resolve, reject) => {
-      let told = "";
+      let received = "";
       socket.on("error", reject);
       socket.on("data", (chunk: Buffer) => {
-        told += chunk.toString("latin1");
-        if (/(?:^|\n)(?:END|STORED|OK|DELETED|ERROR|VERSION [^\r]*)\r\n$/.test(told)) resolve(told);
+        received += chunk.toString("latin1");
+        if (/(?:^|\n)(?:END|STORED|OK|DELETED|ERROR|VERSION [^\r]*)\r\n$/.test(received))
+          resolve(received);
       });
-      socket.on("close", () => reject(new Error(`memcached hung up after ${told}`)));
+      socket.on("close", () => reject(new Error(`memcached hung up after ${received}`)));
       socket.write(Buffer.from(`${command}\r\n`, "latin1"));
     });
   } finally {
@@ -81,24 +82,24 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-const open: Twins[] = [];
+const open: SessionPair[] = [];
 afterEach(() => {
-  for (const each of open.splice(0)) each.leave();
+  for (const each of open.splice(0)) each.disconnect();
 });
-async function twins(pgpool: Pgpool): Promise<Twins> {
-  const made = await Twins.login(pgpool, server);
-  open.push(made);
-  return made;
+async function twins(pgpool: Pgpool): Promise<SessionPair> {
+  const created = await SessionPair.login(pgpool, server);
+  open.push(created);
+  return created;
 }
 
 const sql = "SELECT * FROM t ORDER BY i";
 
 /** Until an answer has come from memory; what was answered is right each time. */
-async function untilHit(client: Twins, pgpool: Pgpool, text = sql): Promise<void> {
+async function untilHit(client: SessionPair, pgpool: Pgpool, text = sql): Promise<void> {
   const before = await hitsOf(pgpool);
   await eventually(
     async () => {
-      await client.same(text);
+      await client.expectSame(text);
       return await hitsOf(pgpool);
     },
     (hits) => hits > before,
@@ -116,7 +117,7 @@ test("two pgpools share results and invalidations", async () => {
   const before = await hitsOf(pgpools[1]);
   await eventually(
     async () => {
-      await second.same(sql);
+      await second.expectSame(sql);
       return await hitsOf(pgpools[1]);
     },
     (hits) => hits > before,
@@ -124,24 +125,24 @@ test("two pgpools share results and invalidations", async () => {
   );
   for (let i = 2; i < 8; i++) {
     await write(pgpools[i % 2] as Pgpool, `INSERT INTO t VALUES (${i}, 'new')`);
-    await first.same(sql);
-    await second.same(sql);
-    await second.same(sql);
+    await first.expectSame(sql);
+    await second.expectSame(sql);
+    await second.expectSame(sql);
   }
   await untilHit(second, pgpools[1]);
 });
 
 test("DDL and privilege changes through one pgpool apply to the other", async () => {
   await write(pgpools[0], "CREATE ROLE eve LOGIN; GRANT SELECT ON t TO eve");
-  const eve = await Twins.login(pgpools[1], server, { user: "eve" });
+  const eve = await SessionPair.login(pgpools[1], server, { user: "eve" });
   open.push(eve);
   await untilHit(eve, pgpools[1]);
   await write(pgpools[0], "REVOKE SELECT ON t FROM eve");
-  expect((await eve.same(sql)).codes).toEqual(["42501"]);
+  expect((await eve.expectSame(sql)).codes).toEqual(["42501"]);
   await write(pgpools[0], "GRANT SELECT ON t TO eve; ALTER TABLE t ENABLE ROW LEVEL SECURITY");
-  expect((await eve.same(sql)).rows).toEqual([]);
+  expect((await eve.expectSame(sql)).rows).toEqual([]);
   await write(pgpools[0], "ALTER TABLE t DISABLE ROW LEVEL SECURITY");
-  expect((await eve.thrice(sql)).rows.length).toBeGreaterThan(0);
+  expect((await eve.expectSameThrice(sql)).rows.length).toBeGreaterThan(0);
 });
 
 test("triggers created through one pgpool apply to the other's writes", async () => {
@@ -160,7 +161,7 @@ test("triggers created through one pgpool apply to the other's writes", async ()
   );
   await untilHit(reader, pgpools[0], "SELECT count(*) FROM log");
   await write(pgpools[1], "INSERT INTO noted VALUES (1)");
-  expect((await reader.same("SELECT count(*) FROM log")).rows).toEqual([["1"]]);
+  expect((await reader.expectSame("SELECT count(*) FROM log")).rows).toEqual([["1"]]);
 });
 
 test("results survive a restart, but not one with --clear-oidmaps", async () => {
@@ -172,13 +173,13 @@ test("results survive a restart, but not one with --clear-oidmaps", async () => 
   await after.untilServing();
   await after.logged(/query cache uses memcached/);
   const client = await twins(after);
-  expect(await countHits(after, () => client.same(sql))).toBe(1);
+  expect(await countHits(after, () => client.expectSame(sql))).toBe(1);
   await after.stop();
   const cleared = await startPgpool(["-C"]);
   await cleared.untilServing();
   await cleared.logged(/query cache uses memcached/);
   const another = await twins(cleared);
-  expect(await countHits(cleared, () => another.same(sql))).toBe(0);
+  expect(await countHits(cleared, () => another.expectSame(sql))).toBe(0);
   await untilHit(another, cleared);
 });
 
@@ -186,14 +187,14 @@ test("truncated, modified or foreign entries are ignored", async () => {
   const client = await twins(pgpools[0]);
   const texts = [1, 2, 3, 4].map((i) => `SELECT b, ${i} FROM t WHERE i = 1`);
   for (const text of texts) await untilHit(client, pgpools[0], text);
-  const dump = await say("lru_crawler metadump all");
+  const dump = await send("lru_crawler metadump all");
   const keys = [...dump.matchAll(/key=(pgpool%3Ar%3A\S+)/g)].map(([, key = ""]) =>
     decodeURIComponent(key),
   );
   expect(keys.length).toBeGreaterThanOrEqual(texts.length);
   const values = new Map<string, string>();
   for (const key of keys) {
-    const found = /^VALUE \S+ \d+ \d+\r\n(.*)\r\nEND\r\n$/s.exec(await say(`get ${key}`));
+    const found = /^VALUE \S+ \d+ \d+\r\n(.*)\r\nEND\r\n$/s.exec(await send(`get ${key}`));
     if (found?.[1] !== undefined) values.set(key, found[1]);
   }
   const all = [...values.values()];
@@ -205,11 +206,11 @@ test("truncated, modified or foreign entries are ignored", async () => {
       all[(i + 1) % all.length] ?? "",
       "somebody else's",
     ][i % 4] as string;
-    const told = await say(`set ${key} 0 0 ${spoilt.length}\r\n${spoilt}`);
-    expect(told).toBe("STORED\r\n");
+    const received = await send(`set ${key} 0 0 ${spoilt.length}\r\n${spoilt}`);
+    expect(received).toBe("STORED\r\n");
   }
   const before = await hitsOf(pgpools[0]);
-  for (const text of texts) await client.same(text);
+  for (const text of texts) await client.expectSame(text);
   expect(await hitsOf(pgpools[0])).toBe(before);
   for (const text of texts) await untilHit(client, pgpools[0], text);
 });
@@ -219,23 +220,23 @@ test("queries work during a memcached outage, and old entries are invalid afterw
   await untilHit(reader, pgpools[0]);
   memcached.signal("SIGSTOP");
   await write(pgpools[0], "INSERT INTO t VALUES (20, 'while it hangs')");
-  await reader.same(sql);
+  await reader.expectSame(sql);
   await write(pgpools[1], "INSERT INTO t VALUES (21, 'while it hangs')");
-  await other.same(sql);
+  await other.expectSame(sql);
   memcached.signal("SIGCONT");
-  await reader.same(sql);
-  await other.same(sql);
+  await reader.expectSame(sql);
+  await other.expectSame(sql);
   await untilHit(reader, pgpools[0]);
   await untilHit(other, pgpools[1]);
   await memcached.stop("SIGKILL");
   await write(pgpools[0], "INSERT INTO t VALUES (22, 'while it is gone')");
-  await reader.thrice(sql);
-  await other.thrice(sql);
+  await reader.expectSameThrice(sql);
+  await other.expectSameThrice(sql);
   memcached = await startMemcached();
   await untilHit(reader, pgpools[0]);
   await untilHit(other, pgpools[1]);
   await write(pgpools[1], "INSERT INTO t VALUES (23, 'it is back')");
-  await reader.thrice(sql);
+  await reader.expectSameThrice(sql);
   await untilHit(other, pgpools[1]);
 }, 300_000);
 
@@ -302,7 +303,7 @@ test("a pgpool whose clients only write notices the end of a lost writer", async
       (rows) => rows.every(({ username }) => username !== "leaving"),
     );
     await write(pgpools[0], "INSERT INTO written VALUES (1)");
-    await reader.thrice("TABLE lost");
+    await reader.expectSameThrice("TABLE lost");
   });
   await eventually(
     () => server.value("TABLE lost"),
@@ -311,7 +312,7 @@ test("a pgpool whose clients only write notices the end of a lost writer", async
   await eventually(
     async () => {
       await write(pgpools[0], "INSERT INTO written VALUES (1)");
-      return await countHits(pgpools[1], () => reader.thrice("TABLE lost"));
+      return await countHits(pgpools[1], () => reader.expectSameThrice("TABLE lost"));
     },
     (hits) => hits > 0,
     { what: "the table's results to be kept again" },

@@ -15,7 +15,7 @@ import {
   sync,
 } from "../harness/harness.ts";
 
-export type Told = {
+export type Received = {
   readonly rows: readonly (readonly (string | null)[])[];
   readonly columns: readonly string[];
   readonly tags: readonly string[];
@@ -23,7 +23,7 @@ export type Told = {
   readonly status: string | undefined;
 };
 
-export class Twins {
+export class SessionPair {
   readonly proxied: RawClient;
   readonly direct: RawClient;
 
@@ -32,47 +32,51 @@ export class Twins {
     this.direct = direct;
   }
 
-  static async login(pgpool: Pgpool, server: Postgres, login: Partial<Login> = {}): Promise<Twins> {
+  static async login(
+    pgpool: Pgpool,
+    server: Postgres,
+    login: Partial<Login> = {},
+  ): Promise<SessionPair> {
     const whole = { user: "postgres", database: "test", ...login };
     const proxied = await RawClient.login(pgpool.tcp, whole, 30_000);
     const direct = await RawClient.login(server, whole, 30_000);
-    return new Twins(proxied, direct);
+    return new SessionPair(proxied, direct);
   }
 
-  leave(): void {
+  disconnect(): void {
     this.proxied.destroy();
     this.direct.destroy();
   }
 
   /** Sends this to both. It must have the same effect on both. */
   async both(sql: string): Promise<void> {
-    await this.same(sql);
+    await this.expectSame(sql);
   }
 
   /** Returns the answer, which must be the same from both. */
-  async same(sql: string): Promise<Told> {
-    const told = await tell(this.proxied, sql);
-    expect({ sql, ...told }).toEqual({ sql, ...(await tell(this.direct, sql)) });
-    return told;
+  async expectSame(sql: string): Promise<Received> {
+    const received = await tell(this.proxied, sql);
+    expect({ sql, ...received }).toEqual({ sql, ...(await tell(this.direct, sql)) });
+    return received;
   }
 
   /** The same for messages of the extended protocol that end with Sync. Compares message by message. */
-  async sameFrames(...frames: readonly Uint8Array[]): Promise<string> {
+  async expectSameFrames(...frames: readonly Uint8Array[]): Promise<string> {
     const tellFrames = async (client: RawClient) => {
       client.send(...frames);
-      const told = await client.until("Z");
-      return told.map(({ type, body }) => `${type} ${body.toString("latin1")}`);
+      const received = await client.until("Z");
+      return received.map(({ type, body }) => `${type} ${body.toString("latin1")}`);
     };
-    const told = await tellFrames(this.proxied);
-    expect(told).toEqual(await tellFrames(this.direct));
-    return told.map((each) => each.charAt(0)).join("");
+    const received = await tellFrames(this.proxied);
+    expect(received).toEqual(await tellFrames(this.direct));
+    return received.map((each) => each.charAt(0)).join("");
   }
 
   /** Repeats the statement until the answer comes from the cache, or a limit is reached. */
-  async thrice(sql: string): Promise<Told> {
-    await this.same(sql);
-    await this.same(sql);
-    return await this.same(sql);
+  async expectSameThrice(sql: string): Promise<Received> {
+    await this.expectSame(sql);
+    await this.expectSame(sql);
+    return await this.expectSame(sql);
   }
 }
 
@@ -86,7 +90,7 @@ export const run = (
   formats: readonly number[] = [],
 ): Buffer[] => [bind(name, values, { formats }), describePortal(), execute(), sync];
 
-async function tell(client: RawClient, sql: string): Promise<Told> {
+async function tell(client: RawClient, sql: string): Promise<Received> {
   const { rows, columns, tags, errors, status } = await client.query(sql);
   return { rows, columns, tags, codes: errors.map(({ C }) => C), status };
 }

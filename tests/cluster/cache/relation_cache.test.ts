@@ -4,13 +4,13 @@
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
+  defaultChecks,
   eventually,
   everyPostgres,
   Pgpool,
   Postgres,
   type RawClient,
   Scope,
-  usualChecks,
 } from "../harness/harness.ts";
 import type { Settings } from "../harness/load_balance_stage.ts";
 
@@ -67,19 +67,19 @@ for (const install of await everyPostgres()) {
     afterAll(() => scope.close());
 
     async function start(own: Scope, settings: Settings = {}): Promise<Pgpool> {
-      const made = await Pgpool.create(own, {
+      const created = await Pgpool.create(own, {
         backends: [primary, standby],
-        config: { ...usualChecks, backend_weight0: 0, num_init_children: 8, ...settings },
+        config: { ...defaultChecks, backend_weight0: 0, num_init_children: 8, ...settings },
       });
-      await made.untilServing();
-      return made;
+      await created.untilServing();
+      return created;
     }
 
     const session = <T>(
       body: (client: RawClient) => Promise<T>,
       { user = "postgres", at = pgpool } = {},
     ): Promise<T> =>
-      at.loginWhole({ user, database: "test" }).then((client) => client.during(body));
+      at.loginAllNodes({ user, database: "test" }).then((client) => client.during(body));
 
     /** The node that answers a read of this, or the SQLSTATE of its error. */
     async function where(client: RawClient, from: string): Promise<number | string | undefined> {
@@ -89,15 +89,15 @@ for (const install of await everyPostgres()) {
     }
 
     /** How often the catalogs of a server were asked while `body` ran. */
-    async function questions(
+    async function lookups(
       server: Postgres,
       body: () => Promise<unknown>,
       pattern = /execute pgpool_ask/,
     ): Promise<number> {
-      const asked = () => server.log().split(pattern).length - 1;
-      const before = asked();
+      const requested = () => server.log().split(pattern).length - 1;
+      const before = requested();
       await body();
-      return asked() - before;
+      return requested() - before;
     }
 
     const rows: readonly [what: string, from: string, node: number][] = [
@@ -138,7 +138,7 @@ for (const install of await everyPostgres()) {
       await session(reads);
       await session(async (client) => {
         await client.rows("DELETE FROM a WHERE false");
-        expect(await questions(primary, () => reads(client))).toBe(1);
+        expect(await lookups(primary, () => reads(client))).toBe(1);
       });
     });
 
@@ -197,7 +197,7 @@ for (const install of await everyPostgres()) {
           await where(client, "(VALUES (1)) AS one");
           for (const sql of [...transaction, ...texts, "BEGIN"]) await client.rows(sql);
           const read = async () => expect(await where(client, "(VALUES (1)) AS one")).toBe(node);
-          expect(await questions(primary, read, /execute pgpool_ask.*transaction_isolation/)).toBe(
+          expect(await lookups(primary, read, /execute pgpool_ask.*transaction_isolation/)).toBe(
             count,
           );
         }),
@@ -212,7 +212,7 @@ for (const install of await everyPostgres()) {
           await client.rows(sql);
       };
       await session(work, { at });
-      expect(await questions(primary, () => session(work, { at }))).toBe(0);
+      expect(await lookups(primary, () => session(work, { at }))).toBe(0);
       const explain = async (client: RawClient) => {
         await client.rows("CREATE TEMP TABLE t ()");
         return await client.rows("PGPOOL EXPLAIN ROUTE TABLE t");
@@ -261,7 +261,7 @@ for (const install of await everyPostgres()) {
         return seen;
       };
       await session(read);
-      const again = await questions(primary, async () => {
+      const again = await lookups(primary, async () => {
         for (let i = 0; i < 4; i++) {
           for (const user of ["postgres", "u1"]) {
             await session(
@@ -281,7 +281,7 @@ for (const install of await everyPostgres()) {
       expect(again).toBeLessThanOrEqual(8 * (1 + 4));
       const longSession = await session(async (client) => {
         for (let i = 0; i < 2; i++) await read(client);
-        return await questions(primary, async () => {
+        return await lookups(primary, async () => {
           for (let i = 0; i < 50; i++) await read(client);
         });
       });
@@ -290,7 +290,7 @@ for (const install of await everyPostgres()) {
 
     test("DDL is visible to all sessions immediately", async () => {
       await session(async (mine) => {
-        const other = await pgpool.loginWhole({ user: "u1", database: "test" });
+        const other = await pgpool.loginAllNodes({ user: "u1", database: "test" });
         const changes: readonly [string, string, number][] = [
           ["ALTER TABLE t SET UNLOGGED", "t", 0],
           ["ALTER TABLE t SET LOGGED", "t", 1],
@@ -314,7 +314,7 @@ for (const install of await everyPostgres()) {
 
     test("uncommitted DDL is private to its transaction and discarded by ROLLBACK", async () => {
       await session(async (mine) => {
-        const other = await pgpool.loginWhole({ user: "u1", database: "test" });
+        const other = await pgpool.loginAllNodes({ user: "u1", database: "test" });
         for (const [end, node] of [
           ["ROLLBACK", 1],
           ["COMMIT", 0],
@@ -368,7 +368,7 @@ for (const install of await everyPostgres()) {
       await primary.sql("CREATE TABLE t AS SELECT 1 AS i", "doubled");
       await standby.catchUpWith(primary);
       const read = async () => {
-        const client = await pgpool.loginWhole({ user: "postgres", database: "doubled" });
+        const client = await pgpool.loginAllNodes({ user: "postgres", database: "doubled" });
         const node = await where(client, "t");
         await client.terminate();
         return node;
@@ -441,17 +441,17 @@ for (const install of await everyPostgres()) {
     });
 
     test("enable_shared_relcache = off: each session has its own cache", async () => {
-      const asked: number[] = [];
+      const requested: number[] = [];
       for (const enable_shared_relcache of [true, false]) {
         await using own = new Scope();
         const at = await start(own, { enable_shared_relcache, check_temp_table: "none" });
         const read = () => session((client) => where(client, "t"), { at });
         await read();
-        asked.push(
-          await questions(primary, async () => [await read(), await read(), await read()]),
+        requested.push(
+          await lookups(primary, async () => [await read(), await read(), await read()]),
         );
       }
-      expect(asked).toEqual([0, 3]);
+      expect(requested).toEqual([0, 3]);
     });
 
     test("relcache_query_target: lookups use the read node unless they need the primary", async () => {
@@ -460,8 +460,8 @@ for (const install of await everyPostgres()) {
       const at = await start(own, target);
       await session(
         async (client) => {
-          const onPrimary = await questions(primary, async () => {
-            const onStandby = await questions(standby, async () => {
+          const onPrimary = await lookups(primary, async () => {
+            const onStandby = await lookups(standby, async () => {
               expect(await where(client, "t")).toBe(1);
               expect(await where(client, "v_unlogged")).toBe(0);
             });
@@ -474,10 +474,10 @@ for (const install of await everyPostgres()) {
           await client.rows("ROLLBACK");
           at.reload({ ...target, relcache_query_target: "primary" });
           await at.logged(/reload config files/);
-          const later = await questions(primary, async () => {
+          const later = await lookups(primary, async () => {
             await eventually(async () => {
               await client.rows("ALTER TABLE b SET (fillfactor = 90)"); // nothing is known any more
-              return await questions(primary, () => where(client, "p"));
+              return await lookups(primary, () => where(client, "p"));
             });
           });
           expect(later).toBeGreaterThan(0);

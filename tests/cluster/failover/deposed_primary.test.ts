@@ -7,10 +7,10 @@ import {
   primaryOf,
   rejoin,
   statuses,
-  type Team,
+  type TestCluster,
   untilStatuses,
   withPgpool,
-  withTeam,
+  withTestCluster,
 } from "../harness/failover_stage.ts";
 import {
   eventually,
@@ -55,7 +55,10 @@ const writes: Record<string, (client: RawClient) => Promise<Uint8Array[]>> = {
 };
 
 /** Begins all writes, lets `depose` make node 1 the primary, and tries to commit them. */
-async function expectNoCommit({ nodes, pgpool, scope }: Team, depose: () => Promise<unknown>) {
+async function expectNoCommit(
+  { nodes, pgpool, scope }: TestCluster,
+  depose: () => Promise<unknown>,
+) {
   const connect = async () => {
     const client = await RawClient.login(pgpool.tcp, login);
     scope.defer(() => client.destroy());
@@ -79,7 +82,7 @@ async function expectNoCommit({ nodes, pgpool, scope }: Team, depose: () => Prom
   expect(await Promise.all(counts)).toEqual(["0", "5"]);
 }
 
-async function createTable({ nodes: [primary, standby] }: Team) {
+async function createTable({ nodes: [primary, standby] }: TestCluster) {
   if (primary === undefined || standby === undefined) throw new Error("a server is missing");
   await primary.sql("CREATE TABLE acked (id int)");
   await standby.catchUpWith(primary);
@@ -91,25 +94,29 @@ for (const config of [
   { pool_mode: "transaction", backend_weight1: 0, workers: 2 },
 ])
   pgTest(`a primary that may not be detached commits nothing, with ${JSON.stringify(config)}`, () =>
-    withTeam(1, { ...config, backend_flag0: "DISALLOW_TO_FAILOVER" }, async (team) => {
-      const { standby } = await createTable(team);
-      await expectNoCommit(team, async () => {
-        await standby.promote();
-        await team.pgpool.logged(/set new primary node: 1/);
-        if ("workers" in config) await untilWorkersLeft(team.nodes[0]);
-      });
-      expect(await statuses(team.pgpool)).toBe("up up");
-      expect(await team.pgpool.sql("TABLE acked")).toHaveLength(5);
-    }),
+    withTestCluster(
+      1,
+      { ...config, backend_flag0: "DISALLOW_TO_FAILOVER" },
+      async (testCluster) => {
+        const { standby } = await createTable(testCluster);
+        await expectNoCommit(testCluster, async () => {
+          await standby.promote();
+          await testCluster.pgpool.logged(/set new primary node: 1/);
+          if ("workers" in config) await untilWorkersLeft(testCluster.nodes[0]);
+        });
+        expect(await statuses(testCluster.pgpool)).toBe("up up");
+        expect(await testCluster.pgpool.sql("TABLE acked")).toHaveLength(5);
+      },
+    ),
   );
 
 pgTest("the primary is detached when a node is attached that was promoted after it", () =>
-  withTeam(1, {}, async (team) => {
-    const { standby } = await createTable(team);
-    await pcp(team.pgpool, "detach_node", "1");
+  withTestCluster(1, {}, async (testCluster) => {
+    const { standby } = await createTable(testCluster);
+    await pcp(testCluster.pgpool, "detach_node", "1");
     await standby.promote();
-    await expectNoCommit(team, () => pcp(team.pgpool, "attach_node", "1"));
-    expect(await statuses(team.pgpool)).toBe("down up");
+    await expectNoCommit(testCluster, () => pcp(testCluster.pgpool, "attach_node", "1"));
+    expect(await statuses(testCluster.pgpool)).toBe("down up");
   }),
 );
 
@@ -140,12 +147,12 @@ rewindTest("without sr_check_period a former primary gets reads again when it is
     backend_flag0: "DISALLOW_TO_FAILOVER",
     backend_weight1: 0,
   };
-  return withTeam(
+  return withTestCluster(
     1,
     config,
-    async (team) => {
-      const { pgpool, scope } = team;
-      const { primary, standby } = await createTable(team);
+    async (testCluster) => {
+      const { pgpool, scope } = testCluster;
+      const { primary, standby } = await createTable(testCluster);
       const readPort = async () => {
         const [{ port } = {}] = await pgpool.sql("SELECT inet_server_port() AS port");
         return Number(port);
@@ -163,9 +170,9 @@ rewindTest("without sr_check_period a former primary gets reads again when it is
 });
 
 pgTest("a former primary that is attached does not replace one that fails to respond", () =>
-  withTeam(1, { health_check_period: 0, connect_timeout: 1000 }, async (team) => {
-    const { pgpool } = team;
-    const { standby } = await createTable(team);
+  withTestCluster(1, { health_check_period: 0, connect_timeout: 1000 }, async (testCluster) => {
+    const { pgpool } = testCluster;
+    const { standby } = await createTable(testCluster);
     await standby.promote();
     await eventually(
       () => statuses(pgpool),
@@ -179,7 +186,7 @@ pgTest("a former primary that is attached does not replace one that fails to res
 );
 
 pgTest("only an operator can fail over to an older timeline", () =>
-  withTeam(1, {}, async ({ nodes, pgpool }) => {
+  withTestCluster(1, {}, async ({ nodes, pgpool }) => {
     await nodes[1]?.promote();
     await untilStatuses(pgpool, "down up");
     await pcp(pgpool, "attach_node", "0");

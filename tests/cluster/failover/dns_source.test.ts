@@ -15,7 +15,7 @@ import {
   tail,
   testNeeding,
 } from "../harness/harness.ts";
-import { nameServer } from "../harness/name_server.ts";
+import { dnsServer } from "../harness/name_server.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
@@ -77,7 +77,7 @@ pgTest(
       await lead(scope, hosts[i] ?? "", port, server);
     }
     let addresses: readonly string[] = [hosts[0], hosts[1]];
-    const names = await nameServer(() => addresses);
+    const names = await dnsServer(() => addresses);
     scope.defer(() => names.close());
     const pgpool = await Pgpool.create(scope, {
       backends: [],

@@ -8,9 +8,9 @@ import {
   pcp,
   script,
   statuses,
-  type Team,
+  type TestCluster,
   withPgpool,
-  withTeam,
+  withTestCluster,
 } from "../harness/failover_stage.ts";
 import {
   bind,
@@ -36,13 +36,13 @@ const login = { user: superuser, database: "test" };
 function readWhile(pgpool: Pgpool, isWanted: () => boolean): Promise<number>[] {
   return Array.from({ length: 4 }, async () => {
     const client = await RawClient.login(pgpool.tcp, login);
-    let answers = 0;
-    for (; isWanted(); answers++) {
-      if (answers % 2 === 0) await client.rows("SELECT count(*) FROM acked");
+    let responses = 0;
+    for (; isWanted(); responses++) {
+      if (responses % 2 === 0) await client.rows("SELECT count(*) FROM acked");
       else for (const sql of ["BEGIN", "SELECT 1 FROM acked", "COMMIT"]) await client.rows(sql);
     }
     await client.terminate();
-    return answers;
+    return responses;
   });
 }
 
@@ -53,81 +53,89 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
   pgTest(
     "lets standby transactions finish without blocking clients",
     () =>
-      withTeam(1, { pool_mode, backend_weight0: 0 }, async ({ nodes, pgpool }: Team) => {
-        const [primary, standby] = nodes;
-        await pgpool.sql("CREATE TABLE acked (id int)");
-        const settled = await pgpool.loginWhole(login);
-        await eventually(() => settled.rows("SELECT FROM acked").catch(() => undefined), Boolean);
-        await settled.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-        expect(await portOf(settled)).toBe(standby?.port ?? 0);
+      withTestCluster(
+        1,
+        { pool_mode, backend_weight0: 0 },
+        async ({ nodes, pgpool }: TestCluster) => {
+          const [primary, standby] = nodes;
+          await pgpool.sql("CREATE TABLE acked (id int)");
+          const settled = await pgpool.loginAllNodes(login);
+          await eventually(() => settled.rows("SELECT FROM acked").catch(() => undefined), Boolean);
+          await settled.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+          expect(await portOf(settled)).toBe(standby?.port ?? 0);
 
-        const writers = new WriteLoad(pgpool, 3);
-        let isRead = true;
-        const readers = readWhile(pgpool, () => isRead);
-        await writers.untilAcked(100);
+          const writers = new WriteLoad(pgpool, 3);
+          let isRead = true;
+          const readers = readWhile(pgpool, () => isRead);
+          await writers.untilAcked(100);
+          const order = pcp(pgpool, "detach_node", "1", "-g");
+          await eventually(
+            () => statuses(pgpool),
+            (seen) => seen === "up down",
+          );
+          const newcomer = await RawClient.login(pgpool.tcp, login);
+          expect(await portOf(newcomer)).toBe(primary?.port ?? 0);
+          await newcomer.terminate();
+          await writers.untilAcked(writers.acked.length + 100);
+          expect(await portOf(settled)).toBe(standby?.port ?? 0);
+          const { stdout } = await pgpool.pcp(["node_info", "-n", "1"]);
+          expect(stdout).toContain(" up "); // the order is not carried out yet
+
+          await settled.rows("COMMIT");
+          expect(await order).toMatchObject({ code: 0, stderr: "" });
+          await standby?.stop();
+          expect(await portOf(settled)).toBe(primary?.port ?? 0);
+          await writers.untilAcked(writers.acked.length + 50);
+          isRead = false;
+          for (const responses of await Promise.all(readers)) expect(responses).toBeGreaterThan(0);
+          await writers.stop();
+          expect([writers.failures, writers.sessionsLost]).toEqual([[], 0]);
+          await settled.terminate();
+        },
+      ),
+    120_000,
+  );
+
+  pgTest("repairs and ends a failed transaction on that standby too", () =>
+    withTestCluster(
+      1,
+      { pool_mode, backend_weight0: 0 },
+      async ({ nodes, pgpool, scope }: TestCluster) => {
+        const begin = async () => {
+          const client = await pgpool.loginAllNodes(login);
+          scope.defer(() => client.destroy());
+          await client.rows("BEGIN");
+          expect(await portOf(client)).toBe(nodes[1]?.port ?? 0);
+          return client;
+        };
+        const [simple, extended, chained] = [await begin(), await begin(), await begin()];
         const order = pcp(pgpool, "detach_node", "1", "-g");
         await eventually(
           () => statuses(pgpool),
           (seen) => seen === "up down",
         );
-        const newcomer = await RawClient.login(pgpool.tcp, login);
-        expect(await portOf(newcomer)).toBe(primary?.port ?? 0);
-        await newcomer.terminate();
-        await writers.untilAcked(writers.acked.length + 100);
-        expect(await portOf(settled)).toBe(standby?.port ?? 0);
-        const { stdout } = await pgpool.pcp(["node_info", "-n", "1"]);
-        expect(stdout).toContain(" up "); // the order is not carried out yet
 
-        await settled.rows("COMMIT");
-        expect(await order).toMatchObject({ code: 0, stderr: "" });
-        await standby?.stop();
-        expect(await portOf(settled)).toBe(primary?.port ?? 0);
-        await writers.untilAcked(writers.acked.length + 50);
-        isRead = false;
-        for (const answers of await Promise.all(readers)) expect(answers).toBeGreaterThan(0);
-        await writers.stop();
-        expect([writers.failures, writers.sessionsLost]).toEqual([[], 0]);
-        await settled.terminate();
-      }),
-    120_000,
-  );
-
-  pgTest("repairs and ends a failed transaction on that standby too", () =>
-    withTeam(1, { pool_mode, backend_weight0: 0 }, async ({ nodes, pgpool, scope }: Team) => {
-      const begin = async () => {
-        const client = await pgpool.loginWhole(login);
-        scope.defer(() => client.destroy());
-        await client.rows("BEGIN");
-        expect(await portOf(client)).toBe(nodes[1]?.port ?? 0);
-        return client;
-      };
-      const [simple, extended, chained] = [await begin(), await begin(), await begin()];
-      const order = pcp(pgpool, "detach_node", "1", "-g");
-      await eventually(
-        () => statuses(pgpool),
-        (seen) => seen === "up down",
-      );
-
-      for (const sql of ["SAVEPOINT a", "SELECT 1 / 0", "ROLLBACK TO a"]) {
-        await simple.query(sql);
-        await extended.extended(sql);
-      }
-      await chained.query("SELECT 1 / 0");
-      const run = (sql: string) => [parse("", sql), bind(""), execute()];
-      chained.send(...run("ROLLBACK"), ...run("BEGIN"), sync);
-      expect(gatherResult(await chained.until("Z")).errors).toEqual([]);
-      const tags = [];
-      for (const client of [simple, extended, chained])
-        tags.push(...(await client.query("COMMIT")).tags);
-      expect(tags).toEqual(["COMMIT", "COMMIT", "COMMIT"]);
-      expect(await order).toMatchObject({ code: 0 });
-    }),
+        for (const sql of ["SAVEPOINT a", "SELECT 1 / 0", "ROLLBACK TO a"]) {
+          await simple.query(sql);
+          await extended.extended(sql);
+        }
+        await chained.query("SELECT 1 / 0");
+        const run = (sql: string) => [parse("", sql), bind(""), execute()];
+        chained.send(...run("ROLLBACK"), ...run("BEGIN"), sync);
+        expect(gatherResult(await chained.until("Z")).errors).toEqual([]);
+        const tags = [];
+        for (const client of [simple, extended, chained])
+          tags.push(...(await client.query("COMMIT")).tags);
+        expect(tags).toEqual(["COMMIT", "COMMIT", "COMMIT"]);
+        expect(await order).toMatchObject({ code: 0 });
+      },
+    ),
   );
 
   pgTest(
     "lets transactions on the primary finish, and writes continue on the new one",
     () =>
-      withTeam(1, { pool_mode }, async ({ nodes, pgpool, scope }: Team) => {
+      withTestCluster(1, { pool_mode }, async ({ nodes, pgpool, scope }: TestCluster) => {
         const [primary, standby] = nodes;
         const go = join(scope.dir, "go");
         const failover = script(scope, "failover", `while [ ! -e '${go}' ]; do sleep 0.05; done`);

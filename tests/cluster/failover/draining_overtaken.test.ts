@@ -4,7 +4,12 @@
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { pcp, type Team, untilStatuses, withTeam } from "../harness/failover_stage.ts";
+import {
+  pcp,
+  type TestCluster,
+  untilStatuses,
+  withTestCluster,
+} from "../harness/failover_stage.ts";
 import { eventually, RawClient, superuser, testNeeding } from "../harness/harness.ts";
 import { untilWorkersLeft } from "../harness/worker_processes.ts";
 
@@ -14,7 +19,7 @@ const login = { user: superuser, database: "test" };
 /** Only the test ends the drain, and a detached primary gets no successor. */
 const patient = { recovery_timeout: 100, search_primary_node_timeout: 1 };
 
-const ways: Record<string, (team: Team) => Promise<unknown>> = {
+const variants: Record<string, (testCluster: TestCluster) => Promise<unknown>> = {
   "others promote the standby": async ({ nodes, pgpool }) => {
     await nodes[1]?.promote();
     await pgpool.logged(/set new primary node: 1/);
@@ -31,31 +36,35 @@ describe.each([
   { pool_mode: "transaction" },
   { pool_mode: "transaction", workers: 2 },
 ])("a drain with %j", (config) => {
-  for (const [way, overtake] of Object.entries(ways)) {
-    pgTest(`commits nothing on the primary after ${way}`, () =>
-      withTeam(1, { ...patient, ...config, health_check_test: true }, async (team) => {
-        const { nodes, pgpool } = team;
-        await pgpool.sql("CREATE TABLE acked (id int)");
-        const writer = await RawClient.login(pgpool.tcp, login);
-        for (const sql of ["BEGIN", "INSERT INTO acked VALUES (0)"]) await writer.rows(sql);
-        const order = pcp(pgpool, "promote_node", "1", "-g");
-        // A new client would wait for the next primary.
-        await eventually(
-          () => writer.rows("SHOW pool_nodes"),
-          ([{ status } = {}]) => status === "down",
-        );
-        await overtake(team);
-        if ("workers" in config) await untilWorkersLeft(nodes[0]);
-        expect((await writer.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
-        expect(await nodes[0]?.value("SELECT count(*) FROM acked")).toBe("0");
-        await order;
-        writer.destroy();
-      }),
+  for (const [variant, overtake] of Object.entries(variants)) {
+    pgTest(`commits nothing on the primary after ${variant}`, () =>
+      withTestCluster(
+        1,
+        { ...patient, ...config, health_check_test: true },
+        async (testCluster) => {
+          const { nodes, pgpool } = testCluster;
+          await pgpool.sql("CREATE TABLE acked (id int)");
+          const writer = await RawClient.login(pgpool.tcp, login);
+          for (const sql of ["BEGIN", "INSERT INTO acked VALUES (0)"]) await writer.rows(sql);
+          const order = pcp(pgpool, "promote_node", "1", "-g");
+          // A new client would wait for the next primary.
+          await eventually(
+            () => writer.rows("SHOW pool_nodes"),
+            ([{ status } = {}]) => status === "down",
+          );
+          await overtake(testCluster);
+          if ("workers" in config) await untilWorkersLeft(nodes[0]);
+          expect((await writer.query("COMMIT")).errors).toMatchObject([{ C: "57P01" }]);
+          expect(await nodes[0]?.value("SELECT count(*) FROM acked")).toBe("0");
+          await order;
+          writer.destroy();
+        },
+      ),
     );
   }
 
   pgTest("keeps a transaction on a detached standby only for its running statement", () =>
-    withTeam(1, { ...patient, ...config, backend_weight0: 0 }, async ({ nodes, pgpool }) => {
+    withTestCluster(1, { ...patient, ...config, backend_weight0: 0 }, async ({ nodes, pgpool }) => {
       const [primary, standby] = nodes;
       if (primary === undefined || standby === undefined) throw new Error("a server is missing");
       await primary.sql("CREATE TABLE acked AS SELECT 1 AS id");
@@ -68,7 +77,7 @@ describe.each([
           (locks) => locks.length > 0,
         );
       await untilLock("mode = 'AccessExclusiveLock'");
-      const reader = await pgpool.loginWhole(login);
+      const reader = await pgpool.loginAllNodes(login);
       await reader.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
       const read = reader.rows("SELECT id FROM acked");
       await untilLock("NOT granted");
@@ -85,26 +94,30 @@ describe.each([
   );
 });
 
-for (const [way, overtake] of Object.entries(ways))
-  pgTest(`a switchover that drains the primary is rejected after ${way}`, () =>
-    withTeam(1, { ...patient, health_check_test: true, failover_command: "true" }, async (team) => {
-      const writer = await RawClient.login(team.pgpool.tcp, login);
-      await writer.rows("BEGIN; SELECT 1");
-      const order = pcp(team.pgpool, "promote_node", "1", "-g", "-s");
-      await eventually(
-        () => writer.rows("SHOW pool_nodes"),
-        ([{ status } = {}]) => status === "down",
-      );
-      await overtake(team);
-      expect((await order).stderr).toContain("the primary has changed while it was drained");
-      await untilStatuses(team.pgpool, "down up");
-      writer.destroy();
-    }),
+for (const [variant, overtake] of Object.entries(variants))
+  pgTest(`a switchover that drains the primary is rejected after ${variant}`, () =>
+    withTestCluster(
+      1,
+      { ...patient, health_check_test: true, failover_command: "true" },
+      async (testCluster) => {
+        const writer = await RawClient.login(testCluster.pgpool.tcp, login);
+        await writer.rows("BEGIN; SELECT 1");
+        const order = pcp(testCluster.pgpool, "promote_node", "1", "-g", "-s");
+        await eventually(
+          () => writer.rows("SHOW pool_nodes"),
+          ([{ status } = {}]) => status === "down",
+        );
+        await overtake(testCluster);
+        expect((await order).stderr).toContain("the primary has changed while it was drained");
+        await untilStatuses(testCluster.pgpool, "down up");
+        writer.destroy();
+      },
+    ),
   );
 
 pgTest("a standby that is promoted while it is drained takes the writes, and stays", () =>
-  withTeam(1, { ...patient, backend_weight0: 0 }, async ({ nodes, pgpool }) => {
-    const reader = await pgpool.loginWhole(login);
+  withTestCluster(1, { ...patient, backend_weight0: 0 }, async ({ nodes, pgpool }) => {
+    const reader = await pgpool.loginAllNodes(login);
     for (const sql of ["BEGIN READ ONLY", "SELECT 1"]) await reader.rows(sql);
     const order = pcp(pgpool, "detach_node", "1", "-g");
     await untilStatuses(pgpool, "up down");

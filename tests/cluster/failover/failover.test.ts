@@ -9,13 +9,13 @@ import { mkdirSync, writeFileSync } from "node:fs";
 import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
 import {
-  checked,
+  healthCheckConfig,
   Load,
   pcp,
   script,
   statuses,
   untilStatuses,
-  withTeam,
+  withTestCluster,
 } from "../harness/failover_stage.ts";
 import {
   eventually,
@@ -33,23 +33,27 @@ describe("a standby", () => {
   pgTest(
     "that is killed is detached, and comes back when it streams again",
     async () => {
-      await withTeam(1, { auto_failback: true, auto_failback_interval: 0 }, async (team) => {
-        const { nodes, pgpool } = team;
-        await nodes[1]?.kill();
-        await untilStatuses(pgpool, "up down");
-        expect(pgpool.status()).toBe("up\ndown\n");
-        expect(pgpool.log()).toMatch(
-          /=== Starting degeneration. shutdown host 127.0.0.1\(\d+\) ===/,
-        );
-        await nodes[1]?.start();
-        await untilStatuses(pgpool, "up up");
-        expect(pgpool.log()).toContain("request auto failback, node id:1");
-        await pgpool.logged(/=== Failback done. reconnect host 127.0.0.1\(\d+\) ===/);
-        const [, stats = {}] = await pgpool.show("pool_health_check_stats");
-        const { success_count, last_failed_health_check } = stats;
-        expect(Number(success_count)).toBeGreaterThan(0);
-        expect(last_failed_health_check).not.toBe("");
-      });
+      await withTestCluster(
+        1,
+        { auto_failback: true, auto_failback_interval: 0 },
+        async (testCluster) => {
+          const { nodes, pgpool } = testCluster;
+          await nodes[1]?.kill();
+          await untilStatuses(pgpool, "up down");
+          expect(pgpool.status()).toBe("up\ndown\n");
+          expect(pgpool.log()).toMatch(
+            /=== Starting degeneration. shutdown host 127.0.0.1\(\d+\) ===/,
+          );
+          await nodes[1]?.start();
+          await untilStatuses(pgpool, "up up");
+          expect(pgpool.log()).toContain("request auto failback, node id:1");
+          await pgpool.logged(/=== Failback done. reconnect host 127.0.0.1\(\d+\) ===/);
+          const [, stats = {}] = await pgpool.show("pool_health_check_stats");
+          const { success_count, last_failed_health_check } = stats;
+          expect(Number(success_count)).toBeGreaterThan(0);
+          expect(last_failed_health_check).not.toBe("");
+        },
+      );
     },
     60_000,
   );
@@ -60,10 +64,10 @@ describe("the primary", () => {
     "that is killed is replaced by the node that failover_command promotes, which is attached automatically",
     async () => {
       await using own = new Scope();
-      own.giveToOwner(own.dir);
+      own.chownToOwner(own.dir);
       const command = script(own, "failover");
       const config = { failover_command: `${command.path} d=%d m=%m H=%H r=%r P=%P` };
-      await withTeam(1, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, config, async ({ nodes, pgpool }) => {
         const [primary, standby] = nodes;
         await primary?.kill();
         await eventually(
@@ -99,7 +103,7 @@ describe("failover_method = promote", () => {
     "after kill -9 of the primary under load every acknowledged insert is there once",
     async () => {
       const config = { failover_method: "promote" };
-      await withTeam(2, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(2, config, async ({ nodes, pgpool }) => {
         const [primary, ...standbys] = nodes;
         if (primary === undefined) throw new Error("no primary");
         await primary.sql("CREATE TABLE acked (id int)");
@@ -121,19 +125,19 @@ describe("failover_method = promote", () => {
         await load.untilAcked(load.acked.length + 200);
         await load.stop();
         console.log(`first write ${Math.round(ackedAt - killedAt)} ms after kill -9`);
-        const heir = standbys.find(({ port }) =>
+        const nextPrimary = standbys.find(({ port }) =>
           pgpool
             .log()
             .includes(`node ${nodes.findIndex((node) => node.port === port)} is promoted`),
         );
-        const rows = (await heir?.sql("SELECT id FROM acked")) ?? [];
+        const rows = (await nextPrimary?.sql("SELECT id FROM acked")) ?? [];
         const found = rows.map(({ id }) => Number(id));
         expect(new Set(found).size).toBe(found.length);
         const there = new Set(found);
         expect(load.acked.filter((id) => !there.has(id))).toEqual([]);
         expect(ackedAt - killedAt).toBeLessThan(20_000); // by the refusal, not by the check's time limit
         expect(await statuses(pgpool)).toBe("down up up");
-        const other = standbys.find((node) => node !== heir);
+        const other = standbys.find((node) => node !== nextPrimary);
         await eventually(
           () => other?.value("SELECT count(*) FROM acked"),
           (count) => count === String(found.length),
@@ -149,7 +153,7 @@ describe("a server that hangs", () => {
   pgTest(
     "as a standby is detached on health check timeout and delays no login",
     async () => {
-      await withTeam(1, { health_check_timeout1: 2 }, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, { health_check_timeout1: 2 }, async ({ nodes, pgpool }) => {
         nodes[1]?.suspend();
         try {
           await untilStatuses(pgpool, "up down");
@@ -169,7 +173,7 @@ describe("a server that hangs", () => {
     "as the primary is not replaced, since it may be alive, and is reattached automatically",
     async () => {
       const config = { failover_method: "promote", health_check_timeout0: 2 };
-      await withTeam(1, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, config, async ({ nodes, pgpool }) => {
         const [primary, standby] = nodes;
         primary?.suspend();
         try {
@@ -216,7 +220,7 @@ describe("an invalid backend", () => {
         try {
           const pgpool = await PgpoolProgram.create(scope, {
             backends: [primary, other],
-            config: { ...checked(2), health_check_timeout1: 1, connect_timeout1: "1s" },
+            config: { ...healthCheckConfig(2), health_check_timeout1: 1, connect_timeout1: "1s" },
           });
           await pgpool.untilServing();
           if (statuses === "up up")
@@ -242,30 +246,34 @@ describe("commands", () => {
     "that fail, print megabytes or are missing are logged, and the failover continues",
     async () => {
       await using own = new Scope();
-      own.giveToOwner(own.dir);
-      await withTeam(1, { auto_failback: true, auto_failback_interval: 0 }, async (team) => {
-        const { nodes, pgpool } = team;
-        const lose = async (command: string, sign: RegExp) => {
-          pgpool.reload({ failover_command: command });
-          await eventually(
-            () => pgpool.sql("PGPOOL SHOW failover_command"),
-            ([row]) => Object.values(row ?? {})[0] === command,
-            { what: "the reload" },
-          );
-          await nodes[1]?.kill();
-          await pgpool.logged(sign, 20_000);
-          await untilStatuses(pgpool, "up down");
-          await nodes[1]?.start();
-          await untilStatuses(pgpool, "up up");
-        };
-        for (const [name, body, sign] of misbehaving) {
-          const command = script(own, name.replaceAll(" ", "_"), body);
-          await lose(command.path, sign);
-          expect(command.calls()).not.toBe("");
-        }
-        await lose("/no/such/command", /a command exited with 127/);
-        expect(pgpool.log().length).toBeLessThan(1_000_000);
-      });
+      own.chownToOwner(own.dir);
+      await withTestCluster(
+        1,
+        { auto_failback: true, auto_failback_interval: 0 },
+        async (testCluster) => {
+          const { nodes, pgpool } = testCluster;
+          const lose = async (command: string, sign: RegExp) => {
+            pgpool.reload({ failover_command: command });
+            await eventually(
+              () => pgpool.sql("PGPOOL SHOW failover_command"),
+              ([row]) => Object.values(row ?? {})[0] === command,
+              { what: "the reload" },
+            );
+            await nodes[1]?.kill();
+            await pgpool.logged(sign, 20_000);
+            await untilStatuses(pgpool, "up down");
+            await nodes[1]?.start();
+            await untilStatuses(pgpool, "up up");
+          };
+          for (const [name, body, sign] of misbehaving) {
+            const command = script(own, name.replaceAll(" ", "_"), body);
+            await lose(command.path, sign);
+            expect(command.calls()).not.toBe("");
+          }
+          await lose("/no/such/command", /a command exited with 127/);
+          expect(pgpool.log().length).toBeLessThan(1_000_000);
+        },
+      );
     },
     90_000,
   );
@@ -274,10 +282,10 @@ describe("commands", () => {
     "that hang block only the next transition",
     async () => {
       await using own = new Scope();
-      own.giveToOwner(own.dir);
+      own.chownToOwner(own.dir);
       const gate = join(own.dir, "gate");
       const command = script(own, "hang", `while [ ! -e '${gate}' ]; do sleep 0.1; done`);
-      await withTeam(2, { failover_command: command.path }, async ({ nodes, pgpool }) => {
+      await withTestCluster(2, { failover_command: command.path }, async ({ nodes, pgpool }) => {
         await nodes[1]?.kill();
         await eventually(
           () => command.calls(),
@@ -306,13 +314,13 @@ describe("commands", () => {
     "follow_primary_command runs for each node that is down, and can reattach it",
     async () => {
       await using own = new Scope();
-      own.giveToOwner(own.dir);
+      own.chownToOwner(own.dir);
       const follow = script(own, "follow");
       const config = {
         failover_method: "promote",
         follow_primary_command: `${follow.path} d=%d m=%m P=%P`,
       };
-      await withTeam(2, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(2, config, async ({ nodes, pgpool }) => {
         const [primary, ...standbys] = nodes;
         // The one with more of the WAL would be the heir, whoever it is.
         if (primary !== undefined) for (const node of standbys) await node.catchUpWith(primary);
@@ -332,7 +340,7 @@ describe("failure detection", () => {
     "a standby shutdown is a node failure, pg_terminate_backend is not",
     async () => {
       const config = { failover_on_backend_shutdown: true, health_check_period: 0 };
-      await withTeam(1, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, config, async ({ nodes, pgpool }) => {
         const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
         await client.rows("SELECT 1");
         for (const node of nodes) {
@@ -358,18 +366,21 @@ describe("failure detection", () => {
     pgTest(`the shutdown of node ${id} is detected by an idle session`, () => {
       const others = { failover_on_backend_error: false, health_check_period: 0 };
       const config = { ...others, connection_cache: false, search_primary_node_timeout: 1 };
-      return withTeam(1, { ...config, failover_on_backend_shutdown: true }, ({ nodes, pgpool }) =>
-        pgpool.sessionWhole({ user: superuser, database: "test" }, async () => {
-          await nodes[id]?.stop("fast");
-          await untilStatuses(pgpool, wanted, 5000);
-        }),
+      return withTestCluster(
+        1,
+        { ...config, failover_on_backend_shutdown: true },
+        ({ nodes, pgpool }) =>
+          pgpool.sessionAllNodes({ user: superuser, database: "test" }, async () => {
+            await nodes[id]?.stop("fast");
+            await untilStatuses(pgpool, wanted, 5000);
+          }),
       );
     });
 
   pgTest(
     "a false primary is detached if configured",
     async () => {
-      await withTeam(2, { detach_false_primary: true }, async ({ nodes, pgpool }) => {
+      await withTestCluster(2, { detach_false_primary: true }, async ({ nodes, pgpool }) => {
         for (const [i, node] of nodes.entries()) {
           if (i === 0) continue;
           const source = `host=127.0.0.1 port=${nodes[0]?.port} user=${superuser}`;
@@ -394,7 +405,7 @@ describe("failure detection", () => {
   pgTest(
     "health_check_test follows its file, and an unwritable status file is not fatal",
     async () => {
-      await withTeam(1, { health_check_test: true }, async ({ pgpool }) => {
+      await withTestCluster(1, { health_check_test: true }, async ({ pgpool }) => {
         const draft = join(pgpool.dir, "pgpool_status.new");
         mkdirSync(join(draft, "in the way"), { recursive: true });
         writeFileSync(join(pgpool.dir, "backend_down_request"), "1\tdown\n");
@@ -412,7 +423,7 @@ describe("a standby that flaps", () => {
     "never has an invalid state and ends up attached",
     async () => {
       const config = { auto_failback: true, auto_failback_interval: 0 };
-      await withTeam(1, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, config, async ({ nodes, pgpool }) => {
         for (let i = 0; i < 4; i++) {
           await nodes[1]?.kill();
           await untilStatuses(pgpool, "up down");
@@ -440,7 +451,7 @@ describe("admin commands", () => {
   pgTest(
     `detach and attach a standby ${FAILOVERS} times under load, and no client notices (FAILOVERS=n)`,
     async () => {
-      await withTeam(1, {}, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, {}, async ({ nodes, pgpool }) => {
         await nodes[0]?.sql("CREATE TABLE acked (id int)");
         const load = new Load(pgpool, 6);
         await load.untilAcked(50);
@@ -462,7 +473,7 @@ describe("admin commands", () => {
   pgTest(
     "promote a standby while the primary is up, leaving the others to follow",
     async () => {
-      await withTeam(1, {}, async ({ pgpool }) => {
+      await withTestCluster(1, {}, async ({ pgpool }) => {
         expect(await pcp(pgpool, "promote_node", "1")).toMatchObject({ code: 0 });
         expect(await statuses(pgpool)).toBe("down up");
         expect(pgpool.status()).toBe("down\nup\n");

@@ -8,7 +8,7 @@ import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { mkdirSync, rmdirSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
-  checked,
+  healthCheckConfig,
   pcp,
   primaryOf,
   script,
@@ -47,7 +47,7 @@ beforeAll(async () => {
   const failback_command = `${failback.path} ${words}`;
   const app_name_redirect_preference_list = "reader:standby";
   const orders = { failback_command, recovery_timeout: 2, app_name_redirect_preference_list };
-  const config = { ...checked(2), ...orders };
+  const config = { ...healthCheckConfig(2), ...orders };
   pgpool = await Pgpool.create(scope, { backends: [primary, standby], config, pcpUsers });
   await pgpool.untilServing();
 }, 300_000);
@@ -153,7 +153,7 @@ describe("admin commands", () => {
 
   pgTest("in graceful mode wait for running work, with a timeout", async () => {
     const parameters = { application_name: "reader" };
-    const client = await pgpool.loginWhole({ ...login, parameters });
+    const client = await pgpool.loginAllNodes({ ...login, parameters });
     await client.rows("BEGIN");
     expect(await pcp(pgpool, "detach_node", "1", "-g")).toMatchObject({
       stderr: expect.stringContaining("clients did not leave in time"),
@@ -253,7 +253,7 @@ describe("pgpool_status", () => {
     "that is corrupt does not prevent startup",
     async () => {
       await using own = new Scope();
-      const config = { ...checked(2), health_check_period: 0 };
+      const config = { ...healthCheckConfig(2), health_check_period: 0 };
       const starting = await Pgpool.create(own, {
         backends: [primary, standby],
         config,
@@ -282,7 +282,7 @@ describe("without a primary", () => {
       const source = await Postgres.create(own);
       const one = await source.createStandby();
       const two = await source.createStandby();
-      const config = { ...checked(2), search_primary_node_timeout: 60 };
+      const config = { ...healthCheckConfig(2), search_primary_node_timeout: 60 };
       const leaderless = await Pgpool.create(own, { backends: [one, two], config, pcpUsers });
       await leaderless.untilServing();
       expect(await leaderless.sql("SELECT 1 AS a")).toEqual([{ a: "1" }]);

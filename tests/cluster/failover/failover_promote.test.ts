@@ -16,9 +16,9 @@ import {
   rejoin,
   script,
   statuses,
-  type Team,
+  type TestCluster,
   untilStatuses,
-  withTeam,
+  withTestCluster,
 } from "../harness/failover_stage.ts";
 import {
   eventually,
@@ -35,12 +35,12 @@ const newestTest = await testNeeding("postgres (conda-forge)", "dist/pgpool");
 
 /** Waits until another node than `old` is the primary, and gives its number. */
 async function untilReplaced(pgpool: Pgpool, old: number): Promise<number> {
-  const heir = await eventually(
+  const nextPrimary = await eventually(
     () => primaryOf(pgpool),
     (found) => found !== undefined && found !== old,
     { deadlineMs: 20_000, what: `a primary in the place of node ${old}` },
   );
-  return heir ?? -1;
+  return nextPrimary ?? -1;
 }
 
 /** A standby that was away when another one was promoted is led to it when it is attached. */
@@ -68,11 +68,11 @@ async function leadLatecomer(pgpool: Pgpool, nodes: readonly Postgres[], primary
     { deadlineMs: 20_000, what: `node ${away} to be down` },
   );
   await nodes[primary]?.kill();
-  const heir = await untilReplaced(pgpool, primary);
+  const nextPrimary = await untilReplaced(pgpool, primary);
   await nodes[away]?.start();
   expect(await pcp(pgpool, "attach_node", String(away))).toMatchObject({ stderr: "" });
   await eventually(
-    () => nodes[heir]?.value("SELECT application_name FROM pg_stat_replication"),
+    () => nodes[nextPrimary]?.value("SELECT application_name FROM pg_stat_replication"),
     (name) => name === `server${away}`,
     { deadlineMs: 20_000, what: "the latecomer to follow the new primary" },
   );
@@ -83,7 +83,7 @@ describe("failover_method = promote", () => {
   rewindTest(
     `${ROUNDS} rounds of promotion and rewind lose no acknowledged write (ROUNDS=n)`,
     async () => {
-      await withTeam(
+      await withTestCluster(
         2,
         { failover_method: "promote" },
         async ({ nodes, pgpool, scope }) => {
@@ -126,7 +126,7 @@ describe("failover_method = promote", () => {
     async () => {
       const install = await findPostgres("conda-forge");
       const config = { failover_method: "promote" };
-      await withTeam(
+      await withTestCluster(
         2,
         config,
         async ({ nodes, pgpool }) => {
@@ -145,12 +145,12 @@ describe("failover_method = promote", () => {
           );
           await pgpool.logged(/if node 0 is lost a standby will be promoted/);
           await primary?.kill();
-          const heir = await untilReplaced(pgpool, 0);
+          const nextPrimary = await untilReplaced(pgpool, 0);
           await pgpool.sql("CREATE TABLE afterwards (a int)");
           const active = "SELECT slot_name FROM pg_replication_slots WHERE active";
           await eventually(
-            () => nodes[heir]?.value(active),
-            (slot) => slot === `of_server${3 - heir}`,
+            () => nodes[nextPrimary]?.value(active),
+            (slot) => slot === `of_server${3 - nextPrimary}`,
             { deadlineMs: 20_000, what: "the other standby to follow by its slot" },
           );
 
@@ -159,7 +159,7 @@ describe("failover_method = promote", () => {
             stderr: expect.stringContaining("its server is a primary of its own"),
           });
           expect(await statuses(pgpool)).toBe("down up up");
-          expect(await primaryOf(pgpool)).toBe(heir);
+          expect(await primaryOf(pgpool)).toBe(nextPrimary);
           expect(pgpool.status()).toBe("down\nup\nup\n");
         },
         { install },
@@ -172,7 +172,7 @@ describe("failover_method = promote", () => {
 rewindTest(
   "standbys whose default is serializable are promoted and repointed to the new primary",
   () =>
-    withTeam(2, { failover_method: "promote" }, async ({ nodes, pgpool }) => {
+    withTestCluster(2, { failover_method: "promote" }, async ({ nodes, pgpool }) => {
       await pgpool.logged(/if node 0 is lost a standby will be promoted/);
       await nodes[0]?.sql("ALTER ROLE ALL SET default_transaction_isolation = serializable");
       const refuses = (node: Postgres) =>
@@ -185,9 +185,9 @@ rewindTest(
         (all) => all.every(Boolean),
       );
       await nodes[0]?.kill();
-      const heir = await untilReplaced(pgpool, 0);
+      const nextPrimary = await untilReplaced(pgpool, 0);
       await eventually(
-        () => nodes[heir]?.value("SELECT count(*) FROM pg_stat_replication"),
+        () => nodes[nextPrimary]?.value("SELECT count(*) FROM pg_stat_replication"),
         (count) => count === "1",
       );
     }),
@@ -197,7 +197,7 @@ rewindTest(
 rewindTest(
   "a standby that has stopped at a recovery target is not promoted",
   () =>
-    withTeam(
+    withTestCluster(
       2,
       { failover_method: "promote" },
       async ({ nodes: [primary, limited, other], pgpool }) => {
@@ -228,7 +228,7 @@ describe("a cascading standby", () => {
     "does not block promotion, however it names its upstream",
     async () => {
       const settings = { cluster_name: "two words" }; // they are not quoted in the walreceiver's conninfo
-      await withTeam(
+      await withTestCluster(
         2,
         { failover_method: "promote" },
         async ({ nodes, pgpool }) => {
@@ -257,7 +257,7 @@ describe("fence_command", () => {
     "lets a hung primary be replaced once it succeeds, and the last node is reattached automatically",
     async () => {
       await using own = new Scope();
-      own.giveToOwner(own.dir);
+      own.chownToOwner(own.dir);
       const [gate, target] = [join(own.dir, "gate"), join(own.dir, "target")];
       const fence = script(own, "fence", `[ -e '${gate}' ] && kill -9 "$(cat '${target}')"`);
       const config = {
@@ -265,7 +265,7 @@ describe("fence_command", () => {
         health_check_timeout0: 1,
         fence_command: `${fence.path} %d %h %p %m`,
       };
-      await withTeam(1, config, async ({ nodes, pgpool }) => {
+      await withTestCluster(1, config, async ({ nodes, pgpool }) => {
         const [primary, standby] = nodes;
         if (primary === undefined) throw new Error("no primary");
         await primary.sql("CREATE TABLE acked (id int)");
@@ -305,7 +305,7 @@ describe("a standby that is detached but running", () => {
   const config = { failover_method: "promote", health_check_test: true };
 
   /** Leaves node 1 down after a failed health check, with at least as much WAL as node 2. */
-  async function detachStandby({ nodes, pgpool }: Team): Promise<void> {
+  async function detachStandby({ nodes, pgpool }: TestCluster): Promise<void> {
     await pgpool.logged(/if node 0 is lost a standby will be promoted/);
     const request = join(pgpool.dir, "backend_down_request");
     writeFileSync(request, "1\tdown\n");
@@ -325,9 +325,9 @@ describe("a standby that is detached but running", () => {
   }
 
   rewindTest("is promoted if it is the best candidate", () =>
-    withTeam(2, config, async (team) => {
-      const { nodes, pgpool } = team;
-      await detachStandby(team);
+    withTestCluster(2, config, async (testCluster) => {
+      const { nodes, pgpool } = testCluster;
+      await detachStandby(testCluster);
       await nodes[0]?.kill();
       expect(await untilReplaced(pgpool, 0)).toBe(1);
       await pgpool.sql("CREATE TABLE written (a int)");
@@ -335,9 +335,9 @@ describe("a standby that is detached but running", () => {
   );
 
   rewindTest("prevents a second promotion, and is attached once the standbys follow it", () =>
-    withTeam(2, config, async (team) => {
-      const { nodes, pgpool } = team;
-      await detachStandby(team);
+    withTestCluster(2, config, async (testCluster) => {
+      const { nodes, pgpool } = testCluster;
+      await detachStandby(testCluster);
       await nodes[1]?.promote();
       await nodes[0]?.kill();
       await pgpool.logged(/node 1 is already a primary/);
@@ -349,7 +349,7 @@ describe("a standby that is detached but running", () => {
 });
 
 rewindTest("a switchover that cannot promote leaves the primary attached", () =>
-  withTeam(
+  withTestCluster(
     1,
     { health_check_period: 0, failover_on_backend_error: false },
     async ({ nodes, pgpool }) => {
@@ -364,14 +364,18 @@ rewindTest("a switchover that cannot promote leaves the primary attached", () =>
 );
 
 rewindTest("a switchover fails if failover_command promotes nothing", () =>
-  withTeam(1, { failover_command: "false", search_primary_node_timeout: 1 }, async ({ pgpool }) => {
-    const { stderr } = await pcp(pgpool, "promote_node", "1", "-s");
-    expect(stderr).toContain("has not promoted node 1: there is no primary");
-  }),
+  withTestCluster(
+    1,
+    { failover_command: "false", search_primary_node_timeout: 1 },
+    async ({ pgpool }) => {
+      const { stderr } = await pcp(pgpool, "promote_node", "1", "-s");
+      expect(stderr).toContain("has not promoted node 1: there is no primary");
+    },
+  ),
 );
 
 rewindTest("timeouts beyond the range of a timer do not fail health checks", () =>
-  withTeam(
+  withTestCluster(
     0,
     { health_check_timeout: 2_147_484, authentication_timeout: 2_147_484 },
     async ({ pgpool }) => {

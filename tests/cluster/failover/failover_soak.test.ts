@@ -9,11 +9,11 @@
 import { expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { type Dice, diceOf } from "../../random.ts";
-import { checked, makeSynchronous, type Team } from "../harness/failover_stage.ts";
+import { type Rng, rngOf } from "../../random.ts";
+import { healthCheckConfig, makeSynchronous, type TestCluster } from "../harness/failover_stage.ts";
 import {
   eventually,
-  Ledger,
+  LeakCheck,
   monitor,
   mustRun,
   Pgpool,
@@ -36,7 +36,7 @@ const idleCount = 20;
 const count = 3;
 const ids = Array.from({ length: count }, (_, id) => id);
 
-async function makeTeam(scope: Scope): Promise<Team> {
+async function makeTeam(scope: Scope): Promise<TestCluster> {
   const settings = { wal_log_hints: "on", max_connections: 150 };
   const hba = ["local all all trust", "host all all 127.0.0.1/32 trust"];
   const primary = await Postgres.create(scope, {
@@ -51,7 +51,7 @@ async function makeTeam(scope: Scope): Promise<Team> {
     backends: nodes,
     pcpUsers: [pcpAdmin],
     config: {
-      ...checked(count),
+      ...healthCheckConfig(count),
       failover_method: "promote",
       health_check_timeout: 10,
       health_check_user: monitor,
@@ -68,27 +68,35 @@ async function makeTeam(scope: Scope): Promise<Team> {
 type Deed = {
   readonly name: string;
   readonly of: "primary" | "standby";
-  readonly run: (team: Team, id: number) => Promise<void>;
+  readonly run: (testCluster: TestCluster, id: number) => Promise<void>;
 };
 
 const replacing: Deed = {
   name: "stop",
   of: "primary",
-  run: async (team, id) => replace(team, id, "stop"),
+  run: async (testCluster, id) => replace(testCluster, id, "stop"),
 };
 
 /** Each leaves the cluster as it was, but for who is the primary. */
 const deeds: readonly Deed[] = [
   { name: "detach and attach", of: "standby", run: detachAndAttach },
   { name: "detach and attach", of: "standby", run: detachAndAttach },
-  { name: "stop", of: "standby", run: async (team, id) => bringBack(team, id, "stop") },
-  { name: "kill", of: "standby", run: async (team, id) => bringBack(team, id, "kill") },
+  {
+    name: "stop",
+    of: "standby",
+    run: async (testCluster, id) => bringBack(testCluster, id, "stop"),
+  },
+  {
+    name: "kill",
+    of: "standby",
+    run: async (testCluster, id) => bringBack(testCluster, id, "kill"),
+  },
   replacing,
   replacing,
-  { name: "kill", of: "primary", run: async (team, id) => replace(team, id, "kill") },
+  { name: "kill", of: "primary", run: async (testCluster, id) => replace(testCluster, id, "kill") },
 ];
 
-async function detachAndAttach({ pgpool }: Team, id: number): Promise<void> {
+async function detachAndAttach({ pgpool }: TestCluster, id: number): Promise<void> {
   const node = ["-n", String(id)];
   expect(await pgpool.pcp(["detach-node", ...node])).toMatchObject({ code: 0, stderr: "" });
   expect(await statusOf(pgpool, id)).toBe("down");
@@ -96,17 +104,21 @@ async function detachAndAttach({ pgpool }: Team, id: number): Promise<void> {
 }
 
 /** A standby goes, is detached, comes again and is attached. */
-async function bringBack(team: Team, id: number, how: "stop" | "kill"): Promise<void> {
-  const { nodes, pgpool } = team;
+async function bringBack(
+  testCluster: TestCluster,
+  id: number,
+  how: "stop" | "kill",
+): Promise<void> {
+  const { nodes, pgpool } = testCluster;
   await nodes[id]?.[how]();
   await untilDown(pgpool, id);
   await nodes[id]?.start();
-  await attach(team, id);
+  await attach(testCluster, id);
 }
 
 /** The primary goes, another takes its place, and it comes back as a standby of that one. */
-async function replace(team: Team, id: number, how: "stop" | "kill"): Promise<void> {
-  const { nodes, pgpool } = team;
+async function replace(testCluster: TestCluster, id: number, how: "stop" | "kill"): Promise<void> {
+  const { nodes, pgpool } = testCluster;
   const old = nodes[id];
   if (old === undefined) throw new Error(`there is no node ${id}`);
   await old[how]();
@@ -116,20 +128,20 @@ async function replace(team: Team, id: number, how: "stop" | "kill"): Promise<vo
     (found) => found !== undefined && found !== id,
     { deadlineMs: 30_000, what: "another primary" },
   );
-  const heir = nodes[heirId ?? -1];
-  if (heir === undefined) throw new Error(`there is no node ${heirId}`);
-  if (how === "kill") await rewind(team.scope, old, heir);
-  makeStandby(team.scope, old, { id, of: heir });
+  const nextPrimary = nodes[heirId ?? -1];
+  if (nextPrimary === undefined) throw new Error(`there is no node ${heirId}`);
+  if (how === "kill") await rewind(testCluster.scope, old, nextPrimary);
+  makeStandby(testCluster.scope, old, { id, of: nextPrimary });
   await old.start();
-  await attach(team, id);
+  await attach(testCluster, id);
 }
 
 /** What it wrote and nobody received is taken back. It takes the other's files of settings along. */
-async function rewind(scope: Scope, old: Postgres, heir: Postgres): Promise<void> {
-  await heir.sql("CHECKPOINT"); // the new timeline is told by the control file
-  const source = `host=127.0.0.1 port=${heir.port} user=${superuser} dbname=postgres`;
+async function rewind(scope: Scope, old: Postgres, nextPrimary: Postgres): Promise<void> {
+  await nextPrimary.sql("CHECKPOINT"); // the new timeline is told by the control file
+  const source = `host=127.0.0.1 port=${nextPrimary.port} user=${superuser} dbname=postgres`;
   await mustRun(
-    [heir.program("pg_rewind"), "-D", old.dataDir, `--source-server=${source}`, "--no-sync"],
+    [nextPrimary.program("pg_rewind"), "-D", old.dataDir, `--source-server=${source}`, "--no-sync"],
     { owner: scope.owner },
   );
 }
@@ -146,10 +158,10 @@ function makeStandby(
   writeFileSync(auto, `${others}primary_conninfo = '${source}'\n`);
   const signal = join(old.dataDir, "standby.signal");
   writeFileSync(signal, "");
-  scope.giveToOwner(signal);
+  scope.chownToOwner(signal);
 }
 
-async function attach({ nodes, pgpool }: Team, id: number): Promise<void> {
+async function attach({ nodes, pgpool }: TestCluster, id: number): Promise<void> {
   const primary = nodes[(await primaryOf(pgpool)) ?? -1];
   await eventually(
     () =>
@@ -181,7 +193,7 @@ async function primaryOf(pgpool: Pgpool): Promise<number | undefined> {
 }
 
 /** pgpool sees what is: every node up, one primary, and that one is not in recovery. */
-async function untilTrue({ nodes, pgpool }: Team): Promise<void> {
+async function untilTrue({ nodes, pgpool }: TestCluster): Promise<void> {
   const seen = async () => {
     const rows = await pgpool.show("pool_nodes");
     return rows.map(({ status, role }) => `${status === "down" ? "down" : "up"} ${role}`);
@@ -203,20 +215,20 @@ function residentMb(pid: number): number {
 }
 
 async function oneTurn(
-  team: Team,
+  testCluster: TestCluster,
   load: WriteLoad,
-  { turn, random }: { readonly turn: number; readonly random: Dice },
+  { turn, random }: { readonly turn: number; readonly random: Rng },
 ) {
   // Two primaries in a row: the second successor has known the first one's timeline for moments only.
   const deed = turn < 2 ? replacing : deeds[random(deeds.length)];
-  const primary = await primaryOf(team.pgpool);
+  const primary = await primaryOf(testCluster.pgpool);
   const able = ids.filter((id) => (id === primary) === (deed?.of === "primary"));
   const id = able[random(able.length)];
   if (deed === undefined || id === undefined) throw new Error("nothing to do");
   const startedAt = performance.now();
   try {
-    await deed.run(team, id);
-    await untilTrue(team);
+    await deed.run(testCluster, id);
+    await untilTrue(testCluster);
     await load.untilAcked(load.acked.length + 20);
   } catch (error) {
     throw new Error(`${deed.name} of node ${id}, the ${deed.of}: ${error}`, { cause: error });
@@ -229,9 +241,9 @@ soakTest(
   `${turns} failovers and failbacks in a row lose and leak nothing (seed ${seed})`,
   async () => {
     await using scope = new Scope();
-    const team = await makeTeam(scope);
-    const { nodes, pgpool } = team;
-    const random = diceOf(seed);
+    const testCluster = await makeTeam(scope);
+    const { nodes, pgpool } = testCluster;
+    const random = rngOf(seed);
     const idle = await Promise.all(
       Array.from({ length: idleCount }, () =>
         RawClient.login(pgpool.tcp, { user: superuser, database: "test" }, 60_000),
@@ -244,7 +256,7 @@ soakTest(
       await load.untilAcked(100);
       await pgpool.logged(/synchronous with ANY 1/);
       for (let turn = 0; turn < turns; turn++) {
-        const { what, seconds } = await oneTurn(team, load, { turn, random });
+        const { what, seconds } = await oneTurn(testCluster, load, { turn, random });
         done.set(what, (done.get(what) ?? 0) + 1);
         if (turn < turns / 4 || turn < 10) earlyMb = Math.max(earlyMb, residentMb(pgpool.pid));
         if (turns > 20) {
@@ -253,7 +265,7 @@ soakTest(
         }
       }
       await load.stop();
-      await judge(team, load, idle);
+      await judge(testCluster, load, idle);
       const mb = residentMb(pgpool.pid);
       console.log(
         `${JSON.stringify(Object.fromEntries(done))}, ${load.acked.length} writes acknowledged, ` +
@@ -270,13 +282,17 @@ soakTest(
 
 /** Without what statements say, which under load is nearly all. */
 function endOfLog(server: { log(): string }): string {
-  const said = /pool_send_and_wait|STATEMENT:|read-only transaction/;
+  const output = /pool_send_and_wait|STATEMENT:|read-only transaction/;
   const lines = server.log().split("\n");
-  return tail(lines.filter((line) => !said.test(line)).join("\n"), 50);
+  return tail(lines.filter((line) => !output.test(line)).join("\n"), 50);
 }
 
-async function judge(team: Team, load: WriteLoad, idle: readonly RawClient[]): Promise<void> {
-  const { nodes, pgpool } = team;
+async function judge(
+  testCluster: TestCluster,
+  load: WriteLoad,
+  idle: readonly RawClient[],
+): Promise<void> {
+  const { nodes, pgpool } = testCluster;
   expect(load.sessionsLost).toBe(0);
   for (const node of nodes) {
     const numbers = async () =>
@@ -294,8 +310,8 @@ async function judge(team: Team, load: WriteLoad, idle: readonly RawClient[]): P
   const primary = nodes[(await primaryOf(pgpool)) ?? -1];
   if (primary === undefined) throw new Error("no primary at the end");
   for (const node of nodes) {
-    const ledger = await Ledger.open(pgpool, node === primary ? primary : node);
-    await ledger.balanced();
-    await ledger.close();
+    const leakCheck = await LeakCheck.open(pgpool, node === primary ? primary : node);
+    await leakCheck.expectNoLeaks();
+    await leakCheck.close();
   }
 }

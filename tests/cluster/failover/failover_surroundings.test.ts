@@ -4,7 +4,13 @@
 import { expect } from "bun:test";
 import { readdirSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { type Config, checked, pcp, script, withPgpool } from "../harness/failover_stage.ts";
+import {
+  type Config,
+  healthCheckConfig,
+  pcp,
+  script,
+  withPgpool,
+} from "../harness/failover_stage.ts";
 import {
   eventually,
   freePort,
@@ -83,7 +89,7 @@ clockTest("client timeouts do not depend on the wall clock", async () => {
 
 clockTest("health checks continue when the clock is set back", async () => {
   await using scope = new Scope();
-  const { pgpool, setClock } = await withClock(scope, checked(1));
+  const { pgpool, setClock } = await withClock(scope, healthCheckConfig(1));
   const lastCheck = async () => {
     const [{ last_successful_health_check: at = "" } = {}] =
       await pgpool.show("pool_health_check_stats");
@@ -115,29 +121,32 @@ limitTest("a command starts once file descriptors are available", async () => {
   });
 });
 
-limitTest("a leader out of file descriptors releases the delegate IP when its lease expires", async () => {
-  await using scope = new Scope();
-  const ip = script(scope, "ip");
-  script(scope, "ping");
-  const paths = { if_cmd_path: scope.dir, arping_path: scope.dir, ping_path: scope.dir };
-  const cluster = await WatchdogCluster.create(scope, {
-    backends: [await Postgres.create(scope)],
-    programs: [undefined, undefined],
-    // The commands only take notes, so this is an address that the host has anyway.
-    config: { wd_leader_lease: true, delegate_ip: "127.0.0.1", arping_cmd: "ping", ...paths },
-    configOf: (id) => ({ if_up_cmd: `ip up ${id}`, if_down_cmd: `ip down ${id}` }),
-  });
-  await cluster.start();
-  const { id, pgpool } = await cluster.untilAgreed();
-  const other = cluster.pgpool(1 - id);
-  scope.defer(() => other.kill());
-  scope.defer(() => pgpool.kill());
-  await pgpool.logged(/successfully acquired the delegate IP/);
-  await limitFiles(pgpool, 3);
-  other.signal("SIGSTOP");
-  await eventually(ip.calls, (calls) => calls.endsWith(`down ${id}\n`));
-  expect(pgpool.log()).not.toContain("internal error");
-});
+limitTest(
+  "a leader out of file descriptors releases the delegate IP when its lease expires",
+  async () => {
+    await using scope = new Scope();
+    const ip = script(scope, "ip");
+    script(scope, "ping");
+    const paths = { if_cmd_path: scope.dir, arping_path: scope.dir, ping_path: scope.dir };
+    const cluster = await WatchdogCluster.create(scope, {
+      backends: [await Postgres.create(scope)],
+      programs: [undefined, undefined],
+      // The commands only take notes, so this is an address that the host has anyway.
+      config: { wd_leader_lease: true, delegate_ip: "127.0.0.1", arping_cmd: "ping", ...paths },
+      configOf: (id) => ({ if_up_cmd: `ip up ${id}`, if_down_cmd: `ip down ${id}` }),
+    });
+    await cluster.start();
+    const { id, pgpool } = await cluster.untilAgreed();
+    const other = cluster.pgpool(1 - id);
+    scope.defer(() => other.kill());
+    scope.defer(() => pgpool.kill());
+    await pgpool.logged(/successfully acquired the delegate IP/);
+    await limitFiles(pgpool, 3);
+    other.signal("SIGSTOP");
+    await eventually(ip.calls, (calls) => calls.endsWith(`down ${id}\n`));
+    expect(pgpool.log()).not.toContain("internal error");
+  },
+);
 
 test("a recovery aborted by shutdown reports the reason", async () => {
   await using scope = new Scope();

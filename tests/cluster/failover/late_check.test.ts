@@ -1,6 +1,6 @@
 /** A round of the streaming replication check that ends after the cluster has changed. */
 import { expect } from "bun:test";
-import { checked, pcp, telling } from "../harness/failover_stage.ts";
+import { healthCheckConfig, pcp, withDiagnostics } from "../harness/failover_stage.ts";
 import {
   eventually,
   frame,
@@ -34,10 +34,10 @@ pgTest(
     });
     const pgpool = await Pgpool.create(scope, {
       backends: [primary, standby],
-      config: { ...checked(2), search_primary_node_timeout: 1, connect_timeout: 60_000 },
+      config: { ...healthCheckConfig(2), search_primary_node_timeout: 1, connect_timeout: 60_000 },
       pcpUsers: [pcpAdmin],
     });
-    await telling([pgpool], async () => {
+    await withDiagnostics([pgpool], async () => {
       await eventually(() => checks === 2);
       await pcp(pgpool, "detach_node", "0");
       await pgpool.logged(/=== Failover done/);

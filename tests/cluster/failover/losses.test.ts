@@ -94,8 +94,11 @@ describe("a primary restart", () => {
     await within.rows("INSERT INTO t VALUES (6)");
 
     const last = await temporary.until("Z");
-    const farewell = last.find(({ type }) => type === "E");
-    expect(farewell && errorFields(farewell.body)).toMatchObject({ S: "FATAL", C: "57P01" });
+    const shutdownError = last.find(({ type }) => type === "E");
+    expect(shutdownError && errorFields(shutdownError.body)).toMatchObject({
+      S: "FATAL",
+      C: "57P01",
+    });
     await temporary.closed();
 
     const [{ left } = {}] = await primary.sql(
@@ -186,8 +189,8 @@ describe("pg_terminate_backend", () => {
       await primary.sql(`SELECT pg_terminate_backend(${pid})`);
       const frames = (await end) ?? [];
       const error = frames.find(({ type }) => type === "E");
-      const told = error === undefined ? (await cut)?.errors[0] : errorFields(error.body);
-      expect(told).toMatchObject({
+      const received = error === undefined ? (await cut)?.errors[0] : errorFields(error.body);
+      expect(received).toMatchObject({
         S: "FATAL",
         C: "57P01",
         M: "terminating connection due to administrator command",
@@ -214,17 +217,17 @@ describe("pg_terminate_backend on a standby", () => {
     await pgpool.untilServing();
     const long = "SELECT count(*) FROM generate_series(1, 1e6) a, generate_series(1, 1e6) b";
     for (const sql of [undefined, long]) {
-      const client = await pgpool.loginWhole(login, 60_000);
+      const client = await pgpool.loginAllNodes(login, 60_000);
       await client.rows("SELECT count(*) FROM t"); // the catalogs have been asked
       const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
-      const answer = client.until("Z");
+      const response = client.until("Z");
       if (sql !== undefined) client.send(frame("Q", cString(sql)));
       await eventually(
         () => standby.value(`SELECT state FROM pg_stat_activity WHERE pid = ${pid}`),
         (state) => state === (sql === undefined ? "idle" : "active"),
       );
       await standby.sql(`SELECT pg_terminate_backend(${pid})`);
-      const error = (await answer).find(({ type }) => type === "E");
+      const error = (await response).find(({ type }) => type === "E");
       expect(error && errorFields(error.body)).toMatchObject({
         S: "FATAL",
         C: "57P01",
@@ -238,7 +241,7 @@ describe("pg_terminate_backend on a standby", () => {
     await using own = new Scope();
     const pgpool = await readingThere(own);
     await pgpool.untilServing();
-    const client = await pgpool.loginWhole(login, 60_000);
+    const client = await pgpool.loginAllNodes(login, 60_000);
     const portOf = async () => {
       const [{ port } = {}] = await client.rows("SELECT inet_server_port() AS port");
       return port;
@@ -263,13 +266,13 @@ describe("a standby", () => {
     async (what, mode) => {
       await using own = new Scope();
       const pgpool = await inFront(own, { backend_weight0: 0, pool_mode: mode });
-      const clients = await Promise.all([0, 1].map(() => pgpool.loginWhole(login, 60_000)));
+      const clients = await Promise.all([0, 1].map(() => pgpool.loginAllNodes(login, 60_000)));
       const sql = "SELECT inet_server_port() AS port, count(*) > 0 FROM t";
       const there = [[String(standby.port), "t"]];
       await primary.sql("INSERT INTO t VALUES (31)");
       await eventually(
         () => clients[0]?.query(sql),
-        (answer) => answer?.rows.join() === there.join(),
+        (response) => response?.rows.join() === there.join(),
         { what: "the row on the standby" },
       );
       const { host, port } = primary;
@@ -283,7 +286,7 @@ describe("a standby", () => {
         { what: "the lock on the standby" },
       );
       const [simple, extended] = clients;
-      const answers = [simple?.query(sql), extended?.extended(sql, [])];
+      const responses = [simple?.query(sql), extended?.extended(sql, [])];
       await eventually(
         () => standby.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
         (count) => count === "2",
@@ -297,8 +300,8 @@ describe("a standby", () => {
         pgpool.signalAll("SIGCONT");
       }
       await holder.rows("ROLLBACK");
-      for (const answer of await Promise.all(answers))
-        expect(answer).toMatchObject({ rows: [[String(port), "t"]], errors: [] });
+      for (const response of await Promise.all(responses))
+        expect(response).toMatchObject({ rows: [[String(port), "t"]], errors: [] });
       for (const client of [holder, ...clients]) await client.terminate();
       if (!isBack) await standby.start();
     },
@@ -335,7 +338,7 @@ describe("a standby", () => {
     async (_, last, inTransaction, code) => {
       await using own = new Scope();
       const pgpool = await inFront(own, { backend_weight0: 0 });
-      const client = await pgpool.loginWhole(login, 60_000);
+      const client = await pgpool.loginAllNodes(login, 60_000);
       if (inTransaction) await client.rows("BEGIN");
       const bound = bind("s", [], { portal: "p" });
       const isBound = last === "2";
@@ -409,7 +412,7 @@ describe("a standby", () => {
       await using own = new Scope();
       const hanging = await MockPostgres.create(own, {
         onQuery: async (session, sql) => {
-          if (sql.includes("pg_is_in_recovery")) session.answer("t");
+          if (sql.includes("pg_is_in_recovery")) session.response("t");
           return "done";
         },
       });
@@ -435,7 +438,7 @@ describe("a standby", () => {
       const sql = `SELECT 1 / (current_setting('port')::int - ${standby.port})`;
       const simple = [frame("Q", cString(sql))];
       for (const read of [simple, [parse("", sql), bind(""), execute(), sync]]) {
-        const client = await pgpool.loginWhole(login, 60_000);
+        const client = await pgpool.loginAllNodes(login, 60_000);
         await client.rows("SET exit_on_error = on");
         client.send(...read);
         const { errors } = gatherResult(await client.closed());
@@ -449,7 +452,7 @@ describe("a standby", () => {
 describe("a read that was parsed on a standby", () => {
   const run = [bind("s"), execute(), sync];
   const sql = "SELECT inet_server_port(), (SELECT count(*) FROM t)";
-  const told = async (client: RawClient) => gatherResult(await client.until("Z"));
+  const received = async (client: RawClient) => gatherResult(await client.until("Z"));
 
   const readingThere = async (own: Scope, config: PgpoolOptions["config"] = {}) => {
     const backends = [primary, standby].map(({ host, port }, weight) => ({ host, port, weight }));
@@ -465,19 +468,19 @@ describe("a read that was parsed on a standby", () => {
     ["before it is bound", "S", "Z"],
   ])(
     "is executed on the primary when the standby dies %s",
-    async (_, end, answer) => {
+    async (_, end, response) => {
       await using own = new Scope();
       const pgpool = await readingThere(own);
-      const client = await pgpool.loginWhole(login, 60_000);
+      const client = await pgpool.loginAllNodes(login, 60_000);
       client.send(parse("s", sql), sync, ...run);
       await client.until("Z");
-      expect((await told(client)).rows[0]?.[0]).toBe(String(standby.port));
+      expect((await received(client)).rows[0]?.[0]).toBe(String(standby.port));
       client.send(closeStatement("s"), parse("s", sql), frame(end));
-      await client.until(answer);
+      await client.until(response);
       await standby.kill();
       await pgpool.logged(/DB node id: 1 is not used by this session any more/);
       client.send(...run);
-      const { rows, errors } = await told(client);
+      const { rows, errors } = await received(client);
       expect(errors).toEqual([]);
       expect(rows[0]?.[0]).toBe(String(primary.port));
       await client.rows("SELECT 1");
@@ -490,12 +493,12 @@ describe("a read that was parsed on a standby", () => {
   test("is executed on the primary while the standby lags, and there again afterwards", async () => {
     await using own = new Scope();
     const pgpool = await readingThere(own, { delay_threshold: 1 });
-    const client = await pgpool.loginWhole(login, 60_000);
+    const client = await pgpool.loginAllNodes(login, 60_000);
     client.send(parse("s", sql), sync);
     await client.until("Z");
     const once = async () => {
       client.send(...run);
-      return (await told(client)).rows[0] ?? [];
+      return (await received(client)).rows[0] ?? [];
     };
     const portOf = async () => (await once())[0];
     await eventually(portOf, (port) => port === String(standby.port));

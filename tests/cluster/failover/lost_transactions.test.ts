@@ -15,9 +15,9 @@ import {
   superuser,
   sync,
 } from "../harness/harness.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const simple = (sql: string) => frame("Q", cString(sql));
 const extended = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute(), sync]);
 
@@ -30,7 +30,7 @@ async function outcomeOf(client: RawClient, request: Uint8Array): Promise<string
 
 test(
   "no write runs behind a BEGIN that is cancelled while it waits for a connection",
-  withStage({ default_pool_size: 1 }, async ({ pgpool, operator, user, connect, untilPool }) => {
+  withFixture({ default_pool_size: 1 }, async ({ pgpool, operator, user, connect, untilPool }) => {
     const write = simple(`INSERT INTO ${user} VALUES (1)`);
     const prepared = Buffer.concat([bind("begin"), execute(), sync]);
     const holder = await connect();
@@ -83,7 +83,7 @@ test(
 for (const pool_mode of ["session", "transaction"])
   test(
     `${pool_mode}: the COMMIT of a lost transaction fails, and ends it`,
-    withStage({ pool_mode }, async ({ primary, user, connect }) => {
+    withFixture({ pool_mode }, async ({ primary, user, connect }) => {
       const write = `INSERT INTO ${user} VALUES (1)`;
       const cases = [];
       for (const request of [simple, extended])

@@ -17,7 +17,7 @@ const ownTest = await testNeeding("dist/pgpool");
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
 /** One endpoint, which says at `/cluster` that these servers are there, and who leads. */
-function playedPatroni(
+function mockPatroni(
   scope: Scope,
   ports: readonly number[],
 ): { readonly endpoint: string; leader: number; noloadbalance: boolean } {
@@ -68,7 +68,7 @@ ownTest(
   async () => {
     await using scope = new Scope();
     const port = await freePort();
-    const { endpoint } = playedPatroni(scope, [port]);
+    const { endpoint } = mockPatroni(scope, [port]);
     const pgpool = await waiting(scope);
     pgpool.reload({ patroni_endpoints: endpoint });
     await pgpool.logged(new RegExp(`node 0 is server "s0" at 127.0.0.1:${port}`));
@@ -82,7 +82,7 @@ pgTest(
     await using scope = new Scope();
     const primary = await Postgres.create(scope);
     const standby = await primary.createStandby();
-    const patroni = playedPatroni(scope, [primary.port, standby.port]);
+    const patroni = mockPatroni(scope, [primary.port, standby.port]);
     const pgpool = await Pgpool.create(scope, {
       backends: [],
       config: {
@@ -112,7 +112,7 @@ pgTest("noloadbalance applies from startup, and to open sessions", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
   const standby = await primary.createStandby();
-  const patroni = playedPatroni(scope, [primary.port, standby.port]);
+  const patroni = mockPatroni(scope, [primary.port, standby.port]);
   patroni.noloadbalance = true;
   const pgpool = await Pgpool.create(scope, {
     backends: [],
@@ -123,7 +123,7 @@ pgTest("noloadbalance applies from startup, and to open sessions", async () => {
   expect(await pgpool.sql(read)).toEqual([{ port: `${primary.port}` }]);
   patroni.noloadbalance = false;
   await pgpool.logged(/node 1 is included in load balancing/);
-  const client = await pgpool.loginWhole({ user: superuser, database: "test" });
+  const client = await pgpool.loginAllNodes({ user: superuser, database: "test" });
   scope.defer(() => client.destroy());
   expect(await client.rows(read)).toEqual([{ port: `${standby.port}` }]);
   patroni.noloadbalance = true;

@@ -106,39 +106,39 @@ patroniTest(
     const pgpool = await Pgpool.create(scope, { backends: [], config });
     await pgpool.untilServing();
     const load = new WriteLoad(pgpool, 8, 5);
-    const play = new Play(cluster, pgpool, load);
+    const runScenario = new Play(cluster, pgpool, load);
     try {
-      await play.untilAll(3);
+      await runScenario.untilAll(3);
 
       const { members } = await cluster.view();
       const candidate = members.find(({ role }) => role === "sync_standby")?.name;
-      await first.ask("POST", "/switchover", { leader: first.name, candidate });
-      const second = await play.untilMoved(first);
+      await first.request("POST", "/switchover", { leader: first.name, candidate });
+      const second = await runScenario.untilMoved(first);
       expect(second.name).toBe(candidate ?? "");
-      await play.untilAll(3);
+      await runScenario.untilAll(3);
 
       const shown = await followManual(scope, pgpool, second);
       expect(shown).toMatch(/INSERT 0 1\n/);
-      const third = await play.untilMoved(second);
+      const third = await runScenario.untilMoved(second);
       await second.kill(); // what the postmaster leaves behind
       second.start();
-      await play.untilAll(3);
+      await runScenario.untilAll(3);
 
       const replica = cluster.members.find((each) => each !== third) ?? second;
-      await replica.ask("POST", "/reinitialize", { force: true });
+      await replica.request("POST", "/reinitialize", { force: true });
       await pgpool.logged(/=== Starting degeneration/);
-      await play.untilAll(3);
+      await runScenario.untilAll(3);
 
       // In maintenance a restart of the primary is its administrator's business: nobody takes its place.
-      await third.ask("PATCH", "/config", { pause: true });
+      await third.request("PATCH", "/config", { pause: true });
       await pgpool.logged(/maintenance mode is on/);
-      await third.ask("POST", "/restart", {});
-      await play.untilAll(3);
+      await third.request("POST", "/restart", {});
+      await runScenario.untilAll(3);
       expect(load.takers.at(-1)).toBe(third.port);
-      await third.ask("PATCH", "/config", { pause: null });
+      await third.request("PATCH", "/config", { pause: null });
 
       await cluster.add();
-      await play.untilAll(4);
+      await runScenario.untilAll(4);
       await load.stop();
 
       expect(load.takers).toEqual([first.port, second.port, third.port]);

@@ -9,9 +9,9 @@ import {
   rejoin,
   script,
   statuses,
-  type Team,
+  type TestCluster,
   untilStatuses,
-  withTeam,
+  withTestCluster,
 } from "../harness/failover_stage.ts";
 import { eventually, type Pgpool, RawClient, superuser, testNeeding } from "../harness/harness.ts";
 
@@ -27,7 +27,7 @@ const untilPrimary = (pgpool: Pgpool, wanted: number) =>
     { deadlineMs: 20_000, what: `node ${wanted} to be the primary` },
   );
 
-function serversOf({ nodes }: Team) {
+function serversOf({ nodes }: TestCluster) {
   const [first, second] = nodes;
   if (first === undefined || second === undefined) throw new Error("two servers are needed");
   return [first, second] as const;
@@ -38,12 +38,12 @@ describe("an externally promoted standby", () => {
     "takes the writes, and the former primary comes back as its standby",
     async () => {
       const patient = { failover_on_backend_error: false, health_check_max_retries: 30 };
-      await withTeam(
+      await withTestCluster(
         1,
         patient,
-        async (team) => {
-          const { pgpool, scope } = team;
-          const [first, second] = serversOf(team);
+        async (testCluster) => {
+          const { pgpool, scope } = testCluster;
+          const [first, second] = serversOf(testCluster);
           const command = script(scope, "failover");
           pgpool.reload({ failover_command: `${command.path} %d` });
           await first.sql("CREATE TABLE acked (id int)");
@@ -86,12 +86,12 @@ describe("an externally promoted standby", () => {
   rewindTest(
     "suppresses failover_command if promoted before pgpool detects the failure",
     async () => {
-      await withTeam(
+      await withTestCluster(
         1,
         { sr_check_period: 60 },
-        async (team) => {
-          const { pgpool, scope } = team;
-          const [first, second] = serversOf(team);
+        async (testCluster) => {
+          const { pgpool, scope } = testCluster;
+          const [first, second] = serversOf(testCluster);
           const command = script(scope, "failover");
           pgpool.reload({ failover_command: `${command.path} %d` });
           await second.promote();

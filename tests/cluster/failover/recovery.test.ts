@@ -26,7 +26,7 @@ const login = { user: "postgres", database: "test" };
 
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)");
 
-type Stage = {
+type Fixture = {
   readonly primary: Postgres;
   readonly pgpool: Pgpool;
   /** Of the node that is to be recovered. */
@@ -37,21 +37,21 @@ type Stage = {
 };
 
 /** A primary and a node that was never there, marked down. */
-async function setStage(scope: Scope, dataName = "two words"): Promise<Stage> {
+async function setUpFixture(scope: Scope, dataName = "two words"): Promise<Fixture> {
   const primary = await Postgres.create(scope);
   await primary.sql(`CREATE ROLE ${monitor} SUPERUSER LOGIN; CREATE TABLE t AS SELECT 1 AS a`);
   const port = await freePort();
   const data = join(scope.makeDir("node1"), dataName);
   const log = join(scope.dir, "calls");
   writeFileSync(log, "");
-  scope.giveToOwner(log);
+  scope.chownToOwner(log);
   const put = (name: string, lines: readonly string[]) => {
     const path = join(primary.dataDir, name);
     const note = `printf '%s' "\${0##*/}" >> ${log}; for a; do printf ' <%s>' "$a" >> ${log}; done; echo >> ${log}`;
     writeFileSync(path, ["#!/bin/sh", note, ...lines].map((line) => `${line}\n`).join(""), {
       mode: 0o755,
     });
-    scope.giveToOwner(path);
+    scope.chownToOwner(path);
   };
   const bin = primary.install.bin;
   put("stage1", [
@@ -69,7 +69,7 @@ async function setStage(scope: Scope, dataName = "two words"): Promise<Stage> {
     const stop = [`${bin}/pg_ctl`, "-D", data, "-m", "immediate", "stop"] as const;
     if (existsSync(join(data, "postmaster.pid"))) await runCommand(stop, { owner: scope.owner });
   });
-  scope.giveToOwner(join(scope.dir, "node1"));
+  scope.chownToOwner(join(scope.dir, "node1"));
   const pgpool = await Pgpool.create(scope, {
     backends: [primary, { host: "127.0.0.1", port }],
     pcpUsers: [pcpAdmin],
@@ -87,17 +87,17 @@ async function setStage(scope: Scope, dataName = "two words"): Promise<Stage> {
   });
   await pgpool.untilServing();
   const calls = () => readFileSync(log, "utf8").trimEnd().split("\n");
-  const stage = { primary, pgpool, port, data, calls };
-  expect(await pcp(stage, ["detach-node", "-n", "1"])).toMatchObject({ stderr: "" });
-  return stage;
+  const fixture = { primary, pgpool, port, data, calls };
+  expect(await pcp(fixture, ["detach-node", "-n", "1"])).toMatchObject({ stderr: "" });
+  return fixture;
 }
 
-const pcp = ({ pgpool }: Stage, words: readonly string[]) => pgpool.pcp(words);
+const pcp = ({ pgpool }: Fixture, words: readonly string[]) => pgpool.pcp(words);
 
-const recover = (stage: Stage) => pcp(stage, ["recovery-node", "-n", "1"]);
+const recover = (fixture: Fixture) => pcp(fixture, ["recovery-node", "-n", "1"]);
 
 /** The rows of `t` at the recovered server itself. */
-async function recovered({ primary, port }: Stage): Promise<string | null | undefined> {
+async function recovered({ primary, port }: Fixture): Promise<string | null | undefined> {
   const client = await RawClient.login(
     { path: join(primary.socketDir, `.s.PGSQL.${port}`) },
     login,
@@ -108,25 +108,25 @@ async function recovered({ primary, port }: Stage): Promise<string | null | unde
   return n;
 }
 
-const ways: readonly [string, (primary: Postgres) => Promise<unknown>][] = [
+const variants: readonly [string, (primary: Postgres) => Promise<unknown>][] = [
   ["the extension", (primary) => primary.sql("CREATE EXTENSION pgpool_recovery", "postgres")],
   ["functions of ours", (primary) => primary.sql(recoveryFunctionsSql, "postgres")],
   ["no function", async () => undefined],
 ];
 
-for (const [what, install] of ways) {
+for (const [what, install] of variants) {
   recoveryTest(
     `a node is recovered with ${what}, while clients work`,
     async () => {
       await using scope = new Scope();
       // The extension leaves the name to the shell as it is.
-      const stage = await setStage(scope, what === "the extension" ? "data" : undefined);
-      const { primary, pgpool, data, port } = stage;
+      const fixture = await setUpFixture(scope, what === "the extension" ? "data" : undefined);
+      const { primary, pgpool, data, port } = fixture;
       await install(primary);
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
       await client.rows("INSERT INTO t VALUES (2)");
 
-      expect(await recover(stage)).toMatchObject({
+      expect(await recover(fixture)).toMatchObject({
         code: 0,
         stdout: "pgpool pcp recovery_node -- Command Successful\n",
         stderr: expect.stringMatching(
@@ -134,16 +134,16 @@ for (const [what, install] of ways) {
         ),
       });
       const host = "<127.0.0.1>";
-      expect(stage.calls()).toEqual([
+      expect(fixture.calls()).toEqual([
         `stage1 <${primary.dataDir}> ${host} <${data}> <${primary.port}> <1> <${port}> ${host}`,
         `pgpool_remote_start ${host} <${data}>`,
       ]);
       expect((await pgpool.show("pool_nodes"))[1]).toMatchObject({ role: "standby" });
-      expect(await recovered(stage)).toBe("true 2");
+      expect(await recovered(fixture)).toBe("true 2");
       await client.rows("INSERT INTO t VALUES (3)"); // it was never disturbed
       await client.terminate();
 
-      expect(await recover(stage)).toMatchObject({
+      expect(await recover(fixture)).toMatchObject({
         code: 0,
         stderr: "ERROR:  node recovery failed, node id: 1 is alive\n\n",
       });
@@ -156,15 +156,15 @@ recoveryTest(
   "a node that auto_failback attaches before its recovery ends is recovered anyway",
   async () => {
     await using scope = new Scope();
-    const stage = await setStage(scope);
+    const fixture = await setUpFixture(scope);
     const linger = join(scope.dir, "linger");
     writeFileSync(linger, "");
-    stage.pgpool.reload({
+    fixture.pgpool.reload({
       ...{ auto_failback: true, auto_failback_interval: 0, backend_application_name1: "server1" },
       ...{ health_check_period: 1, health_check_user: monitor },
     });
-    const recovery = recover(stage);
-    await untilStatuses(stage.pgpool, "up up", 60_000);
+    const recovery = recover(fixture);
+    await untilStatuses(fixture.pgpool, "up up", 60_000);
     rmSync(linger);
     const { stdout, stderr } = await recovery;
     expect(stdout).toBe("pgpool pcp recovery_node -- Command Successful\n");
@@ -177,31 +177,33 @@ recoveryTest(
   "a failed recovery reports why and can be retried",
   async () => {
     await using scope = new Scope();
-    const stage = await setStage(scope);
-    const primaryItself = await pcp(stage, ["recovery-node", "-n", "0"]);
+    const fixture = await setUpFixture(scope);
+    const primaryItself = await pcp(fixture, ["recovery-node", "-n", "0"]);
     expect(primaryItself.stderr).toContain(
       "primary server cannot be recovered by online recovery.",
     );
-    const nobody = await pcp(stage, ["recovery-node", "-n", "7"]);
+    const nobody = await pcp(fixture, ["recovery-node", "-n", "7"]);
     expect(nobody.stderr).toContain("node id 7 is not valid");
 
     const refuse = join(scope.dir, "refuse");
     writeFileSync(refuse, "");
-    expect((await recover(stage)).stderr).toEndWith(
+    expect((await recover(fixture)).stderr).toEndWith(
       'ERROR:  executing recovery, execution of command failed at "1st stage"\nDETAIL:  command:"stage1"\n\n',
     );
-    expect((await stage.pgpool.show("pool_nodes"))[1]).toMatchObject({ status: "down" });
+    expect((await fixture.pgpool.show("pool_nodes"))[1]).toMatchObject({ status: "down" });
     rmSync(refuse);
 
-    rmSync(join(stage.primary.dataDir, "pgpool_remote_start"));
-    expect((await recover(stage)).stderr).toContain("executing remote start failed with error:");
+    rmSync(join(fixture.primary.dataDir, "pgpool_remote_start"));
+    expect((await recover(fixture)).stderr).toContain("executing remote start failed with error:");
 
     const hold = join(scope.dir, "hold");
     writeFileSync(hold, "");
-    const before = stage.calls().length;
-    const first = recover(stage);
-    await eventually(() => stage.calls().length > before, Boolean, { what: "the first to begin" });
-    expect((await recover(stage)).stderr).toContain(
+    const before = fixture.calls().length;
+    const first = recover(fixture);
+    await eventually(() => fixture.calls().length > before, Boolean, {
+      what: "the first to begin",
+    });
+    expect((await recover(fixture)).stderr).toContain(
       "FATAL:  pgpool-II is already processing another recovery request.",
     );
     rmSync(hold);
@@ -212,9 +214,9 @@ recoveryTest(
 
 test("a script failure is logged with the server's message", async () => {
   await using scope = new Scope();
-  const stage = await setStage(scope);
+  const fixture = await setUpFixture(scope);
   writeFileSync(join(scope.dir, "refuse"), "");
-  await recover(stage);
-  await stage.pgpool.logged(/the script of the 1st stage failed/);
-  await stage.pgpool.logged(/child process exited with exit code 7|exit code 7|failed/);
+  await recover(fixture);
+  await fixture.pgpool.logged(/the script of the 1st stage failed/);
+  await fixture.pgpool.logged(/child process exited with exit code 7|exit code 7|failed/);
 }, 300_000);

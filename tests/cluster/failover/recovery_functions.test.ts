@@ -31,51 +31,48 @@ function putScript(scope: Scope, postgres: Postgres, name: string, code = 0): st
   ].join("\n");
   writeFileSync(path, `#!/bin/sh\n${body} > ${seen}\nexit ${code}\n`);
   chmodSync(path, 0o755);
-  scope.giveToOwner(path);
+  scope.chownToOwner(path);
   return seen;
 }
 
 const lines = (path: string): readonly string[] => readFileSync(path, "utf8").trim().split("\n");
 
 for (const install of await everyPostgres()) {
-  functionsTest(
-    `scripts get their arguments unchanged, PostgreSQL ${install.major}`,
-    async () => {
-      await using scope = new Scope();
-      const postgres = await Postgres.create(scope, { install });
-      const { dataDir } = postgres;
-      for (const again of [1, 2]) {
-        await postgres.sql(recoveryFunctionsSql, "template1");
-        expect(again).toBeLessThan(3);
-      }
-      const ask = (sql: string) => postgres.value(sql, "template1");
-      const seen = putScript(scope, postgres, "first_stage");
-      const words = [
-        "'first_stage'",
-        "'ho st'",
-        "'/d''ir/$HOME`'",
-        "'5432'",
-        "1",
-        "'5433'",
-        "'main'",
-      ];
-      const given = ["ho st", "/d'ir/$HOME`", "5432", "1", "5433", "main"];
-      for (const count of [3, 4, 5, 6, 7]) {
-        expect(await ask(`SELECT pgpool_recovery(${words.slice(0, count).join(", ")})`)).toBe("t");
-        expect(lines(seen)).toEqual([
-          [dataDir, ...given.slice(0, count - 1)].map((word) => `[${word}]`).join(""),
-          dataDir,
-          scope.owner.name,
-          "0",
-          `${dataDir}/first_stage`,
-        ]);
-      }
-      const started = putScript(scope, postgres, "pgpool_remote_start");
-      expect(await ask("SELECT pgpool_remote_start('host 1', '/data/1')")).toBe("t");
-      expect(lines(started)[0]).toBe("[host 1][/data/1]");
-      expect(await ask("SELECT pgpool_remote_start(NULL, '/data/1')")).toBeNull();
-    },
-  );
+  functionsTest(`scripts get their arguments unchanged, PostgreSQL ${install.major}`, async () => {
+    await using scope = new Scope();
+    const postgres = await Postgres.create(scope, { install });
+    const { dataDir } = postgres;
+    for (const again of [1, 2]) {
+      await postgres.sql(recoveryFunctionsSql, "template1");
+      expect(again).toBeLessThan(3);
+    }
+    const ask = (sql: string) => postgres.value(sql, "template1");
+    const seen = putScript(scope, postgres, "first_stage");
+    const words = [
+      "'first_stage'",
+      "'ho st'",
+      "'/d''ir/$HOME`'",
+      "'5432'",
+      "1",
+      "'5433'",
+      "'main'",
+    ];
+    const given = ["ho st", "/d'ir/$HOME`", "5432", "1", "5433", "main"];
+    for (const count of [3, 4, 5, 6, 7]) {
+      expect(await ask(`SELECT pgpool_recovery(${words.slice(0, count).join(", ")})`)).toBe("t");
+      expect(lines(seen)).toEqual([
+        [dataDir, ...given.slice(0, count - 1)].map((word) => `[${word}]`).join(""),
+        dataDir,
+        scope.owner.name,
+        "0",
+        `${dataDir}/first_stage`,
+      ]);
+    }
+    const started = putScript(scope, postgres, "pgpool_remote_start");
+    expect(await ask("SELECT pgpool_remote_start('host 1', '/data/1')")).toBe("t");
+    expect(lines(started)[0]).toBe("[host 1][/data/1]");
+    expect(await ask("SELECT pgpool_remote_start(NULL, '/data/1')")).toBeNull();
+  });
 
   functionsTest(
     `a script that fails raises a descriptive error, PostgreSQL ${install.major}`,
@@ -132,31 +129,34 @@ for (const install of await everyPostgres()) {
   });
 }
 
-functionsTest("install-functions installs into the given database, also with a password", async () => {
-  await using scope = new Scope();
-  const postgres = await Postgres.create(scope, {
-    hba: ["host all all 127.0.0.1/32 scram-sha-256"],
-  });
-  await postgres.sql("CREATE ROLE boss SUPERUSER LOGIN PASSWORD 'open sesame'");
-  const binary = ourBinary()?.path ?? "";
-  const at = ["-h", postgres.host, "-p", String(postgres.port), "-U", "boss"];
-  const install = (password: string, ...args: string[]) =>
-    runCommand([binary, "install-functions", ...at, ...args], { env: { PGPASSWORD: password } });
+functionsTest(
+  "install-functions installs into the given database, also with a password",
+  async () => {
+    await using scope = new Scope();
+    const postgres = await Postgres.create(scope, {
+      hba: ["host all all 127.0.0.1/32 scram-sha-256"],
+    });
+    await postgres.sql("CREATE ROLE boss SUPERUSER LOGIN PASSWORD 'open sesame'");
+    const binary = ourBinary()?.path ?? "";
+    const at = ["-h", postgres.host, "-p", String(postgres.port), "-U", "boss"];
+    const install = (password: string, ...args: string[]) =>
+      runCommand([binary, "install-functions", ...at, ...args], { env: { PGPASSWORD: password } });
 
-  const done = await install("open sesame", "test", "template1");
-  expect(done).toMatchObject({ code: 0, stderr: "" });
-  expect(done.stdout).toContain("template1");
-  const count = "SELECT count(*) FROM pg_proc WHERE proname LIKE 'pgpool\\_%'";
-  expect(await postgres.value(count, "template1")).toBe("8");
-  expect(await postgres.value(count, "postgres")).toBe("0");
+    const done = await install("open sesame", "test", "template1");
+    expect(done).toMatchObject({ code: 0, stderr: "" });
+    expect(done.stdout).toContain("template1");
+    const count = "SELECT count(*) FROM pg_proc WHERE proname LIKE 'pgpool\\_%'";
+    expect(await postgres.value(count, "template1")).toBe("8");
+    expect(await postgres.value(count, "postgres")).toBe("0");
 
-  const refused = await install("wrong", "test");
-  expect(refused.code).toBe(1);
-  expect(refused.stderr).toContain('password authentication failed for user "boss"');
+    const refused = await install("wrong", "test");
+    expect(refused.code).toBe(1);
+    expect(refused.stderr).toContain('password authentication failed for user "boss"');
 
-  const printed = await runCommand([binary, "install-functions", "--print"]);
-  expect(printed).toMatchObject({ code: 0, stdout: recoveryFunctionsSql });
-});
+    const printed = await runCommand([binary, "install-functions", "--print"]);
+    expect(printed).toMatchObject({ code: 0, stdout: recoveryFunctionsSql });
+  },
+);
 
 extensionTest("install-functions leaves a database with the C extension as it is", async () => {
   await using scope = new Scope();

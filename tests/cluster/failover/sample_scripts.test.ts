@@ -51,7 +51,7 @@ function stubs(scope: Scope) {
   const dir = scope.makeDir("stubs");
   const log = join(scope.dir, "calls");
   writeFileSync(log, "", { mode: 0o666 });
-  scope.giveToOwner(log);
+  scope.chownToOwner(log);
   const put = (name: string, body: string) =>
     writeFileSync(join(dir, name), `#!/bin/sh\n${body}\n`, { mode: 0o755 });
   const note = (what: string) => `printf '%s\\n' "${what}" >> ${log}`;
@@ -73,7 +73,7 @@ function stubs(scope: Scope) {
   return { dir, put, note, calls };
 }
 
-type Stage = {
+type Fixture = {
   readonly scope: Scope;
   readonly stubs: ReturnType<typeof stubs>;
   readonly primary: Postgres;
@@ -85,7 +85,7 @@ type Stage = {
 
 const host = "127.0.0.1";
 
-async function setStage(scope: Scope): Promise<Stage> {
+async function setUpFixture(scope: Scope): Promise<Fixture> {
   const stub = stubs(scope);
   const install = await findPostgres("system");
   const archive = scope.makeDir("archive");
@@ -108,7 +108,7 @@ async function setStage(scope: Scope): Promise<Stage> {
   // the servers' home, and that of whoever runs the scripts
   const pgpass = join(scope.dir, ".pgpass");
   writeFileSync(pgpass, `*:*:*:repl:repl's\n*:*:*:${superuser}:secret\n`, { mode: 0o600 });
-  scope.giveToOwner(pgpass);
+  scope.chownToOwner(pgpass);
 
   const etc = scope.makeDir("etc");
   const confDir = scope.makeDir("configuration");
@@ -122,10 +122,10 @@ async function setStage(scope: Scope): Promise<Stage> {
   for (const dir of [etc, primary.dataDir]) {
     for (const name of scripts) {
       copyFileSync(join(sampleDir, name), join(dir, name));
-      scope.giveToOwner(join(dir, name));
+      scope.chownToOwner(join(dir, name));
     }
     writeFileSync(join(dir, "scripts.conf"), settings.map((line) => `${line}\n`).join(""));
-    scope.giveToOwner(join(dir, "scripts.conf"));
+    scope.chownToOwner(join(dir, "scripts.conf"));
   }
   const others = [await freePort(), await freePort()].map((port) => ({
     port,
@@ -148,11 +148,11 @@ async function setStage(scope: Scope): Promise<Stage> {
   return { scope, stubs: stub, primary, confDir, nodes, etc };
 }
 
-const script = ({ scope, etc }: Stage, name: string, args: readonly string[]) =>
+const script = ({ scope, etc }: Fixture, name: string, args: readonly string[]) =>
   runCommand([join(etc, name), ...args], { owner: scope.owner, env: { HOME: scope.dir } });
 
 /** Arguments in the order of failover_command, as pgpool fills them in. */
-function failoverArgs({ nodes }: Stage, failed: number, newMain: number, oldPrimary: number) {
+function failoverArgs({ nodes }: Fixture, failed: number, newMain: number, oldPrimary: number) {
   const at = (node: number) => nodes[node] ?? { port: 0, data: "" };
   return [
     ...[String(failed), host, String(at(failed).port), at(failed).data],
@@ -161,8 +161,8 @@ function failoverArgs({ nodes }: Stage, failed: number, newMain: number, oldPrim
   ];
 }
 
-async function ask(stage: Stage, node: number, sql: string): Promise<string | null> {
-  const path = join(stage.scope.dir, `.s.PGSQL.${stage.nodes[node]?.port}`);
+async function ask(fixture: Fixture, node: number, sql: string): Promise<string | null> {
+  const path = join(fixture.scope.dir, `.s.PGSQL.${fixture.nodes[node]?.port}`);
   const client = await RawClient.login({ path }, { user: superuser, database: "postgres" });
   try {
     const [row] = await client.rows(sql);
@@ -173,7 +173,7 @@ async function ask(stage: Stage, node: number, sql: string): Promise<string | nu
 }
 
 /** The recovered server has its postgresql.conf outside of the data directory, as Debian's have. */
-async function recover({ primary, nodes, confDir }: Stage, node: number): Promise<void> {
+async function recover({ primary, nodes, confDir }: Fixture, node: number): Promise<void> {
   const to = nodes[node] ?? { port: 0, data: "" };
   const data = to.data.replaceAll("'", "''");
   const words = `'${host}', '${data}', '${primary.port}', ${node}, '${to.port}', '${host}'`;
@@ -190,73 +190,73 @@ scriptTest(
   "a cluster is built by online recovery, loses its primary, and its standby follows the new one",
   async () => {
     await using scope = new Scope();
-    const stage = await setStage(scope);
+    const fixture = await setUpFixture(scope);
     // as on a server that has followed others: no copy may take that over
-    await stage.primary.sql("ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=1'");
-    await stage.primary.sql("ALTER SYSTEM SET primary_slot_name = 'of_another_time'");
-    await recover(stage, 1);
-    await recover(stage, 2);
-    expect(stage.stubs.calls()).toEqual(Array.from({ length: 4 }, () => `ssh postgres@${host}`));
+    await fixture.primary.sql("ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=1'");
+    await fixture.primary.sql("ALTER SYSTEM SET primary_slot_name = 'of_another_time'");
+    await recover(fixture, 1);
+    await recover(fixture, 2);
+    expect(fixture.stubs.calls()).toEqual(Array.from({ length: 4 }, () => `ssh postgres@${host}`));
     await eventually(
-      () => ask(stage, 0, streaming),
+      () => ask(fixture, 0, streaming),
       (names) => names === "server1,server2",
     );
-    expect(await ask(stage, 0, slots)).toBe("pgpool_node1,pgpool_node2");
-    await expect(recover(stage, 1)).rejects.toThrow("pgpool_recovery failed"); // it runs
+    expect(await ask(fixture, 0, slots)).toBe("pgpool_node1,pgpool_node2");
+    await expect(recover(fixture, 1)).rejects.toThrow("pgpool_recovery failed"); // it runs
 
-    await stage.primary.sql("CREATE TABLE kept AS SELECT 1 AS n", "postgres");
-    const lsn = await ask(stage, 0, "SELECT pg_current_wal_lsn()");
+    await fixture.primary.sql("CREATE TABLE kept AS SELECT 1 AS n", "postgres");
+    const lsn = await ask(fixture, 0, "SELECT pg_current_wal_lsn()");
     for (const node of [1, 2]) {
       const caughtUp = `SELECT pg_last_wal_replay_lsn() >= '${lsn}'`;
       await eventually(
-        () => ask(stage, node, caughtUp),
-        (answer) => answer === "t",
+        () => ask(fixture, node, caughtUp),
+        (response) => response === "t",
       );
     }
-    await stage.primary.kill();
-    const failover = await script(stage, "failover.sh", failoverArgs(stage, 0, 1, 0));
+    await fixture.primary.kill();
+    const failover = await script(fixture, "failover.sh", failoverArgs(fixture, 0, 1, 0));
     expect(failover).toMatchObject({ code: 0, stderr: "" });
     expect(failover.stdout).toContain("node 1 is the primary");
-    expect(await ask(stage, 1, "SELECT pg_is_in_recovery()")).toBe("f");
+    expect(await ask(fixture, 1, "SELECT pg_is_in_recovery()")).toBe("f");
 
     const follow = (node: number) =>
-      script(stage, "follow_primary.sh", failoverArgs(stage, node, 1, 0).slice(0, 10));
-    stage.stubs.calls();
+      script(fixture, "follow_primary.sh", failoverArgs(fixture, node, 1, 0).slice(0, 10));
+    fixture.stubs.calls();
     const dead = await follow(0);
     expect(dead.code).toBe(0);
     expect(dead.stdout).toContain("pcp_recovery_node -n 0");
-    expect(stage.stubs.calls()).toEqual([`ssh postgres@${host}`]);
+    expect(fixture.stubs.calls()).toEqual([`ssh postgres@${host}`]);
 
     const followed = await follow(2);
     expect(followed).toMatchObject({ code: 0 });
-    expect(stage.stubs.calls().at(-1)).toBe(
+    expect(fixture.stubs.calls().at(-1)).toBe(
       "pcp_attach_node -w -h localhost -p 9898 -U pgpool -n 2",
     );
     await eventually(
-      () => ask(stage, 1, streaming),
+      () => ask(fixture, 1, streaming),
       (names) => names === "server2",
     );
-    expect(await ask(stage, 1, slots)).toContain("pgpool_node2");
-    await ask(stage, 1, "CREATE TABLE later AS SELECT count(*) FROM kept");
-    await eventually(() => ask(stage, 2, "SELECT 'later'::regclass"));
+    expect(await ask(fixture, 1, slots)).toContain("pgpool_node2");
+    await ask(fixture, 1, "CREATE TABLE later AS SELECT count(*) FROM kept");
+    await eventually(() => ask(fixture, 2, "SELECT 'later'::regclass"));
 
     // where pg_rewind fails it is to be copied anew; who refuses that says so, and ends with 0
     for (const name of ["no_rewind", "refused"]) writeFileSync(join(scope.dir, name), "");
     expect((await follow(2)).code).toBe(1);
-    expect(stage.stubs.calls().at(-1)).toContain("pcp_recovery_node -w");
+    expect(fixture.stubs.calls().at(-1)).toContain("pcp_recovery_node -w");
 
     // a lost standby leaves no slot behind
-    const pgCtl = join(stage.primary.install.bin, "pg_ctl");
-    const stop = [pgCtl, "-D", stage.nodes[2]?.data ?? "", "-m", "fast", "stop"] as const;
-    if (existsSync(join(stage.nodes[2]?.data ?? "", "postmaster.pid"))) {
+    const pgCtl = join(fixture.primary.install.bin, "pg_ctl");
+    const stop = [pgCtl, "-D", fixture.nodes[2]?.data ?? "", "-m", "fast", "stop"] as const;
+    if (existsSync(join(fixture.nodes[2]?.data ?? "", "postmaster.pid"))) {
       await mustRun(stop, { owner: scope.owner });
     }
-    const lost = await script(stage, "failover.sh", failoverArgs(stage, 2, 1, 1));
+    const lost = await script(fixture, "failover.sh", failoverArgs(fixture, 2, 1, 1));
     expect(lost).toMatchObject({ code: 0, stderr: "" });
-    expect(await ask(stage, 1, slots)).toBeNull();
+    expect(await ask(fixture, 1, slots)).toBeNull();
     expect(
       (
-        await script(stage, "failover.sh", [
+        await script(fixture, "failover.sh", [
           "1",
           host,
           "1",
@@ -278,22 +278,22 @@ scriptTest(
 
 scriptTest("a failed promotion is reported by message and exit code", async () => {
   await using scope = new Scope();
-  const stage = await setStage(scope); // nobody has made node 1
-  const failed = await script(stage, "failover.sh", failoverArgs(stage, 0, 1, 0));
+  const fixture = await setUpFixture(scope); // nobody has made node 1
+  const failed = await script(fixture, "failover.sh", failoverArgs(fixture, 0, 1, 0));
   expect(failed.code).toBe(1);
   expect(failed.stdout).toContain("node 1 could not be promoted");
 });
 
 scriptTest("the second stage flushes sequences and waits for the archive", async () => {
   await using scope = new Scope();
-  const stage = await setStage(scope);
-  await stage.primary.sql(`CREATE DATABASE "odd ""name"`, "postgres");
-  await stage.primary.sql(`CREATE SEQUENCE "a ""b"; SELECT nextval('"a ""b"')`, 'odd "name');
-  const args = ["/data", host, "/data/1", String(stage.primary.port), "1", "5432", host];
-  const done = await script(stage, "replication_mode_recovery_2nd_stage", args);
+  const fixture = await setUpFixture(scope);
+  await fixture.primary.sql(`CREATE DATABASE "odd ""name"`, "postgres");
+  await fixture.primary.sql(`CREATE SEQUENCE "a ""b"; SELECT nextval('"a ""b"')`, 'odd "name');
+  const args = ["/data", host, "/data/1", String(fixture.primary.port), "1", "5432", host];
+  const done = await script(fixture, "replication_mode_recovery_2nd_stage", args);
   expect(done).toMatchObject({ code: 0, stderr: "" });
   expect(existsSync(done.stdout.trim())).toBe(true);
-  const log = await stage.primary.value(`SELECT log_cnt FROM "a ""b"`, 'odd "name');
+  const log = await fixture.primary.value(`SELECT log_cnt FROM "a ""b"`, 'odd "name');
   expect(log).toBe("0"); // as setval leaves it, where nextval has some values ahead
 });
 
@@ -309,9 +309,9 @@ scriptTest(
     const settings = [`PATH=${stub.dir}:$PATH`, `PGPOOL_HOSTS="a ${hostname()} b"`, "VIP=10.0.0.9"];
     writeFileSync(join(dir, "scripts.conf"), `${settings.join("\n")}\n`);
     expect(await runCommand([join(dir, "escalation.sh")])).toMatchObject({ code: 0, stdout: "" });
-    const asked = stub.calls().filter((line) => line.includes("@"));
-    expect(asked.map((line) => /@(\S+)/.exec(line)?.[1]).toSorted()).toEqual(["a", "b"]);
-    expect(asked[0]).toContain("to 10.0.0.9/32");
+    const requested = stub.calls().filter((line) => line.includes("@"));
+    expect(requested.map((line) => /@(\S+)/.exec(line)?.[1]).toSorted()).toEqual(["a", "b"]);
+    expect(requested[0]).toContain("to 10.0.0.9/32");
   },
 );
 

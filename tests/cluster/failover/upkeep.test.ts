@@ -2,15 +2,15 @@
 // No second run: a session may lose its settings.
 import { expect, test } from "bun:test";
 import { bind, eventually, execute, gatherResult, parse, sync } from "../harness/harness.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const port = "SELECT current_setting('port') AS port";
 
 for (const pool_mode of ["session", "transaction"])
   test(
     `${pool_mode}: a log-in ends when its hanging primary is detached`,
-    withStage(
+    withFixture(
       {
         pool_mode,
         backend_flag0: "ALLOW_TO_FAILOVER",
@@ -31,7 +31,7 @@ for (const pool_mode of ["session", "transaction"])
 
 test(
   "reads that need a shared connection pass over a standby while it hangs",
-  withStage(
+  withFixture(
     { backend_weight0: 0, connect_timeout: 1000 },
     async ({ primary, standby, pgpool, connect }) => {
       const read = async () => await (await connect()).rows(port);
@@ -49,7 +49,7 @@ test(
 
 test(
   "sessions keep their settings and statements when a drain of the primary is refused",
-  withStage(
+  withFixture(
     {
       pool_mode: "session",
       backend_weight0: 1,
@@ -85,10 +85,10 @@ test(
 
 test(
   "pcp status and SHOW CLIENTS tell of a client that waits for a shared connection",
-  withStage({ default_pool_size: 1 }, async ({ pgpool, connect, operator }) => {
+  withFixture({ default_pool_size: 1 }, async ({ pgpool, connect, operator }) => {
     const [holder, waiter] = [await connect(), await connect()];
     await holder.rows("BEGIN; SELECT 1");
-    const answer = waiter.rows(port);
+    const response = waiter.rows(port);
     const shown = await eventually(
       async () => (await operator.rows("SHOW CLIENTS")).filter(({ wait_us }) => wait_us !== "0"),
       (rows) => rows.length > 0,
@@ -98,13 +98,13 @@ test(
       / 1 of \d in use.*shared +2 clients, 1 waiting/s,
     );
     await holder.rows("COMMIT");
-    await answer;
+    await response;
   }),
 );
 
 test(
   "an old snapshot does not send other clients' calls of a replaced function to a standby",
-  withStage({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
+  withFixture({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
     await primary.sql("CREATE FUNCTION f() RETURNS int STABLE RETURN 1");
     await standby.catchUpWith(primary);
     const [early, late] = [await connect(), await connect()];
@@ -120,7 +120,7 @@ test(
 
 test(
   "a server that is lost while it prepares a statement again has not changed its columns",
-  withStage({}, async ({ primary, user, connect }) => {
+  withFixture({}, async ({ primary, user, connect }) => {
     const [client, locker] = [await connect(), await connect()];
     await client.rows(`PREPARE w AS INSERT INTO ${user} VALUES (1) RETURNING n`);
     await client.rows("EXECUTE w");
@@ -136,7 +136,7 @@ test(
 
 test(
   "a function in the arguments of EXECUTE writes on the primary, and removes cached results",
-  withStage(
+  withFixture(
     { backend_weight0: 0, pool_mode: "session", memory_cache_enabled: true },
     async ({ primary, standby, user, connect }) => {
       const write = `INSERT INTO ${user} VALUES (1) RETURNING n`;
@@ -154,7 +154,7 @@ test(
 
 test(
   "a smart stop refuses a drain that waits, and clients go on",
-  withStage({ backend_flag0: "ALLOW_TO_FAILOVER" }, async ({ pgpool, connect }) => {
+  withFixture({ backend_flag0: "ALLOW_TO_FAILOVER" }, async ({ pgpool, connect }) => {
     const client = await connect();
     await client.rows("BEGIN; SELECT 1");
     const drain = () => pgpool.pcp(["detach_node", "-g", "-n", "0"]);
@@ -179,7 +179,7 @@ const setTenant = (isLocal: boolean) => `SELECT set_config('app.tenant', '1', ${
 
 test(
   "in session mode a restart of the primary ends only the clients that still hold something there",
-  withStage({ pool_mode: "session", backend_weight0: 1 }, async ({ primary, user, connect }) => {
+  withFixture({ pool_mode: "session", backend_weight0: 1 }, async ({ primary, user, connect }) => {
     const holdNothing = [
       ["BEGIN", setTenant(true), "COMMIT"],
       ["BEGIN", `${temporary} ON COMMIT DROP`, "COMMIT"],
@@ -218,11 +218,11 @@ test(
     );
     await primary.stop();
     await primary.start();
-    const goOn: string[][] = [];
+    const resume: string[][] = [];
     for (const { texts, client } of clients) {
       const rows = await client.rows(`INSERT INTO ${user} VALUES (1)`).catch(() => undefined);
-      if (rows !== undefined) goOn.push(texts);
+      if (rows !== undefined) resume.push(texts);
     }
-    expect(goOn).toEqual(holdNothing);
+    expect(resume).toEqual(holdNothing);
   }),
 );

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { type ServerCertificate, writeNewKey } from "./certificate.ts";
 import { mustRun, type Scope } from "./machine.ts";
 
-export class Authority {
+export class CertificateAuthority {
   /** Path of the authority's own certificate. */
   readonly cert: string;
   readonly #key: string;
@@ -23,12 +23,12 @@ export class Authority {
     this.#key = join(dir, "ca.key");
   }
 
-  static async create(scope: Scope, name: string): Promise<Authority> {
-    const made = new Authority(scope, scope.makeDir(name));
-    writeNewKey(scope, made.#key);
-    const files = ["-key", made.#key, "-out", made.cert] as const;
-    await made.#openssl("req", "-x509", "-new", ...files, "-days", "2", "-subj", `/CN=${name}`);
-    return made;
+  static async create(scope: Scope, name: string): Promise<CertificateAuthority> {
+    const created = new CertificateAuthority(scope, scope.makeDir(name));
+    writeNewKey(scope, created.#key);
+    const files = ["-key", created.#key, "-out", created.cert] as const;
+    await created.#openssl("req", "-x509", "-new", ...files, "-days", "2", "-subj", `/CN=${name}`);
+    return created;
   }
 
   /**

@@ -4,7 +4,7 @@ import { eventually, findProgram, freePort, type Scope } from "./machine.ts";
 
 export const browserProgram = (): string | undefined => findProgram("chromium");
 
-type Answer = {
+type TestResponse = {
   readonly id?: number;
   readonly method?: string;
   readonly params?: { readonly [name: string]: unknown };
@@ -14,7 +14,7 @@ type Answer = {
 
 export class Browser {
   readonly #socket: WebSocket;
-  readonly #waiting = new Map<number, (answer: Answer) => void>();
+  readonly #waiting = new Map<number, (response: TestResponse) => void>();
   /** The errors of the page. */
   readonly complaints: string[] = [];
   #last = 0;
@@ -22,11 +22,11 @@ export class Browser {
   private constructor(socket: WebSocket) {
     this.#socket = socket;
     socket.addEventListener("message", ({ data }) => {
-      const answer = JSON.parse(String(data)) as Answer;
-      if (answer.id !== undefined) this.#waiting.get(answer.id)?.(answer);
+      const response = JSON.parse(String(data)) as TestResponse;
+      if (response.id !== undefined) this.#waiting.get(response.id)?.(response);
       const isComplaint =
-        answer.method === "Runtime.exceptionThrown" || answer.method === "Log.entryAdded";
-      if (isComplaint) this.complaints.push(JSON.stringify(answer.params));
+        response.method === "Runtime.exceptionThrown" || response.method === "Log.entryAdded";
+      if (isComplaint) this.complaints.push(JSON.stringify(response.params));
     });
   }
 
@@ -59,30 +59,30 @@ export class Browser {
       socket.addEventListener("error", reject);
     });
     const browser = new Browser(socket);
-    for (const domain of ["Page", "Runtime", "Log"]) await browser.tell(`${domain}.enable`);
-    await browser.tell("Page.navigate", { url });
+    for (const domain of ["Page", "Runtime", "Log"]) await browser.send(`${domain}.enable`);
+    await browser.send("Page.navigate", { url });
     await browser.until("document.readyState === 'complete' && location.href !== 'about:blank'");
     return browser;
   }
 
-  async tell(
+  async send(
     method: string,
     params: { readonly [name: string]: unknown } = {},
   ): Promise<{ readonly [name: string]: unknown }> {
     const id = ++this.#last;
-    const answer = await new Promise<Answer>((resolve) => {
+    const response = await new Promise<TestResponse>((resolve) => {
       this.#waiting.set(id, resolve);
       this.#socket.send(JSON.stringify({ id, method, params }));
     });
     this.#waiting.delete(id);
-    if (answer.error !== undefined) throw new Error(`${method}: ${answer.error.message}`);
-    return answer.result ?? {};
+    if (response.error !== undefined) throw new Error(`${method}: ${response.error.message}`);
+    return response.result ?? {};
   }
 
   /** The value of an expression in the page. */
   async value(expression: string): Promise<unknown> {
     const options = { expression, returnByValue: true, awaitPromise: true };
-    const { result, exceptionDetails } = await this.tell("Runtime.evaluate", options);
+    const { result, exceptionDetails } = await this.send("Runtime.evaluate", options);
     if (exceptionDetails !== undefined) throw new Error(JSON.stringify(exceptionDetails));
     return (result as { readonly value?: unknown }).value;
   }
@@ -107,25 +107,25 @@ export class Browser {
     const text = key === "Enter" ? "\r" : key;
     const code = key === "Enter" ? 13 : key === "Tab" ? 9 : key === "Escape" ? 27 : undefined;
     const event = { key, ...(code !== undefined && { windowsVirtualKeyCode: code }) };
-    await this.tell("Input.dispatchKeyEvent", {
+    await this.send("Input.dispatchKeyEvent", {
       type: "keyDown",
       ...event,
       ...(isText && { text }),
     });
-    await this.tell("Input.dispatchKeyEvent", { type: "keyUp", ...event });
+    await this.send("Input.dispatchKeyEvent", { type: "keyUp", ...event });
   }
 
   async look(width: number, height: number, scheme: "light" | "dark"): Promise<void> {
     const mobile = width < 600;
     const size = { width, height, deviceScaleFactor: 1, mobile };
-    await this.tell("Emulation.setDeviceMetricsOverride", size);
+    await this.send("Emulation.setDeviceMetricsOverride", size);
     const features = [{ name: "prefers-color-scheme", value: scheme }];
-    await this.tell("Emulation.setEmulatedMedia", { features });
+    await this.send("Emulation.setEmulatedMedia", { features });
   }
 
   /** Writes a PNG. */
-  async picture(path: string): Promise<void> {
-    const { data } = await this.tell("Page.captureScreenshot", { captureBeyondViewport: true });
+  async screenshot(path: string): Promise<void> {
+    const { data } = await this.send("Page.captureScreenshot", { captureBeyondViewport: true });
     writeFileSync(path, Buffer.from(String(data), "base64"));
   }
 

@@ -5,14 +5,14 @@ import { join } from "node:path";
 import { mustRun, type Scope } from "./machine.ts";
 
 export type ServerCertificate = { readonly key: string; readonly cert: string };
-const made = new WeakMap<Scope, Promise<ServerCertificate>>();
+const created = new WeakMap<Scope, Promise<ServerCertificate>>();
 
 /** A self-signed certificate for localhost (both are paths), made once in a scope. */
 export function serverCertificate(scope: Scope): Promise<ServerCertificate> {
-  const known = made.get(scope);
+  const known = created.get(scope);
   if (known !== undefined) return known;
   const files = make(scope);
-  made.set(scope, files);
+  created.set(scope, files);
   return files;
 }
 
@@ -20,7 +20,7 @@ export function serverCertificate(scope: Scope): Promise<ServerCertificate> {
 export function writeNewKey(scope: Scope, path: string): void {
   const { privateKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });
   writeFileSync(path, privateKey.export({ type: "pkcs8", format: "pem" }), { mode: 0o600 });
-  scope.giveToOwner(path);
+  scope.chownToOwner(path);
 }
 
 async function make(scope: Scope): Promise<ServerCertificate> {

@@ -5,7 +5,7 @@
  */
 import { existsSync, readFileSync } from "node:fs";
 import type { Container } from "dockerode";
-import { type ProcessOptions, type Running, untilAnswering, untilEnded } from "./machine.ts";
+import { type ProcessOptions, type Running, untilEnded, untilResponding } from "./machine.ts";
 
 const { DOCKER_HOST, PGPOOL_TEST_IMAGE = "localhost/pgpool-test-postgres:latest" } = process.env;
 
@@ -64,8 +64,8 @@ export class StrictContainer implements AsyncDisposable {
     const stream = await exec.start({ Tty: false });
     const chunks: Buffer[] = [];
     for await (const chunk of stream) chunks.push(Buffer.from(chunk));
-    const said = Buffer.concat(chunks).subarray(8).toString().trim(); // without the header of the stream
-    return `${(await exec.inspect()).ExitCode} ${said}`;
+    const output = Buffer.concat(chunks).subarray(8).toString().trim(); // without the header of the stream
+    return `${(await exec.inspect()).ExitCode} ${output}`;
   }
 
   /** How it ended. */
@@ -130,15 +130,15 @@ export class ServerContainer implements Running {
     const { GenericContainer, Wait } = await testcontainers();
     const { image, mount, owner, port, logPath } = options;
     const begin = `echo started; exec "$@" >> '${logPath}' 2>&1`;
-    let made = new GenericContainer(image)
+    let created = new GenericContainer(image)
       .withBindMounts([{ source: mount, target: mount }])
       .withWorkingDir(mount)
       .withAutoRemove(true)
       .withCommand(["sh", "-c", begin, "sh", ...options.argv])
       .withWaitStrategy(Wait.forLogMessage("started"));
-    if (owner !== undefined) made = made.withUser(`${owner.uid}:${owner.gid}`);
-    if (port !== undefined) made = made.withExposedPorts({ container: port, host: port });
-    const id = (await made.start()).getId();
+    if (owner !== undefined) created = created.withUser(`${owner.uid}:${owner.gid}`);
+    if (port !== undefined) created = created.withExposedPorts({ container: port, host: port });
+    const id = (await created.start()).getId();
     const container = (await engine())?.getContainer(id);
     if (container === undefined) throw new Error("the container engine has gone");
     const exit = container.wait().then(
@@ -176,7 +176,7 @@ export class ServerContainer implements Running {
   }
 
   untilReady(probe: () => Promise<boolean>, deadlineMs = 30_000): Promise<void> {
-    return untilAnswering(this, probe, deadlineMs);
+    return untilResponding(this, probe, deadlineMs);
   }
 }
 

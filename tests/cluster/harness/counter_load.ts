@@ -2,7 +2,7 @@
  * Runs concurrent readers and writers of a few counters through pgpool, and records their results.
  * `FC_SEED` chooses the order of their steps, and `SECONDS` the duration.
  */
-import { type Dice, diceOf } from "../../random.ts";
+import { type Rng, rngOf } from "../../random.ts";
 import { History } from "../cache/query_cache_history.ts";
 import { eventually, type Pgpool, pause, type QueryResult, RawClient } from "./harness.ts";
 
@@ -27,10 +27,10 @@ const simple = async (client: RawClient, sql: string) => numbersOf(await client.
 const extended = async (client: RawClient, sql: string, value: number) =>
   numbersOf(await client.extended(sql, [value]));
 
-async function writeOnce(client: RawClient, dice: Dice, history: History): Promise<void> {
-  const key = dice(keys);
+async function writeOnce(client: RawClient, rng: Rng, history: History): Promise<void> {
+  const key = rng(keys);
   const update = `UPDATE c SET v = v + 1 WHERE k = ${key} RETURNING v`;
-  const kind = dice(7);
+  const kind = rng(7);
   let rows: number[][];
   if (kind === 0)
     rows = await extended(client, "UPDATE c SET v = v + 1 WHERE k = $1 RETURNING v", key);
@@ -52,14 +52,14 @@ async function writeOnce(client: RawClient, dice: Dice, history: History): Promi
 async function readOnce(
   client: RawClient,
   session: string,
-  dice: Dice,
+  rng: Rng,
   history: History,
 ): Promise<void> {
-  const key = dice(keys);
+  const key = rng(keys);
   const note = (of: number, value: number | undefined, sentAt: number) =>
     history.read({ session, key: of, value: value ?? Number.NaN, sentAt });
   const sentAt = performance.now();
-  switch (dice(3)) {
+  switch (rng(3)) {
     case 0: {
       const rows = await extended(client, "SELECT v FROM c WHERE k = $1", key);
       note(key, rows[0]?.[0], sentAt);
@@ -83,12 +83,12 @@ type Played = { readonly watched: History; readonly others: History };
  * Runs readers and writers at the same time. A writer pauses now and then, as otherwise no result could be
  * cached. On a slow machine they go on until `isEnough`, and fail when that takes minutes.
  */
-export async function play(
+export async function runLoad(
   pgpool: Pgpool,
   options: {
     readonly writers: number;
     readonly readers: readonly string[];
-    readonly isEnough: (played: Played) => boolean | Promise<boolean>;
+    readonly isEnough: (scenario: Played) => boolean | Promise<boolean>;
   },
 ): Promise<Played> {
   const [watched, others] = [new History(), new History()];
@@ -109,16 +109,16 @@ export async function play(
   };
   try {
     const writing = Array.from({ length: options.writers }, async (_, i) => {
-      const [client, dice] = [await log("writer"), diceOf(seed + i)];
+      const [client, rng] = [await log("writer"), rngOf(seed + i)];
       while (!isOver) {
-        await writeOnce(client, dice, watched);
-        await pause(dice(20));
+        await writeOnce(client, rng, watched);
+        await pause(rng(20));
       }
     });
     const reading = options.readers.map(async (app, i) => {
-      const [client, dice] = [await log(app), diceOf(seed + 100 + i)];
+      const [client, rng] = [await log(app), rngOf(seed + 100 + i)];
       const history = app === "elsewhere" ? others : watched;
-      while (!isOver) await readOnce(client, `reader ${i}`, dice, history);
+      while (!isOver) await readOnce(client, `reader ${i}`, rng, history);
     });
     await Promise.all([...writing, ...reading, end()]);
   } finally {

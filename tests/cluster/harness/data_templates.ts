@@ -24,7 +24,7 @@ const smallSegments = ["--wal-segsize=1"];
  * Makes `dataDir` as `initdb` does, which gets further options for a template. Directories of the same `kind`
  * are made by the same command.
  */
-export async function makeDataDir(
+export async function createDataDir(
   scope: Scope,
   { dataDir, kind }: { readonly dataDir: string; readonly kind: string },
   initdb: (dataDir: string, options: readonly string[]) => Promise<void>,
@@ -37,7 +37,7 @@ export async function makeDataDir(
   scope.defer(() => void inUse.delete(template));
   if (!existsSync(template)) {
     const unfinished = mkdtempSync(`${template}-`);
-    scope.giveToOwner(unfinished);
+    scope.chownToOwner(unfinished);
     try {
       await initdb(unfinished, smallSegments);
       renameSync(unfinished, template);

@@ -12,7 +12,7 @@ export const encodedNames = [
 ] as const;
 
 /** Returns a function that runs a text with `name` in the place of each `#`, and gives the first value. "parse" only prepares it, as `s`. */
-export async function speaking(
+export async function encodedClient(
   client: RawClient,
   encoding: string,
   name: string,

@@ -106,7 +106,7 @@ export class EtcdMembers {
   }
 
   /** Stops all members, and starts them without data. */
-  async makeAnew(): Promise<void> {
+  async recreate(): Promise<void> {
     for (const [id, { dir }] of this.#places.entries()) {
       await this.kill(id);
       rmSync(`${dir}/data`, { recursive: true });
@@ -131,13 +131,13 @@ export class EtcdMembers {
       (await this.#ctlAt(endpoints, ["--command-timeout=1s", "lease", ...words])).stdout;
     const granted = await eventually(
       () => ask("grant", String(seconds)),
-      (said) => said.includes("granted"),
+      (output) => output.includes("granted"),
       { what: "etcd to grant a lease" },
     );
     const [, lease = ""] = granted.split(" ");
     await eventually(
       () => ask("timetolive", lease),
-      (said) => said.includes("already expired"),
+      (output) => output.includes("already expired"),
       { deadlineMs: 10_000 + seconds * 1000, what: "etcd to end a lease" },
     );
   }
@@ -209,9 +209,9 @@ const asInManual = (scope: Scope, network: TestNetwork): readonly Place[] =>
       const own = isOfAll ? value : value.replaceAll("server1", `server${id + 1}`);
       return [name, addressed(network, own).replace("/var/lib/etcd", dir)] as const;
     });
-    const { address, under } = network.host(id);
+    const { address, execPrefix } = network.host(id);
     const clientUrl = `http://${address}:2379`;
-    return { name: `etcd${id}`, clientUrl, under, dir, env: Object.fromEntries(env) };
+    return { name: `etcd${id}`, clientUrl, under: execPrefix, dir, env: Object.fromEntries(env) };
   });
 
 /** Replaces server1, server2 and server3 in URLs by the addresses of the hosts. */

@@ -25,7 +25,7 @@ import {
 export type Config = NonNullable<PgpoolOptions["config"]>;
 
 /** Checks the health each second, and allows to detach this many servers. */
-export function checked(servers: number): Config {
+export function healthCheckConfig(servers: number): Config {
   const perServer = Array.from({ length: servers }, (_, id) => ({
     [`backend_flag${id}`]: "ALLOW_TO_FAILOVER",
     [`backend_application_name${id}`]: `server${id}`,
@@ -51,16 +51,16 @@ const trustingAll = [
   "host replication all 127.0.0.1/32 trust",
 ];
 
-export type Team = {
+export type TestCluster = {
   readonly nodes: readonly Postgres[];
   readonly pgpool: Pgpool;
   readonly scope: Scope;
 };
 
-export async function withTeam(
+export async function withTestCluster(
   standbys: number,
   config: Config,
-  body: (team: Team) => Promise<void>,
+  body: (testCluster: TestCluster) => Promise<void>,
   options: PostgresOptions = {},
 ): Promise<void> {
   await using scope = new Scope();
@@ -75,19 +75,19 @@ export async function withPgpool(
   scope: Scope,
   nodes: readonly Postgres[],
   config: Config,
-  body: (team: Team) => Promise<void>,
+  body: (testCluster: TestCluster) => Promise<void>,
 ): Promise<void> {
   const pgpool = await PgpoolProgram.create(scope, {
     backends: nodes,
-    config: { ...checked(nodes.length), ...config },
+    config: { ...healthCheckConfig(nodes.length), ...config },
     pcpUsers: [pcpAdmin],
   });
   await pgpool.untilServing();
-  await telling([pgpool, ...nodes], () => body({ nodes, pgpool, scope }));
+  await withDiagnostics([pgpool, ...nodes], () => body({ nodes, pgpool, scope }));
 }
 
 /** Runs `body`, and reports the ends of these logs when it fails. */
-export async function telling<T>(
+export async function withDiagnostics<T>(
   logs: readonly { log(): string }[],
   body: () => Promise<T>,
 ): Promise<T> {
@@ -216,7 +216,7 @@ export async function rejoin(
   appendFileSync(join(server.dataDir, "postgresql.auto.conf"), line);
   const signal = join(server.dataDir, "standby.signal");
   writeFileSync(signal, "");
-  scope.giveToOwner(signal);
+  scope.chownToOwner(signal);
   await server.start();
 }
 

@@ -17,10 +17,10 @@ import {
 } from "./harness.ts";
 
 test("eventually() returns the first matching value", async () => {
-  let asked = 0;
+  let requested = 0;
   expect(
     await eventually(
-      () => ++asked,
+      () => ++requested,
       (n) => n === 3,
     ),
   ).toBe(3);
@@ -158,7 +158,7 @@ ourTest("loginAllNodes() never returns a session that skipped a standby", () =>
       await RawClient.session(pgpool.tcp, login, async () => {}).finally(() => standby?.continue());
       // The standby is used again before this log-in has ended.
       const slow = { ...login, parameters: { options: "-c post_auth_delay=2" } };
-      const { rows } = await pgpool.sessionWhole(slow, (client) =>
+      const { rows } = await pgpool.sessionAllNodes(slow, (client) =>
         client.query("SELECT current_setting('port')"),
       );
       expect(rows).toEqual([[String(standby?.port)]]);

@@ -8,8 +8,8 @@ import { userInfo } from "node:os";
 import { join } from "node:path";
 import { pamProblem } from "../../../proxy/auth/pam/library.ts";
 import { browserProgram } from "./browser.ts";
-import { findProgram, isExecutable, patient, runCommand, Scope } from "./machine.ts";
-import { canMakeNetworks } from "./netns.ts";
+import { findProgram, isExecutable, runCommand, Scope, scaledTimeout } from "./machine.ts";
+import { canCreateNetworks } from "./netns.ts";
 import { pgbouncerProgram } from "./pgbouncer.ts";
 import { originalPgpool, ourBinary, Pgpool, type PgpoolOptions } from "./pgpool.ts";
 import {
@@ -82,7 +82,7 @@ const needs = {
   pgpool2: async () => originalPgpool() !== undefined,
   "postgresql-15-pgpool2": async () => await hasExtension("pgpool_recovery"),
   "postgresql-15-set-user": async () => await hasExtension("set_user"),
-  "network namespaces": async () => canMakeNetworks(),
+  "network namespaces": async () => canCreateNetworks(),
   "prometheus-pgbouncer-exporter": async () =>
     findProgram("prometheus-pgbouncer-exporter") !== undefined,
   "patroni and etcd": async () =>
@@ -171,7 +171,7 @@ export async function testNeeding(
   const absent = await missing(...wanted);
   if (absent.some((need) => leftOut.has(need))) return () => {};
   if (absent.length === 0)
-    return (title, body, timeoutMs) => test(title, body, timeoutMs && patient(timeoutMs));
+    return (title, body, timeoutMs) => test(title, body, timeoutMs && scaledTimeout(timeoutMs));
   return (title, body) => test.skip(`${title} [not installed: ${absent.join(", ")}]`, body);
 }
 

@@ -18,7 +18,7 @@ import {
 import type { WatchdogNode } from "./watchdog_cluster.ts";
 
 /** Where the server of the node that joins is to be, and what holds the second stage up. */
-export type Joining = {
+export type JoiningNode = {
   readonly port: number;
   readonly data: string;
   readonly gate: Gate;
@@ -68,17 +68,17 @@ export class Gate {
 }
 
 /** Scripts for `source` that copy it in the second stage: whatever is written then would be missing. */
-export async function prepareJoining(scope: Scope, source: Postgres): Promise<Joining> {
+export async function prepareJoining(scope: Scope, source: Postgres): Promise<JoiningNode> {
   const port = await freePort();
   const dir = scope.makeDir("joining");
   const data = join(dir, "data");
   const gate = new Gate(dir);
   const { bin } = source.install;
-  scope.giveToOwner(dir);
+  scope.chownToOwner(dir);
   const put = (name: string, lines: readonly string[]) => {
     const path = join(source.dataDir, name);
     writeFileSync(path, ["#!/bin/sh", ...lines, ""].join("\n"), { mode: 0o755 });
-    scope.giveToOwner(path);
+    scope.chownToOwner(path);
   };
   put("stage2", [
     gate.script,
@@ -112,7 +112,7 @@ export const untilAll = (nodes: readonly WatchdogNode[], wanted: string) =>
   );
 
 /** For the first of two servers, and the one that joins. */
-export const joiningConfig = (source: Postgres, { data }: Joining): Config => ({
+export const joiningConfig = (source: Postgres, { data }: JoiningNode): Config => ({
   backend_clustering_mode: "native_replication",
   backend_data_directory0: source.dataDir,
   backend_data_directory1: data,

@@ -16,12 +16,12 @@ type Account = {
   /** The slots that are in use. */
   readonly busySlots: number;
   /** The server connections of sessions, by SHOW pool_pools. */
-  readonly lent: number;
+  readonly leased: number;
   /** The connections on the server that SHOW pool_pools does not list. */
   readonly unknown: number;
 };
 
-export class Ledger {
+export class LeakCheck {
   readonly #pgpool: Pgpool;
   readonly #server: Postgres | MockPostgres;
   readonly #bystander: RawClient;
@@ -45,13 +45,16 @@ export class Ledger {
     pgpool: Pgpool,
     server: Postgres | MockPostgres,
     login: Login = { user: superuser, database: "test" },
-  ): Promise<Ledger> {
+  ): Promise<LeakCheck> {
     // With a short time limit for log-ins a busy machine may need several attempts.
     const bystander = await eventually(() => RawClient.login(pgpool.tcp, login, 30_000));
     const account = () => takeAccount(bystander, server);
     // The slot of an earlier client becomes free soon after its socket has closed.
-    const before = await eventually(account, ({ busySlots, lent }) => busySlots === 1 && lent >= 1);
-    return new Ledger(pgpool, server, { bystander, login, before });
+    const before = await eventually(
+      account,
+      ({ busySlots, leased }) => busySlots === 1 && leased >= 1,
+    );
+    return new LeakCheck(pgpool, server, { bystander, login, before });
   }
 
   get bystander(): RawClient {
@@ -59,11 +62,11 @@ export class Ledger {
   }
 
   /** Fails unless the state is as before, and both the old and a new client are served. */
-  async balanced(): Promise<void> {
+  async expectNoLeaks(): Promise<void> {
     const now = () => takeAccount(this.#bystander, this.#server);
     const same = (account: Account) =>
       account.busySlots === this.#before.busySlots &&
-      account.lent === this.#before.lent &&
+      account.leased === this.#before.leased &&
       account.unknown === 0;
     await eventually(now, same, {
       what: `slots and connections to be as before: ${JSON.stringify(this.#before)}`,
@@ -89,7 +92,7 @@ async function takeAccount(
   const present = await serverPids(server);
   return {
     busySlots: processes.filter(({ status }) => status !== "Wait for connection").length,
-    lent: pools.filter(({ pool_connected }) => pool_connected === "1").length,
+    leased: pools.filter(({ pool_connected }) => pool_connected === "1").length,
     unknown: present.filter((pid) => !known.has(pid)).length,
   };
 }

@@ -18,7 +18,7 @@ export type Settings = Readonly<Record<string, ConfigValue>>;
 /** A query of `t` that returns the port of its server. */
 export const readT = "SELECT inet_server_port() FROM t";
 
-export class LoadBalanceStage {
+export class LoadBalanceFixture {
   readonly nodes: readonly [Postgres, Postgres, Postgres];
   readonly pgpool: Pgpool;
   #reloads = 0;
@@ -28,7 +28,7 @@ export class LoadBalanceStage {
     this.pgpool = pgpool;
   }
 
-  static async create(scope: Scope, objects: readonly string[]): Promise<LoadBalanceStage> {
+  static async create(scope: Scope, objects: readonly string[]): Promise<LoadBalanceFixture> {
     const primary = await Postgres.create(scope, { databases: ["test", "other"] });
     for (const sql of objects) await primary.sql(sql);
     // The standby reports its progress often enough to measure delays in time.
@@ -37,9 +37,9 @@ export class LoadBalanceStage {
     const nodes = [primary, first, second] as const;
     const pgpool = await Pgpool.create(scope, { backends: nodes, config: base });
     await pgpool.untilServing();
-    const stage = new LoadBalanceStage(nodes, pgpool);
-    await stage.caughtUp();
-    return stage;
+    const fixture = new LoadBalanceFixture(nodes, pgpool);
+    await fixture.caughtUp();
+    return fixture;
   }
 
   /** Starts another pgpool before the same servers, for settings that a reload cannot change. */
@@ -69,7 +69,7 @@ export class LoadBalanceStage {
   }
 
   client(login: Partial<Login> = {}, pgpool = this.pgpool): Promise<RawClient> {
-    return pgpool.loginWhole(loginOf(login));
+    return pgpool.loginAllNodes(loginOf(login));
   }
 
   /** Runs `body` in one session. */

@@ -82,7 +82,7 @@ export function isExecutable(path: string): boolean {
  * Time limits only end what hangs, and do not measure speed. Each one fits an idle machine, and is three
  * times as long on a busy one.
  */
-export const patient = (ms: number): number => 3 * ms;
+export const scaledTimeout = (ms: number): number => 3 * ms;
 
 /**
  * Waits a short time between the steps of clients that run all the time. To wait for an event use
@@ -91,7 +91,7 @@ export const patient = (ms: number): number => 3 * ms;
 export const pause = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve, ms));
 
 export type EventuallyOptions = {
-  /** The default is 10 000, adapted by `patient`. */
+  /** The default is 10 000, adapted by `scaledTimeout`. */
   readonly deadlineMs?: number;
   /** The awaited event for the error message, such as "the standby to stream". */
   readonly what?: string;
@@ -106,7 +106,7 @@ export async function eventually<T>(
   holds: (value: T) => boolean = (value) => Boolean(value),
   options: EventuallyOptions = {},
 ): Promise<T> {
-  const deadlineMs = patient(options.deadlineMs ?? 10_000);
+  const deadlineMs = scaledTimeout(options.deadlineMs ?? 10_000);
   const end = performance.now() + deadlineMs;
   for (let pauseMs = 5; ; pauseMs = Math.min(pauseMs * 2, 200)) {
     let last: string;
@@ -236,14 +236,14 @@ export interface Running {
 }
 
 /** Implements `untilReady` for all kinds of servers. */
-export async function untilAnswering(
+export async function untilResponding(
   server: Running,
   probe: () => Promise<boolean>,
   deadlineMs: number,
 ): Promise<void> {
-  const answer = async () => (server.running ? await probe() : true);
+  const response = async () => (server.running ? await probe() : true);
   try {
-    await eventually(answer, Boolean, { deadlineMs, what: `${server.name} to answer` });
+    await eventually(response, Boolean, { deadlineMs, what: `${server.name} to answer` });
   } catch (error) {
     throw new Error(`${String(error)}\n${tail(server.log())}`);
   }
@@ -350,7 +350,7 @@ export class ServerProcess implements Running {
   }
 
   untilReady(probe: () => Promise<boolean>, deadlineMs = 30_000): Promise<void> {
-    return untilAnswering(this, probe, deadlineMs);
+    return untilResponding(this, probe, deadlineMs);
   }
 }
 
@@ -410,7 +410,7 @@ export type CommandOptions = {
   readonly env?: Readonly<Record<string, string>>;
   readonly stdin?: string;
   readonly owner?: Owner;
-  /** The default is 60 000, adapted by `patient`. The command is then killed, and `signal` is set. */
+  /** The default is 60 000, adapted by `scaledTimeout`. The command is then killed, and `signal` is set. */
   readonly deadlineMs?: number;
   /** Is called once with the running command, for example to send it a signal later. */
   readonly onStart?: (child: ChildProcess) => void;
@@ -429,7 +429,10 @@ export function runCommand(
       stdio: ["pipe", "pipe", "pipe"],
       ...(options.owner === undefined ? {} : runsAs(options.owner)),
     });
-    const killer = setTimeout(() => child.kill("SIGKILL"), patient(options.deadlineMs ?? 60_000));
+    const killer = setTimeout(
+      () => child.kill("SIGKILL"),
+      scaledTimeout(options.deadlineMs ?? 60_000),
+    );
     const stdout: Buffer[] = [];
     const stderr: Buffer[] = [];
     child.stdout.on("data", (chunk: Buffer) => stdout.push(chunk));
@@ -484,11 +487,11 @@ export class Scope {
     const path = join(this.dir, name);
     mkdirSync(path, { recursive: true, mode });
     chmodSync(path, mode);
-    this.giveToOwner(path);
+    this.chownToOwner(path);
     return path;
   }
 
-  giveToOwner(path: string): void {
+  chownToOwner(path: string): void {
     if (userInfo().uid === 0) chownSync(path, this.owner.uid, this.owner.gid);
   }
 

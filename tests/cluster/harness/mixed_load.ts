@@ -72,13 +72,13 @@ export function differencesOf(
 }
 
 /** The protocol for a statement. */
-type Way = "simple" | "extended" | "named" | "prepared";
+type Variant = "simple" | "extended" | "named" | "prepared";
 
 type Saying = {
   readonly sql: string;
   /** The values for `$1` and so on. Without parameters in the protocol they are written into the text. */
   readonly values?: readonly (string | number)[];
-  readonly way?: Way;
+  readonly variant?: Variant;
 };
 
 type Random = (below: number) => number;
@@ -181,7 +181,7 @@ export class MixedLoad {
   async #transaction(worker: Worker, random: Random, mark: string): Promise<void> {
     const pick = () => this.#statement(random, worker, mark);
     if (random(10) < 4) {
-      if (await this.#say(worker, pick(), random)) this.committed++;
+      if (await this.#send(worker, pick(), random)) this.committed++;
       return;
     }
     const sayings: Saying[] = [{ sql: "BEGIN" }];
@@ -195,8 +195,8 @@ export class MixedLoad {
     sayings.push({ sql: commits ? "COMMIT" : "ROLLBACK" });
     let whole = true;
     for (const saying of sayings) {
-      const result = await worker.say(saying, waysOf(random));
-      whole = this.#note(result, saying.sql) && whole;
+      const result = await worker.send(saying, waysOf(random));
+      whole = this.#record(result, saying.sql) && whole;
     }
     if (whole && commits) {
       this.committed++;
@@ -204,15 +204,15 @@ export class MixedLoad {
     }
   }
 
-  async #say(worker: Worker, sayings: readonly Saying[], random: Random): Promise<boolean> {
+  async #send(worker: Worker, sayings: readonly Saying[], random: Random): Promise<boolean> {
     let whole = true;
     for (const saying of sayings) {
-      whole = this.#note(await worker.say(saying, waysOf(random)), saying.sql) && whole;
+      whole = this.#record(await worker.send(saying, waysOf(random)), saying.sql) && whole;
     }
     return whole;
   }
 
-  #note({ errors }: QueryResult, sql: string): boolean {
+  #record({ errors }: QueryResult, sql: string): boolean {
     for (const { C = "", M = "" } of errors) this.#count(C, `${M} in: ${sql}`);
     return errors.length === 0;
   }
@@ -269,23 +269,23 @@ export class MixedLoad {
       () => [
         {
           sql: "CREATE TEMP TABLE IF NOT EXISTS mine (v int, at timestamptz DEFAULT now())",
-          way: "simple",
+          variant: "simple",
         },
         { sql: "INSERT INTO mine (v) VALUES ($1)", values: [random(100)] },
         { sql: "INSERT INTO tickets_used SELECT max(v), count(*) FROM mine" },
-        { sql: "DROP TABLE mine", way: "simple" },
+        { sql: "DROP TABLE mine", variant: "simple" },
       ],
       () => [
         {
           sql: `UPDATE accounts SET n = n + 1 WHERE id = ${account}; INSERT INTO events DEFAULT VALUES`,
-          way: "simple",
+          variant: "simple",
         },
       ],
       () => [
         {
           // After a deadlock the number stays used.
           sql: `INSERT INTO events DEFAULT VALUES; UPDATE accounts SET n = n + 1 WHERE id = ${account}`,
-          way: "simple",
+          variant: "simple",
         },
       ],
       () => [{ sql: "SELECT count(*) FROM log" }],
@@ -300,7 +300,7 @@ export class MixedLoad {
   }
 }
 
-const waysOf = (random: Random): Way =>
+const waysOf = (random: Random): Variant =>
   (["simple", "extended", "named", "prepared"] as const)[random(4)] ?? "simple";
 
 /** The session has ended unexpectedly. */
@@ -333,8 +333,8 @@ class Worker {
     return new Worker(client, id);
   }
 
-  async say({ sql, values = [], way }: Saying, drawn: Way): Promise<QueryResult> {
-    const result = await this.#sayBy(way ?? drawn, sql, values);
+  async send({ sql, values = [], variant }: Saying, drawn: Variant): Promise<QueryResult> {
+    const result = await this.#sendBy(variant ?? drawn, sql, values);
     const [error] = result.errors;
     if (result.status === undefined) {
       throw new SessionOver(error?.C ?? "08006", error?.M ?? "the connection ended");
@@ -342,8 +342,12 @@ class Worker {
     return result;
   }
 
-  async #sayBy(way: Way, sql: string, values: readonly (string | number)[]): Promise<QueryResult> {
-    switch (way) {
+  async #sendBy(
+    variant: Variant,
+    sql: string,
+    values: readonly (string | number)[],
+  ): Promise<QueryResult> {
+    switch (variant) {
       case "simple":
         return this.client.query(written(sql, values));
       case "extended":
@@ -369,8 +373,8 @@ class Worker {
     if (!/^(?:INSERT|UPDATE|DELETE)/.test(sql)) return this.client.query(written(sql, values));
     const name = `p${this.#nameOf(sql)}`;
     if (!this.#known.has(name)) {
-      const made = await this.client.query(`PREPARE ${name} AS ${sql}`);
-      if (made.errors.length > 0 || made.status === undefined) return made;
+      const created = await this.client.query(`PREPARE ${name} AS ${sql}`);
+      if (created.errors.length > 0 || created.status === undefined) return created;
       this.#known.set(name, sql);
     }
     const list = values.map((value) => (typeof value === "number" ? value : `'${value}'`));

@@ -84,7 +84,7 @@ export class MockSession extends RawPeer {
   }
 
   /** Sends one row with one text column, and ReadyForQuery. */
-  answer(value: string, tag = "SELECT 1"): void {
+  response(value: string, tag = "SELECT 1"): void {
     this.send(rowDescription("mock"), dataRow(value), frame("C", cString(tag)), idle);
   }
 
@@ -172,13 +172,13 @@ export class MockPostgres {
     const sql = body.toString("utf8", 0, body.length - 1);
     session.queries.push(sql);
     if ((await this.script.onQuery?.(session, sql)) === "done" || session.ended) return;
-    answerAsUsual(session, sql);
+    respondWithSuccess(session, sql);
   }
 }
 
-function answerAsUsual(session: MockSession, sql: string): void {
-  if (/pg_is_in_recovery/i.test(sql)) session.answer("f");
-  else if (/version\(\)/i.test(sql)) session.answer("PostgreSQL 15.0 (mock)");
-  else if (/^\s*select/i.test(sql)) session.answer("1");
+function respondWithSuccess(session: MockSession, sql: string): void {
+  if (/pg_is_in_recovery/i.test(sql)) session.response("f");
+  else if (/version\(\)/i.test(sql)) session.response("PostgreSQL 15.0 (mock)");
+  else if (/^\s*select/i.test(sql)) session.response("1");
   else session.done(sql.trim().split(/\s+/).slice(0, 1).join("").toUpperCase());
 }

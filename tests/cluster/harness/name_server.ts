@@ -6,13 +6,13 @@ const A = 1;
 const AAAA = 28;
 const HEADER = 12;
 
-export type NameServer = { readonly address: string; close(): void };
+export type DnsServer = { readonly address: string; close(): void };
 
 /** `addressesOf` is called for each question. Without an address of the wanted kind the answer is empty. */
-export async function nameServer(addressesOf: () => readonly string[]): Promise<NameServer> {
+export async function dnsServer(addressesOf: () => readonly string[]): Promise<DnsServer> {
   const socket = createSocket("udp4");
-  socket.on("message", (question, { port, address }) => {
-    socket.send(answerTo(question, addressesOf()), port, address);
+  socket.on("message", (lookup, { port, address }) => {
+    socket.send(responseTo(lookup, addressesOf()), port, address);
   });
   await new Promise<void>((resolve) => socket.bind(0, "127.0.0.1", resolve));
   return { address: `127.0.0.1:${socket.address().port}`, close: () => void socket.close() };
@@ -22,13 +22,13 @@ export async function nameServer(addressesOf: () => readonly string[]): Promise<
  * Encodes an answer by RFC 1035: the question, and a record for each address that points to the name in the
  * question.
  */
-function answerTo(question: Buffer, addresses: readonly string[]): Buffer {
+function responseTo(lookup: Buffer, addresses: readonly string[]): Buffer {
   let end = HEADER;
-  while ((question[end] ?? 0) !== 0) end += (question[end] ?? 0) + 1;
+  while ((lookup[end] ?? 0) !== 0) end += (lookup[end] ?? 0) + 1;
   end += 5;
-  const type = question.readUInt16BE(end - 4);
+  const type = lookup.readUInt16BE(end - 4);
   const wanted = addresses.filter((each) => type === (isIPv6(each) ? AAAA : A));
-  const head = Buffer.from(question.subarray(0, end));
+  const head = Buffer.from(lookup.subarray(0, end));
   head.writeUInt16BE(0x8180, 2);
   head.writeUInt16BE(wanted.length, 6);
   head.writeUInt32BE(0, 8);

@@ -8,7 +8,7 @@ import {
   HostNetwork,
   INTERFACE,
   ip,
-  whyNoNetworks,
+  netnsUnavailableReason,
 } from "../../../cmd/demo/demo_network.ts";
 import { findProgram, mustRun, runCommand, type Scope } from "./machine.ts";
 
@@ -72,5 +72,5 @@ export class TestNetwork extends HostNetwork {
 }
 
 /** Whether this process may make namespaces and bridges here. */
-export const canMakeNetworks = (): boolean =>
-  findProgram("nft") !== undefined && whyNoNetworks() === undefined;
+export const canCreateNetworks = (): boolean =>
+  findProgram("nft") !== undefined && netnsUnavailableReason() === undefined;

@@ -1,6 +1,6 @@
 /** A server, and a pgpool whose clients all share one connection to it. */
 import { afterAll, beforeAll } from "bun:test";
-import { Pgpool, Postgres, Scope, usualChecks } from "./harness.ts";
+import { defaultChecks, Pgpool, Postgres, Scope } from "./harness.ts";
 
 export const login = { user: "postgres", database: "test" };
 
@@ -15,7 +15,7 @@ export function oneConnection(): Readonly<Servers> {
     servers.primary = await Postgres.create(scope);
     servers.pgpool = await Pgpool.create(scope, {
       backends: [servers.primary],
-      config: { ...usualChecks, pool_mode: "transaction", default_pool_size: 1 },
+      config: { ...defaultChecks, pool_mode: "transaction", default_pool_size: 1 },
     });
     await servers.pgpool.untilServing();
   }, 300_000);

@@ -14,7 +14,7 @@ import {
   type Running,
   type Scope,
   type ServerProcess,
-  untilAnswering,
+  untilResponding,
 } from "./machine.ts";
 import { findPostgres, superuser } from "./postgres.ts";
 import { RawClient } from "./raw_client.ts";
@@ -104,7 +104,7 @@ class Postmaster implements Running {
   }
 
   untilReady(probe: () => Promise<boolean>, deadlineMs = 30_000): Promise<void> {
-    return untilAnswering(this, probe, deadlineMs);
+    return untilResponding(this, probe, deadlineMs);
   }
 }
 
@@ -165,7 +165,7 @@ export class PatroniMember {
   }
 
   /** Sends a request to the REST API, and returns the text of the answer. */
-  async ask(method: string, path: string, body?: object): Promise<string> {
+  async request(method: string, path: string, body?: object): Promise<string> {
     const response = await fetch(`http://${this.host}:${this.restPort}${path}`, {
       method,
       body: body === undefined ? null : JSON.stringify(body),
@@ -203,7 +203,7 @@ export class PatroniCluster {
   static async create(scope: Scope, count: number): Promise<PatroniCluster> {
     const install = await findPostgres("system");
     if (install === undefined) throw new Error("PostgreSQL is not installed");
-    scope.giveToOwner(scope.dir);
+    scope.chownToOwner(scope.dir);
     const cluster = new PatroniCluster(scope, await startEtcd(scope), install.bin);
     for (let i = 0; i < count; i++) await cluster.add();
     await cluster.untilHealthy(count);
@@ -217,7 +217,7 @@ export class PatroniCluster {
     const ports = { port: await freePort(), rest: await freePort() };
     const member = new PatroniMember(this.#scope, `pg${this.members.length}`, ports);
     writeFileSync(member.configPath, JSON.stringify(this.#settingsOf(member)));
-    this.#scope.giveToOwner(member.configPath);
+    this.#scope.chownToOwner(member.configPath);
     member.start();
     this.members.push(member);
     return member;
@@ -261,7 +261,7 @@ export class PatroniCluster {
   async view(): Promise<PatroniView> {
     for (const member of this.members) {
       try {
-        return JSON.parse(await member.ask("GET", "/cluster")) as PatroniView;
+        return JSON.parse(await member.request("GET", "/cluster")) as PatroniView;
       } catch {
         // This member is down. The next one has the same state.
       }

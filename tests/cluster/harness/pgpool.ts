@@ -52,7 +52,7 @@ export const pcpAdmin = "admin:5ebe2294ecd0e0f08eab7690d2a6ee69";
  * Each check of a node opens a connection to it, and tests with several nodes check each second. A pgpool
  * that runs for long, and whose tests wait for no check, can have the period that users have.
  */
-export const usualChecks = { sr_check_period: 10 } as const;
+export const defaultChecks = { sr_check_period: 10 } as const;
 
 export type Backend = { readonly host: string; readonly port: number; readonly weight?: number };
 export type ConfigValue = string | number | boolean;
@@ -182,7 +182,7 @@ export class Pgpool {
       enable_pool_hba: this.#options.hba !== undefined,
       sr_check_user: superuser,
       sr_check_database: "postgres",
-      sr_check_period: this.#options.backends.length > 1 ? 1 : usualChecks.sr_check_period,
+      sr_check_period: this.#options.backends.length > 1 ? 1 : defaultChecks.sr_check_period,
       health_check_period: 0,
       failover_on_backend_error: false,
     };
@@ -314,11 +314,11 @@ export class Pgpool {
    * Opens a session with a connection to each node. A log-in waits only half a second for a standby, and a
    * busy machine may take longer. A session without that connection reads from other nodes.
    */
-  async loginWhole(login: Login, deadlineMs?: number): Promise<RawClient> {
+  async loginAllNodes(login: Login, deadlineMs?: number): Promise<RawClient> {
     const attempt = async () => {
-      const before = this.#leftOut();
+      const before = this.#skipped();
       const client = await RawClient.login(this.tcp, login, deadlineMs);
-      const after = this.#leftOut();
+      const after = this.#skipped();
       // A node that was skipped at the beginning may be used again by now, but not by this session.
       if (before.now === 0 && after.times === before.times) return client;
       await client.terminate();
@@ -333,13 +333,13 @@ export class Pgpool {
     throw found;
   }
 
-  /** Like `RawClient.session`, with `loginWhole`. */
-  async sessionWhole<T>(login: Login, body: (client: RawClient) => Promise<T>): Promise<T> {
-    return (await this.loginWhole(login)).during(body);
+  /** Like `RawClient.session`, with `loginAllNodes`. */
+  async sessionAllNodes<T>(login: Login, body: (client: RawClient) => Promise<T>): Promise<T> {
+    return (await this.loginAllNodes(login)).during(body);
   }
 
   /** The number of nodes that log-ins have begun to skip, and of those that they skip now. */
-  #leftOut(): { readonly times: number; readonly now: number } {
+  #skipped(): { readonly times: number; readonly now: number } {
     const log = this.#process?.ownLog() ?? "";
     const doubtful = new Map<string, boolean>();
     let times = 0;

@@ -7,10 +7,10 @@ import { basename, dirname, join } from "node:path";
 import {
   condaFolder,
   findInstaller,
-  makeCondaPostgres,
+  installCondaPostgres,
 } from "../../../cmd/setup/postgres_conda.ts";
 import { containerImage, ServerContainer } from "./container.ts";
-import { makeDataDir } from "./data_templates.ts";
+import { createDataDir } from "./data_templates.ts";
 import {
   eventually,
   findProgram,
@@ -87,7 +87,7 @@ export async function findCondaPostgres(major?: number): Promise<PostgresInstall
   const installer = findInstaller();
   if (!isExecutable(join(bin, "initdb"))) {
     if (installer === undefined) return undefined;
-    await makeCondaPostgres(installer, folder, { major });
+    await installCondaPostgres(installer, folder, { major });
   }
   return { kind: "conda-forge", bin, major: await majorOf(bin) };
 }
@@ -154,7 +154,7 @@ export class Postgres {
     const found = options.install ?? (await findPostgres());
     if (found === undefined) throw new Error("PostgreSQL is not installed");
     const install = await reachable(scope, found);
-    scope.giveToOwner(scope.dir);
+    scope.chownToOwner(scope.dir);
     const server = new Postgres(scope, install, await freePort());
     await server.#initdb();
     server.configure(options.settings ?? {});
@@ -177,7 +177,7 @@ export class Postgres {
       ] as const;
     if (kind !== "container") {
       const wanted = { dataDir: this.dataDir, kind: `${kind}-${major}` };
-      await makeDataDir(this.#scope, wanted, async (dataDir, options) => {
+      await createDataDir(this.#scope, wanted, async (dataDir, options) => {
         const known = major < 11 ? [] : options;
         await mustRun([...argv(dataDir), ...known], { owner: this.#scope.owner });
       });
@@ -286,7 +286,7 @@ export class Postgres {
   #write(name: string, text: string, flag: "a" | "w"): void {
     const path = join(this.dataDir, name);
     writeFileSync(path, text, { flag, mode: 0o600 });
-    this.#scope.giveToOwner(path);
+    this.#scope.chownToOwner(path);
   }
 
   /** Starts the server and waits until it answers a query. */
@@ -465,6 +465,6 @@ export class Postgres {
   addFile(path: string, name = basename(path)): void {
     const copy = join(this.dataDir, name);
     copyFileSync(path, copy);
-    this.#scope.giveToOwner(copy);
+    this.#scope.chownToOwner(copy);
   }
 }

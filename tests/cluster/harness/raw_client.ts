@@ -89,9 +89,9 @@ export class RawClient extends RawPeer {
   /** Asks for TLS. After the answer "S" the connection is encrypted. */
   async requestTls(): Promise<string> {
     this.send(sslRequest);
-    const answer = (await this.bytes(1)).toString("latin1");
-    if (answer === "S") await this.upgrade();
-    return answer;
+    const response = (await this.bytes(1)).toString("latin1");
+    if (response === "S") await this.upgrade();
+    return response;
   }
 
   async upgrade(): Promise<void> {

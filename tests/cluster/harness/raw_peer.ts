@@ -4,7 +4,7 @@
  * that a bug there is not repeated here.
  */
 import type { Socket } from "node:net";
-import { patient } from "./machine.ts";
+import { scaledTimeout } from "./machine.ts";
 
 export type RawFrame = { readonly type: string; readonly body: Buffer };
 
@@ -79,9 +79,9 @@ export class RawPeer {
   #ended = false;
   #wake: () => void = () => undefined;
 
-  /** `deadlineMs`, adapted by `patient`, limits every wait. */
+  /** `deadlineMs`, adapted by `scaledTimeout`, limits every wait. */
   constructor(socket: Socket, deadlineMs: number) {
-    this.#deadlineMs = patient(deadlineMs);
+    this.#deadlineMs = scaledTimeout(deadlineMs);
     this.#socket = socket;
     this.#listen(socket);
   }

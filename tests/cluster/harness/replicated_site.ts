@@ -26,7 +26,7 @@ export class Site {
     this.port = port;
   }
 
-  static async make(scope: Scope, nodes: number, ...args: readonly string[]): Promise<Site> {
+  static async create(scope: Scope, nodes: number, ...args: readonly string[]): Promise<Site> {
     const site = new Site(scope, workDir(scope), await freePorts(nodes + 2));
     scope.defer(() => runCommand(["sh", join(site.dir, "shutdownall")]).then(() => undefined));
     const where = ["-n", String(nodes), "-p", String(site.port), "--no-stop"];
@@ -92,8 +92,8 @@ export class Site {
       owner: this.scope.owner,
       deadlineMs: 120_000,
     });
-    const mistakes = stderr.replace(/^(?:copying|starting|waiting|stopping) .*\n/gm, "");
-    return stdout.includes("Command Successful") ? mistakes : `${stdout}${mistakes}`;
+    const configErrors = stderr.replace(/^(?:copying|starting|waiting|stopping) .*\n/gm, "");
+    return stdout.includes("Command Successful") ? configErrors : `${stdout}${configErrors}`;
   }
 
   /** The contents of each node, read without pgpool. */

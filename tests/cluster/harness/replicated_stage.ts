@@ -1,6 +1,6 @@
 /** Helpers for the tests of native replication and snapshot isolation. */
 import { afterAll, expect } from "bun:test";
-import { type Config, type Team, telling, withPgpool } from "./failover_stage.ts";
+import { type Config, type TestCluster, withDiagnostics, withPgpool } from "./failover_stage.ts";
 import {
   eventually,
   Pgpool,
@@ -33,11 +33,11 @@ export const untilWaiting = (node: Postgres | undefined) =>
 export const valuesOn = (nodes: readonly Postgres[], sql: string): Promise<(string | null)[]> =>
   Promise.all(nodes.map((node) => node.value(sql)));
 
-/** Like `withTeam`, but the servers do not replicate by themselves. */
+/** Like `withTestCluster`, but the servers do not replicate by themselves. */
 export async function withReplicas(
   count: number,
   config: Config,
-  body: (team: Team) => Promise<void>,
+  body: (testCluster: TestCluster) => Promise<void>,
   settings: Readonly<Record<string, string | number>> = {},
 ): Promise<void> {
   await using scope = new Scope();
@@ -52,20 +52,20 @@ export async function withReplicas(
 export function sharedReplicas(...schemas: readonly string[]) {
   const scope = new Scope();
   afterAll(() => scope.close());
-  const start = async (): Promise<Team> => {
+  const start = async (): Promise<TestCluster> => {
     const nodes = await Promise.all([Postgres.create(scope), Postgres.create(scope)]);
     const config = { backend_clustering_mode: "native_replication" };
     const pgpool = await Pgpool.create(scope, { backends: nodes, config });
     await pgpool.untilServing();
     return { nodes, pgpool, scope };
   };
-  let team: Team | undefined;
-  return async (body: (team: Team) => Promise<void>): Promise<void> => {
-    team ??= await start();
-    const { pgpool, nodes } = team;
+  let testCluster: TestCluster | undefined;
+  return async (body: (testCluster: TestCluster) => Promise<void>): Promise<void> => {
+    testCluster ??= await start();
+    const { pgpool, nodes } = testCluster;
     await pgpool.sql(
       `DROP SCHEMA IF EXISTS ${["public", ...schemas]} CASCADE; CREATE SCHEMA public`,
     );
-    await telling([pgpool, ...nodes], () => body({ nodes, pgpool, scope }));
+    await withDiagnostics([pgpool, ...nodes], () => body({ nodes, pgpool, scope }));
   };
 }

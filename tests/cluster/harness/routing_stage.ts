@@ -11,6 +11,7 @@ import {
 import {
   bind,
   cString,
+  defaultChecks,
   describePortal,
   eventually,
   execute,
@@ -25,12 +26,11 @@ import {
   type RawFrame,
   type Scope,
   sync,
-  usualChecks,
 } from "./harness.ts";
 import { StatementLog, statementLogSettings } from "./statement_log.ts";
 
 /** The way in which a client sends its statements. */
-export type Way =
+export type Variant =
   /** Waits for each answer before the next statement. Uses the protocol of the case. */
   | "as written"
   /** Sends each as Parse, Bind, Describe, Execute and Sync, and waits for its answer. */
@@ -47,7 +47,7 @@ export type Outcome = {
   /** By node: the messages with the case's own statement that the server has received. */
   readonly reached: readonly (readonly string[])[];
   /** The answers to the case's own statement. */
-  readonly answer: QueryResult;
+  readonly response: QueryResult;
 };
 
 /** The tables and functions of the cases (tests/proxy/routing/case_table.ts). */
@@ -95,7 +95,7 @@ type StartSettings = {
   readonly load_balance_mode: string;
 };
 
-export class RoutingStage {
+export class RoutingFixture {
   readonly #scope: Scope;
   readonly #nodes: readonly Postgres[];
   readonly #logs: readonly StatementLog[];
@@ -113,22 +113,22 @@ export class RoutingStage {
   }
 
   /** The servers for all modes except logical replication. */
-  static async streaming(scope: Scope, install: PostgresInstall): Promise<RoutingStage> {
+  static async streaming(scope: Scope, install: PostgresInstall): Promise<RoutingFixture> {
     const primary = await createServer(scope, install);
     await primary.sql(rows);
     const standbys = [await primary.createStandby(settings), await primary.createStandby(settings)];
-    return new RoutingStage(scope, [primary, ...standbys]);
+    return new RoutingFixture(scope, [primary, ...standbys]);
   }
 
   /** Servers with the same data that do not replicate by themselves. */
-  static async replicated(scope: Scope, install: PostgresInstall): Promise<RoutingStage> {
+  static async replicated(scope: Scope, install: PostgresInstall): Promise<RoutingFixture> {
     const nodes = await Promise.all([createServer(scope, install), createServer(scope, install)]);
     for (const node of nodes) await node.sql(rows);
-    return new RoutingStage(scope, nodes);
+    return new RoutingFixture(scope, nodes);
   }
 
   /** Servers that all accept writes; those on the first one are replicated to the others. */
-  static async logical(scope: Scope, install: PostgresInstall): Promise<RoutingStage> {
+  static async logical(scope: Scope, install: PostgresInstall): Promise<RoutingFixture> {
     const publisher = await createServer(scope, install);
     const subscribers = [await createServer(scope, install), await createServer(scope, install)];
     await publisher.sql("CREATE PUBLICATION everything FOR TABLE t1, t2");
@@ -147,7 +147,7 @@ export class RoutingStage {
       const count = () => subscriber.value("SELECT count(*) FROM t1");
       await eventually(count, (found) => found === "2", { what: "the rows to be copied" });
     }
-    return new RoutingStage(scope, [publisher, ...subscribers]);
+    return new RoutingFixture(scope, [publisher, ...subscribers]);
   }
 
   get pgpool(): Pgpool {
@@ -194,7 +194,7 @@ export class RoutingStage {
         // delays needs frequent checks.
         ...(start.backend_clustering_mode === "logical_replication"
           ? { backend_flag0: "ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER" }
-          : usualChecks),
+          : defaultChecks),
         // There is only one slot, so the next client is accepted when the reset of the last one has ended.
         num_init_children: 1,
         // The texts differ from the ABORT and DISCARD ALL in the cases.
@@ -206,18 +206,18 @@ export class RoutingStage {
   }
 
   /** Runs the statements of the case, and returns what the servers have received. */
-  async play(row: RoutingCase, way: Way): Promise<Outcome> {
+  async runCase(row: RoutingCase, variant: Variant): Promise<Outcome> {
     const { user = "postgres", database = "test", application_name } = row;
     const parameters = application_name === undefined ? {} : { application_name };
-    const client = await this.pgpool.loginWhole({ user, database, parameters }, 20_000);
+    const client = await this.pgpool.loginAllNodes({ user, database, parameters }, 20_000);
     try {
-      const refused = way === "prepared" && !(await prepare(client, row.sql));
+      const refused = variant === "prepared" && !(await prepare(client, row.sql));
       for (const log of this.#logs) log.skip();
-      const sayings = refused ? [] : sayingsOf(row, way);
-      const answer = await converse(client, sayings, way === "pipelined");
+      const sayings = refused ? [] : sayingsOf(row, variant);
+      const response = await converse(client, sayings, variant === "pipelined");
       await client.terminate();
       await this.#untilReset();
-      return { refused, answer, reached: this.#evidence(row, database) };
+      return { refused, response, reached: this.#evidence(row, database) };
     } finally {
       client.destroy();
     }
@@ -240,7 +240,7 @@ export class RoutingStage {
     texts: readonly string[],
   ): Promise<{ readonly executed: readonly (readonly string[])[]; readonly tags: string }> {
     const login = { user: "postgres", database: "test" };
-    const client = await this.pgpool.loginWhole(login, 20_000);
+    const client = await this.pgpool.loginAllNodes(login, 20_000);
     try {
       for (const log of this.#logs) log.skip();
       client.send(...bytes);
@@ -290,14 +290,14 @@ function tagOf({ type, body }: RawFrame): string {
 
 type Saying = { readonly protocol: "simple" | "extended"; readonly bytes: Buffer };
 
-function sayingsOf(row: RoutingCase, way: Way): Saying[] {
-  const asWritten = way === "as written";
+function sayingsOf(row: RoutingCase, variant: Variant): Saying[] {
+  const asWritten = variant === "as written";
   // A Parse can have only one statement.
   const isOne = (sql: string) => !/;\s*\S/.test(sql);
   const before = (row.before ?? []).map((sql) =>
     asWritten || !isOne(sql) ? simple(sql) : extended(sql),
   );
-  if (way === "prepared") return [...before, bound(caseName)];
+  if (variant === "prepared") return [...before, bound(caseName)];
   const isSimple = asWritten && row.protocol !== "extended";
   return [...before, isSimple ? simple(row.sql) : extended(row.sql)];
 }
@@ -334,12 +334,12 @@ async function converse(
   let frames: RawFrame[] = [];
   for (const saying of sayings) {
     if (!pipelined) client.send(saying.bytes);
-    frames = await answerTo(client, saying);
+    frames = await responseTo(client, saying);
   }
   return gatherResult(frames);
 }
 
-async function answerTo(client: RawClient, { protocol }: Saying): Promise<RawFrame[]> {
+async function responseTo(client: RawClient, { protocol }: Saying): Promise<RawFrame[]> {
   const frames = await client.until("Z", "G");
   if (frames.at(-1)?.type !== "G") return frames;
   // The server ignores Sync during COPY, so another one is needed.

@@ -6,7 +6,7 @@ import { ourBinary, type PostgresInstall, RawClient, runCommand, type Scope } fr
 export function workDir(scope: Scope): string {
   const dir = join(scope.dir, "work");
   mkdirSync(dir);
-  scope.giveToOwner(dir);
+  scope.chownToOwner(dir);
   return dir;
 }
 

@@ -7,7 +7,11 @@ const activity = `
                    'blocked by ' || nullif(pg_blocking_pids(pid)::text, '{}'), left(query, 200))
   FROM pg_stat_activity WHERE backend_type IN ('client backend', 'startup') ORDER BY pid`;
 
-async function asked(target: Target, database: string, sql: string): Promise<readonly string[]> {
+async function requested(
+  target: Target,
+  database: string,
+  sql: string,
+): Promise<readonly string[]> {
   try {
     const client = await RawClient.login(target, { user: superuser, database }, 3000);
     const { rows } = await client.during((each) => each.query(sql));
@@ -19,13 +23,13 @@ async function asked(target: Target, database: string, sql: string): Promise<rea
   }
 }
 
-export async function situation(
+export async function diagnostics(
   pgpool: Target,
   servers: readonly Postgres[],
 ): Promise<readonly string[]> {
-  const lines = [`pgpool's processes:`, ...(await asked(pgpool, "w0", "SHOW pool_processes"))];
+  const lines = [`pgpool's processes:`, ...(await requested(pgpool, "w0", "SHOW pool_processes"))];
   for (const { host, port } of servers) {
-    lines.push(`server ${port}:`, ...(await asked({ host, port }, "postgres", activity)));
+    lines.push(`server ${port}:`, ...(await requested({ host, port }, "postgres", activity)));
   }
   return lines;
 }

@@ -1,6 +1,6 @@
 /** A primary and a standby for all tests of a file. Each test has a pgpool and a user of its own, whose password is `old`. */
 import { afterAll, beforeAll } from "bun:test";
-import { type Config, telling } from "./failover_stage.ts";
+import { type Config, withDiagnostics } from "./failover_stage.ts";
 import { eventually, Pgpool, Postgres, pcpAdmin, RawClient, Scope, superuser } from "./harness.ts";
 
 const hba = [
@@ -9,7 +9,7 @@ const hba = [
   "host all all 127.0.0.1/32 scram-sha-256",
 ];
 
-export function upkeepStage() {
+export function maintenanceFixture() {
   const scope = new Scope();
   let [primary, standby]: Postgres[] = [];
   let users = 0;
@@ -56,13 +56,13 @@ export function upkeepStage() {
   }
 
   /** The standby is used when `config` has a weight for the primary. The user owns a table of its own name. */
-  return (config: Config, body: (stage: Awaited<ReturnType<typeof start>>) => Promise<void>) =>
+  return (config: Config, body: (fixture: Awaited<ReturnType<typeof start>>) => Promise<void>) =>
     async () => {
       await using own = new Scope();
       const clients: RawClient[] = [];
       try {
-        const stage = await start(own, config, clients);
-        await telling([stage.pgpool], () => body(stage));
+        const fixture = await start(own, config, clients);
+        await withDiagnostics([fixture.pgpool], () => body(fixture));
       } finally {
         for (const client of clients) client.destroy();
       }

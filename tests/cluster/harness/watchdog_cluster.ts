@@ -6,9 +6,9 @@ import type { Socket } from "node:net";
 import { join } from "node:path";
 import { readPidFile } from "../../../cmd/cli/pid_file.ts";
 import { decodeWatchdogInfo, type WatchdogInfo } from "../../../core/pcp/watchdog_info.ts";
-import { askOverIpc } from "../../../watchdog/host/ipc_client.ts";
+import { sendIpcRequest } from "../../../watchdog/host/ipc_client.ts";
 import { encodeIpcRequest, ipcSocketPath, jsonText } from "../../../watchdog/protocol/ipc.ts";
-import { type Config, checked, telling } from "./failover_stage.ts";
+import { type Config, healthCheckConfig, withDiagnostics } from "./failover_stage.ts";
 import {
   type Backend,
   type CommandResult,
@@ -18,10 +18,10 @@ import {
   mustRun,
   Pgpool,
   type Program,
-  patient,
   pcpAdmin,
   runCommand,
   type Scope,
+  scaledTimeout,
   type TestNetwork,
 } from "./harness.ts";
 
@@ -99,11 +99,11 @@ export class WatchdogNode {
   /** The node's view of the cluster. Rejects when the node does not answer. */
   async info(): Promise<WatchdogInfo> {
     const request = encodeIpcRequest("3", { NodeID: -1 }, this.#authKey);
-    const answer = await askOverIpc(this.ipcPath, request, 3000);
-    if (answer.kind !== "frame" || answer.frame.letter !== "7") {
-      throw new Error(`node ${this.id} does not answer: ${JSON.stringify(answer)}`);
+    const response = await sendIpcRequest(this.ipcPath, request, 3000);
+    if (response.kind !== "frame" || response.frame.type !== "7") {
+      throw new Error(`node ${this.id} does not answer: ${JSON.stringify(response)}`);
     }
-    return decodeWatchdogInfo(jsonText(answer.frame.body));
+    return decodeWatchdogInfo(jsonText(response.frame.body));
   }
 
   /** The node's own state: "LEADER", "STANDBY", or "-" when it does not answer. */
@@ -149,7 +149,7 @@ export class WatchdogCluster {
       const config: Config = {
         use_watchdog: true,
         wd_priority: places.length - id,
-        ...checked(backends.length),
+        ...healthCheckConfig(backends.length),
         ...quick,
         ...(options.legacy?.includes(id) === true ? legacyMembers(place, places) : members(places)),
         ...(network === undefined ? {} : { listen_addresses: "*", ...network.delegateSettings }),
@@ -160,7 +160,7 @@ export class WatchdogCluster {
         program: programs[id],
         host,
         ports: place,
-        under: network?.host(id).under ?? [],
+        under: network?.host(id).execPrefix ?? [],
         backends,
         pcpUsers: [pcpAdmin],
         files: { pgpool_node_id: String(id) },
@@ -226,8 +226,8 @@ export class WatchdogCluster {
   }
 
   /** Runs `body`, and reports the logs of the nodes when it fails. */
-  telling<T>(body: () => Promise<T>): Promise<T> {
-    return telling(
+  withDiagnostics<T>(body: () => Promise<T>): Promise<T> {
+    return withDiagnostics(
       this.nodes.map(({ pgpool }) => pgpool),
       body,
     );
@@ -298,7 +298,7 @@ export function exchange(
     const late = setTimeout(() => {
       socket.destroy();
       if (hangUpMs === undefined) reject(new Error("the connection was not closed"));
-    }, hangUpMs ?? patient(10_000));
+    }, hangUpMs ?? scaledTimeout(10_000));
     socket.on("error", () => {}); // "close" reports the end
     socket.on("data", (chunk: Buffer) => void chunks.push(chunk));
     socket.on("close", () => {

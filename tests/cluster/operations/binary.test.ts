@@ -22,9 +22,11 @@ const waysApart = [
 ] as const;
 
 async function findWayApart(): Promise<readonly [string, ...string[]] | undefined> {
-  for (const way of waysApart) {
-    const ran = await runCommand([...way, "mount", "-t", "tmpfs", "none", "/mnt"]).catch(() => {});
-    if (ran?.code === 0) return way;
+  for (const variant of waysApart) {
+    const ran = await runCommand([...variant, "mount", "-t", "tmpfs", "none", "/mnt"]).catch(
+      () => {},
+    );
+    if (ran?.code === 0) return variant;
   }
   return undefined;
 }
@@ -45,11 +47,11 @@ async function isolate(scope: Scope): Promise<{ readonly bin: string; readonly w
   mkdirSync(join(scope.dir, "alone"));
   copyFileSync(ourBinary()?.path ?? "", bin);
   const wrapped = join(scope.dir, "alone", "wrapped");
-  const way = (wayApart ?? []).join(" ");
+  const variant = (wayApart ?? []).join(" ");
   const cover = `mount -t tmpfs none '${repositoryRoot}' && cd / && exec "$0" "$@"`;
   writeFileSync(
     wrapped,
-    `#!/bin/sh\nexec ${way} sh -c '${cover.replaceAll("'", "'\\''")}' ${bin} "$@"\n`,
+    `#!/bin/sh\nexec ${variant} sh -c '${cover.replaceAll("'", "'\\''")}' ${bin} "$@"\n`,
     {
       mode: 0o755,
     },
@@ -59,9 +61,9 @@ async function isolate(scope: Scope): Promise<{ readonly bin: string; readonly w
 
 describe("the binary, with sources and node_modules hidden", () => {
   hidden("the sources are hidden", async () => {
-    const way = wayApart ?? ["false"];
+    const variant = wayApart ?? ["false"];
     const cover = `mount -t tmpfs none '${repositoryRoot}' && ls -A '${repositoryRoot}'`;
-    expect(await mustRun([way[0], ...way.slice(1), "sh", "-c", cover])).toBe("");
+    expect(await mustRun([variant[0], ...variant.slice(1), "sh", "-c", cover])).toBe("");
   });
 
   hidden("prints its version and rejects an invalid option", async () => {
@@ -105,7 +107,7 @@ describe("the binary, with sources and node_modules hidden", () => {
       });
       await pgpool.untilServing();
       // Only who parsed it knows that the one may be read anywhere and the other locks a row.
-      await pgpool.sessionWhole({ user: "postgres", database: "test" }, async (client) => {
+      await pgpool.sessionAllNodes({ user: "postgres", database: "test" }, async (client) => {
         const read = await client.rows("SELECT inet_server_port() AS port");
         expect(read).toEqual([{ port: String(standby.port) }]);
         const lock = await client.rows(

@@ -6,7 +6,7 @@
 
 import { expect, test } from "bun:test";
 import { readdirSync, readFileSync } from "node:fs";
-import { type Dice, diceOf } from "../../random.ts";
+import { type Rng, rngOf } from "../../random.ts";
 import {
   bind,
   cancelRequest,
@@ -15,7 +15,7 @@ import {
   execute,
   frame,
   gatherResult,
-  Ledger,
+  LeakCheck,
   monitor,
   Pgpool,
   Postgres,
@@ -35,23 +35,23 @@ const minutes = Number(CHURN_MINUTES);
 const sessions = 500;
 const clients = minutes > 0 ? 8 : 24;
 
-type Act = (client: RawClient, ask: () => string, random: Dice) => Promise<"goes on" | "gone">;
+type Act = (client: RawClient, ask: () => string, random: Rng) => Promise<"goes on" | "gone">;
 
 const only = (client: RawClient, sql: string) =>
   client.query(sql).then(({ rows, errors }) => errors[0]?.C ?? rows.map(([value]) => value).join());
 
 const simple: Act = async (client, ask) => {
-  const question = ask();
-  expect(await only(client, `SELECT '${question}'`)).toBe(question);
+  const lookup = ask();
+  expect(await only(client, `SELECT '${lookup}'`)).toBe(lookup);
   return "goes on";
 };
 
 const large: Act = async (client, ask, random) => {
-  const question = ask();
+  const lookup = ask();
   const { rows } = await client.query(
-    `SELECT '${question}' || repeat('x', g) FROM generate_series(1, ${50 + random(400)}) g`,
+    `SELECT '${lookup}' || repeat('x', g) FROM generate_series(1, ${50 + random(400)}) g`,
   );
-  expect(rows.every(([value]) => value?.startsWith(`${question}x`))).toBe(true);
+  expect(rows.every(([value]) => value?.startsWith(`${lookup}x`))).toBe(true);
   return "goes on";
 };
 
@@ -69,42 +69,42 @@ const failing: Act = async (client, ask) => {
 /** The same statement names in every session, each with a text of its own. */
 const prepared: Act = async (client, ask, random) => {
   const name = `s${random(3)}`;
-  const question = ask();
+  const lookup = ask();
   client.send(
     closeStatement(name),
-    parse(name, `SELECT '${question}', $1`),
-    bind(name, [question]),
+    parse(name, `SELECT '${lookup}', $1`),
+    bind(name, [lookup]),
     execute(),
     sync,
   );
   const { rows, errors } = gatherResult(await client.until("Z"));
-  expect([errors, rows]).toEqual([[], [[question, question]]]);
+  expect([errors, rows]).toEqual([[], [[lookup, lookup]]]);
   return "goes on";
 };
 
 const pipelined: Act = async (client, ask, random) => {
-  const questions = Array.from({ length: 2 + random(20) }, ask);
-  const messages = questions.flatMap((question) => [
+  const lookups = Array.from({ length: 2 + random(20) }, ask);
+  const messages = lookups.flatMap((lookup) => [
     parse("", "SELECT $1::text"),
-    bind("", [question]),
+    bind("", [lookup]),
     execute(),
     ...(random(3) === 0 ? [sync] : []),
   ]);
   const syncs = messages.filter((message) => message === sync).length;
   client.send(...messages, sync);
-  const answers: (string | null)[] = [];
+  const responses: (string | null)[] = [];
   for (let left = syncs + 1; left > 0; left--) {
-    for (const [value] of gatherResult(await client.until("Z")).rows) answers.push(value ?? null);
+    for (const [value] of gatherResult(await client.until("Z")).rows) responses.push(value ?? null);
   }
-  expect(answers).toEqual(questions);
+  expect(responses).toEqual(lookups);
   return "goes on";
 };
 
 const transaction: Act = async (client, ask, random) => {
-  const question = ask();
-  await client.rows(`BEGIN; SET LOCAL app.question = '${question}'`);
-  await client.rows(`INSERT INTO questions VALUES ('${question}')`);
-  expect(await only(client, "SELECT current_setting('app.question')")).toBe(question);
+  const lookup = ask();
+  await client.rows(`BEGIN; SET LOCAL app.question = '${lookup}'`);
+  await client.rows(`INSERT INTO questions VALUES ('${lookup}')`);
+  expect(await only(client, "SELECT current_setting('app.question')")).toBe(lookup);
   await client.rows(random(2) === 0 ? "COMMIT" : "ROLLBACK");
   return "goes on";
 };
@@ -172,10 +172,10 @@ test(
     });
     await pgpool.untilServing();
     let started = 0;
-    let asked = 0;
+    let requested = 0;
     const work = async (client: number) => {
-      const random = diceOf(seed + client);
-      const ask = () => `q${client}.${++asked}`;
+      const random = rngOf(seed + client);
+      const ask = () => `q${client}.${++requested}`;
       while (started++ < sessions || performance.now() < until)
         await oneSession(pgpool, ask, random);
     };
@@ -190,10 +190,10 @@ test(
       expect(late.megabytes).toBeLessThan(early.megabytes * 1.3 + 20);
       expect(late.descriptors).toBeLessThan(early.descriptors + 20);
     }
-    expect(asked).toBeGreaterThan(sessions);
-    const ledger = await Ledger.open(pgpool, primary);
-    await ledger.balanced();
-    await ledger.close();
+    expect(requested).toBeGreaterThan(sessions);
+    const leakCheck = await LeakCheck.open(pgpool, primary);
+    await leakCheck.expectNoLeaks();
+    await leakCheck.close();
   },
   300_000 + minutes * 70_000,
 );
@@ -210,7 +210,7 @@ function held(pid: number): { readonly megabytes: number; readonly descriptors: 
   return { megabytes: Math.round(kilobytes / 1024), descriptors };
 }
 
-async function oneSession(pgpool: Pgpool, ask: () => string, random: Dice): Promise<void> {
+async function oneSession(pgpool: Pgpool, ask: () => string, random: Rng): Promise<void> {
   const client = await RawClient.connect(pgpool.tcp, 60_000);
   const parameters = { application_name: `app${random(2)}` };
   const { error, key } = await client.login({ user: "postgres", database: "test", parameters });

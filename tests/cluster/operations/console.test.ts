@@ -137,9 +137,9 @@ describe("SHOW", () => {
     const paused = operator.rows("PAUSE");
     await client.rows("COMMIT");
     expect(await paused).toEqual([]);
-    const answer = client.rows("SELECT 1 AS one");
+    const response = client.rows("SELECT 1 AS one");
     await operator.rows("RESUME");
-    expect(await answer).toEqual([{ one: "1" }]);
+    expect(await response).toEqual([{ one: "1" }]);
     for (const each of [client, operator]) await each.terminate();
   });
 
@@ -158,7 +158,7 @@ describe("SHOW", () => {
     });
     const text = await eventually(
       async () => await (await fetch(`http://127.0.0.1:${port}/metrics`)).text(),
-      (answer) => answer.includes("pgbouncer_requests_total"),
+      (response) => response.includes("pgbouncer_requests_total"),
       { deadlineMs: 20_000 },
     );
     expect(text).toMatch(/^pgbouncer_requests_total\{database="test"\} [1-9]/m);
@@ -254,9 +254,9 @@ describe("PAUSE", () => {
     await client.rows("SELECT 1");
     await client.rows("COMMIT");
     expect(await paused).toEqual([]);
-    const answer = client.rows("SELECT 2 AS two");
+    const response = client.rows("SELECT 2 AS two");
     expect((await pgpool.pcp(["resume", "test"])).stdout).toContain("Command Successful");
-    expect(await answer).toEqual([{ two: "2" }]);
+    expect(await response).toEqual([{ two: "2" }]);
     for (const each of [client, operator, second]) await each.terminate();
   });
 });

@@ -42,7 +42,7 @@ imageTest(
     const health = (wanted: string) =>
       eventually(
         () => container.health(),
-        (said) => said.startsWith(wanted),
+        (output) => output.startsWith(wanted),
         { deadlineMs: 60_000, what: `the container to say ${wanted}` },
       );
     await health("0 serving");

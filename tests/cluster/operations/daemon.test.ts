@@ -238,8 +238,8 @@ daemonTest("a smart stop waits, and a second one ends it", async () => {
   const stop = [...pgpool.argv, "-m", "fast", "stop"] as const;
   const stopped = await runCommand(stop);
   expect(stopped).toMatchObject({ code: 0 });
-  const said = await client.closed();
-  expect(said.map(({ type }) => type)).toEqual(["E"]);
+  const output = await client.closed();
+  expect(output.map(({ type }) => type)).toEqual(["E"]);
   expect(await pgpool.stop()).toBe("exit 0");
   expect(existsSync(join(pgpool.dir, "pgpool.pid"))).toBe(false);
 });
@@ -281,69 +281,63 @@ daemonTest("a reload applies reloadable settings and lists those that need a res
   client.destroy();
 });
 
-daemonTest(
-  "a missing log directory is created, and SIGUSR1 rotates the log",
-  async () => {
-    await using scope = new Scope();
-    const postgres = await Postgres.create(scope);
-    const pgpool = await Pgpool.create(scope, {
-      backends: [postgres],
-      config: {
-        logging_collector: true,
-        log_destination: "stderr",
-        log_directory: "new/log",
-        log_filename: "first.log",
-        log_file_mode: "0640",
-        log_connections: true,
-        log_disconnections: true,
-        log_line_prefix: "%p %c ",
-      },
-    });
-    await pgpool.untilServing();
-    const log = join(pgpool.dir, "new/log");
-    expect(modes(log)).toEqual({ "first.log": "640" });
-    expect(readFileSync(join(log, "first.log"), "utf8")).toContain("successfully started");
-    expect(pgpool.log()).toContain("redirecting log output to logging collector process");
+daemonTest("a missing log directory is created, and SIGUSR1 rotates the log", async () => {
+  await using scope = new Scope();
+  const postgres = await Postgres.create(scope);
+  const pgpool = await Pgpool.create(scope, {
+    backends: [postgres],
+    config: {
+      logging_collector: true,
+      log_destination: "stderr",
+      log_directory: "new/log",
+      log_filename: "first.log",
+      log_file_mode: "0640",
+      log_connections: true,
+      log_disconnections: true,
+      log_line_prefix: "%p %c ",
+    },
+  });
+  await pgpool.untilServing();
+  const log = join(pgpool.dir, "new/log");
+  expect(modes(log)).toEqual({ "first.log": "640" });
+  expect(readFileSync(join(log, "first.log"), "utf8")).toContain("successfully started");
+  expect(pgpool.log()).toContain("redirecting log output to logging collector process");
 
-    // a client's lines have the number that SHOW pool_processes has, and one session id
-    const processes = await pgpool.show("pool_processes");
-    const isBusy = ({ status }: { status?: string | null }) => status !== "Wait for connection";
-    const { pool_pid: pid } = processes.find(isBusy) ?? {};
-    const lines = await eventually(
-      () => readFileSync(join(log, "first.log"), "utf8").split("\n"),
-      (all) => all.at(-2)?.includes("frontend disconnection") === true,
-    );
-    const received = lines.findLast((line) => line.includes("new connection received")) ?? "";
-    expect(received.split(" ")[0]).toBe(pid ?? "");
-    expect(lines.at(-2)?.split(" ").slice(0, 2)).toEqual(received.split(" ").slice(0, 2));
+  // a client's lines have the number that SHOW pool_processes has, and one session id
+  const processes = await pgpool.show("pool_processes");
+  const isBusy = ({ status }: { status?: string | null }) => status !== "Wait for connection";
+  const { pool_pid: pid } = processes.find(isBusy) ?? {};
+  const lines = await eventually(
+    () => readFileSync(join(log, "first.log"), "utf8").split("\n"),
+    (all) => all.at(-2)?.includes("frontend disconnection") === true,
+  );
+  const received = lines.findLast((line) => line.includes("new connection received")) ?? "";
+  expect(received.split(" ")[0]).toBe(pid ?? "");
+  expect(lines.at(-2)?.split(" ").slice(0, 2)).toEqual(received.split(" ").slice(0, 2));
 
-    // as logrotate does: moved away, then a signal
-    rmSync(join(log, "first.log"));
-    pgpool.signal("SIGUSR1");
-    await eventually(() => existsSync(join(log, "first.log")));
-    pgpool.signal("SIGUSR2");
-    await pgpool.sql("SELECT 1");
-    await eventually(() => readFileSync(join(log, "first.log"), "utf8").includes("disconnection"));
+  // as logrotate does: moved away, then a signal
+  rmSync(join(log, "first.log"));
+  pgpool.signal("SIGUSR1");
+  await eventually(() => existsSync(join(log, "first.log")));
+  pgpool.signal("SIGUSR2");
+  await pgpool.sql("SELECT 1");
+  await eventually(() => readFileSync(join(log, "first.log"), "utf8").includes("disconnection"));
 
-    // a directory that goes away comes back with the next file
-    rmSync(log, { recursive: true });
-    pgpool.signal("SIGUSR1");
-    await eventually(() => existsSync(join(log, "first.log")));
-    expect(await pgpool.stop()).toBe("exit 0");
-  },
-);
+  // a directory that goes away comes back with the next file
+  rmSync(log, { recursive: true });
+  pgpool.signal("SIGUSR1");
+  await eventually(() => existsSync(join(log, "first.log")));
+  expect(await pgpool.stop()).toBe("exit 0");
+});
 
-daemonTest(
-  "a missing or full work_dir does not affect clients",
-  async () => {
-    await using scope = new Scope();
-    const postgres = await Postgres.create(scope);
-    const pgpool = await Pgpool.create(scope, {
-      backends: [postgres],
-      config: { work_dir: join(scope.dir, "nowhere") },
-    });
-    await pgpool.untilServing();
-    await pgpool.logged(/WARNING: {2}.*pgpool_status/);
-    expect(await pgpool.stop()).toBe("exit 0");
-  },
-);
+daemonTest("a missing or full work_dir does not affect clients", async () => {
+  await using scope = new Scope();
+  const postgres = await Postgres.create(scope);
+  const pgpool = await Pgpool.create(scope, {
+    backends: [postgres],
+    config: { work_dir: join(scope.dir, "nowhere") },
+  });
+  await pgpool.untilServing();
+  await pgpool.logged(/WARNING: {2}.*pgpool_status/);
+  expect(await pgpool.stop()).toBe("exit 0");
+});

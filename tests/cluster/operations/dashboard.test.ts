@@ -44,11 +44,11 @@ const authorization = `Basic ${btoa("admin:secret")}`;
 const json = { authorization, "content-type": "application/json" };
 
 async function api(path: string, init: RequestInit = {}): Promise<readonly [number, unknown]> {
-  const answer = await fetch(`http://localhost:${port}/api${path}`, {
+  const response = await fetch(`http://localhost:${port}/api${path}`, {
     headers: { authorization },
     ...init,
   });
-  return [answer.status, await answer.json()];
+  return [response.status, await response.json()];
 }
 
 describe("the API", () => {

@@ -74,41 +74,41 @@ systemTest(
   120_000,
 );
 
-demoTest("without --check it keeps running, prints how to connect, and cleans up on Ctrl-C", async () => {
-  let seen = "";
-  const { code, stdout } = await runDemo([], {
-    deadlineMs: 100_000,
-    onStart: (child) => {
-      child.stdout?.on("data", (chunk: Buffer) => {
-        const stayed = seen.includes("Ctrl-C stops everything");
-        seen += chunk.toString();
-        if (!stayed && seen.includes("Ctrl-C stops everything")) child.kill("SIGINT");
-      });
-    },
-  });
-  expect(code).toBe(0);
-  expect(stdout).toMatch(/psql -h localhost -p \d+ -U \S+ test\n/);
-  await expectNothingLeft(directoryOf(stdout));
-});
-
 demoTest(
-  "--watchdog --check: writes continue when the leader of three dies",
+  "without --check it keeps running, prints how to connect, and cleans up on Ctrl-C",
   async () => {
-    const { code, stdout, stderr } = await runDemo(["--watchdog", "--check"], {
-      deadlineMs: 115_000,
+    let seen = "";
+    const { code, stdout } = await runDemo([], {
+      deadlineMs: 100_000,
+      onStart: (child) => {
+        child.stdout?.on("data", (chunk: Buffer) => {
+          const stayed = seen.includes("Ctrl-C stops everything");
+          seen += chunk.toString();
+          if (!stayed && seen.includes("Ctrl-C stops everything")) child.kill("SIGINT");
+        });
+      },
     });
-    if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
-    expect(stderr).not.toContain("not as it should be");
-    expect(stdout).toMatch(/kill -9 \d+: the leader, pgpool \d, is gone/);
-    expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has connected again, and writes$/m);
-    expect(stdout).toMatch(
-      /of \d+ acknowledged writes 0 are missing, 0 are there twice; [1-9]\d* session/,
-    );
-    expect(stdout).toContain("All is as it should be.");
-    const directory = / and 3 pgpools, in (\S+)\n/.exec(stdout)?.[1] ?? "";
-    await expectNothingLeft(directory);
+    expect(code).toBe(0);
+    expect(stdout).toMatch(/psql -h localhost -p \d+ -U \S+ test\n/);
+    await expectNothingLeft(directoryOf(stdout));
   },
 );
+
+demoTest("--watchdog --check: writes continue when the leader of three dies", async () => {
+  const { code, stdout, stderr } = await runDemo(["--watchdog", "--check"], {
+    deadlineMs: 115_000,
+  });
+  if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+  expect(stderr).not.toContain("not as it should be");
+  expect(stdout).toMatch(/kill -9 \d+: the leader, pgpool \d, is gone/);
+  expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has connected again, and writes$/m);
+  expect(stdout).toMatch(
+    /of \d+ acknowledged writes 0 are missing, 0 are there twice; [1-9]\d* session/,
+  );
+  expect(stdout).toContain("All is as it should be.");
+  const directory = / and 3 pgpools, in (\S+)\n/.exec(stdout)?.[1] ?? "";
+  await expectNothingLeft(directory);
+});
 
 /** The id of a running server's System V segment, and the files of its dynamic shared memory. */
 function sharedMemoryOf(dataDir: string): readonly string[] {

@@ -192,8 +192,8 @@ test("import converts PgBouncer's files to a working configuration", async () =>
   const database = `* = host=127.0.0.1 port=${server.port}`;
   writeFileSync(ini, ["[databases]", database, "[pgbouncer]", ...lines, ""].join("\n"));
   writeFileSync(join(dir, "users.txt"), '"ann" "secret"\n');
-  const made = await runCommand([path, "import", "-d", dir, ini]);
-  expect(made).toMatchObject({ code: 0, stderr: "" });
+  const created = await runCommand([path, "import", "-d", dir, ini]);
+  expect(created).toMatchObject({ code: 0, stderr: "" });
   const nested = await runCommand([path, "import", "-d", join(dir, "new", "etc"), ini]);
   expect(nested).toMatchObject({ code: 0, stderr: "" });
   const again = await runCommand([path, "import", "-d", dir, ini]);

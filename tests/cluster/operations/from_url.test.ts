@@ -3,7 +3,7 @@ import { expect } from "bun:test";
 import { existsSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { parsePid } from "../../../cmd/cli/pid_file.ts";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import {
   eventually,
   freePort,
@@ -22,7 +22,7 @@ const password = "s3cret:@/é";
 
 async function prepare(scope: Scope) {
   const { owner } = scope;
-  const ca = await Authority.create(scope, "ca");
+  const ca = await CertificateAuthority.create(scope, "ca");
   const { cert, key } = await ca.issue("localhost");
   const primary = await Postgres.create(scope, {
     settings: { ssl: "on", ssl_cert_file: cert, ssl_key_file: key },
@@ -57,7 +57,7 @@ test("one URL serves pgbench, and survives a server restart, a reload and an upg
   const { primary, urlOf, run, client, sql, serve } = await prepare(scope);
   const passfile = join(scope.dir, "pgpass");
   writeFileSync(passfile, `localhost:*:shop:app:${password.replace(":", "\\:")}`, { mode: 0o600 });
-  scope.giveToOwner(passfile);
+  scope.chownToOwner(passfile);
   const plain = await serve([urlOf(primary, "")], { PGPASSFILE: passfile });
   await client("pgbench", ["-i", plain.url]);
   expect(await client("pgbench", ["-c4", "-t10", "-Mprepared", plain.url])).toContain("40/40");
@@ -124,7 +124,7 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
   const { primary, urlOf, run, sql } = await prepare(scope);
   const [directory, port] = [join(scope.dir, "conf"), await freePort()];
   const init = ["init", "-d", directory, `-cport=${port}`];
-  const otherCa = await Authority.create(scope, "other");
+  const otherCa = await CertificateAuthority.create(scope, "other");
   for (const [url, cause] of [
     [urlOf(primary, "s3cret2"), "password authentication failed"],
     [urlOf(primary, ""), "requires a password"],

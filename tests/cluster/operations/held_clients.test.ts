@@ -4,9 +4,9 @@ import { describe, expect, test } from "bun:test";
 import { pcp, statuses, untilStatuses } from "../harness/failover_stage.ts";
 import { eventually, type Pgpool, RawClient, superuser } from "../harness/harness.ts";
 import { startupPacket } from "../harness/raw_peer.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const two = {
   backend_weight0: 0,
   backend_flag0: "ALLOW_TO_FAILOVER",
@@ -24,8 +24,8 @@ async function reload(pgpool: Pgpool, recovery_timeout: number): Promise<void> {
 
 test(
   "a drain goes on when another one of the same node is refused",
-  withStage({ ...two, workers: 2 }, async ({ pgpool }) => {
-    const reader = await pgpool.loginWhole({ user: superuser, database: "test" });
+  withFixture({ ...two, workers: 2 }, async ({ pgpool }) => {
+    const reader = await pgpool.loginAllNodes({ user: superuser, database: "test" });
     await reader.rows("BEGIN");
     await reader.rows("SELECT 1");
     const patient = pcp(pgpool, "detach_node", "1", "-g");
@@ -42,15 +42,15 @@ describe.each(["streaming_replication", "raw"])("a drain of the primary in %s", 
   const config = { ...two, backend_clustering_mode: mode };
   test(
     "does not count for authentication_timeout",
-    withStage({ ...config, authentication_timeout: 1, recovery_timeout: 3 }, async (stage) => {
-      const writer = await stage.connect();
-      await writer.rows(`BEGIN; INSERT INTO ${stage.user} VALUES (1)`);
+    withFixture({ ...config, authentication_timeout: 1, recovery_timeout: 3 }, async (fixture) => {
+      const writer = await fixture.connect();
+      await writer.rows(`BEGIN; INSERT INTO ${fixture.user} VALUES (1)`);
       let isOver = false;
-      const order = pcp(stage.pgpool, "detach_node", "0", "-g").finally(() => {
+      const order = pcp(fixture.pgpool, "detach_node", "0", "-g").finally(() => {
         isOver = true;
       });
       // One of these clients is the first that has to wait.
-      while (!isOver) await (await stage.connect()).terminate();
+      while (!isOver) await (await fixture.connect()).terminate();
       expect((await order).stderr).toContain(LATE);
     }),
   );
@@ -58,18 +58,18 @@ describe.each(["streaming_replication", "raw"])("a drain of the primary in %s", 
 
 test(
   "in raw mode a drain waits for a client that is logging in",
-  withStage({ ...two, backend_clustering_mode: "raw", recovery_timeout: 0 }, async (stage) => {
-    const client = await RawClient.connect(stage.pgpool.tcp);
-    client.send(startupPacket({ user: stage.user, database: "test" }));
+  withFixture({ ...two, backend_clustering_mode: "raw", recovery_timeout: 0 }, async (fixture) => {
+    const client = await RawClient.connect(fixture.pgpool.tcp);
+    client.send(startupPacket({ user: fixture.user, database: "test" }));
     await client.until("R");
-    expect((await pcp(stage.pgpool, "detach_node", "0", "-g")).stderr).toContain(LATE);
+    expect((await pcp(fixture.pgpool, "detach_node", "0", "-g")).stderr).toContain(LATE);
     client.destroy();
   }),
 );
 
 test(
   "SHOW CLIENTS has the whole time for which a drain in raw mode holds a log-in",
-  withStage({ ...two, backend_clustering_mode: "raw" }, async ({ pgpool, connect, operator }) => {
+  withFixture({ ...two, backend_clustering_mode: "raw" }, async ({ pgpool, connect, operator }) => {
     const first = await connect();
     const order = pcp(pgpool, "detach_node", "0", "-g");
     let isSeen = false;
@@ -107,7 +107,7 @@ describe("a recovery that waits for clients", () => {
 
   test(
     "holds none after a smart stop",
-    withStage(config, async ({ pgpool, connect, operator }) => {
+    withFixture(config, async ({ pgpool, connect, operator }) => {
       const { client, order } = await begin(pgpool);
       const held = connect();
       await eventually(
@@ -124,7 +124,7 @@ describe("a recovery that waits for clients", () => {
 
   test(
     "outlasts idle_session_timeout",
-    withStage(config, async ({ pgpool, primary }) => {
+    withFixture(config, async ({ pgpool, primary }) => {
       const role = `ALTER ROLE ${superuser} IN DATABASE template1`;
       await primary.sql(`${role} SET idle_session_timeout = 500`);
       const { client, order } = await begin(pgpool);
@@ -137,7 +137,7 @@ describe("a recovery that waits for clients", () => {
 
   test(
     "tells that it has lost its source",
-    withStage(config, async ({ pgpool, primary }) => {
+    withFixture(config, async ({ pgpool, primary }) => {
       const { client, order } = await begin(pgpool);
       await primary.sql(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE application_name = 'pgpool_recovery'`);

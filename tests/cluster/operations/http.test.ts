@@ -54,8 +54,8 @@ describe("health", () => {
   test("fails when shutdown begins, while existing clients are still served", async () => {
     await withHttp({}, async (pgpool, port) => {
       const ask = async (word: string) => {
-        const answer = await fetch(`http://127.0.0.1:${port}/health/${word}`);
-        return `${answer.status} ${(await answer.text()).trim()}`;
+        const response = await fetch(`http://127.0.0.1:${port}/health/${word}`);
+        return `${response.status} ${(await response.text()).trim()}`;
       };
       expect(await Promise.all(["live", "ready", "write", "read"].map(ask))).toEqual([
         "200 ok",
@@ -67,7 +67,7 @@ describe("health", () => {
       const ended = pgpool.stop("smart");
       await eventually(
         () => ask("ready"),
-        (answer) => answer === "503 pgpool is stopping",
+        (response) => response === "503 pgpool is stopping",
       );
       expect(await ask("live")).toBe("200 ok");
       expect(await client.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
@@ -83,10 +83,10 @@ describe("health", () => {
       async (pgpool, port) => {
         await pgpool.start();
         const ask = async () => {
-          const answer = await fetch(`http://localhost:${port}/health/write`);
-          return `${answer.status} ${(await answer.text()).trim()}`;
+          const response = await fetch(`http://localhost:${port}/health/write`);
+          return `${response.status} ${(await response.text()).trim()}`;
         };
-        await eventually(ask, (answer) => answer === "503 no server takes writes");
+        await eventually(ask, (response) => response === "503 no server takes writes");
         const ready = await fetch(`http://localhost:${port}/health/ready`);
         expect(ready.status).toBe(200);
       },
@@ -101,9 +101,9 @@ describe("metrics", () => {
       const client = await RawClient.login(pgpool.tcp, login);
       await client.rows("SELECT 1");
       await RawClient.login(pgpool.tcp, { ...login, database: "no such" }).catch(() => undefined);
-      const answer = await fetch(`http://localhost:${port}/metrics`);
-      const text = await answer.text();
-      expect(answer.headers.get("content-type")).toStartWith("text/plain; version=0.0.4");
+      const response = await fetch(`http://localhost:${port}/metrics`);
+      const text = await response.text();
+      expect(response.headers.get("content-type")).toStartWith("text/plain; version=0.0.4");
       const node = `hostname="127.0.0.1",port="${server.port}",role="primary"`;
       const lines = text.split("\n");
       for (const line of [

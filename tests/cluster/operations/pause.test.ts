@@ -3,7 +3,7 @@
 
 import { expect, test } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
-import { checked, pcp, script, telling } from "../harness/failover_stage.ts";
+import { healthCheckConfig, pcp, script, withDiagnostics } from "../harness/failover_stage.ts";
 import {
   bind,
   cString,
@@ -20,9 +20,9 @@ import {
 } from "../harness/harness.ts";
 import { cancelRequest } from "../harness/raw_peer.ts";
 import { untilWaiting } from "../harness/replicated_stage.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const statement = (sql: string) => [parse("", sql), bind(""), execute()];
 const untilPaused = (watcher: RawClient) =>
   eventually(
@@ -39,7 +39,7 @@ const modes = {
 for (const [mode, config] of Object.entries(modes)) {
   test(
     `${mode}: PAUSE stops a client that always has a request under way`,
-    withStage(config, async ({ connect, operator }) => {
+    withFixture(config, async ({ connect, operator }) => {
       const client = await connect();
       const read = "SELECT pg_sleep(0.03)";
       for (const texts of [[read], ["BEGIN", read, "COMMIT", read, read]]) {
@@ -66,7 +66,7 @@ for (const [mode, config] of Object.entries(modes)) {
 
   test(
     `${mode}: PAUSE waits for the Sync that commits a write, but not for one behind a Parse`,
-    withStage(config, async ({ primary, user, connect, operator }) => {
+    withFixture(config, async ({ primary, user, connect, operator }) => {
       const [client, watcher, preparing] = [
         await connect(),
         await connect(console),
@@ -88,15 +88,15 @@ for (const [mode, config] of Object.entries(modes)) {
 for (const mode of ["session", "transaction"]) {
   test(
     `${mode}: a client whose statement waits for RESUME is shown as waiting`,
-    withStage({ pool_mode: mode }, async ({ connect, operator, untilPool }) => {
+    withFixture({ pool_mode: mode }, async ({ connect, operator, untilPool }) => {
       const client = await connect();
       await operator.rows("PAUSE test");
-      const answer = client.rows("SELECT 1");
+      const response = client.rows("SELECT 1");
       await untilPool("cl_waiting", 1);
       await untilPool("cl_active", 0);
       expect(await operator.rows("SHOW CLIENTS")).toMatchObject([{ state: "waiting" }]);
       await operator.rows("RESUME test");
-      await answer;
+      await response;
       await untilPool("cl_waiting", 0);
     }),
   );
@@ -104,7 +104,7 @@ for (const mode of ["session", "transaction"]) {
 
 test(
   "a connection that a session has lost is not shown",
-  withStage({ pool_mode: "session" }, async ({ primary, user, connect, operator, untilPool }) => {
+  withFixture({ pool_mode: "session" }, async ({ primary, user, connect, operator, untilPool }) => {
     await connect();
     await untilPool("sv_active", 1);
     await operator.rows("PAUSE test");
@@ -120,7 +120,7 @@ test(
 
 test(
   "a client that leaves during a pause frees its place, and its statement does not run",
-  withStage({}, async ({ primary, user, connect, operator, untilPool }) => {
+  withFixture({}, async ({ primary, user, connect, operator, untilPool }) => {
     const client = await connect();
     await client.rows("LISTEN x");
     await operator.rows("PAUSE test");
@@ -135,15 +135,15 @@ test(
 
 test(
   "a client may give back the connection for which another one waits, and that wait is counted",
-  withStage({ default_pool_size: 1 }, async ({ connect, operator, untilPool }) => {
+  withFixture({ default_pool_size: 1 }, async ({ connect, operator, untilPool }) => {
     const [keeper, waiter, watcher] = [await connect(), await connect(), await connect(console)];
     await keeper.rows("LISTEN x");
-    const answer = waiter.rows("SELECT 1 AS n");
+    const response = waiter.rows("SELECT 1 AS n");
     await untilPool("cl_waiting", 1);
     const paused = operator.rows("PAUSE test");
     await untilPaused(watcher);
     await keeper.rows("UNLISTEN x");
-    expect([await paused, await answer]).toEqual([[], [{ n: "1" }]]);
+    expect([await paused, await response]).toEqual([[], [{ n: "1" }]]);
     await eventually(
       () => operator.rows("SHOW STATS"),
       (all) => all.some(({ total_wait_time: time }) => Number(time) > 0),
@@ -153,7 +153,7 @@ test(
 
 test(
   "a cancel request ends no session whose BEGIN waits for pgpool's question",
-  withStage({}, async ({ primary, pgpool, connect, operator }) => {
+  withFixture({}, async ({ primary, pgpool, connect, operator }) => {
     const login = { user: "postgres", database: "test" };
     const watcher = await connect(console);
     await using own = new Scope();
@@ -182,7 +182,7 @@ test(
 
 test(
   "a running transaction is committed when COMMIT and Terminate follow it",
-  withStage({}, async ({ primary, user, connect, operator }) => {
+  withFixture({}, async ({ primary, user, connect, operator }) => {
     const [client, locker, watcher] = [await connect(), await connect(), await connect(console)];
     await locker.rows(`BEGIN; LOCK ${user}`);
     client.send(frame("Q", cString(`BEGIN; INSERT INTO ${user} VALUES (1)`)));
@@ -201,7 +201,7 @@ test(
 
 test(
   "a Sync may release the lock of a Parse for which another client waits",
-  withStage({}, async ({ primary, user, connect, operator }) => {
+  withFixture({}, async ({ primary, user, connect, operator }) => {
     const [client, other, watcher] = [await connect(), await connect(), await connect(console)];
     client.send(parse("", `TABLE ${user}`), frame("H"));
     await client.until("1");
@@ -216,7 +216,7 @@ test(
 
 test(
   "a client that gets its place during a PAUSE does not connect to the server before RESUME",
-  withStage(
+  withFixture(
     { pool_mode: "session", num_init_children: 1, connection_cache: false },
     async ({ primary, connect, operator, untilPool }) => {
       const holder = await connect();
@@ -246,12 +246,12 @@ for (const mode of ["session", "transaction"]) {
     const { pgpool, standbys } = await startCluster(scope, {
       standbys: 1,
       pgpool: {
-        config: { ...checked(2), ...config },
+        config: { ...healthCheckConfig(2), ...config },
         hba: ["host all all 127.0.0.1/32 trust"],
         pcpUsers: [pcpAdmin],
       },
     });
-    await telling([pgpool], async () => {
+    await withDiagnostics([pgpool], async () => {
       const operator = await RawClient.login(pgpool.tcp, console);
       const client = await RawClient.connect(pgpool.tcp, 30_000);
       const detached = pcp(pgpool, "detach-node", "0");
@@ -277,18 +277,18 @@ for (const mode of ["session", "transaction"]) {
 
   test(
     `${mode}: a client that gives its password during a PAUSE does not connect before RESUME`,
-    withStage({ pool_mode: mode }, async ({ pgpool, user, operator, untilPool }) => {
+    withFixture({ pool_mode: mode }, async ({ pgpool, user, operator, untilPool }) => {
       const client = await RawClient.connect(pgpool.tcp);
-      const [asked, paused] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+      const [requested, paused] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
       const next = client.next.bind(client);
       client.next = async () => {
         const received = await next();
-        asked.resolve();
+        requested.resolve();
         await paused.promise;
         return received;
       };
       const loggedIn = client.login({ user, database: "test", password: "old" });
-      await asked.promise;
+      await requested.promise;
       await operator.rows("PAUSE");
       paused.resolve();
       await untilPool("cl_waiting", 1);
@@ -301,7 +301,7 @@ for (const mode of ["session", "transaction"]) {
 
 test(
   "an operator can log in and RESUME while pgpool waits for its paused clients to leave",
-  withStage({}, async ({ connect, operator }) => {
+  withFixture({}, async ({ connect, operator }) => {
     const client = await connect();
     await operator.rows("PAUSE test");
     const waiting = client.rows("SELECT 1 AS n");
@@ -316,7 +316,7 @@ test(
 for (const workers of [1, 2]) {
   test(
     `workers = ${workers}: a PAUSE that does not come to its end fails, and takes back only itself`,
-    withStage({ workers }, async ({ pgpool, connect, operator }) => {
+    withFixture({ workers }, async ({ pgpool, connect, operator }) => {
       const [busy, idle] = [await connect(), await connect()];
       await busy.rows("BEGIN; SELECT 1");
       const other = await RawClient.connect(pgpool.tcp);
@@ -332,10 +332,10 @@ for (const workers of [1, 2]) {
           (rows) => rows.some(({ key, value }) => key === "paused" && value === paused),
         );
       const endPause = async (end: () => unknown) => {
-        const answer = other.query("PAUSE");
+        const response = other.query("PAUSE");
         await untilAll("yes");
         await end();
-        const { errors } = await answer;
+        const { errors } = await response;
         await untilAll("no");
         await idle.rows("SELECT 1");
         return errors;

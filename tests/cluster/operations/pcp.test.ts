@@ -140,7 +140,7 @@ describe("listeners", () => {
     // It listens for clients first.
     await eventually(
       () => pcp(killed, ["node_count"], { host: killed.dir }),
-      (answer) => answer.code === counted.code && answer.stdout === counted.stdout,
+      (response) => response.code === counted.code && response.stdout === counted.stdout,
     );
   });
 });
@@ -233,12 +233,15 @@ describe("hostile peers", () => {
       "FATAL | authentication failed",
     ],
   ];
-  test.each(cases)("%s is rejected with a message, and the connection closed", async (_, bytes, said) => {
-    const peer = await peerOf();
-    peer.send(bytes);
-    expect(lastError(await peer.closed())).toBe(said);
-    await allIsWell();
-  });
+  test.each(cases)(
+    "%s is rejected with a message, and the connection closed",
+    async (_, bytes, output) => {
+      const peer = await peerOf();
+      peer.send(bytes);
+      expect(lastError(await peer.closed())).toBe(output);
+      await allIsWell();
+    },
+  );
 
   test("a truncated packet is discarded", async () => {
     for (const size of [1, 4, 5, 6]) {

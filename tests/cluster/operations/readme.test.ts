@@ -6,7 +6,7 @@ import { expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { commands, reasonOf } from "../../docs/commands.ts";
-import { type Example, pages, placeOf } from "../../docs/manual.ts";
+import { type Example, locationOf, pages } from "../../docs/manual.ts";
 import {
   eventually,
   freePorts,
@@ -86,8 +86,8 @@ async function followReadme(scope: Scope): Promise<Newcomer> {
     logPath: join(scope.dir, "pgpool.log"),
   });
   const askAt = (host: string) => {
-    const asked = ask.replace("-h localhost -p 9999", `-h ${host} -p ${port} -w --csv`);
-    return runCommand(["bash", "-c", asked], { cwd: home, env });
+    const requested = ask.replace("-h localhost -p 9999", `-h ${host} -p ${port} -w --csv`);
+    return runCommand(["bash", "-c", requested], { cwd: home, env });
   };
   await pgpool.untilReady(async () => (await askAt("localhost")).code === 0);
   return { prefix, port, env, askAt };
@@ -155,7 +155,7 @@ manualTest(
       }
       const { code, stdout, stderr } = await run(text);
       const isFine = code === 0 && !/ERROR|FATAL/.test(stderr);
-      if (!isFine) failed.push(`${placeOf(found)}: ${text}\n${code} ${stdout}${stderr}`);
+      if (!isFine) failed.push(`${locationOf(found)}: ${text}\n${code} ${stdout}${stderr}`);
       if (victim !== undefined) expect((await victim).code).not.toBe(0);
       if (text.includes("detach")) await run(`pcp_attach_node ${pcp} -n 1`);
     }

@@ -41,9 +41,9 @@ for (const install of await everyPostgres()) {
       const port = await freePorts(5);
       scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
 
-      const made = await setup(dir, ["-n", "3", "-p", String(port), "-s"], install);
-      expect(made).toMatchObject({ code: 0, stderr: "" });
-      expect(made.stdout).toContain("making a standby, data2, by online recovery");
+      const created = await setup(dir, ["-n", "3", "-p", String(port), "-s"], install);
+      expect(created).toMatchObject({ code: 0, stderr: "" });
+      expect(created.stdout).toContain("making a standby, data2, by online recovery");
       await untilNoneLeft(dir);
       const files = ["README.port", "bashrc.ports", "data0", "data2", "etc", "log", "pcppass"];
       expect(readdirSync(dir)).toEqual(
@@ -100,8 +100,8 @@ setupTest(
     const dir = workDir(scope);
     const port = await freePorts(4);
     scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
-    const made = await setup(dir, ["-m", "l", "-p", String(port), "--no-stop"]);
-    expect(made).toMatchObject({ code: 0, stderr: "" });
+    const created = await setup(dir, ["-m", "l", "-p", String(port), "--no-stop"]);
+    expect(created).toMatchObject({ code: 0, stderr: "" });
     const nodes = await rows(scope, port, "SHOW pool_nodes");
     expect(nodes.map(({ role }) => role)).toEqual(["primary", "standby"]);
     for (const of of [port + 2, port + 3])
@@ -146,8 +146,8 @@ systemTest(
     const dir = workDir(scope);
     const port = await freePorts(4);
     scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
-    const made = await setup(dir, ["-c", "-r", "-p", String(port), "--no-stop"]);
-    expect(made).toMatchObject({ code: 0, stderr: "" });
+    const created = await setup(dir, ["-c", "-r", "-p", String(port), "--no-stop"]);
+    expect(created).toMatchObject({ code: 0, stderr: "" });
     const pgCtl = join((await findPostgres("system"))?.bin ?? "", "pg_ctl");
     const data = join(dir, "data1");
     await mustRun([pgCtl, "-D", data, "-m", "fast", "stop"], { owner: scope.owner });
@@ -176,14 +176,14 @@ setupTest(
     scope.defer(() => {
       squatter?.close();
     });
-    const made = await setup(dir, ["-n", "2", "-p", String(port)]);
-    expect(made.code).toBe(1);
-    expect(made.stderr).toMatch(
+    const created = await setup(dir, ["-n", "2", "-p", String(port)]);
+    expect(created.code).toBe(1);
+    expect(created.stderr).toMatch(
       /data1 (could not be recovered|did not start)\nDETAIL: .*Address already in use/,
     );
     expect(readdirSync(dir)).toEqual([]);
     await untilNoneLeft(dir);
-    const log = /see (\S+)/.exec(made.stderr)?.[1] ?? "";
+    const log = /see (\S+)/.exec(created.stderr)?.[1] ?? "";
     expect(readFileSync(log, "utf8")).toContain("Address already in use");
     await mustRun(["rm", log]);
   },

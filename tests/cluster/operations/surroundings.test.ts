@@ -101,13 +101,13 @@ tlsTest("HTTP gets a new certificate without its token file, and answers the rel
   const printOf = (path: string) => new X509Certificate(readFileSync(path)).fingerprint256;
 
   pgpool.writeFiles({ ssl_key: second.key, ssl_cert: second.cert });
-  const answer = await fetch(`https://127.0.0.1:${port}/api/reload_config`, {
+  const response = await fetch(`https://127.0.0.1:${port}/api/reload_config`, {
     method: "POST",
     headers: { authorization, "content-type": "application/json" },
     body: "{}",
     tls: { rejectUnauthorized: false },
   });
-  expect(answer.status).toBe(200);
+  expect(response.status).toBe(200);
   expect(await shown()).toBe(printOf(second.cert));
 
   pgpool.writeFiles();

@@ -4,7 +4,7 @@
 import { expect } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { checked, script, telling } from "../harness/failover_stage.ts";
+import { healthCheckConfig, script, withDiagnostics } from "../harness/failover_stage.ts";
 import {
   cancelRequest,
   eventually,
@@ -142,10 +142,10 @@ upgradeTest(
     const primary = await Postgres.create(scope);
     const standby = await primary.createStandby();
     const failover = script(scope, "failover");
-    const config = { ...checked(2), ...logFile(scope), failover_command: failover.path };
+    const config = { ...healthCheckConfig(2), ...logFile(scope), failover_command: failover.path };
     const { pgpool, upgrade } = await start(scope, [primary, standby], config);
     const log = () => readFileSync(join(scope.dir, "logs/log"), "utf8");
-    await telling([{ log }], async () => {
+    await withDiagnostics([{ log }], async () => {
       const old = await RawClient.login(pgpool.tcp, login);
       await old.rows("CREATE TABLE t (a int)");
       expect(await upgrade()).toMatchObject({ code: 0 });
@@ -173,7 +173,7 @@ upgradeTest(
     await using scope = new Scope();
     const primary = await Postgres.create(scope);
     const standby = await primary.createStandby();
-    const { pgpool, upgrade } = await start(scope, [primary, standby], checked(2));
+    const { pgpool, upgrade } = await start(scope, [primary, standby], healthCheckConfig(2));
     const old = await RawClient.login(pgpool.tcp, login);
     const untilSeen = (status: RegExp) =>
       eventually(
@@ -198,7 +198,7 @@ siteTest(
   "in replication modes, no server is recovered while clients of the old process write",
   async () => {
     await using scope = new Scope();
-    const site = await Site.make(scope, 2, "-m", "r");
+    const site = await Site.create(scope, 2, "-m", "r");
     await site.sql("CREATE TABLE t (n int)");
     const old = await site.login();
     await old.rows("INSERT INTO t VALUES (1)");
@@ -238,17 +238,17 @@ while True: print(s.recv(100).decode(), flush=True)`;
     const server = await Postgres.create(scope);
     const env = { NOTIFY_SOCKET: path };
     const { pid, upgrade, stop } = await start(scope, [server], {}, env);
-    const told = (words: string) =>
+    const received = (words: string) =>
       eventually(
         () => manager.log().trim(),
         (log) => log === words,
       );
-    await told("READY=1");
+    await received("READY=1");
     expect(await upgrade()).toMatchObject({ code: 0 });
     const successor = `MAINPID=${pid()}`;
-    await told(`READY=1\n${successor}`);
+    await received(`READY=1\n${successor}`);
     await stop();
-    await told(`READY=1\n${successor}\nSTOPPING=1`);
+    await received(`READY=1\n${successor}\nSTOPPING=1`);
   },
   60_000,
 );

@@ -5,7 +5,7 @@
 // No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
-import { type Config, checked } from "../harness/failover_stage.ts";
+import { type Config, healthCheckConfig } from "../harness/failover_stage.ts";
 import {
   cancelRequest,
   eventually,
@@ -29,7 +29,7 @@ beforeAll(async () => {
 afterAll(() => servers.close());
 
 /** `old` is a client from before any upgrade. Reads go to the standby, and the table `t` is empty. */
-async function stage(scope: Scope, config: Config = {}, backends = [primary, standby]) {
+async function fixture(scope: Scope, config: Config = {}, backends = [primary, standby]) {
   await primary.sql("DROP TABLE IF EXISTS t; CREATE TABLE t (n int)");
   await standby.catchUpWith(primary);
   const usual = { pool_mode: "transaction", backend_weight0: 0, admin_users: superuser };
@@ -58,7 +58,7 @@ const readsOnStandby = async (client: RawClient) => {
 
 test("console commands apply to clients of both processes", async () => {
   await using scope = new Scope();
-  const { old, pgpool, connect, upgrade, mustUpgrade } = await stage(scope);
+  const { old, pgpool, connect, upgrade, mustUpgrade } = await fixture(scope);
   await Bun.write(`${pgpool.dir}/pool_passwd`, `${superuser}:TEXTsecret\n`);
   const oldOperator = await connect("pgbouncer");
   await oldOperator.rows("DISABLE template1");
@@ -89,7 +89,7 @@ test("console commands apply to clients of both processes", async () => {
 
 test("the old process uses a node that a reload adds, and a drain of it waits for its clients", async () => {
   await using scope = new Scope();
-  const { old, pgpool, mustUpgrade } = await stage(scope, { recovery_timeout: 1 }, [primary]);
+  const { old, pgpool, mustUpgrade } = await fixture(scope, { recovery_timeout: 1 }, [primary]);
   await mustUpgrade();
   pgpool.writeFiles({
     backend_hostname1: standby.host,
@@ -112,7 +112,7 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
 test("no client misses a write of the other process, and the cache works when the old one has ended", async () => {
   await using scope = new Scope();
   const config = { memory_cache_enabled: true, read_consistency: "global" };
-  const { old, pid, connect, mustUpgrade } = await stage(scope, config);
+  const { old, pid, connect, mustUpgrade } = await fixture(scope, config);
   const oldPid = pid();
   expect(await old.rows("TABLE t")).toHaveLength(0);
   await mustUpgrade();
@@ -136,7 +136,7 @@ test("no client misses a write of the other process, and the cache works when th
 
 test("workers and a single process see each other's DDL, and a fast stop ends all statements", async () => {
   await using scope = new Scope();
-  const { old, pgpool, connect, mustUpgrade, stop } = await stage(scope);
+  const { old, pgpool, connect, mustUpgrade, stop } = await fixture(scope);
   pgpool.writeFiles({ workers: 2 });
   await mustUpgrade();
   const young = await connect();
@@ -163,7 +163,7 @@ test.each([1, 2])(
   async (workers) => {
     await using scope = new Scope();
     const config = { workers, ...logFile(scope) };
-    const { pgpool, pid, connect, mustUpgrade } = await stage(scope, config, [primary]);
+    const { pgpool, pid, connect, mustUpgrade } = await fixture(scope, config, [primary]);
     const [old, oldPid] = [await RawClient.connect(pgpool.tcp), pid()];
     scope.defer(() => old.destroy());
     const { key } = await old.login({ user: superuser, database: "test" });
@@ -192,7 +192,7 @@ test.each([1, 2])(
   "with workers = %d the idle connections of one process do not keep the other from dropping a database",
   async (workers) => {
     await using scope = new Scope();
-    const { old, connect, mustUpgrade } = await stage(scope, { workers }, [primary]);
+    const { old, connect, mustUpgrade } = await fixture(scope, { workers }, [primary]);
     const [first, second] = [`first${workers}`, `second${workers}`];
     await old.rows(`CREATE DATABASE ${first}`);
     await old.rows(`CREATE DATABASE ${second}`);
@@ -209,7 +209,7 @@ test.each([1, 2])(
 
 test("a client whose login the server no longer accepts keeps its shared connection until it leaves", async () => {
   await using scope = new Scope();
-  const { pgpool, mustUpgrade } = await stage(scope, {}, [primary]);
+  const { pgpool, mustUpgrade } = await fixture(scope, {}, [primary]);
   await primary.sql("CREATE ROLE former LOGIN");
   const client = await RawClient.login(pgpool.tcp, { user: "former", database: "test" });
   scope.defer(() => client.destroy());
@@ -226,7 +226,7 @@ test("a client whose login the server no longer accepts keeps its shared connect
 
 test("the old process keeps no more shared connections than it has clients", async () => {
   await using scope = new Scope();
-  const { pgpool, mustUpgrade } = await stage(scope, { min_pool_size: 2 }, [primary]);
+  const { pgpool, mustUpgrade } = await fixture(scope, { min_pool_size: 2 }, [primary]);
   await primary.sql("CREATE ROLE crowd LOGIN");
   const connections = () =>
     primary.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'crowd'");
@@ -258,7 +258,7 @@ test("an upgrade is rejected during a failover, and later closes the addresses t
   await using scope = new Scope();
   const command = heldCommand(scope);
   const config = { backend_flag1: "ALLOW_TO_FAILOVER", failover_command: command.text };
-  const { pgpool, connect, upgrade, mustUpgrade } = await stage(scope, config);
+  const { pgpool, connect, upgrade, mustUpgrade } = await fixture(scope, config);
   const detached = pgpool.pcp(["detach_node", "-n", "1"]);
   await command.untilRunning();
   expect((await upgrade()).stderr).toContain("a failover is under way");
@@ -275,7 +275,7 @@ test.each(["streaming_replication", "raw"])(
   async (mode) => {
     await using scope = new Scope();
     const command = heldCommand(scope);
-    const { old, pgpool, connect, mustUpgrade } = await stage(scope, {
+    const { old, pgpool, connect, mustUpgrade } = await fixture(scope, {
       backend_clustering_mode: mode,
       backend_flag0: "ALLOW_TO_FAILOVER",
       failover_command: command.text,
@@ -303,7 +303,7 @@ test.each(["streaming_replication", "raw"])(
 
 test("an upgrade is rejected while a node is drained", async () => {
   await using scope = new Scope();
-  const { old, pgpool, upgrade } = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
+  const { old, pgpool, upgrade } = await fixture(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
   await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
   expect(await readsOnStandby(old)).toBe(true);
   const detached = pgpool.pcp(["detach_node", "-g", "-n", "1"]);
@@ -320,7 +320,7 @@ test("an upgrade is rejected while a node is drained", async () => {
 
 /** Begins an upgrade whose new process has read its files, and waits for the standby until `finish`. */
 async function heldUpgrade(scope: Scope) {
-  const staged = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER", ...logFile(scope) });
+  const staged = await fixture(scope, { backend_flag1: "ALLOW_TO_FAILOVER", ...logFile(scope) });
   const log = () => readFileSync(`${scope.dir}/logs/log`, "utf8");
   const searches = () => log().split("waiting for finding a primary node").length;
   const before = searches();
@@ -375,7 +375,7 @@ test("in native replication both processes write to the same nodes", async () =>
     failover_if_affected_tuples_mismatch: true,
     failback_command: command.text,
   };
-  const { old, pgpool, connect, mustUpgrade } = await stage(scope, config, [primary, replica]);
+  const { old, pgpool, connect, mustUpgrade } = await fixture(scope, config, [primary, replica]);
   const bystander = await connect();
   await mustUpgrade();
   await old.query("DELETE FROM t");
@@ -393,7 +393,7 @@ test("in native replication both processes write to the same nodes", async () =>
 
 test("the old process stays in charge when the new one does not find the primary", async () => {
   await using scope = new Scope();
-  const { pgpool, upgrade } = await stage(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
+  const { pgpool, upgrade } = await fixture(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
   pgpool.writeFiles({ backend_port0: await freePort() });
   expect((await upgrade()).stderr).toContain("does not find the primary");
   await pgpool.pcp(["detach_node", "-n", "1"]);
@@ -402,8 +402,8 @@ test("the old process stays in charge when the new one does not find the primary
 
 test("without health checks the old process reattaches a primary that only it could not reach", async () => {
   await using scope = new Scope();
-  const config = { ...checked(2), health_check_period: 0, ...logFile(scope) };
-  const { old, mustUpgrade } = await stage(scope, config);
+  const config = { ...healthCheckConfig(2), health_check_period: 0, ...logFile(scope) };
+  const { old, mustUpgrade } = await fixture(scope, config);
   await mustUpgrade();
   await primary.stop();
   const inserted = old.query(insert);
@@ -427,8 +427,8 @@ test("snapshot isolation allows no second process", async () => {
 // This test comes last, as it stops the primary.
 test("after two upgrades the clients of the oldest process wait for the next primary", async () => {
   await using scope = new Scope();
-  const config = { ...checked(2), failover_method: "promote", fence_command: "sleep 1" };
-  const { old, mustUpgrade } = await stage(scope, config);
+  const config = { ...healthCheckConfig(2), failover_method: "promote", fence_command: "sleep 1" };
+  const { old, mustUpgrade } = await fixture(scope, config);
   await mustUpgrade();
   await mustUpgrade();
   await primary.stop();

@@ -48,10 +48,10 @@ async function upgradeAll(isInEtcd: boolean): Promise<void> {
     backends: [{ host: network.gateway, port: server.port }],
     config: etcd ? { wd_store: "etcd", wd_etcd_endpoints: etcd.endpoints } : {},
   });
-  await cluster.telling(async () => {
+  await cluster.withDiagnostics(async () => {
     await cluster.start();
     const leader = await cluster.untilAgreed();
-    const { under } = network.host(leader.id);
+    const { execPrefix } = network.host(leader.id);
     const holders = () => network.holdersOf(network.delegateIp);
     await leader.pgpool.logged(/successfully acquired the delegate IP/);
     const [standby, other] = cluster.nodes.filter(({ id }) => id !== leader.id);
@@ -100,7 +100,7 @@ async function upgradeAll(isInEtcd: boolean): Promise<void> {
       name: "whoever has the port",
       argv: [
         "ip",
-        ...under.slice(1),
+        ...execPrefix.slice(1),
         "python3",
         "-m",
         "http.server",
@@ -112,7 +112,13 @@ async function upgradeAll(isInEtcd: boolean): Promise<void> {
     });
     await eventually(
       () =>
-        runCommand(["ip", ...under.slice(1), "bash", "-c", `: < /dev/tcp/127.0.0.1/${http_port}`]),
+        runCommand([
+          "ip",
+          ...execPrefix.slice(1),
+          "bash",
+          "-c",
+          `: < /dev/tcp/127.0.0.1/${http_port}`,
+        ]),
       ({ code }) => code === 0,
     );
     leader.pgpool.writeFiles({ http_port });

@@ -111,14 +111,14 @@ describe("workers = 2", () => {
         async onQuery(session, sql) {
           if (sql !== "SELECT long") return "as usual";
           await pause(10_000); // longer than a client waits for those that stay
-          session.answer("at last");
+          session.response("at last");
           return "done";
         },
       };
       const [staying, working] = await enter(pgpool, 2);
-      const answer = working?.rows("SELECT long");
+      const response = working?.rows("SELECT long");
       const waiting = enter(pgpool, 1); // at the worker of the client that stays
-      await answer;
+      await response;
       await working?.terminate();
       expect(await aliveOf(await waiting)).toEqual([true]);
       await leave([staying, ...(await waiting)].filter((each) => each !== undefined));
@@ -206,7 +206,7 @@ describe("workers = 2", () => {
         async onQuery(session, sql) {
           if (!sql.startsWith("SELECT long")) return "as usual";
           await eventually(forwarded, (count) => count === wanted);
-          session.answer("canceled");
+          session.response("canceled");
           return "done";
         },
       };
@@ -214,14 +214,14 @@ describe("workers = 2", () => {
       for (const [at, asking] of [client, neighbour].entries()) {
         wanted++;
         const statement = `SELECT long ${at}`;
-        const answer = asking.rows(statement);
+        const response = asking.rows(statement);
         await eventually(
           () => server.sessions.some(({ queries }) => queries.at(-1) === statement),
           Boolean,
         );
         const request = await RawClient.connect(pgpool.tcp);
         request.send(cancelRequest(keys[at]?.pid ?? 0, keys[at]?.secret ?? Buffer.alloc(0)));
-        expect(await answer).toEqual([{ mock: "canceled" }]);
+        expect(await response).toEqual([{ mock: "canceled" }]);
         request.destroy();
       }
       expect(pgpool.log()).not.toContain("invalid cancel key");
@@ -274,14 +274,14 @@ describe("workers = 2", () => {
       const console = await RawClient.login(pgpool.tcp, operator);
       await console.rows("PAUSE");
       let answered = 0;
-      const asked = clients.map(async (client) => {
+      const requested = clients.map(async (client) => {
         await client.rows("SELECT 1");
         answered++;
       });
       expect(await console.rows("SHOW CLIENTS")).toHaveLength(8);
       expect(answered).toBe(0);
       await console.rows("RESUME");
-      await Promise.all(asked);
+      await Promise.all(requested);
 
       pgpool.reload({ log_statement: true });
       await eventually(
@@ -308,7 +308,7 @@ describe("workers = 2", () => {
       const naming = (name: string): MockScript => ({
         async onQuery(session, sql) {
           if (sql !== "SELECT name") return "as usual";
-          session.answer(name);
+          session.response(name);
           return "done";
         },
       });
@@ -446,7 +446,7 @@ const sharing = (work: () => Promise<void>): MockScript => ({
     if (!sql.includes("json_build_object")) return "as usual";
     const user = session.parameters.get("user");
     const left = { set: null, role: "none", user, own: {}, statements: 0 };
-    session.answer(Buffer.from(JSON.stringify(left)).toString("hex"));
+    session.response(Buffer.from(JSON.stringify(left)).toString("hex"));
     return "done";
   },
 });

@@ -3,7 +3,7 @@ import { expect } from "bun:test";
 import {
   cancelRequest,
   eventually,
-  Ledger,
+  LeakCheck,
   monitor,
   type Pgpool,
   pause,
@@ -109,9 +109,9 @@ pgTest("when workers die one by one, only their clients notice, and nothing is l
       const rows = await primary.sql("SELECT id FROM acked");
       const { missing, twice } = load.compare(rows.map(({ id }) => Number(id)));
       expect({ missing, twice }).toEqual({ missing: [], twice: 0 });
-      const ledger = await Ledger.open(pgpool, primary);
-      await ledger.balanced();
-      await ledger.close();
+      const leakCheck = await LeakCheck.open(pgpool, primary);
+      await leakCheck.expectNoLeaks();
+      await leakCheck.close();
     },
   ),
 );
@@ -132,8 +132,8 @@ const enterEach = (pgpool: Pgpool, ...users: [string, string]) =>
   eventually(() => enterBoth(pgpool, ...users));
 
 async function enterBoth(pgpool: Pgpool, ...users: [string, string]) {
-  const one = await pgpool.loginWhole({ user: users[0], database: "test" });
-  const other = await pgpool.loginWhole({ user: users[1], database: "test" });
+  const one = await pgpool.loginAllNodes({ user: users[0], database: "test" });
+  const other = await pgpool.loginAllNodes({ user: users[1], database: "test" });
   if (workersOf(pgpool).every((pid) => clientsAt(pid, pgpool) === 1)) return [one, other] as const;
   await Promise.all([one.terminate(), other.terminate()]);
   throw new Error("one worker has both clients");

@@ -23,7 +23,7 @@ const servers = oneConnection();
 type Messages = readonly Uint8Array[];
 
 /** Sends the messages at once, and returns their answers without the places of errors in PostgreSQL's source. */
-async function answers(client: RawClient, messages: Messages): Promise<readonly string[]> {
+async function responses(client: RawClient, messages: Messages): Promise<readonly string[]> {
   client.send(...messages);
   const lines: string[] = [];
   for (const _ of messages.filter(([type]) => type === 0x51 || type === 0x53)) {
@@ -82,12 +82,12 @@ const changesFor = (sql: string) => [
 /** Alone, behind other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
 function askings(name: string): readonly Messages[] {
   const run = (sql: string) => [closeStatement("one"), parse("one", sql), bind("one"), execute()];
-  const asked = [describeStatement(name), sync];
+  const requested = [describeStatement(name), sync];
   return [
-    asked,
-    [...run("SELECT 1"), ...asked],
-    [...run("BEGIN"), sync, ...asked, ...run("ROLLBACK"), sync],
-    [...run("BEGIN"), ...run("SELECT 1/0"), sync, ...asked, ...run("ROLLBACK"), sync],
+    requested,
+    [...run("SELECT 1"), ...requested],
+    [...run("BEGIN"), sync, ...requested, ...run("ROLLBACK"), sync],
+    [...run("BEGIN"), ...run("SELECT 1/0"), sync, ...requested, ...run("ROLLBACK"), sync],
   ];
 }
 
@@ -104,10 +104,10 @@ const others: Record<string, (sql: string) => Messages> = {
 
 type Case = {
   sql: string;
-  made: readonly Messages[];
+  created: readonly Messages[];
   change: string;
   other: Messages;
-  asked: readonly Messages[];
+  requested: readonly Messages[];
 };
 
 type Clients = { readonly client: RawClient; readonly neighbour: RawClient };
@@ -117,23 +117,26 @@ const connect = async (target: Target): Promise<Clients> => ({
   neighbour: await RawClient.login(target, login),
 });
 
-async function play({ client, neighbour }: Clients, { sql, made, change, other, asked }: Case) {
+async function runScenario(
+  { client, neighbour }: Clients,
+  { sql, created, change, other, requested }: Case,
+) {
   await neighbour.rows("DROP TABLE IF EXISTS t; CREATE TABLE t (a int, b int)");
-  await answers(neighbour, [parse("first", sql), sync]);
-  for (const messages of made) await answers(client, messages);
+  await responses(neighbour, [parse("first", sql), sync]);
+  for (const messages of created) await responses(client, messages);
   await neighbour.rows(change);
   const lines: string[] = [];
-  for (const messages of asked) {
-    await answers(neighbour, other);
-    lines.push(...(await answers(client, messages)));
+  for (const messages of requested) {
+    await responses(neighbour, other);
+    lines.push(...(await responses(client, messages)));
   }
   return lines;
 }
 
-async function toldByPgpool(each: Case) {
+async function pgpoolOutput(each: Case) {
   const clients = await connect(servers.pgpool.tcp);
   try {
-    return await play(clients, each);
+    return await runScenario(clients, each);
   } finally {
     await Promise.all([clients.client.terminate(), clients.neighbour.terminate()]);
   }
@@ -146,11 +149,11 @@ afterAll(() => {
   direct?.neighbour.destroy();
 });
 
-async function toldDirectly(each: Case) {
+async function directOutput(each: Case) {
   direct ??= await connect(servers.primary);
   for (const client of [direct.client, direct.neighbour])
-    await answers(client, [query("ROLLBACK"), query("DISCARD ALL")]);
-  return await play(direct, each);
+    await responses(client, [query("ROLLBACK"), query("DISCARD ALL")]);
+  return await runScenario(direct, each);
 }
 
 for (const [making, [name, make]] of Object.entries(makings)) {
@@ -160,10 +163,16 @@ for (const [making, [name, make]] of Object.entries(makings)) {
       const applied = name === "" && sql.includes("*") ? ["DROP TABLE t"] : changesFor(sql);
       for (const change of applied)
         for (const [doing, other] of Object.entries(others)) {
-          const each = { sql, made: [make(sql)], change, other: other(sql), asked: askings(name) };
+          const each = {
+            sql,
+            created: [make(sql)],
+            change,
+            other: other(sql),
+            requested: askings(name),
+          };
           const title = `${change}; others ${doing}`;
-          const expected = [title, ...(await toldDirectly(each))];
-          expect([title, ...(await toldByPgpool(each))]).toEqual(expected);
+          const expected = [title, ...(await directOutput(each))];
+          expect([title, ...(await pgpoolOutput(each))]).toEqual(expected);
         }
     });
   });
@@ -184,19 +193,19 @@ test.each([
       parameters,
       resultFormats: [],
     });
-    const asked = [
+    const requested = [
       [miscounted, sync],
       [query("BEGIN"), miscounted, sync, query("ROLLBACK")],
     ];
     for (const other of Object.values(others)) {
       const each = {
         sql,
-        made: [[parse("s", sql), sync]],
+        created: [[parse("s", sql), sync]],
         change: "DROP TABLE t",
         other: other(sql),
-        asked,
+        requested,
       };
-      expect(await toldByPgpool(each)).toEqual(await toldDirectly(each));
+      expect(await pgpoolOutput(each)).toEqual(await directOutput(each));
     }
   },
 );
@@ -223,15 +232,15 @@ test.each([
   await change("DROP TABLE IF EXISTS p; CREATE TABLE p (n int)");
   await RawClient.session(servers.pgpool.tcp, login, (early) =>
     RawClient.session(servers.pgpool.tcp, login, async (late) => {
-      await answers(early, [parse("s", sql), sync]);
+      await responses(early, [parse("s", sql), sync]);
       await change("ALTER TABLE p ALTER n TYPE real");
-      await answers(late, [parse("s", sql), ...binary("s", asReal), sync]);
+      await responses(late, [parse("s", sql), ...binary("s", asReal), sync]);
       for (let round = 0; round < 4; round++) {
-        await answers(early, [...binary("s", asInteger), sync]);
-        await answers(late, [...binary("s", asReal), sync]);
+        await responses(early, [...binary("s", asInteger), sync]);
+        await responses(late, [...binary("s", asReal), sync]);
       }
-      await answers(early, [query("BEGIN"), parse("again", sql), sync]);
-      await answers(early, [...binary("s", asInteger), ...binary("again", asReal), sync]);
+      await responses(early, [query("BEGIN"), parse("again", sql), sync]);
+      await responses(early, [...binary("s", asInteger), ...binary("again", asReal), sync]);
       await early.rows("COMMIT");
     }),
   );
@@ -270,24 +279,24 @@ const forms: Record<string, readonly [made: (sql: string) => readonly Messages[]
     ],
   };
 
-describe.each(Object.entries(forms))("a parameter of %s", (_, [make, asked]) => {
+describe.each(Object.entries(forms))("a parameter of %s", (_, [make, requested]) => {
   // The second text cannot be parsed anew, as its columns have two types then.
   test.each(["INSERT INTO t (b) VALUES ($1)", "INSERT INTO t VALUES ($1, $1) RETURNING a"])(
     "keeps its type in %s",
     async (sql) => {
-      const stored = async (told: typeof toldDirectly) => {
+      const stored = async (received: typeof directOutput) => {
         const change = "ALTER TABLE t ALTER b TYPE real";
         const other = [query("DEALLOCATE ALL")];
-        const lines = await told({
+        const lines = await received({
           ...{ sql, change, other },
-          made: make(sql),
-          asked: [asked, asked],
+          created: make(sql),
+          requested: [requested, requested],
         });
         return [...lines, await servers.primary.value("SELECT string_agg(b::text, ' ') FROM t")];
       };
-      const expected = await stored(toldDirectly);
+      const expected = await stored(directOutput);
       expect(expected.at(-1)).toMatch(/^7( 7)+$/);
-      expect(await stored(toldByPgpool)).toEqual(expected);
+      expect(await stored(pgpoolOutput)).toEqual(expected);
     },
   );
 });
@@ -298,9 +307,9 @@ test("the same unnamed Parse after a change has the new types and columns", asyn
   const described = [describeStatement(""), sync];
   const each = {
     sql,
-    made: [once(sql), [query("SELECT 1")], once(sql), described],
+    created: [once(sql), [query("SELECT 1")], once(sql), described],
     change: "ALTER TABLE t ALTER b TYPE real, ADD c int",
-    asked: Array(4)
+    requested: Array(4)
       .fill([[parse("", sql), ...asReal], asReal, described])
       .flat(),
   };
@@ -310,8 +319,8 @@ test("the same unnamed Parse after a change has the new types and columns", asyn
 /** Expects the same answers through pgpool as from the server, while others remove all statements. */
 async function expectSame(each: Omit<Case, "other">): Promise<readonly string[]> {
   const whole = { ...each, other: [query("DEALLOCATE ALL")] };
-  const expected = await toldDirectly(whole);
-  expect(await toldByPgpool(whole)).toEqual(expected);
+  const expected = await directOutput(whole);
+  expect(await pgpoolOutput(whole)).toEqual(expected);
   return expected;
 }
 
@@ -326,11 +335,11 @@ describe("a PREPARE that is repeated as a Parse", () => {
     ["keeps its name taken", [[text(`PREPARE ${quoted} AS SELECT 1`)], [run]]],
     ["outlives failed transactions", [[begin, fail, run, end, begin, run, fail, run, end, run]]],
     ["is bound in a pipeline", [[...binary(name, seven), ...binary(name, seven), sync, run]]],
-  ])("%s", async (_, asked) => {
+  ])("%s", async (_, requested) => {
     for (const sql of ["SELECT a FROM t WHERE b = $1", "INSERT INTO t (b) VALUES ($1)"]) {
-      const made = [[query(`PREPARE /* é😀 */\n${quoted} AS ${sql};`)]];
+      const created = [[query(`PREPARE /* é😀 */\n${quoted} AS ${sql};`)]];
       for (const change of ["SELECT 1", "ALTER TABLE t RENAME b TO z", "DROP TABLE t"])
-        await expectSame({ sql, made, change, asked });
+        await expectSame({ sql, created, change, requested });
     }
   });
 });
@@ -345,9 +354,9 @@ describe.each(["a Parse", "PREPARE"])("a statement of %s whose table was dropped
     ["a transaction", [query("BEGIN"), deallocate, query("COMMIT")]],
     ["a failed transaction", [query("BEGIN; SELECT 1/0"), deallocate, query("END"), deallocate]],
   ])("is deallocated in or after %s", async (_, removal) => {
-    const made = [makings[making]?.[1](sql) ?? []];
-    const asked = [removal, [deallocate], [query("PREPARE s AS SELECT 1"), query("EXECUTE s")]];
-    const lines = await expectSame({ sql, made, change: "DROP TABLE t", asked });
+    const created = [makings[making]?.[1](sql) ?? []];
+    const requested = [removal, [deallocate], [query("PREPARE s AS SELECT 1"), query("EXECUTE s")]];
+    const lines = await expectSame({ sql, created, change: "DROP TABLE t", requested });
     expect(lines.join()).toContain('CommandComplete\t "DEALLOCATE"');
   });
 });
@@ -358,9 +367,11 @@ test.each([
 ])("a Parse of EXECUTE whose statement %s gets no columns from a later one", async (_, before) => {
   const sql = "SELECT a FROM t";
   for (const name of ["", "s"]) {
-    const made = [before, [parse(name, "EXECUTE other"), sync]];
-    const asked = [[closeStatement("other"), parse("other", sql), sync], ...askings(name)];
-    expect((await expectSame({ sql, made, change: "SELECT 1", asked })).join()).toContain("NoData");
+    const created = [before, [parse(name, "EXECUTE other"), sync]];
+    const requested = [[closeStatement("other"), parse("other", sql), sync], ...askings(name)];
+    expect((await expectSame({ sql, created, change: "SELECT 1", requested })).join()).toContain(
+      "NoData",
+    );
   }
 });
 
@@ -370,9 +381,9 @@ test("a Describe that has found the same columns after a change takes no snapsho
   const sql = "SELECT a FROM t";
   const lines = await expectSame({
     sql,
-    made: [[parse("s", sql), sync]],
+    created: [[parse("s", sql), sync]],
     change: "ALTER TABLE t ADD c int",
-    asked: Array(3).fill([...isolated, ...ending]),
+    requested: Array(3).fill([...isolated, ...ending]),
   });
   // PostgreSQL needs a snapshot too when it revalidates the statement.
   expect(lines.filter((line) => line.includes("25001"))).toHaveLength(1);
@@ -380,7 +391,7 @@ test("a Describe that has found the same columns after a change takes no snapsho
 
 test("a DEALLOCATE leaves the shared statements of its connection prepared", () =>
   RawClient.session(servers.pgpool.tcp, login, async (client) => {
-    await answers(client, [parse("kept", "SELECT 1 AS kept"), parse("s", "SELECT 1"), sync]);
+    await responses(client, [parse("kept", "SELECT 1 AS kept"), parse("s", "SELECT 1"), sync]);
     await client.rows("DEALLOCATE s");
     const kept = "SELECT name FROM pg_prepared_statements WHERE statement LIKE '%kept'";
     expect(await client.rows(kept)).toHaveLength(1);
@@ -396,8 +407,8 @@ describe("a PREPARE keeps the bytes of another encoding than UTF-8", () => {
   ])("%s", async (_, make) => {
     for (const type of ["", "(int)"]) {
       const sql = `PREPARE s ${type} AS SELECT ascii('é')::text, count(*) FROM t WHERE b = $1`;
-      const made = [[query("SET client_encoding = latin1")], make(sql)];
-      const lines = await expectSame({ sql, made, change: "SELECT 1", asked: [executing] });
+      const created = [[query("SET client_encoding = latin1")], make(sql)];
+      const lines = await expectSame({ sql, created, change: "SELECT 1", requested: [executing] });
       expect(lines.join()).toContain("'233'");
     }
   });

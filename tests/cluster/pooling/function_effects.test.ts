@@ -106,11 +106,11 @@ test("harmless functions and triggers cost no internal query, until one is repla
     "CALL idle()",
     "SELECT regexp_replace('a', 'a', 'b')",
   ];
-  const questions = () => server.log().split("pg_listening_channels").length;
-  const before = questions();
+  const lookups = () => server.log().split("pg_listening_channels").length;
+  const before = lookups();
   for (let i = 0; i < 50; i++) for (const sql of calls) await a.rows(sql);
   // The first call of each name is followed by a question, and so is one call in ten seconds.
-  expect(questions() - before).toBeLessThan(20);
+  expect(lookups() - before).toBeLessThan(20);
 
   await b.rows(`CREATE OR REPLACE FUNCTION twice(int) RETURNS int LANGUAGE sql
     AS $$SELECT set_config('app.tenant', $1::text, false)::int$$`);
@@ -186,11 +186,11 @@ test("an extension's overloads and its own trigger cost no internal query", asyn
   await pgpool.untilServing();
   const connect = () => RawClient.login(pgpool.tcp, { ...login, database: "extended" });
   const [a, b] = [await connect(), await connect()];
-  const questions = () => server.log().split("pg_listening_channels").length;
-  const before = questions();
+  const lookups = () => server.log().split("pg_listening_channels").length;
+  const before = lookups();
   for (let i = 0; i < 50; i++)
     for (const sql of ["SELECT transform(1)", "INSERT INTO plain VALUES (1)"]) await a.rows(sql);
-  expect(questions() - before).toBeLessThan(20);
+  expect(lookups() - before).toBeLessThan(20);
   const route = await a.rows("PGPOOL EXPLAIN ROUTE SELECT transform(1)");
   expect(route).toMatchObject([{ reason: "load_balanced" }]);
 

@@ -2,8 +2,8 @@
 // No second run: a setting may have reached another client.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
-  hiddenInReadsSql,
-  hiddenInWritesSql,
+  implicitInReadsSql,
+  implicitInWritesSql,
 } from "../../../proxy/transaction_pool/code/hidden_code.ts";
 import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
@@ -142,7 +142,7 @@ test("a user who may not read all catalogs keeps what a view's function sets", (
     "limited",
   ));
 
-async function readWithoutQuestion(a: RawClient, b: RawClient) {
+async function readWithoutLookup(a: RawClient, b: RawClient) {
   // The first read is followed by the question for the code.
   for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
   const from = server.log().length;
@@ -156,7 +156,7 @@ test("views with local settings or dynamic SQL add no internal query to reads", 
      CREATE FUNCTION tenant() RETURNS text STABLE RETURN current_setting('app.tenant', true);
      CREATE FUNCTION release() RETURNS text IMMUTABLE RETURN current_setting('server_version') || '.';
      CREATE VIEW v AS SELECT set_config('app.tenant', '1', true), coalesce(NULL, false), dynamic(), tenant()`,
-    readWithoutQuestion,
+    readWithoutLookup,
   ));
 
 const getter = (
@@ -175,7 +175,7 @@ test.each([
     `${functions}; CREATE TABLE v (); CREATE RULE r AS ON INSERT TO v DO SELECT ${sets}, outer_one()`,
   ],
 ])("settings changed by %s add no internal query to reads", (_, definitions) =>
-  sharing(definitions, readWithoutQuestion),
+  sharing(definitions, readWithoutLookup),
 );
 
 test("another session's temporary view adds no internal query to reads", () =>
@@ -185,7 +185,7 @@ test("another session's temporary view adds no internal query to reads", () =>
       { user: "postgres", database: `d${databases}` },
       async (direct) => {
         await direct.rows(`CREATE TEMP VIEW own AS SELECT ${sets}`);
-        await readWithoutQuestion(a, b);
+        await readWithoutLookup(a, b);
       },
     ),
   ));
@@ -212,8 +212,8 @@ test.each([
 );
 
 test("views and defaults are tracked if their function changes a session setting", async () => {
-  const mayLeave = () => server.value(`SELECT ${hiddenInWritesSql}`);
-  const inReads = () => server.value(`SELECT ${hiddenInReadsSql}`);
+  const mayLeave = () => server.value(`SELECT ${implicitInWritesSql}`);
+  const inReads = () => server.value(`SELECT ${implicitInReadsSql}`);
   const setter = (name: string, isLocal: boolean) =>
     `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', lower(upper('--')), ${isLocal})$$`;
   await server.sql(`${setter("briefly", true)}; CREATE VIEW brief AS SELECT briefly()`);
@@ -241,7 +241,7 @@ test("the lookup of views and defaults reads only the source of their functions"
       // The server chooses such a plan by itself when a database has a few extensions.
       await client.rows("SET enable_nestloop = off");
       const plan = await client.query(
-        `EXPLAIN ANALYZE SELECT ${hiddenInReadsSql}, ${hiddenInWritesSql}`,
+        `EXPLAIN ANALYZE SELECT ${implicitInReadsSql}, ${implicitInWritesSql}`,
       );
       const searches = plan.rows
         .join("\n")

@@ -53,7 +53,7 @@ async function inUse(pgpool: Pgpool): Promise<string> {
 
 type Work = (client: RawClient) => Promise<unknown>;
 
-async function said(client: RawClient, ...messages: readonly Uint8Array[]): Promise<string> {
+async function output(client: RawClient, ...messages: readonly Uint8Array[]): Promise<string> {
   client.send(...messages);
   return (await client.until("Z")).map(({ type }) => type).join("");
 }
@@ -69,8 +69,8 @@ const writes: Work = async (client) => {
   await client.rows("SAVEPOINT a");
   await client.rows(count);
   await client.rows("COMMIT");
-  expect(await said(client, ...whole("BEGIN"), ...whole(insert), sync)).toBe("12C12CZ");
-  expect(await said(client, ...whole("COMMIT"), sync)).toBe("12CZ");
+  expect(await output(client, ...whole("BEGIN"), ...whole(insert), sync)).toBe("12C12CZ");
+  expect(await output(client, ...whole("COMMIT"), sync)).toBe("12CZ");
 };
 
 const reads: Work = async (client) => {
@@ -82,8 +82,8 @@ const reads: Work = async (client) => {
     await client.rows(begin);
     await client.rows(count);
     await client.rows("COMMIT");
-    expect(await said(client, ...whole(begin), ...whole(count), sync)).toBe("12C12DCZ");
-    expect(await said(client, ...whole("ROLLBACK"), sync)).toBe("12CZ");
+    expect(await output(client, ...whole(begin), ...whole(count), sync)).toBe("12C12DCZ");
+    expect(await output(client, ...whole("ROLLBACK"), sync)).toBe("12CZ");
   }
 };
 

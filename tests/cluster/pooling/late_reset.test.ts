@@ -46,9 +46,9 @@ const schema = `
 const look = "INSERT INTO runs TABLE remains RETURNING *";
 const lookExtended = `P "" ${look} | B "" "" | E ""`;
 
-/** A client of the engine. `heard` has values, error codes, and the types of other messages. */
+/** A client of the engine. `observed` has values, error codes, and the types of other messages. */
 class Visitor {
-  heard: string[] = [];
+  observed: string[] = [];
   greeting: string[] = [];
   #decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
   #onReady = () => {};
@@ -59,19 +59,19 @@ class Visitor {
   #hear(frame: Frame) {
     const message = decodeBackend(frame);
     if (message.kind === "DataRow")
-      this.heard.push(Buffer.from(message.values[0] ?? []).toString());
-    else if (message.kind === "ErrorResponse") this.heard.push(errorField(message, "C") ?? "");
-    else if (message.kind === "ParameterStatus") this.heard.push(message.value);
-    else this.heard.push(String.fromCharCode(frame.type));
+      this.observed.push(Buffer.from(message.values[0] ?? []).toString());
+    else if (message.kind === "ErrorResponse") this.observed.push(errorField(message, "C") ?? "");
+    else if (message.kind === "ParameterStatus") this.observed.push(message.value);
+    else this.observed.push(String.fromCharCode(frame.type));
     if (message.kind === "ReadyForQuery") this.#onReady();
   }
 
   /** The next step follows in the same turn of the event loop, so no timer can send a reset before it. */
   #send(bytes: Uint8Array, readyCount: number) {
-    this.heard = [];
+    this.observed = [];
     const { promise, resolve } = Promise.withResolvers<string[]>();
     let left = readyCount;
-    this.#onReady = () => --left === 0 && resolve(this.heard);
+    this.#onReady = () => --left === 0 && resolve(this.observed);
     this.#conn.handler.onData(bytes);
     return promise;
   }
@@ -82,7 +82,7 @@ class Visitor {
     return this;
   }
 
-  async say(line: string) {
+  async send(line: string) {
     const parts = line.split(" | ");
     const readyCount = parts.filter((part) => /^[QS]/.test(part)).length;
     return (await this.#send(Buffer.concat(parts.map(messageOf)), readyCount)).join(" ");
@@ -105,10 +105,10 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   afterAll(() => scope.close());
 
   /** An engine with one connection, on which a client is about to leave after this statement. */
-  async function stageOf(sql = "SELECT * FROM leaving", settings = {}) {
+  async function fixtureOf(sql = "SELECT * FROM leaving", settings = {}) {
     await eventually(
       () => server.value("TABLE remains"),
-      (remains) => remains === "left:",
+      (sessionState) => sessionState === "left:",
     );
     await server.sql("TRUNCATE runs");
     const { config } = configOf({ num_init_children: "1", ...settings }, 1);
@@ -129,8 +129,8 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     const enter = () => new Visitor().enter(engine);
     for (let count = 0; count < 3; count++) (await enter()).leave();
     const last = await enter();
-    const pid = (await last.say("Q SELECT * FROM own_pid")).split(" ")[1] ?? "";
-    expect(await last.say(`Q ${sql}`)).toEndWith("Z");
+    const pid = (await last.send("Q SELECT * FROM own_pid")).split(" ")[1] ?? "";
+    expect(await last.send(`Q ${sql}`)).toEndWith("Z");
     return {
       engine,
       pid,
@@ -156,25 +156,25 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     [`${lookExtended} | S | ${lookExtended} | S`, "Q", "1 2 left: C Z 1 2 left: C Z"],
     ["Q SELECT 1/0", "P", "22012 Z"],
     [`B "" "" | E "" | S`, "Q", "26000 Z"],
-  ])("the next client finds nothing of the last one: %s", async (line, reset, answer) => {
-    await using stage = await stageOf();
-    const next = await stage.next();
-    expect(await next.say(line)).toBe(answer);
-    expect(stage.resets()).toEqual([reset]);
-    expect(await next.say("Q TABLE remains")).toBe("T left: C Z");
-    expect(await next.say("Q SELECT pg_backend_pid()")).toBe(`T ${stage.pid} C Z`);
+  ])("the next client finds nothing of the last one: %s", async (line, reset, response) => {
+    await using fixture = await fixtureOf();
+    const next = await fixture.next();
+    expect(await next.send(line)).toBe(response);
+    expect(fixture.resets()).toEqual([reset]);
+    expect(await next.send("Q TABLE remains")).toBe("T left: C Z");
+    expect(await next.send("Q SELECT pg_backend_pid()")).toBe(`T ${fixture.pid} C Z`);
   });
 
   test.each([
     ["nobody comes", "leave"],
     ["the next client says nothing", "next"],
   ] as const)("the locks of the last client are released when %s", async (_, step) => {
-    await using stage = await stageOf();
-    const next = stage[step]();
-    expect(stage.resets()).toEqual([]);
+    await using fixture = await fixtureOf();
+    const next = fixture[step]();
+    expect(fixture.resets()).toEqual([]);
     await next;
     await server.sql("SELECT pg_advisory_lock(1)");
-    expect(stage.resets()).toEqual(["Q"]);
+    expect(fixture.resets()).toEqual(["Q"]);
   });
 
   test.each([
@@ -185,9 +185,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     ["a write", look, {}],
     ["another reset_query_list", "SELECT 1", { reset_query_list: "DISCARD ALL; SELECT 1" }],
   ])("the reset is sent at once with %s", async (_, sql, settings) => {
-    await using stage = await stageOf(sql, settings);
-    const next = stage.next();
-    expect(stage.resets()).toEqual(["Q"]);
+    await using fixture = await fixtureOf(sql, settings);
+    const next = fixture.next();
+    expect(fixture.resets()).toEqual(["Q"]);
     expect((await next).greeting).not.toContain("Asia/Tokyo");
   });
 
@@ -208,23 +208,25 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   describe.each([
     [`Q ${look}`, "T left: C Z"],
     [`${lookExtended} | S`, "1 2 left: C Z"],
-  ])("in front of %s", (line, answer) => {
+  ])("in front of %s", (line, response) => {
     test.each([1, 2])("a reset is cancelled %d times", async (count) => {
-      await using stage = await stageOf();
+      await using fixture = await fixtureOf();
       const locker = await lockCatalog();
-      const heard = (await stage.next()).say(line);
-      const cancel = `SELECT pg_cancel_backend(${stage.pid})`;
-      const first = await blockedSince(stage.pid);
+      const observed = (await fixture.next()).send(line);
+      const cancel = `SELECT pg_cancel_backend(${fixture.pid})`;
+      const first = await blockedSince(fixture.pid);
       await server.sql(cancel);
-      await blockedSince(stage.pid, first);
+      await blockedSince(fixture.pid, first);
       if (count === 2) {
         await server.sql(cancel);
-        expect(await heard).toMatch(/^(08|40|57)... Z$/);
+        expect(await observed).toMatch(/^(08|40|57)... Z$/);
       }
       await locker.terminate();
-      if (count === 1) expect(await heard).toBe(answer);
-      expect(stage.resets()).toEqual(["P", "Q"]);
-      expect(await server.sql("TABLE runs")).toEqual(count === 1 ? [{ remains: "left:" }] : []);
+      if (count === 1) expect(await observed).toBe(response);
+      expect(fixture.resets()).toEqual(["P", "Q"]);
+      expect(await server.sql("TABLE runs")).toEqual(
+        count === 1 ? [{ sessionState: "left:" }] : [],
+      );
     });
   });
 });

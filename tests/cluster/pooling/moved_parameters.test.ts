@@ -4,7 +4,7 @@
  * asks for a primary.
  */
 import { expect, test } from "bun:test";
-import { primaryOf, withTeam } from "../harness/failover_stage.ts";
+import { primaryOf, withTestCluster } from "../harness/failover_stage.ts";
 import {
   cString,
   eventually,
@@ -31,7 +31,7 @@ for (const [pool_mode, promoted] of [
   ["transaction", 1],
 ] as const)
   test(`${pool_mode}: logins see a promotion that follows a time without a primary`, () =>
-    withTeam(
+    withTestCluster(
       promoted,
       { pool_mode, search_primary_node_timeout: 1 },
       async ({ pgpool, nodes }) => {
@@ -49,12 +49,15 @@ for (const [pool_mode, promoted] of [
     ));
 
 test("a session that keeps its connection to a promoted standby does not see it as a standby", () =>
-  withTeam(1, { failover_method: "promote", recovery_user: superuser }, ({ pgpool, nodes }) =>
-    RawClient.session(pgpool.tcp, login, async (client) => {
-      await nodes[0]?.stop();
-      await pgpool.logged(/failover: set new primary node: 1/, 30_000);
-      client.send(frame("Q", cString("SELECT 1")));
-      const reports = (await client.until("Z")).filter(({ type }) => type === "S");
-      expect(reports.map(({ body }) => body.toString())).not.toContain("in_hot_standby\0on\0");
-    }),
+  withTestCluster(
+    1,
+    { failover_method: "promote", recovery_user: superuser },
+    ({ pgpool, nodes }) =>
+      RawClient.session(pgpool.tcp, login, async (client) => {
+        await nodes[0]?.stop();
+        await pgpool.logged(/failover: set new primary node: 1/, 30_000);
+        client.send(frame("Q", cString("SELECT 1")));
+        const reports = (await client.until("Z")).filter(({ type }) => type === "S");
+        expect(reports.map(({ body }) => body.toString())).not.toContain("in_hot_standby\0on\0");
+      }),
   ));

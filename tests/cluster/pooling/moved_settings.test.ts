@@ -5,8 +5,14 @@
  */
 // No second run: a session may lose its role or its search_path.
 import { expect, test } from "bun:test";
-import { type Dice, diceOf } from "../../random.ts";
-import { type Config, pcp, type Team, untilStatuses, withTeam } from "../harness/failover_stage.ts";
+import { type Rng, rngOf } from "../../random.ts";
+import {
+  type Config,
+  pcp,
+  type TestCluster,
+  untilStatuses,
+  withTestCluster,
+} from "../harness/failover_stage.ts";
 import {
   bind,
   cString,
@@ -42,7 +48,7 @@ const copiesTenant =
 type Request = string | readonly string[];
 type Talk = readonly Request[];
 
-async function say(client: RawClient, talk: Talk): Promise<void> {
+async function send(client: RawClient, talk: Talk): Promise<void> {
   for (const request of talk) {
     if (typeof request === "string") client.send(frame("Q", cString(request)));
     else client.send(...request.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
@@ -63,7 +69,7 @@ async function settingsOf(client: RawClient) {
 
 /** Sessions that end are returned. The others must have the settings of a direct connection. */
 async function endedBy(
-  { pgpool, nodes }: Team,
+  { pgpool, nodes }: TestCluster,
   talks: readonly Talk[],
   event: () => Promise<void>,
 ): Promise<Talk[]> {
@@ -81,13 +87,13 @@ async function endedBy(
   const sessions = [];
   try {
     for (const talk of talks) {
-      const client = await pgpool.loginWhole(login, 60_000);
+      const client = await pgpool.loginAllNodes(login, 60_000);
       const expected = await RawClient.session(server, login, async (direct) => {
-        await say(direct, talk);
+        await send(direct, talk);
         return await settingsOf(direct);
       });
       sessions.push({ talk, client, expected });
-      await say(client, talk);
+      await send(client, talk);
     }
     await event();
     const ended: Talk[] = [];
@@ -200,15 +206,15 @@ const statements = [
   "INSERT INTO public.deferred VALUES (1), (1)",
 ];
 
-function anyTalk(dice: Dice): Talk {
+function anyTalk(rng: Rng): Talk {
   const several = (most: number) =>
-    Array.from({ length: 1 + dice(most) }, () => statements[dice(statements.length)] as string);
-  const requests = Array.from({ length: 2 + dice(7) }, () => {
-    const way = dice(20);
-    if (way === 0) return "DISCARD ALL";
-    return way < 7 ? several(3) : several(way < 10 ? 3 : 1).join("; ");
+    Array.from({ length: 1 + rng(most) }, () => statements[rng(statements.length)] as string);
+  const requests = Array.from({ length: 2 + rng(7) }, () => {
+    const variant = rng(20);
+    if (variant === 0) return "DISCARD ALL";
+    return variant < 7 ? several(3) : several(variant < 10 ? 3 : 1).join("; ");
   });
-  return [...requests, dice(2) === 0 ? "COMMIT" : "ROLLBACK"];
+  return [...requests, rng(2) === 0 ? "COMMIT" : "ROLLBACK"];
 }
 
 const withSavepoints = [
@@ -218,27 +224,28 @@ const withSavepoints = [
 ];
 
 /** No text has several statements, so all settings are known. */
-function anyBlock(dice: Dice): Talk {
-  const one = () => withSavepoints[dice(withSavepoints.length)] as string;
-  const requests = Array.from({ length: 3 + dice(9) }, () => (dice(3) ? one() : [one(), one()]));
-  const repair = dice(2) === 0 ? [] : ["ROLLBACK TO b"];
+function anyBlock(rng: Rng): Talk {
+  const one = () => withSavepoints[rng(withSavepoints.length)] as string;
+  const requests = Array.from({ length: 3 + rng(9) }, () => (rng(3) ? one() : [one(), one()]));
+  const repair = rng(2) === 0 ? [] : ["ROLLBACK TO b"];
   return ["BEGIN", "SAVEPOINT a", one(), "SAVEPOINT b", ...requests, ...repair, "COMMIT"];
 }
 
-const dice = diceOf(Number(FC_SEED));
-const some = (anyOne: (dice: Dice) => Talk) =>
-  Array.from({ length: Math.min(Number(FC_RUNS), 120) }, () => anyOne(dice));
+const rng = rngOf(Number(FC_SEED));
+const some = (anyOne: (rng: Rng) => Talk) =>
+  Array.from({ length: Math.min(Number(FC_RUNS), 120) }, () => anyOne(rng));
 const generated = () => some(anyTalk);
-const withCluster = (standbys: number, config: Config, body: (team: Team) => Promise<void>) => () =>
-  withTeam(standbys, { num_init_children: 290, max_pool: 1, ...config }, body);
+const withCluster =
+  (standbys: number, config: Config, body: (testCluster: TestCluster) => Promise<void>) => () =>
+    withTestCluster(standbys, { num_init_children: 290, max_pool: 1, ...config }, body);
 
-async function restart({ nodes: [primary], pgpool }: Team): Promise<void> {
+async function restart({ nodes: [primary], pgpool }: TestCluster): Promise<void> {
   await primary?.stop();
   await primary?.start();
   await pgpool.untilServing();
 }
 
-async function failOver({ nodes: [primary], pgpool }: Team): Promise<void> {
+async function failOver({ nodes: [primary], pgpool }: TestCluster): Promise<void> {
   await primary?.stop();
   await pgpool.logged(/failover: set new primary node: [12]/, 30_000);
 }
@@ -259,10 +266,10 @@ for (const [what, standbys, config, event] of [
 ] as const)
   test(
     `${what} ends only the sessions whose settings are unknown`,
-    withCluster(standbys, config, async (team) => {
+    withCluster(standbys, config, async (testCluster) => {
       const others = generated();
       const talks = [...known, ...some(anyBlock), ...unknown, ...others];
-      const ended = await endedBy(team, talks, () => event(team));
+      const ended = await endedBy(testCluster, talks, () => event(testCluster));
       expect(ended.filter((talk) => !others.includes(talk))).toEqual([...unknown]);
       expect(ended.length - unknown.length).toBeLessThan(others.length / 2);
     }),
@@ -271,9 +278,11 @@ for (const [what, standbys, config, event] of [
 for (const statement_level_load_balance of [false, true])
   test(
     `a failover keeps the settings of sessions that read on any node, statement_level_load_balance = ${statement_level_load_balance}`,
-    withCluster(2, { ...promoting, statement_level_load_balance }, async (team) => {
+    withCluster(2, { ...promoting, statement_level_load_balance }, async (testCluster) => {
       const others = generated();
-      const ended = await endedBy(team, [...known, ...setByCode, ...others], () => failOver(team));
+      const ended = await endedBy(testCluster, [...known, ...setByCode, ...others], () =>
+        failOver(testCluster),
+      );
       expect(ended.filter((talk) => !others.includes(talk))).toEqual([...setByCode]);
     }),
   );
@@ -281,12 +290,12 @@ for (const statement_level_load_balance of [false, true])
 for (const pool_mode of ["session", "transaction"])
   test(
     `${pool_mode}: reads keep their settings when their standby is lost`,
-    withCluster(2, { pool_mode, backend_weight0: 0 }, async (team) => {
+    withCluster(2, { pool_mode, backend_weight0: 0 }, async (testCluster) => {
       const lose = async () => {
-        await team.nodes[1]?.stop();
-        await untilStatuses(team.pgpool, "up down up");
+        await testCluster.nodes[1]?.stop();
+        await untilStatuses(testCluster.pgpool, "up down up");
       };
-      expect(await endedBy(team, [...known, ...unknown, ...generated()], lose)).toEqual([]);
+      expect(await endedBy(testCluster, [...known, ...unknown, ...generated()], lose)).toEqual([]);
     }),
   );
 
@@ -295,10 +304,10 @@ for (const pool_mode of ["session", "transaction"])
     `${pool_mode}: reads are balanced behind the settings of Django and psqlODBC`,
     withCluster(1, { pool_mode, backend_weight0: 0 }, async ({ pgpool, nodes }) => {
       const read = `SELECT ${["port", "TimeZone", "extra_float_digits"].map((name) => `current_setting('${name}')`)}`;
-      await pgpool.sessionWhole(login, async (client) => {
-        const answers = [];
-        for (const sql of atLogin) answers.push((await client.query(sql)).rows);
-        expect(answers).toEqual([[["America/Chicago"]], [["read committed"]]]);
+      await pgpool.sessionAllNodes(login, async (client) => {
+        const responses = [];
+        for (const sql of atLogin) responses.push((await client.query(sql)).rows);
+        expect(responses).toEqual([[["America/Chicago"]], [["read committed"]]]);
         const [row] = await eventually(
           async () => (await client.query(read)).rows,
           (rows) => rows[0]?.[0] === String(nodes[1]?.port),
@@ -313,7 +322,7 @@ test(
   withCluster(1, { backend_weight0: 0 }, ({ pgpool }) =>
     RawClient.session(pgpool.tcp, login, async (client) => {
       const call = "SELECT set_config('default_transaction_isolation', 'serializable', false)";
-      await say(client, [`${call}; SET app.tenant = 1`]);
+      await send(client, [`${call}; SET app.tenant = 1`]);
       for (const sql of ["SELECT 1", "BEGIN ISOLATION LEVEL READ COMMITTED", "SELECT 1", "COMMIT"])
         expect([sql, (await client.query(sql)).errors]).toEqual([sql, []]);
     }),
@@ -322,12 +331,12 @@ test(
 
 test(
   "no read finds a SET whose commit has failed",
-  withCluster(1, { backend_weight0: 0 }, async (team) => {
+  withCluster(1, { backend_weight0: 0 }, async (testCluster) => {
     const segment = ["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"];
     const ends = ["COMMIT; SELECT 1", "SELECT 1; COMMIT", "PREPARE TRANSACTION 'a'"];
     const blocks = ends.map((end) => ["BEGIN", ...segment, end]);
     const talks = [[segment], [segment.toReversed()], ...blocks, ...generated()];
-    expect(await endedBy(team, talks, async () => {})).toEqual([]);
+    expect(await endedBy(testCluster, talks, async () => {})).toEqual([]);
   }),
 );
 
@@ -337,7 +346,7 @@ test(
     const [primary, standby] = nodes as [Postgres, Postgres];
     const ask = "SELECT current_setting('transaction_isolation') AS level, current_user; SELECT";
     await RawClient.session(pgpool.tcp, login, async (client) => {
-      await say(client, [...tenant, "SET default_transaction_isolation = serializable"]);
+      await send(client, [...tenant, "SET default_transaction_isolation = serializable"]);
       await primary.stop();
       await pgpool.logged(/failover: set new primary node: -1/, 30_000);
       expect((await client.query(ask)).rows[0]).toEqual(["read committed", "pg_monitor"]);
@@ -352,8 +361,8 @@ test(
 
 test(
   "a session goes on without what its lost transaction has set",
-  withCluster(0, restarting, async (team) => {
-    await team.nodes[0]?.sql(`CREATE FUNCTION f(is_local bool) RETURNS text RETURN set_config('work_mem', '8MB', is_local);
+  withCluster(0, restarting, async (testCluster) => {
+    await testCluster.nodes[0]?.sql(`CREATE FUNCTION f(is_local bool) RETURNS text RETURN set_config('work_mem', '8MB', is_local);
       CREATE FUNCTION local() RETURNS text RETURN set_config('a.b', '', true)`);
     const transactions: readonly (readonly [before: Talk, after: Talk])[] = [
       [["SELECT local()"], ["COMMIT"]],
@@ -368,13 +377,13 @@ test(
     ];
     const sessions = [];
     for (const [before, after] of transactions) {
-      const client = await RawClient.login(team.pgpool.tcp, login, 60_000);
-      await say(client, ["SET work_mem = '7MB'", "BEGIN", ...before]);
+      const client = await RawClient.login(testCluster.pgpool.tcp, login, 60_000);
+      await send(client, ["SET work_mem = '7MB'", "BEGIN", ...before]);
       sessions.push({ client, after });
     }
-    await restart(team);
+    await restart(testCluster);
     for (const { client, after } of sessions) {
-      await say(client, after);
+      await send(client, after);
       expect([after, await client.rows("SHOW work_mem")]).toEqual([after, [{ work_mem: "7MB" }]]);
       client.destroy();
     }
@@ -382,14 +391,14 @@ test(
 );
 
 test("a ROLLBACK does not undo what code has set in a prepared transaction", () =>
-  withTeam(
+  withTestCluster(
     0,
     restarting,
-    (team) =>
-      RawClient.session(team.pgpool.tcp, login, async (client) => {
+    (testCluster) =>
+      RawClient.session(testCluster.pgpool.tcp, login, async (client) => {
         const block = "DO 'BEGIN SET app.tenant = 1; END'";
-        await say(client, ["BEGIN", block, ["PREPARE TRANSACTION 'a'", "BEGIN"], "ROLLBACK"]);
-        await restart(team);
+        await send(client, ["BEGIN", block, ["PREPARE TRANSACTION 'a'", "BEGIN"], "ROLLBACK"]);
+        await restart(testCluster);
         expect(await settingsOf(client)).toBeUndefined();
       }),
     { settings: { max_prepared_transactions: 1 } },
@@ -397,12 +406,12 @@ test("a ROLLBACK does not undo what code has set in a prepared transaction", () 
 
 test(
   "a session that may not read the code of its functions goes on",
-  withCluster(0, restarting, async (team) => {
-    await team.nodes[0]?.sql(`CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER blind;
+  withCluster(0, restarting, async (testCluster) => {
+    await testCluster.nodes[0]?.sql(`CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER blind;
       REVOKE SELECT ON pg_proc FROM PUBLIC`);
-    await RawClient.session(team.pgpool.tcp, { ...login, user: "blind" }, async (client) => {
+    await RawClient.session(testCluster.pgpool.tcp, { ...login, user: "blind" }, async (client) => {
       await client.rows("DO 'BEGIN PERFORM f(); END'");
-      await restart(team);
+      await restart(testCluster);
       expect(await client.rows("SELECT current_user")).toEqual([{ current_user: "blind" }]);
     });
   }),
@@ -410,16 +419,16 @@ test(
 
 test(
   "a session that has called a harmless function needs no new log-in to the next primary",
-  withCluster(1, { ...promoting, backend_weight0: 0 }, async (team) => {
-    const [primary, standby] = team.nodes as [Postgres, Postgres];
+  withCluster(1, { ...promoting, backend_weight0: 0 }, async (testCluster) => {
+    const [primary, standby] = testCluster.nodes as [Postgres, Postgres];
     await primary.sql("CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER app SUPERUSER");
     await standby.catchUpWith(primary);
-    await team.pgpool.sessionWhole({ ...login, user: "app" }, async (client) => {
-      await say(client, ["PREPARE p AS SELECT current_user", "EXECUTE p"]);
-      await say(client, [...tenant, "SELECT public.f(); SELECT"]);
+    await testCluster.pgpool.sessionAllNodes({ ...login, user: "app" }, async (client) => {
+      await send(client, ["PREPARE p AS SELECT current_user", "EXECUTE p"]);
+      await send(client, [...tenant, "SELECT public.f(); SELECT"]);
       await primary.sql("ALTER USER app NOLOGIN");
       await standby.catchUpWith(primary);
-      await failOver(team);
+      await failOver(testCluster);
       expect(await client.rows("EXECUTE p")).toEqual([{ current_user: "pg_monitor" }]);
     });
   }),
@@ -427,24 +436,24 @@ test(
 
 test(
   "a session that has called a harmless function reads on the standby while no primary is found",
-  withCluster(1, { search_primary_node_timeout: 0, backend_weight0: 0 }, async (team) => {
+  withCluster(1, { search_primary_node_timeout: 0, backend_weight0: 0 }, async (testCluster) => {
     const talk = [...tenant, "SELECT public.harmless(); SELECT"];
     const lose = async () => {
-      await team.nodes[0]?.stop();
-      await untilStatuses(team.pgpool, "down up");
+      await testCluster.nodes[0]?.stop();
+      await untilStatuses(testCluster.pgpool, "down up");
     };
-    expect(await endedBy(team, [talk], lose)).toEqual([]);
+    expect(await endedBy(testCluster, [talk], lose)).toEqual([]);
   }),
 );
 
 test(
   "a session ends when the next primary refuses one of its settings",
-  withCluster(0, restarting, async (team) => {
-    await team.nodes[0]?.sql("CREATE ROLE dropped");
-    const client = await RawClient.login(team.pgpool.tcp, login);
+  withCluster(0, restarting, async (testCluster) => {
+    await testCluster.nodes[0]?.sql("CREATE ROLE dropped");
+    const client = await RawClient.login(testCluster.pgpool.tcp, login);
     await client.rows("SET ROLE dropped");
-    await team.nodes[0]?.sql("DROP ROLE dropped");
-    await restart(team);
+    await testCluster.nodes[0]?.sql("DROP ROLE dropped");
+    await restart(testCluster);
     expect((await client.query("SELECT 1")).errors).toMatchObject([
       { S: "FATAL", C: "57P01", D: 'DB node 0 has refused them: role "dropped" does not exist' },
     ]);
@@ -465,8 +474,8 @@ test(
           async () => (await client.rows(read))[0] ?? {},
           ({ port }) => isWanted(Number(port)),
         );
-      await pgpool.sessionWhole(login, async (client) => {
-        await say(client, tenant);
+      await pgpool.sessionAllNodes(login, async (client) => {
+        await send(client, tenant);
         const { port } = await readOn(client, (port) => port !== primary.port);
         const lagging = nodes.find((node) => node.port === Number(port)) as Postgres;
         await lagging.sql("SELECT pg_wal_replay_pause()");
@@ -482,7 +491,7 @@ test(
   "reads keep their settings when a reload begins to balance each statement",
   withCluster(2, { backend_weight0: 0 }, async ({ pgpool }) => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
-      await say(client, tenant);
+      await send(client, tenant);
       pgpool.reload({ statement_level_load_balance: true });
       await eventually(
         async () => (await client.query("PGPOOL SHOW statement_level_load_balance")).rows,

@@ -3,7 +3,7 @@
  * connection to PostgreSQL.
  */
 import { expect, test } from "bun:test";
-import { untilStatuses, withTeam } from "../harness/failover_stage.ts";
+import { untilStatuses, withTestCluster } from "../harness/failover_stage.ts";
 import {
   cString,
   errorFields,
@@ -29,7 +29,7 @@ import { query } from "../protocol/pipelines_talk.ts";
 /** Each request ends with one ReadyForQuery. A text is a Query. */
 type Talk = readonly (string | readonly Uint8Array[])[];
 
-async function answers(client: RawClient, talk: Talk): Promise<readonly string[]> {
+async function responses(client: RawClient, talk: Talk): Promise<readonly string[]> {
   const lines: string[] = [];
   for (const request of talk) {
     client.send(...(typeof request === "string" ? [query(request)] : [...request, sync]));
@@ -129,18 +129,18 @@ async function expectSame(pgpool: Pgpool, nodes: readonly Postgres[], titles: Re
   const pooled: Record<string, unknown> = {};
   const sessions = [];
   for (const [title, [before, after]] of Object.entries(cases)) {
-    for (const told of titles.test(title) ? [direct, pooled] : []) {
-      const target = told === pooled ? pgpool.tcp : { host: "127.0.0.1", port: first.port };
+    for (const received of titles.test(title) ? [direct, pooled] : []) {
+      const target = received === pooled ? pgpool.tcp : { host: "127.0.0.1", port: first.port };
       const client = await RawClient.login(target, { user: superuser, database: "test" });
-      await answers(client, before);
-      sessions.push({ title, told, client, after });
+      await responses(client, before);
+      sessions.push({ title, received, client, after });
     }
   }
   await first.sql("ALTER TABLE altered ALTER n TYPE bigint; DROP TABLE dropped");
   await second.stop();
   await untilStatuses(pgpool, "up down");
-  for (const { title, told, client, after } of sessions) {
-    told[title] = await answers(client, after);
+  for (const { title, received, client, after } of sessions) {
+    received[title] = await responses(client, after);
     client.destroy();
   }
   expect(pooled).toEqual(direct);
@@ -151,7 +151,7 @@ const tables = `CREATE TABLE altered AS SELECT 1 AS n; CREATE TABLE dropped (n i
   CREATE FUNCTION executing(OUT n int) LANGUAGE plpgsql AS $$BEGIN EXECUTE 'EXECUTE s' INTO n; END$$`;
 
 test("statements survive the loss of their standby", () =>
-  withTeam(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
+  withTestCluster(1, { backend_weight0: 0 }, async ({ nodes, pgpool }) => {
     const [primary, standby] = nodes as [Postgres, Postgres];
     await primary.sql(tables);
     await standby.catchUpWith(primary);

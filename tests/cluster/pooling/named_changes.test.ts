@@ -6,9 +6,10 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { listOfNames } from "../../../core/sql/analysis/set_values.ts";
+import { identifierList } from "../../../core/sql/analysis/set_values.ts";
 import {
   cString,
+  defaultChecks,
   everyPostgres,
   frame,
   Pgpool,
@@ -16,7 +17,6 @@ import {
   RawClient,
   Scope,
   type Target,
-  usualChecks,
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { StatementLog, statementLogSettings } from "../harness/statement_log.ts";
@@ -78,16 +78,16 @@ const request = fc.oneof(
 type Turn = { readonly who: number; readonly requests: readonly (string | string[])[] };
 const turn = fc.record({ who: fc.nat(1), requests: fc.array(request, { maxLength: 5 }) });
 
-const messagesOf = (said: string | readonly string[]) =>
-  typeof said === "string"
-    ? [query(said)]
-    : [...said.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync];
+const messagesOf = (output: string | readonly string[]) =>
+  typeof output === "string"
+    ? [query(output)]
+    : [...output.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync];
 
 const logIn = (target: Target, parameters = {}, user = "postgres") =>
   RawClient.login(target, { user, database: "test", parameters });
 
 /** The rows and errors that two clients get. Each turn ends outside of a transaction, and then both look at their settings. */
-async function play(
+async function runScenario(
   target: Target,
   user: string,
   starts: readonly object[],
@@ -95,20 +95,20 @@ async function play(
 ) {
   const clients = await Promise.all(starts.map((each) => logIn(target, each, user)));
   const lines: string[] = [];
-  const say = async (client: RawClient, said: string | readonly string[]) => {
-    client.send(...messagesOf(said));
-    const answers = await client.until("Z");
-    for (const { type, body } of answers)
-      if (type === "D" || type === "E") lines.push(type === "D" ? String(body) : `${said} fails`);
-    return String(answers.at(-1)?.body);
+  const send = async (client: RawClient, output: string | readonly string[]) => {
+    client.send(...messagesOf(output));
+    const responses = await client.until("Z");
+    for (const { type, body } of responses)
+      if (type === "D" || type === "E") lines.push(type === "D" ? String(body) : `${output} fails`);
+    return String(responses.at(-1)?.body);
   };
   try {
     for (const { who, requests } of turns) {
       let status = "I";
-      for (const said of requests) status = await say(clients[who] as RawClient, said);
-      if (status !== "I") await say(clients[who] as RawClient, "COMMIT");
+      for (const output of requests) status = await send(clients[who] as RawClient, output);
+      if (status !== "I") await send(clients[who] as RawClient, "COMMIT");
       for (const sql of [look, `/*NO LOAD BALANCE*/ ${look}`])
-        for (const each of [1 - who, who]) await say(clients[each] as RawClient, sql);
+        for (const each of [1 - who, who]) await send(clients[each] as RawClient, sql);
     }
   } finally {
     for (const client of clients) await client.terminate();
@@ -130,7 +130,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       CREATE FUNCTION tenant() RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT current_setting('app.tenant')$$;
       CREATE VIEW mislabelled AS SELECT tenant()`);
     const standby = await primary.createSynchronousStandby();
-    const config = { ...usualChecks, pool_mode: "transaction" };
+    const config = { ...defaultChecks, pool_mode: "transaction" };
     alone = await Pgpool.create(scope, {
       backends: [primary],
       config: { ...config, default_pool_size: 1 },
@@ -158,13 +158,13 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   ])("pgpool runs %d short internal queries after %j", async (count, texts) => {
     const client = await logIn(alone.tcp);
     const log = new StatementLog(primary);
-    const said = [...texts, "SELECT 2"];
+    const output = [...texts, "SELECT 2"];
     // pgpool renews what it knows of the database's code from time to time, so the best round counts.
     const rounds: string[][] = [];
     for (let round = 0; round < 4; round++) {
-      for (const sql of said) await client.rows(sql);
+      for (const sql of output) await client.rows(sql);
       const logged = log.take().filter(({ database }) => database === "test");
-      rounds.push(logged.map(({ sql }) => sql).filter((sql) => !said.includes(sql)));
+      rounds.push(logged.map(({ sql }) => sql).filter((sql) => !output.includes(sql)));
     }
     await client.terminate();
     const [own] = rounds.sort((a, b) => a.length - b.length);
@@ -277,7 +277,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     );
     await client.terminate();
     expect(
-      words.filter(({ word, quoted }) => (listOfNames([word ?? ""]) ?? quoted) !== quoted),
+      words.filter(({ word, quoted }) => (identifierList([word ?? ""]) ?? quoted) !== quoted),
     ).toEqual([]);
   });
 
@@ -290,7 +290,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
           fc.tuple(fc.constantFrom(...startups), fc.constantFrom(...startups)),
           fc.array(turn, { minLength: 1, maxLength: 10 }),
           async (...talk) =>
-            expect(await play(withStandby.tcp, ...talk)).toEqual(await play(primary, ...talk)),
+            expect(await runScenario(withStandby.tcp, ...talk)).toEqual(
+              await runScenario(primary, ...talk),
+            ),
         ),
         { numRuns: Number(FC_RUNS), seed: Number(FC_SEED), includeErrorInReport: true },
       ),

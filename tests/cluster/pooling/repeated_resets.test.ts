@@ -27,22 +27,22 @@ beforeAll(async () => {
 afterAll(() => scope.close());
 
 /** The answers to these requests, one after the other. Of an error only its code counts. */
-async function answersOf(
+async function responsesOf(
   target: Target,
   requests: readonly (string | Uint8Array)[],
   user = "postgres",
 ) {
   const login = { user, database: "test", parameters: { application_name: "app" } };
   return await RawClient.session(target, login, async (client) => {
-    const answers: string[] = [];
+    const responses: string[] = [];
     for (const request of requests) {
       client.send(typeof request === "string" ? query(request) : request);
       for (const { type, body } of await client.until("Z"))
-        answers.push(
+        responses.push(
           type === "E" ? `${/C(\w{5})\0/.exec(body.toString())?.[1]}` : type + body.toString(),
         );
     }
-    return answers;
+    return responses;
   });
 }
 
@@ -65,10 +65,10 @@ describe.each([
   test("reaches a server only once while the client has no session state", async () => {
     const text = `${reset} -- counted`;
     const requests = Array(20).fill(["SELECT 1", text]).flat();
-    const answers = await answersOf(pgpool.tcp, requests);
+    const responses = await responsesOf(pgpool.tcp, requests);
     const runs = server.log().split(`${text.split("\n").at(-1)}`).length - 1;
     expect(runs).toBeLessThan(10); // a reset also reaches it while pgpool examines the client's connection
-    expect(answers).toEqual(await answersOf(server, requests));
+    expect(responses).toEqual(await responsesOf(server, requests));
   });
 
   test.each([
@@ -89,20 +89,20 @@ describe.each([
     ["a transaction", ["BEGIN"], "COMMIT"],
   ])("does the same as in PostgreSQL after %s", async (_, before, after) => {
     const requests = [...thrice, ...before, reset, after, ...thrice];
-    expect(await answersOf(pgpool.tcp, requests)).toEqual(await answersOf(server, requests));
+    expect(await responsesOf(pgpool.tcp, requests)).toEqual(await responsesOf(server, requests));
   });
 
   test("does the same for a user with a default role", async () => {
     const requests = [setting, ...thrice, setting, ...thrice, setting];
-    expect(await answersOf(pgpool.tcp, requests, "ann")).toEqual(
-      await answersOf(server, requests, "ann"),
+    expect(await responsesOf(pgpool.tcp, requests, "ann")).toEqual(
+      await responsesOf(server, requests, "ann"),
     );
   });
 });
 
 test("a ROLLBACK before a reset has its warning, although the first one had none", async () => {
   const requests = ["SET client_min_messages = error", ...Array(4).fill("ROLLBACK; RESET ALL")];
-  expect(await answersOf(pgpool.tcp, requests)).toEqual(await answersOf(server, requests));
+  expect(await responsesOf(pgpool.tcp, requests)).toEqual(await responsesOf(server, requests));
 });
 
 test("a SHOW after a reset has the server's current value", async () => {

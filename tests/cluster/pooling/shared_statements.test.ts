@@ -28,10 +28,10 @@ afterEach(() => {
   for (const client of clients) client.destroy();
 });
 
-type Answer = { readonly rows: readonly string[]; readonly error: string | undefined };
+type TestResponse = { readonly rows: readonly string[]; readonly error: string | undefined };
 
 /** The first column, as text; and the first error. */
-async function answered(client: RawClient): Promise<Answer> {
+async function answered(client: RawClient): Promise<TestResponse> {
   const messages = await client.until("Z");
   const error = messages.find(({ type }) => type === "E")?.body.toString("latin1");
   return {
@@ -45,7 +45,7 @@ async function answered(client: RawClient): Promise<Answer> {
   };
 }
 
-async function prepare(client: RawClient, name: string, sql: string): Promise<Answer> {
+async function prepare(client: RawClient, name: string, sql: string): Promise<TestResponse> {
   client.send(parse(name, sql), describeStatement(name), sync);
   return await answered(client);
 }
@@ -281,14 +281,14 @@ test.each([
   await other.rows("CREATE TABLE gone AS SELECT 1");
   client.send(...preparing);
   await answered(client);
-  const executeBehind = (sql: string) => {
+  const executeAfter = (sql: string) => {
     client.send(parse("", sql), bind(""), execute(), frame("Q", cString("EXECUTE q")));
     return answered(client);
   };
-  expect(await executeBehind("SET work_mem = '7MB'")).toEqual({ rows: ["1"], error: undefined });
+  expect(await executeAfter("SET work_mem = '7MB'")).toEqual({ rows: ["1"], error: undefined });
   await other.rows("DROP TABLE gone");
   for (const sql of ["SET work_mem = '9MB'", "BEGIN"]) {
-    expect((await executeBehind(sql)).error).toBe('relation "gone" does not exist');
+    expect((await executeAfter(sql)).error).toBe('relation "gone" does not exist');
     expect((await client.query("COMMIT")).tags).toEqual([sql === "BEGIN" ? "ROLLBACK" : "COMMIT"]);
   }
   expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);

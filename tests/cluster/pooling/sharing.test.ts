@@ -87,7 +87,7 @@ test("fifty clients on two connections keep their own settings and statements", 
       client.send(bind("s1", [String(round)]), execute(), sync);
       const rows = (await client.until("Z")).filter(({ type }) => type === "D");
       expect(rows[0]?.body.subarray(6).toString()).toBe(String(i + round));
-      expect(await client.rows("EXECUTE own")).toEqual([{ made: `sql ${i}` }]);
+      expect(await client.rows("EXECUTE own")).toEqual([{ created: `sql ${i}` }]);
       await client.rows("BEGIN");
       await client.rows(`SET LOCAL search_path = 'local${i}'`);
       expect(await client.rows("SHOW search_path")).toEqual([{ search_path: `local${i}` }]);
@@ -134,7 +134,7 @@ test("a dblink connection or a running backup pins the session", async () => {
   const pgpool = await startPgpool(own, { default_pool_size: 3 });
   await primary.sql("CREATE EXTENSION IF NOT EXISTS dblink");
   const remote = `host=${primary.host} port=${primary.port} dbname=test user=postgres`;
-  const [[linker, backer], other] = [await twoClientsOf(pgpool), await pgpool.loginWhole(login)];
+  const [[linker, backer], other] = [await twoClientsOf(pgpool), await pgpool.loginAllNodes(login)];
   await linker.rows(`SELECT dblink_connect('c', '${remote}')`);
   await backer.rows("SELECT pg_backup_start('a', true)");
   await other.rows("BEGIN");
@@ -321,16 +321,16 @@ test("clients acquire connections in FIFO order", async () => {
   );
   await holder.rows("BEGIN");
   const order: number[] = [];
-  const answers: Promise<void>[] = [];
+  const responses: Promise<void>[] = [];
   for (const [i, client] of clients.entries()) {
-    answers.push(client.rows("SELECT 1").then(() => void order.push(i)));
+    responses.push(client.rows("SELECT 1").then(() => void order.push(i)));
     await eventually(
       () => holder.rows("SHOW pool_server_pools"),
       (pools) => pools.some(({ waiting }) => waiting === String(i + 1)),
     );
   }
   await holder.rows("COMMIT");
-  await Promise.all(answers);
+  await Promise.all(responses);
   expect(order).toEqual([...clients.keys()]);
 });
 
@@ -382,9 +382,9 @@ test("the server restarts: an idle client notices nothing, a transaction fails",
   const busy = await RawClient.login(pgpool.tcp, login, 60_000);
   await busy.rows("BEGIN");
   await server.stop("fast");
-  const answer = idle.rows("SELECT current_setting('app.mine') AS mine");
+  const response = idle.rows("SELECT current_setting('app.mine') AS mine");
   await server.start();
-  expect(await answer).toEqual([{ mine: "kept" }]);
+  expect(await response).toEqual([{ mine: "kept" }]);
   const lost = await busy.query("SELECT 1");
   expect(lost.errors[0]?.C).toBe("57P01");
 }, 120_000);
@@ -399,8 +399,8 @@ test("pool_mode = statement rejects transactions, and the mode can be set per us
   const client = await RawClient.login(pgpool.tcp, login);
   expect(await client.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
   client.send(frame("Q", cString("BEGIN")));
-  const answers = await client.closed();
-  expect(answers.some(({ type, body }) => type === "E" && body.includes("pool_mode"))).toBe(true);
+  const responses = await client.closed();
+  expect(responses.some(({ type, body }) => type === "E" && body.includes("pool_mode"))).toBe(true);
 
   const query = (sql: string) => frame("Q", cString(sql));
   const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
@@ -415,9 +415,9 @@ test("pool_mode = statement rejects transactions, and the mode can be set per us
   ]) {
     const hasty = await RawClient.login(pgpool.tcp, login);
     hasty.send(Buffer.concat([...pipeline, frame("X")]));
-    const told = await hasty.closed();
-    expect(told.at(-1)?.body.toString()).toContain("pool_mode");
-    expect(told.map(({ type }) => type)).not.toContain("Z");
+    const received = await hasty.closed();
+    expect(received.at(-1)?.body.toString()).toContain("pool_mode");
+    expect(received.map(({ type }) => type)).not.toContain("Z");
   }
   expect(await inserted()).toBe(0);
   // A block within one request holds the connection no longer than that request does.
@@ -442,8 +442,8 @@ test("a client that holds a connection too long is terminated, and excess client
   const other = await RawClient.login(pgpool.tcp, login);
   await expect(RawClient.login(pgpool.tcp, login)).rejects.toThrow("53300");
   await keeper.rows("LISTEN news");
-  const answers = await keeper.closed();
-  expect(answers.some(({ type, body }) => type === "E" && body.includes("LISTEN"))).toBe(true);
+  const responses = await keeper.closed();
+  expect(responses.some(({ type, body }) => type === "E" && body.includes("LISTEN"))).toBe(true);
   expect(await other.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
 });
 
@@ -481,9 +481,9 @@ test("a COPY that fails in the middle of a message leaves the next client a usab
   await copying.until("E");
   await copying.until("Z");
   const other = await RawClient.login(pgpool.tcp, login);
-  const answer = other.rows("SELECT 7 AS n");
+  const response = other.rows("SELECT 7 AS n");
   copying.send(data.subarray(20_000), frame("c"));
-  expect(await answer).toEqual([{ n: "7" }]);
+  expect(await response).toEqual([{ n: "7" }]);
   expect(await copying.rows("SELECT 8 AS n")).toEqual([{ n: "8" }]);
   await nobodyHolds(pgpool);
   await Promise.all([copying.terminate(), other.terminate()]);
@@ -500,17 +500,19 @@ test.each([
   slow.send(frame("Q", cString("SELECT 1 AS n")), long.subarray(0, size / 2));
   await slow.until("Z");
   const other = await RawClient.login(pgpool.tcp, login);
-  const answer = other.rows("SELECT 7 AS n");
+  const response = other.rows("SELECT 7 AS n");
   const before = { inUse, waiting: inUse };
   await eventually(
     () => poolOf(pgpool),
     (now) => Bun.deepEquals(now, before),
     { what: `the other to ${inUse === 0 ? "have its answer" : "wait"}` },
   );
-  if (inUse === 0) expect(await answer).toEqual([{ n: "7" }]);
+  if (inUse === 0) expect(await response).toEqual([{ n: "7" }]);
   slow.send(long.subarray(size / 2));
-  expect(await slow.until("Z").then((said) => said.map(({ type }) => type).join(""))).toBe("TDCZ");
-  expect(await answer).toEqual([{ n: "7" }]);
+  expect(await slow.until("Z").then((output) => output.map(({ type }) => type).join(""))).toBe(
+    "TDCZ",
+  );
+  expect(await response).toEqual([{ n: "7" }]);
   await nobodyHolds(pgpool);
   await Promise.all([slow.terminate(), other.terminate()]);
 });

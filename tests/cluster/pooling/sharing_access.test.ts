@@ -2,9 +2,9 @@
 // No second run: a client may get in that must not.
 import { expect, test } from "bun:test";
 import { eventually, Pgpool, RawClient, Scope, superuser } from "../harness/harness.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const port = "SELECT current_setting('port') AS port";
 
 for (const [source, config] of Object.entries({
@@ -16,7 +16,7 @@ for (const [source, config] of Object.entries({
 
   test(
     `${source}: a new password counts when the pool has clients but no connections`,
-    withStage(config, async ({ primary, pgpool, user, connect, operator }) => {
+    withFixture(config, async ({ primary, pgpool, user, connect, operator }) => {
       const early = await connect();
       await primary.sql(`ALTER ROLE ${user} PASSWORD 'newer'`);
       await setEntry(pgpool.dir, user);
@@ -29,7 +29,7 @@ for (const [source, config] of Object.entries({
 
   test(
     `${source}: a client outlasts a change of its password as long as pgpool can`,
-    withStage(config, async ({ pgpool, user, connect, operator }) => {
+    withFixture(config, async ({ pgpool, user, connect, operator }) => {
       const client = await connect();
       await client.rows(`ALTER ROLE ${user} PASSWORD 'newer'`);
       await expect(connect()).rejects.toThrow();
@@ -44,7 +44,7 @@ for (const [source, config] of Object.entries({
 
 test(
   "a log-in tells a setting that was changed while the pool had no connections",
-  withStage({}, async ({ primary, pgpool, user, connect, operator }) => {
+  withFixture({}, async ({ primary, pgpool, user, connect, operator }) => {
     await connect();
     await primary.sql(`ALTER ROLE ${user} SET TimeZone = 'Asia/Tokyo'`);
     await operator.rows("RECONNECT");
@@ -59,7 +59,7 @@ test(
 for (const pool_mode of ["session", "transaction"])
   test(
     `${pool_mode}: nobody gets a pooled connection to a database that allows none`,
-    withStage({ pool_mode }, async ({ primary, user, connect, untilPool }) => {
+    withFixture({ pool_mode }, async ({ primary, user, connect, untilPool }) => {
       await primary.sql(`CREATE DATABASE ${user}`);
       await primary.sql("REVOKE ALL ON FUNCTION pg_postmaster_start_time FROM PUBLIC", user);
       await (await connect({ database: user })).terminate();
@@ -71,7 +71,7 @@ for (const pool_mode of ["session", "transaction"])
 
 test(
   "a log-in waits for a shared connection when the role may have no more",
-  withStage({ default_pool_size: 1 }, async ({ primary, user, connect }) => {
+  withFixture({ default_pool_size: 1 }, async ({ primary, user, connect }) => {
     await primary.sql(`ALTER ROLE ${user} CONNECTION LIMIT 1`);
     const first = await connect();
     await first.rows("BEGIN; SELECT 1");
@@ -87,7 +87,7 @@ test(
 
 test(
   "so does one of the first log-ins, when later ones have filled the pool",
-  withStage({}, async ({ primary, user }) => {
+  withFixture({}, async ({ primary, user }) => {
     await using own = new Scope();
     // Without pool_hba.conf the client is asked for its password when the server asks.
     const { tcp } = await Pgpool.create(own, {
@@ -130,7 +130,7 @@ for (const [title, statements] of Object.entries({
   ])
     test(
       `${title} goes to the primary when the standby still has ${before}`,
-      withStage({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
+      withFixture({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
         await primary.sql(`ALTER ROLE ${user} ${before}`);
         await standby.catchUpWith(primary);
         await standby.sql("SELECT pg_wal_replay_pause()");
@@ -148,7 +148,7 @@ for (const [title, statements] of Object.entries({
 
 test(
   "a new client reads on a standby in the database that has the name now",
-  withStage({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
+  withFixture({ backend_weight0: 0 }, async ({ primary, standby, user, connect }) => {
     const read = async () => {
       await primary.sql(`CREATE DATABASE ${user}`);
       await standby.catchUpWith(primary);
@@ -167,7 +167,7 @@ test(
 for (const opener of ["a new client", "its own statement"])
   test(
     `a client gets no connection that ${opener} has opened as another role of its name`,
-    withStage({}, async ({ primary, user, connect, operator }) => {
+    withFixture({}, async ({ primary, user, connect, operator }) => {
       const early = await connect();
       await primary.sql(`ALTER ROLE ${user} RENAME TO former_${user}`);
       await primary.createRole(user, "old");

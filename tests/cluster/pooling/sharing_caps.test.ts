@@ -108,7 +108,7 @@ test("a session whose locks hold up all connections to a standby continues witho
     [[...runs("BEGIN", update), sync], update, runs(set, "COMMIT")],
     [[...runs(update), flush], update, runs(set)],
   ] as const;
-  const play = async ([locking, waiting, next]: (typeof cases)[number]) => {
+  const runScenario = async ([locking, waiting, next]: (typeof cases)[number]) => {
     const holder = await RawClient.login(pgpool.tcp, ann);
     const waiters = await Promise.all([1, 2].map(() => RawClient.login(pgpool.tcp, ann)));
     holder.send(...locking);
@@ -133,5 +133,5 @@ test("a session whose locks hold up all connections to a standby continues witho
     );
     await Promise.all([holder, ...waiters].map((client) => client.terminate()));
   };
-  for (const each of cases) await play(each);
+  for (const each of cases) await runScenario(each);
 }, 60_000);

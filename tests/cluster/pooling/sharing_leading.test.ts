@@ -57,22 +57,24 @@ const requests: Record<string, readonly Buffer[]> = {
 };
 
 test.each(Object.keys(requests))("responses match PostgreSQL's: %s", async (name) => {
-  const answersFrom = async (target: Target) => {
+  const responsesFrom = async (target: Target) => {
     const parameters = { application_name: "mine", TimeZone: "CET", client_encoding: "LATIN1" };
     await using clients = await twoClients(target, parameters);
     const messages = [...(requests[name] ?? []), query(shown)];
     clients.client.send(...messages);
-    const answers = [];
+    const responses = [];
     for (const message of messages)
       if (/[QS]/.test(message.toString("latin1", 0, 1)))
-        answers.push(...(await clients.client.until("Z")));
+        responses.push(...(await clients.client.until("Z")));
     for (const each of [clients.other, clients.client]) {
       each.send(query(shown));
-      answers.push(...(await each.until("Z")));
+      responses.push(...(await each.until("Z")));
     }
-    return answers.map(({ type, body }) => (type === "E" ? type : type + body.toString("latin1")));
+    return responses.map(({ type, body }) =>
+      type === "E" ? type : type + body.toString("latin1"),
+    );
   };
-  expect(await answersFrom(servers.pgpool.tcp)).toEqual(await answersFrom(servers.primary));
+  expect(await responsesFrom(servers.pgpool.tcp)).toEqual(await responsesFrom(servers.primary));
 });
 
 const inserts: Record<string, (table: string) => readonly Buffer[]> = {
@@ -98,8 +100,10 @@ test.each(Object.keys(inserts))("nothing runs after a role that is rejected: %s"
   await using clients = await createWriter(name);
   await servers.primary.sql(`DROP ROLE ${name}`);
   clients.client.send(...(inserts[kind]?.(name) ?? []));
-  const told = (await clients.client.closed()).map(({ type, body }) => `${type}${body}`);
-  expect(told).toEqual([expect.stringContaining("no longer accepts a setting of this session")]);
+  const received = (await clients.client.closed()).map(({ type, body }) => `${type}${body}`);
+  expect(received).toEqual([
+    expect.stringContaining("no longer accepts a setting of this session"),
+  ]);
   expect(await clients.other.rows(`SELECT count(*), current_user FROM ${name}`)).toEqual([
     { count: "0", current_user: "postgres" },
   ]);

@@ -96,10 +96,10 @@ test.each([
       Buffer.concat(runs.flat()),
       sync,
     );
-    const answers = await client.until("Z");
-    const completed = answers.filter(({ type }) => type === "C").length;
+    const responses = await client.until("Z");
+    const completed = responses.filter(({ type }) => type === "C").length;
     expect(completed).toBe(1 + (each.includes("/") ? 30_000 : count));
-    expect(String(answers.at(-1)?.body)).toBe(status);
+    expect(String(responses.at(-1)?.body)).toBe(status);
     await client.rows(last);
     await client.terminate();
   },

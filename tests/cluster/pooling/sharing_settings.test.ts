@@ -56,11 +56,11 @@ test("startup parameters apply again right after a RESET, in a pipeline, a trans
   const names = ["search_path", "TimeZone", "app.tenant", "role"];
   const shown = `SELECT ${names.map((name) => `current_setting('${name}')`).join()}`;
   const looks = [query(shown), query(`/*NO LOAD BALANCE*/ ${shown}`)];
-  const answersTo = async (target: Target, messages: readonly Buffer[]) => {
+  const responsesTo = async (target: Target, messages: readonly Buffer[]) => {
     const client = await RawClient.login(target, { ...login, parameters });
     client.send(...messages, ...looks, frame("X"));
-    const answers = await client.closed();
-    const lines = answers.map(({ type, body }) => (type === "E" ? type : `${type}${body}`));
+    const responses = await client.closed();
+    const lines = responses.map(({ type, body }) => (type === "E" ? type : `${type}${body}`));
     // The client is also told that it is a superuser between the RESET of its role and pgpool's SET.
     return lines.filter((line) => !line.startsWith("Sis_superuser"));
   };
@@ -86,7 +86,7 @@ test("startup parameters apply again right after a RESET, in a pipeline, a trans
     ["SET search_path = a", "BEGIN", "SELECT 1/0", "RESET ALL", "ROLLBACK"].map(query),
     ["SET TimeZone = 'CET'", "BEGIN", "SET TimeZone = 'EET'", "DISCARD ALL", "END"].map(query),
   ])
-    expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
+    expect(await responsesTo(pgpool.tcp, messages)).toEqual(await responsesTo(primary, messages));
 
   const keeper = await RawClient.login(pgpool.tcp, { ...login, parameters });
   await keeper.rows("LISTEN news");
@@ -374,10 +374,10 @@ const conversations: Record<string, Conversation> = {
 };
 
 /** The rows or the error of each query. */
-async function answersIn(conversation: Conversation, target: Target, user: string) {
+async function responsesIn(conversation: Conversation, target: Target, user: string) {
   const { database = "test", a = {}, b = {}, queries } = conversation;
   const clients = new Map<boolean, RawClient>();
-  const answers: unknown[] = [];
+  const responses: unknown[] = [];
   for (const query of queries) {
     const isB = query.startsWith("B:");
     const parameters = isB ? b : a;
@@ -385,10 +385,10 @@ async function answersIn(conversation: Conversation, target: Target, user: strin
       clients.get(isB) ?? (await RawClient.login(target, { user, database, parameters }));
     clients.set(isB, client);
     const { rows, errors } = await client.query(isB ? query.slice(2).trim() : query);
-    answers.push([query, errors[0]?.C ?? rows]);
+    responses.push([query, errors[0]?.C ?? rows]);
   }
   for (const client of clients.values()) await client.terminate();
-  return answers;
+  return responses;
 }
 
 test.each(Object.entries(conversations).map((each, number) => [...each, `user${number}`] as const))(
@@ -398,8 +398,8 @@ test.each(Object.entries(conversations).map((each, number) => [...each, `user${n
     await primary.sql(
       `CREATE ROLE ${user} LOGIN IN ROLE limited, "app-none", admin; ${setUp.replaceAll("$USER", user)}`,
     );
-    const expected = await answersIn(conversation, primary, user);
-    expect(await answersIn(conversation, pgpool.tcp, user)).toEqual(expected);
+    const expected = await responsesIn(conversation, primary, user);
+    expect(await responsesIn(conversation, pgpool.tcp, user)).toEqual(expected);
   },
 );
 
@@ -442,13 +442,13 @@ test("a BEGIN that only a server can refuse begins no transaction", async () => 
     [parse("", "BEGIN", [0]), bind("", ["1"]), execute(), sync],
     [frame("Q", Buffer.from("BEGIN /* caf\xe9 */\0", "latin1"))],
   ];
-  const answersTo = async (target: Target, messages: readonly Buffer[]) => {
+  const responsesTo = async (target: Target, messages: readonly Buffer[]) => {
     const client = await RawClient.login(target, login);
     client.send(...messages, frame("Q", cString("SELECT 1")), frame("X"));
     return (await client.closed()).map(({ type, body }) => `${type}${body}`);
   };
   for (const messages of begins)
-    expect(await answersTo(pgpool.tcp, messages)).toEqual(await answersTo(primary, messages));
+    expect(await responsesTo(pgpool.tcp, messages)).toEqual(await responsesTo(primary, messages));
 });
 
 test("what a DO block prepares in place of a shared statement reaches no other client", async () => {
@@ -456,14 +456,14 @@ test("what a DO block prepares in place of a shared statement reaches no other c
   const b = await RawClient.login(pgpool.tcp, login);
   const onPrimary = "/*NO LOAD BALANCE*/ SELECT";
   await a.rows("DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; END$$");
-  const answerTo = async (...messages: Buffer[]) => {
+  const responseTo = async (...messages: Buffer[]) => {
     b.send(...messages, bind("shared"), execute(), sync);
     return (await b.until("Z")).map(({ type }) => type).join("");
   };
-  expect(await answerTo(parse("shared", `${onPrimary} 1`))).toBe("12DCZ");
+  expect(await responseTo(parse("shared", `${onPrimary} 1`))).toBe("12DCZ");
   await a.rows("DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; EXECUTE 'PREPARE mine AS SELECT 2'; END$$");
   expect(await b.rows(`${onPrimary} name FROM pg_prepared_statements WHERE from_sql`)).toEqual([]);
-  expect(await answerTo()).toBe("2DCZ");
+  expect(await responseTo()).toBe("2DCZ");
   for (const client of [a, b]) await client.terminate();
 });
 

@@ -4,7 +4,13 @@
  */
 // No second run: a statement may have run without its client's role.
 import { expect } from "bun:test";
-import { pcp, primaryOf, type Team, withPgpool, withTeam } from "../harness/failover_stage.ts";
+import {
+  pcp,
+  primaryOf,
+  type TestCluster,
+  withPgpool,
+  withTestCluster,
+} from "../harness/failover_stage.ts";
 import {
   eventually,
   Postgres,
@@ -27,7 +33,7 @@ async function rowsOfLast(client: RawClient, count: number) {
 }
 
 pgTest("reads after a SET in a pipeline keep it when their standby shuts down", () =>
-  withTeam(
+  withTestCluster(
     2,
     { pool_mode: "transaction", backend_weight0: 0 },
     async ({ pgpool, nodes, scope }) => {
@@ -57,7 +63,7 @@ pgTest("reads after a SET in a pipeline keep it when their standby shuts down", 
 );
 
 /** Clients set a role in a transaction, and commit it after `move` has begun. Each must keep that role. */
-async function expectRolesKept({ pgpool, scope }: Team, move: () => Promise<unknown>) {
+async function expectRolesKept({ pgpool, scope }: TestCluster, move: () => Promise<unknown>) {
   const cases = [];
   for (const set of ["SET ROLE pg_monitor", "SELECT enters()"]) {
     for (const isPipelined of [false, true]) {
@@ -82,7 +88,7 @@ async function expectRolesKept({ pgpool, scope }: Team, move: () => Promise<unkn
 }
 
 /** Two nodes stand for one server, so that the second one can take the writes at once. */
-async function withTwoAddresses(body: (team: Team) => Promise<void>) {
+async function withTwoAddresses(body: (testCluster: TestCluster) => Promise<void>) {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.sql(`CREATE FUNCTION enters() RETURNS void LANGUAGE plpgsql
@@ -92,7 +98,7 @@ async function withTwoAddresses(body: (team: Team) => Promise<void>) {
 }
 
 /** Resolves when the drain of node 0 has begun. */
-async function beginDrain({ pgpool, scope }: Team) {
+async function beginDrain({ pgpool, scope }: TestCluster) {
   // This client leaves the node at once, which the log shows.
   const idle = await RawClient.login(pgpool.tcp, login);
   scope.defer(() => idle.destroy());
@@ -102,36 +108,36 @@ async function beginDrain({ pgpool, scope }: Team) {
 }
 
 pgTest("a transaction's settings last when its primary is replaced and still runs", () =>
-  withTwoAddresses(async (team) => {
-    const { pgpool } = team;
+  withTwoAddresses(async (testCluster) => {
+    const { pgpool } = testCluster;
     let drain: Promise<unknown> | undefined;
-    await expectRolesKept(team, async () => {
-      drain = (await beginDrain(team)).ended;
+    await expectRolesKept(testCluster, async () => {
+      drain = (await beginDrain(testCluster)).ended;
     });
     expect(await drain).toMatchObject({ code: 0, stderr: "" });
     expect(await primaryOf(pgpool)).toBe(1);
 
-    await expectRolesKept(team, () => pcp(pgpool, "attach_node", "0"));
+    await expectRolesKept(testCluster, () => pcp(pgpool, "attach_node", "0"));
     expect(await primaryOf(pgpool)).toBe(0);
   }),
 );
 
 pgTest("a pipeline that has called a function begins no transaction on a drained primary", () =>
-  withTwoAddresses(async (team) => {
-    const client = await RawClient.login(team.pgpool.tcp, login);
-    team.scope.defer(() => client.destroy());
+  withTwoAddresses(async (testCluster) => {
+    const client = await RawClient.login(testCluster.pgpool.tcp, login);
+    testCluster.scope.defer(() => client.destroy());
     for (const sql of ["BEGIN", "SELECT enters()"]) await client.rows(sql);
-    const { ended } = await beginDrain(team);
+    const { ended } = await beginDrain(testCluster);
     // pgpool answers the SHOW itself, so the rest waits until the COMMIT has been answered.
     send(client, "COMMIT", "SHOW pool_version", "BEGIN", "SELECT current_user, txid_current() > 0");
     expect(await rowsOfLast(client, 4)).toEqual([["pg_monitor", "t"]]);
     expect(await ended).toMatchObject({ stderr: "" });
-    expect(await primaryOf(team.pgpool)).toBe(1);
+    expect(await primaryOf(testCluster.pgpool)).toBe(1);
   }),
 );
 
 pgTest("a session ends when its primary is lost between its own response and the standby's", () =>
-  withTeam(
+  withTestCluster(
     1,
     { pool_mode: "transaction", backend_weight0: 0, search_primary_node_timeout: 1 },
     async ({ pgpool, nodes, scope }) => {

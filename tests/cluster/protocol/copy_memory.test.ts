@@ -68,7 +68,7 @@ const copyOut: Copy = async (client, measure) => {
   expect((await client.next())?.type).toBe("c");
 };
 
-const ways = [
+const variants = [
   ["without TLS", { ssl: false }],
   ["with TLS", { ssl: true }],
   ["in native replication", { ssl: false, backend_clustering_mode: "native_replication" }],
@@ -79,7 +79,7 @@ describe.each([
   ["in", copyIn],
   ["out", copyOut],
 ])("COPY %s", (_, copy) => {
-  test.each(ways)(
+  test.each(variants)(
     "%s needs little memory",
     async (_, settings) => {
       await using mine = new Scope();

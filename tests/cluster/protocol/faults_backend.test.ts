@@ -13,7 +13,7 @@ import {
   freePort,
   idle,
   int32s,
-  Ledger,
+  LeakCheck,
   MockPostgres,
   type MockScript,
   type MockSession,
@@ -57,17 +57,17 @@ const rawMode = {
 /** A pgpool in front of a scripted server, with a ledger to balance afterwards. */
 async function withMock(
   options: Options,
-  fault: (pgpool: Pgpool, mock: MockPostgres, ledger: Ledger) => Promise<void>,
+  fault: (pgpool: Pgpool, mock: MockPostgres, leakCheck: LeakCheck) => Promise<void>,
 ): Promise<void> {
   await using own = new Scope();
   const mock = await MockPostgres.create(own);
   const config = { ...rawMode, ...options.config };
   const pgpool = await Pgpool.create(own, { ...options, backends: [mock], config });
-  const ledger = await Ledger.open(pgpool, mock);
-  await fault(pgpool, mock, ledger);
+  const leakCheck = await LeakCheck.open(pgpool, mock);
+  await fault(pgpool, mock, leakCheck);
   mock.script = {};
-  await ledger.balanced();
-  await ledger.close();
+  await leakCheck.expectNoLeaks();
+  await leakCheck.close();
 }
 
 describe("a server that is down", () => {
@@ -88,8 +88,8 @@ describe("a server that is down", () => {
     await client.closed();
     await server.start();
     await pgpool.untilServing();
-    const ledger = await Ledger.open(pgpool, server);
-    await ledger.balanced();
+    const leakCheck = await LeakCheck.open(pgpool, server);
+    await leakCheck.expectNoLeaks();
   }, 300_000);
 
   test("that refuses immediately does not keep the others waiting", async () => {
@@ -209,17 +209,17 @@ describe("a server that dies", () => {
     await busy.terminate();
     await server.start();
     await pgpool.untilServing();
-    const ledger = await Ledger.open(pgpool, server);
-    await ledger.balanced();
+    const leakCheck = await LeakCheck.open(pgpool, server);
+    await leakCheck.expectNoLeaks();
   }, 300_000);
 });
 
 /** Answers queries that match as told, the others as usual. */
 function onQuery(
   pattern: RegExp,
-  answer: (session: MockSession) => "done" | "as usual",
+  response: (session: MockSession) => "done" | "as usual",
 ): MockScript {
-  return { onQuery: async (session, sql) => (pattern.test(sql) ? answer(session) : "as usual") };
+  return { onQuery: async (session, sql) => (pattern.test(sql) ? response(session) : "as usual") };
 }
 
 describe("a server that violates the protocol", () => {
@@ -287,19 +287,19 @@ describe("a server that violates the protocol", () => {
     },
   });
 
-  test.each(strangeErrors)(
-    "an error %s during a login ends that login alone",
-    async (_, bytes) => {
-      await withMock({}, async (pgpool, mock) => {
-        mock.script = refusing(bytes);
-        const client = await RawClient.connect(pgpool.tcp);
-        const { error, sequence } = await client.login({ user: "alice", database: "other" });
-        expect({ sequence, told: error?.M !== "closed" }).toEqual({ sequence: "E", told: true });
-        await client.closed();
-        expect(pgpool.log()).not.toContain("internal error");
+  test.each(strangeErrors)("an error %s during a login ends that login alone", async (_, bytes) => {
+    await withMock({}, async (pgpool, mock) => {
+      mock.script = refusing(bytes);
+      const client = await RawClient.connect(pgpool.tcp);
+      const { error, sequence } = await client.login({ user: "alice", database: "other" });
+      expect({ sequence, received: error?.M !== "closed" }).toEqual({
+        sequence: "E",
+        received: true,
       });
-    },
-  );
+      await client.closed();
+      expect(pgpool.log()).not.toContain("internal error");
+    });
+  });
 
   test.each(strangeErrors)(
     "an error %s reaches the client in transaction pooling",
@@ -311,7 +311,10 @@ describe("a server that violates the protocol", () => {
       for (let times = 0; times < 2; times++) {
         const client = await RawClient.connect(pgpool.tcp);
         const { error, sequence } = await client.login(login);
-        expect({ sequence, told: error?.M !== "closed" }).toEqual({ sequence: "E", told: true });
+        expect({ sequence, received: error?.M !== "closed" }).toEqual({
+          sequence: "E",
+          received: true,
+        });
         await client.closed();
       }
       expect(pgpool.log()).not.toContain("internal error");
@@ -452,11 +455,11 @@ describe("a server asked for TLS", () => {
     config: { ssl: true, ssl_key: certificate.key, ssl_cert: certificate.cert },
   });
 
-  /** Plays `answer` to the SSLRequest of the next session only. */
-  const toSslRequest = (answer: (session: MockSession) => void): MockScript => ({
+  /** Plays `response` to the SSLRequest of the next session only. */
+  const toSslRequest = (response: (session: MockSession) => void): MockScript => ({
     onConnect: async (session) => {
       await session.packet();
-      answer(session);
+      response(session);
       await session.closed();
     },
   });
@@ -505,7 +508,7 @@ describe("PostgreSQL out of connections", () => {
     await eventually(async () =>
       (await RawClient.login(pgpool.tcp, alice)).terminate().then(() => true),
     );
-    const ledger = await Ledger.open(pgpool, server, alice);
+    const leakCheck = await LeakCheck.open(pgpool, server, alice);
     const direct = { host: server.host, port: server.port };
     const taken: RawClient[] = [];
     for (;;) {
@@ -524,6 +527,6 @@ describe("PostgreSQL out of connections", () => {
     expect(errors.at(-1)).toMatchObject({ S: "FATAL", C: "53300" });
     for (const client of [...taken, ...held]) client.destroy();
     // The bystander and whoever took the pool's last connection are the server's only ones again.
-    await ledger.balanced();
+    await leakCheck.expectNoLeaks();
   }, 300_000);
 });

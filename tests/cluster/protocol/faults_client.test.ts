@@ -6,7 +6,7 @@ import {
   errorFields,
   frame,
   int32s,
-  Ledger,
+  LeakCheck,
   monitor,
   Pgpool,
   type PgpoolOptions,
@@ -50,7 +50,7 @@ let kept: { readonly options: Options; readonly own: Scope; readonly pgpool: Pgp
  */
 async function inLedger(
   options: Options,
-  fault: (pgpool: Pgpool, ledger: Ledger) => Promise<void>,
+  fault: (pgpool: Pgpool, leakCheck: LeakCheck) => Promise<void>,
 ): Promise<void> {
   const same = kept?.options === options ? kept : undefined;
   if (same === undefined) await kept?.own.close();
@@ -58,10 +58,10 @@ async function inLedger(
   const own = same?.own ?? new Scope();
   try {
     const pgpool = same?.pgpool ?? (await start(own, options));
-    const ledger = await Ledger.open(pgpool, server);
-    await fault(pgpool, ledger);
-    await ledger.balanced();
-    await ledger.close();
+    const leakCheck = await LeakCheck.open(pgpool, server);
+    await fault(pgpool, leakCheck);
+    await leakCheck.expectNoLeaks();
+    await leakCheck.close();
     kept = { options, own, pgpool };
   } finally {
     if (kept === undefined) await own.close();
@@ -87,7 +87,7 @@ const firstError = (frames: readonly RawFrame[]): ErrorFields | undefined => {
 const types = (frames: readonly RawFrame[]) => frames.map(({ type }) => type).join("");
 
 /** Sends bytes as the first thing and returns all that came until pgpool closed. */
-async function answerTo(pgpool: Pgpool, ...bytes: Uint8Array[]): Promise<RawFrame[]> {
+async function responseTo(pgpool: Pgpool, ...bytes: Uint8Array[]): Promise<RawFrame[]> {
   const client = await connect(pgpool);
   client.send(...bytes);
   return client.closed();
@@ -104,48 +104,48 @@ describe("the startup packet", () => {
     ["the highest length", int32s(0xffffffff)],
   ])("with %s is closed without a response, and its body is not waited for", async (_, bytes) => {
     await inLedger(plain, async (pgpool) => {
-      expect(await answerTo(pgpool, bytes)).toEqual([]);
+      expect(await responseTo(pgpool, bytes)).toEqual([]);
     });
   });
 
   test("of another major version is closed", async () => {
     await inLedger(plain, async (pgpool) => {
       const packet = startupPacket({ user: "postgres" }, protocolVersion(4, 0));
-      expect(types(await answerTo(pgpool, packet))).not.toContain("Z");
+      expect(types(await responseTo(pgpool, packet))).not.toContain("Z");
     });
   });
 
   test("without a user is FATAL 28000", async () => {
     await inLedger(plain, async (pgpool) => {
-      expect(firstError(await answerTo(pgpool, startupPacket({ database: "test" })))).toMatchObject(
-        {
-          S: "FATAL",
-          C: "28000",
-          M: "no PostgreSQL user name specified in startup packet",
-        },
-      );
+      expect(
+        firstError(await responseTo(pgpool, startupPacket({ database: "test" }))),
+      ).toMatchObject({
+        S: "FATAL",
+        C: "28000",
+        M: "no PostgreSQL user name specified in startup packet",
+      });
     });
   });
 
   test("left hanging halfway is closed after authentication_timeout", async () => {
     await inLedger({ config: { authentication_timeout: 1 } }, async (pgpool) => {
       const whole = startupPacket(login);
-      expect(await answerTo(pgpool, whole.subarray(0, whole.length - 5))).toEqual([]);
+      expect(await responseTo(pgpool, whole.subarray(0, whole.length - 5))).toEqual([]);
       await pgpool.logged(/authentication timeout/);
     });
   });
 
   test("not sent at all is closed after authentication_timeout", async () => {
     await inLedger({ config: { authentication_timeout: 1 } }, async (pgpool) => {
-      expect(await answerTo(pgpool)).toEqual([]);
+      expect(await responseTo(pgpool)).toEqual([]);
     });
   });
 
   test("with a name of 64 kB is closed without a response", async () => {
     await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(65_536);
-      expect(await answerTo(pgpool, startupPacket({ user: long, database: "test" }))).toEqual([]);
-      expect(await answerTo(pgpool, startupPacket({ user: "postgres", database: long }))).toEqual(
+      expect(await responseTo(pgpool, startupPacket({ user: long, database: "test" }))).toEqual([]);
+      expect(await responseTo(pgpool, startupPacket({ user: "postgres", database: long }))).toEqual(
         [],
       );
     });
@@ -154,7 +154,7 @@ describe("the startup packet", () => {
   test("with the longest allowed name is left to PostgreSQL to reject", async () => {
     await inLedger(plain, async (pgpool) => {
       const long = "n".repeat(9_900);
-      const frames = await answerTo(pgpool, startupPacket({ user: "postgres", database: long }));
+      const frames = await responseTo(pgpool, startupPacket({ user: "postgres", database: long }));
       expect(firstError(frames)).toMatchObject({ C: "3D000" });
     });
   });
@@ -477,7 +477,7 @@ describe("after login", () => {
       await inLedger(plain, async (pgpool) => {
         const packet = Buffer.alloc(size);
         int32s(size, 80877102).copy(packet);
-        expect(await answerTo(pgpool, packet)).toEqual([]);
+        expect(await responseTo(pgpool, packet)).toEqual([]);
       });
     },
   );

@@ -43,14 +43,14 @@ const query = (text: string | Uint8Array) =>
   frame("Q", typeof text === "string" ? Buffer.from(text) : text, Buffer.from([0]));
 
 /** All that is answered up to the `count`th ReadyForQuery, and then the session must still answer. */
-async function answers(target: Target, bytes: Uint8Array, count: number): Promise<RawFrame[]> {
+async function responses(target: Target, bytes: Uint8Array, count: number): Promise<RawFrame[]> {
   const client = await RawClient.login(target, login, deadlineMs);
   client.send(bytes);
-  const told: RawFrame[] = [];
-  for (let i = 0; i < count; i++) told.push(...(await client.until("Z")));
+  const received: RawFrame[] = [];
+  for (let i = 0; i < count; i++) received.push(...(await client.until("Z")));
   expect(await client.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
   await client.terminate();
-  return told;
+  return received;
 }
 
 /** As texts; of an error what a client goes by: its code and its message. */
@@ -83,9 +83,9 @@ describe("the client gets PostgreSQL's response to", () => {
     "%s",
     async (_, bytes, count) => {
       const { host, port } = cluster.primary;
-      const expected = await answers({ host, port }, bytes, count);
-      const told = await answers(cluster.pgpool.tcp, bytes, count);
-      expect(shown(told)).toEqual(shown(expected));
+      const expected = await responses({ host, port }, bytes, count);
+      const received = await responses(cluster.pgpool.tcp, bytes, count);
+      expect(shown(received)).toEqual(shown(expected));
     },
     300_000,
   );
@@ -114,7 +114,7 @@ const reads: readonly [string, string, "at once" | "in part"][] = [
 test.each(reads)(
   "a read that the standby cancels for recovery %s fails with PostgreSQL's error, and is not retried",
   async (_, sql, answered) => {
-    const client = await cluster.pgpool.loginWhole(login, deadlineMs);
+    const client = await cluster.pgpool.loginAllNodes(login, deadlineMs);
     const { primary } = cluster;
     const standby = cluster.standbys[0];
     if (standby === undefined) throw new Error("there is no standby");

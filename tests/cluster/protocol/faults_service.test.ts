@@ -11,7 +11,7 @@ import {
   errorFields,
   eventually,
   frame,
-  Ledger,
+  LeakCheck,
   monitor,
   Pgpool,
   Postgres,
@@ -145,7 +145,7 @@ describe("the slots", () => {
   test("queue the next client when all num_init_children are in use", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 2 });
-    const ledger = await Ledger.open(pgpool, server);
+    const leakCheck = await LeakCheck.open(pgpool, server);
     const second = await RawClient.login(pgpool.tcp, login);
     const third = await RawClient.connect(pgpool.tcp, 20_000);
     let isIn = false;
@@ -154,12 +154,12 @@ describe("the slots", () => {
       return result;
     });
     // The others are served meanwhile: a whole round trip each, and the third is still outside.
-    for (const client of [ledger.bystander, second]) await client.rows("SELECT pg_sleep(0.1)");
+    for (const client of [leakCheck.bystander, second]) await client.rows("SELECT pg_sleep(0.1)");
     expect(isIn).toBe(false);
     await second.terminate();
     expect((await waiting).error).toBeUndefined();
     await third.terminate();
-    await ledger.balanced();
+    await leakCheck.expectNoLeaks();
   });
 
   test.each([
@@ -168,7 +168,7 @@ describe("the slots", () => {
   ])("above the reserved ones are rejected by FATAL 53300 before %s is read", async (_, first) => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, { num_init_children: 3, reserved_connections: 2 });
-    const ledger = await eventually(() => Ledger.open(pgpool, server));
+    const leakCheck = await eventually(() => LeakCheck.open(pgpool, server));
     const refused = await RawClient.connect(pgpool.tcp);
     refused.send(...first);
     const frames = await refused.closed();
@@ -176,7 +176,7 @@ describe("the slots", () => {
     expect(fields).toMatchObject([
       { S: "FATAL", C: "53300", M: "Sorry, too many clients already" },
     ]);
-    await ledger.close();
+    await leakCheck.close();
     await pgpool.untilServing();
   });
 });
@@ -223,7 +223,7 @@ describe("a stop with clients connected", () => {
           return "refused"; // the port is closed, or nobody answers any more
         }
       },
-      (answer) => answer === "refused",
+      (response) => response === "refused",
     );
     expect(await client.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
     await client.terminate();
@@ -333,10 +333,10 @@ describe("invalid files", () => {
   test("a bad reload keeps the old values and the clients", async () => {
     await using own = new Scope();
     const pgpool = await startPgpool(own, {});
-    const ledger = await Ledger.open(pgpool, server);
+    const leakCheck = await LeakCheck.open(pgpool, server);
     writeFileSync(pgpool.configPath, "port = = 1\n", { flag: "a" });
     pgpool.signal("SIGHUP");
     await pgpool.logged(/syntax error in configuration file/);
-    await ledger.balanced();
+    await leakCheck.expectNoLeaks();
   });
 });

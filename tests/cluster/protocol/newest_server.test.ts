@@ -52,13 +52,13 @@ for (const pool_mode of ["session", "transaction"]) {
   newestTest(`in ${pool_mode} mode transaction_timeout on a standby ends the session`, async () => {
     await using own = new Scope();
     const pgpool = await start(own, standby, { pool_mode });
-    const play = async (before: readonly string[], last: string) => {
-      const client = await pgpool.loginWhole(login);
+    const runScenario = async (before: readonly string[], last: string) => {
+      const client = await pgpool.loginAllNodes(login);
       await run(client, "SET transaction_timeout = '2s'", ...before);
       client.send(query(last));
       expect(await lastCodes(client)).toEqual(["25P04"]);
     };
-    await Promise.all([play([], "SELECT pg_sleep(60)"), play(["BEGIN"], "TABLE t")]);
+    await Promise.all([runScenario([], "SELECT pg_sleep(60)"), runScenario(["BEGIN"], "TABLE t")]);
   });
 }
 

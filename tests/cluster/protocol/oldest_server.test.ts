@@ -59,7 +59,7 @@ for (const config of [
     const pgpool = await start(own, second, config);
     const seen = [primary, second].map((server) => server.log().length);
     for (const tenant of ["a", "b"]) {
-      await pgpool.sessionWhole(login, async (client) => {
+      await pgpool.sessionAllNodes(login, async (client) => {
         await run(client, "TABLE v", "BEGIN", "SELECT abs(n) FROM t", "COMMIT");
         await run(client, "INSERT INTO t DEFAULT VALUES", "TABLE t", "CREATE TEMP TABLE own ()");
         await run(client, "TABLE own", "DROP TABLE own", `SELECT enter('${tenant}')`);
@@ -80,7 +80,7 @@ oldestTest("a pooled connection rejects a user who may no longer log in", async 
   await standby.catchUpWith(primary);
   const pgpool = await start(own, standby, { pool_mode: "transaction" });
   const ann = { ...login, user: "ann" };
-  await pgpool.sessionWhole(ann, (client) => client.rows("SELECT 1"));
+  await pgpool.sessionAllNodes(ann, (client) => client.rows("SELECT 1"));
   await primary.sql("ALTER ROLE ann NOLOGIN");
   await expect(RawClient.login(pgpool.tcp, ann)).rejects.toThrow("28000");
 });
@@ -97,7 +97,7 @@ oldestTest("an internal query does not restore a role reset by DISCARD ALL", asy
 oldestTest("a disconnect during COPY releases the shared connection", async () => {
   await using own = new Scope();
   const pgpool = await start(own, standby, { pool_mode: "transaction" });
-  const client = await pgpool.loginWhole(login);
+  const client = await pgpool.loginAllNodes(login);
   client.send(frame("Q", cString("COPY t FROM STDIN")));
   await client.until("G");
   client.destroy();

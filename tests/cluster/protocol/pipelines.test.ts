@@ -21,6 +21,7 @@ import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import {
   type ConfigValue,
+  defaultChecks,
   eventually,
   frame,
   Pgpool,
@@ -30,11 +31,10 @@ import {
   Scope,
   superuser,
   type Target,
-  usualChecks,
 } from "../harness/harness.ts";
-import { situation } from "../harness/situation.ts";
-import { putBack, setUp } from "./pipelines_sql.ts";
-import { query, type Step, sequence, wayOut } from "./pipelines_talk.ts";
+import { diagnostics } from "../harness/situation.ts";
+import { restore, setUp } from "./pipelines_sql.ts";
+import { cleanup, query, type Step, sequence } from "./pipelines_talk.ts";
 
 const { FC_SEED, FC_RUNS, FC_PATH, FC_DEADLINE_MS } = process.env;
 const runs = Number(FC_RUNS ?? 200);
@@ -43,7 +43,7 @@ const seed = Number(FC_SEED ?? 20_261_122);
 /** Conversations at the same time, each in a database of its own. */
 const workers = 6;
 
-type Way = {
+type Variant = {
   readonly name: string;
   readonly share: number;
   readonly raw?: true;
@@ -52,7 +52,7 @@ type Way = {
   readonly config: Readonly<Record<string, ConfigValue>>;
 };
 /** Weight 0 leaves the primary no reads, but where they must not go elsewhere. */
-const ways: readonly Way[] = [
+const variants: readonly Variant[] = [
   {
     name: "reads on the standby",
     share: 3,
@@ -113,7 +113,7 @@ beforeAll(async () => {
   const standby = await primary.createSynchronousStandby();
   servers = [primary, standby];
   pgpools = await Promise.all(
-    ways.map(async ({ raw, config }) => {
+    variants.map(async ({ raw, config }) => {
       const backends = (raw ? [primary] : [primary, standby]).map(({ host, port }, id) => ({
         host,
         port,
@@ -121,7 +121,7 @@ beforeAll(async () => {
       }));
       const pgpool = await Pgpool.create(scope, {
         backends,
-        config: { ...usualChecks, num_init_children: workers + 2, ...config },
+        config: { ...defaultChecks, num_init_children: workers + 2, ...config },
       });
       await pgpool.untilServing("w0");
       return pgpool;
@@ -136,7 +136,7 @@ afterAll(() => scope.close());
 const deadlineMs = Number(FC_DEADLINE_MS ?? 15_000);
 
 /** What a client was told; `ended`: and then the connection was closed. */
-type Told = { readonly lines: readonly string[]; readonly ended: boolean };
+type Received = { readonly lines: readonly string[]; readonly ended: boolean };
 
 /** One client of one of the two, kept for as many sequences as it survives. */
 class Talker {
@@ -152,23 +152,26 @@ class Talker {
   }
 
   /** Says all steps and returns what was answered: to the row that holds `marker`, if all goes well. */
-  async hold(steps: readonly Step[], marker: string): Promise<Told> {
-    const told: RawFrame[] = [];
+  async hold(steps: readonly Step[], marker: string): Promise<Received> {
+    const received: RawFrame[] = [];
     try {
-      await this.#hold(steps, marker, told);
+      await this.#hold(steps, marker, received);
     } catch (error) {
       const others = String(error).includes(" within ")
-        ? await situation(this.#target, servers)
+        ? await diagnostics(this.#target, servers)
         : [];
       // At once, as the next tries to make it smaller may take longer than the test has.
       if (others.length > 0) console.error([error, ...others].join("\n"));
       this.leave(); // what is still to come must not be taken for the next answers
-      return { lines: [...inOrder(told).map(tell), [error, ...others].join("\n")], ended: true };
+      return {
+        lines: [...inOrder(received).map(normalize), [error, ...others].join("\n")],
+        ended: true,
+      };
     }
-    return { lines: inOrder(told).map(tell), ended: this.#client?.ended === true };
+    return { lines: inOrder(received).map(normalize), ended: this.#client?.ended === true };
   }
 
-  async #hold(steps: readonly Step[], marker: string, told: RawFrame[]): Promise<void> {
+  async #hold(steps: readonly Step[], marker: string, received: RawFrame[]): Promise<void> {
     this.#client ??= await RawClient.login(
       this.#target,
       { user: superuser, database: this.#database, parameters: this.#parameters },
@@ -176,33 +179,33 @@ class Talker {
     );
     const client = this.#client;
     let ready = 0;
-    let due = 0;
-    const read = async (enough: (answers: number, failed: boolean) => boolean) => {
+    let pending = 0;
+    const read = async (enough: (responses: number, failed: boolean) => boolean) => {
       let failed = false;
-      for (let answers = 0; !enough(answers, failed); answers++) {
-        const answer = await client.next();
-        if (answer === undefined) return;
-        told.push(answer);
-        if (answer.type === "Z") ready++;
-        failed ||= answer.type === "E";
+      for (let responses = 0; !enough(responses, failed); responses++) {
+        const response = await client.next();
+        if (response === undefined) return;
+        received.push(response);
+        if (response.type === "Z") ready++;
+        failed ||= response.type === "E";
       }
     };
     let failedBefore = false;
     for (const { messages, ready: earned, wait } of steps) {
       client.send(...messages);
-      due += earned;
-      if (wait === "ready") await read(() => ready >= due);
-      else if (wait === "answer" && !failedBefore) await read((answers) => answers > 0);
-      failedBefore = wait === "answer" && (failedBefore || told.at(-1)?.type === "E");
+      pending += earned;
+      if (wait === "ready") await read(() => ready >= pending);
+      else if (wait === "answer" && !failedBefore) await read((responses) => responses > 0);
+      failedBefore = wait === "answer" && (failedBefore || received.at(-1)?.type === "E");
     }
     client.send(query(`SELECT '${marker}'`));
     const isMarker = ({ type, body }: RawFrame) => type === "D" && body.includes(marker);
     for (let seen = false; ; ) {
-      const answer = await client.next();
-      if (answer === undefined) break;
-      told.push(answer);
-      seen ||= isMarker(answer);
-      if (seen && answer.type === "Z") break;
+      const response = await client.next();
+      if (response === undefined) break;
+      received.push(response);
+      seen ||= isMarker(response);
+      if (seen && response.type === "Z") break;
     }
   }
 
@@ -217,11 +220,11 @@ class Talker {
  * the client's next message, which depends on how the bytes travel. The parameters that an error has undone stand
  * at the end of the failed transaction: after an error on a standby the primary reports them a moment later.
  */
-function inOrder(told: readonly RawFrame[]): readonly RawFrame[] {
+function inOrder(received: readonly RawFrame[]): readonly RawFrame[] {
   const lines: RawFrame[] = [];
   const notifications: RawFrame[] = [];
   const reports: RawFrame[] = [];
-  for (const each of told) {
+  for (const each of received) {
     if (each.type === "A") notifications.push(each);
     else if (each.type === "S") reports.push(each);
     else if (each.type !== "Z") lines.push(each);
@@ -238,7 +241,7 @@ function inOrder(told: readonly RawFrame[]): readonly RawFrame[] {
  * which depend on what was created before; the process id in a notification; the page of a row that
  * was waited for; and the place in PostgreSQL's source that an error comes from, since some errors are pgpool's own, in its words.
  */
-function tell({ type, body }: RawFrame): string {
+function normalize({ type, body }: RawFrame): string {
   const raw = frame(type, body);
   if (type === "A") raw.fill(0, 5, 9);
   if (type === "T") hideTables(raw);
@@ -265,10 +268,10 @@ function hideTables(raw: Buffer): void {
  * A message in a failed transaction may be wrong for another reason too: which of the two the client
  * is told may differ where a statement or portal has to be sought on another node.
  */
-function isSame(expected: string, told = ""): boolean {
+function isSame(expected: string, received = ""): boolean {
   const isError = (line: string) => line.includes("ErrorResponse");
-  const aborted = expected.includes('"25P02"') || told.includes('"25P02"');
-  return expected === told || (aborted && isError(expected) && isError(told));
+  const aborted = expected.includes('"25P02"') || received.includes('"25P02"');
+  return expected === received || (aborted && isError(expected) && isError(received));
 }
 
 /**
@@ -276,23 +279,23 @@ function isSame(expected: string, told = ""): boolean {
  * never arrive, at the client or at pgpool, which then says that it has lost the server. What did
  * arrive must be the same.
  */
-function areSame(expected: Told, told: Told): boolean {
+function areSame(expected: Received, received: Received): boolean {
   // PostgreSQL itself waits when the client has bound a COPY again and sends no data.
-  const [direct, proxied] = [expected, told].map(beforeDeadline);
+  const [direct, proxied] = [expected, received].map(beforeDeadline);
   if (direct && proxied) return areSame(direct, proxied);
   if (!expected.ended) {
-    if (told.ended || expected.lines.length !== told.lines.length) return false;
-    return expected.lines.every((line, i) => isSame(line, told.lines[i]));
+    if (received.ended || expected.lines.length !== received.lines.length) return false;
+    return expected.lines.every((line, i) => isSame(line, received.lines[i]));
   }
-  const lost = told.lines.findIndex((line) => line.includes(lostServer));
-  if (lost < 0 && !told.ended) return false;
-  const arrived = told.lines.slice(0, lost < 0 ? undefined : lost);
+  const lost = received.lines.findIndex((line) => line.includes(lostServer));
+  if (lost < 0 && !received.ended) return false;
+  const arrived = received.lines.slice(0, lost < 0 ? undefined : lost);
   const common = Math.min(expected.lines.length, arrived.length);
   return expected.lines.slice(0, common).every((line, i) => isSame(line, arrived[i]));
 }
 
 /** Undefined unless the client has waited in vain. */
-function beforeDeadline({ lines }: Told): Told | undefined {
+function beforeDeadline({ lines }: Received): Received | undefined {
   const hasWaited = /^Error: .* within \d+ ms/.test(lines.at(-1) ?? "");
   return hasWaited ? { lines: lines.slice(0, -1), ended: false } : undefined;
 }
@@ -300,22 +303,22 @@ function beforeDeadline({ lines }: Told): Told | undefined {
 const lostServer = 'M "unable to read data from DB node';
 
 /** Both conversations, for whoever must understand a difference. */
-function report(steps: readonly Step[], expected: readonly string[], told: readonly string[]) {
-  const longer = expected.length > told.length ? expected : told;
-  const wrong = longer.findIndex((_, index) => !isSame(expected[index] ?? "", told[index]));
+function report(steps: readonly Step[], expected: readonly string[], received: readonly string[]) {
+  const longer = expected.length > received.length ? expected : received;
+  const wrong = longer.findIndex((_, index) => !isSame(expected[index] ?? "", received[index]));
   const around = (lines: readonly string[]) =>
     lines
       .slice(0, wrong + 6)
       .map((line, index) => `${index === wrong ? "->" : "  "} ${line}`)
       .slice(Math.max(0, wrong - 60));
-  const said = steps.flatMap(({ messages, wait }) => [
+  const output = steps.flatMap(({ messages, wait }) => [
     ...messages.map((raw) => `   ${traceFrontend(frameOf(raw))}`),
     ...(wait === "nothing" ? [] : [`   (waits: ${wait})`]),
   ]);
   const parts = [
-    ["the client said:", ...said],
+    ["the client said:", ...output],
     ["PostgreSQL answered:", ...around(expected)],
-    ["through pgpool:", ...around(told)],
+    ["through pgpool:", ...around(received)],
   ];
   return [`answer ${wrong} differs`, ...parts.flat()].join("\n").replaceAll("\t", " ");
 }
@@ -364,8 +367,8 @@ function stepsFor(steps: readonly Step[], worker: number): readonly Step[] {
 }
 
 const afterwards: readonly Step[] = [
-  { messages: wayOut, ready: 0, wait: "nothing" },
-  { messages: putBack.map((text) => query(text)), ready: 0, wait: "nothing" },
+  { messages: cleanup, ready: 0, wait: "nothing" },
+  { messages: restore.map((text) => query(text)), ready: 0, wait: "nothing" },
 ];
 
 const placeholder = Buffer.from("'g$W'");
@@ -390,7 +393,7 @@ class Pair {
   readonly #direct: Talker;
   readonly #proxied: Talker;
   #count = 0;
-  /** The databases are as `putBack` leaves them. */
+  /** The databases are as `restore` leaves them. */
   #clean = false;
 
   constructor(pgpool: Pgpool, worker: number) {
@@ -405,11 +408,11 @@ class Pair {
   async check(sequence: readonly Step[]): Promise<void> {
     if (!this.#clean) await this.#cleanUp();
     this.#clean = false;
-    const [expected, told] = await this.#both(sequence);
-    const same = areSame(expected, told);
+    const [expected, received] = await this.#both(sequence);
+    const same = areSame(expected, received);
     this.#clean = same && !expected.ended;
     if (!this.#clean) this.leave();
-    if (!same) throw new Error(report(sequence, expected.lines, told.lines));
+    if (!same) throw new Error(report(sequence, expected.lines, received.lines));
   }
 
   /** On new connections; those given up may hold locks for another moment. */
@@ -423,7 +426,7 @@ class Pair {
     );
   }
 
-  async #both(sequence: readonly Step[]): Promise<readonly [Told, Told]> {
+  async #both(sequence: readonly Step[]): Promise<readonly [Received, Received]> {
     const steps = stepsFor([...sequence, ...afterwards], this.#worker);
     const marker = `end of ${++this.#count}`;
     return await Promise.all([this.#direct.hold(steps, marker), this.#proxied.hold(steps, marker)]);
@@ -471,10 +474,10 @@ async function compare(
     if (numRuns === 0) return;
     const pair = new Pair(pgpool, worker);
     const neighbours = isShared ? new Neighbours(pgpool.tcp, `w${worker}`) : undefined;
-    const said = isShared ? movable : (steps: readonly Step[]) => steps;
+    const output = isShared ? movable : (steps: readonly Step[]) => steps;
     try {
       await fc.assert(
-        fc.asyncProperty(sequence, (steps) => pair.check(said(steps))),
+        fc.asyncProperty(sequence, (steps) => pair.check(output(steps))),
         {
           seed: FC_PATH === undefined ? seed + worker : seed,
           path: FC_PATH ?? "",
@@ -504,8 +507,8 @@ function throwReport(details: fc.RunDetails<[steps: readonly Step[]]>): void {
   throw new Error(`${which}, made smaller ${numShrinks} times\n${words}`);
 }
 
-const shares = ways.reduce((sum, { share }) => sum + share, 0);
-for (const [index, { name, share, shared = false }] of ways.entries()) {
+const shares = variants.reduce((sum, { share }) => sum + share, 0);
+for (const [index, { name, share, shared = false }] of variants.entries()) {
   const count = Math.ceil((runs * share) / shares);
   test(
     `${count} conversations are the same with ${name} (seed ${seed})`,

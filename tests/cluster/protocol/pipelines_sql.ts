@@ -22,7 +22,7 @@ export const setUp: readonly string[] = [
 ];
 
 /** Resets everything for the next sequence. The answers to these statements are compared too. */
-export const putBack: readonly string[] = [
+export const restore: readonly string[] = [
   "ROLLBACK PREPARED 'g$W'",
   "DISCARD ALL",
   "DROP TABLE IF EXISTS made",
@@ -142,7 +142,7 @@ export const boundaries: readonly string[] = [
   "SET CONSTRAINTS ALL IMMEDIATE",
 ];
 
-export const alone: readonly string[] = [
+export const standalone: readonly string[] = [
   "PREPARE TRANSACTION 'g$W'",
   "DISCARD ALL",
   "CALL pr(1)",
@@ -227,7 +227,7 @@ export const others: readonly string[] = [
   "LOCK TABLE t IN SHARE MODE",
 ];
 
-export const several: readonly string[] = [
+export const multiStatement: readonly string[] = [
   "SELECT 1; INSERT INTO t VALUES (40, 'm') ON CONFLICT DO NOTHING",
   "SELECT n FROM t ORDER BY n; SELECT 2",
   "INSERT INTO t VALUES (41, 'm'); SELECT 1/0",
@@ -255,7 +255,7 @@ export const several: readonly string[] = [
 ];
 
 /** These statements need locks. A transaction on the standby must have released its locks first. */
-export const definitions: readonly string[] = [
+export const ddl: readonly string[] = [
   "ALTER TABLE made ADD b int",
   "DROP TABLE made",
   "CREATE TABLE made (a int, c text)",

@@ -157,7 +157,7 @@ const simple = fc
   .tuple(anySql, goesOn)
   .map(([text, wait]): Step[] => [step([query(text)], 1, wait)]);
 const multiple = fc
-  .tuple(pick(sql.several), goesOn)
+  .tuple(pick(sql.multiStatement), goesOn)
   .map(([text, wait]): Step[] => [step([query(text)], 1, wait)]);
 const segment = fc
   .tuple(extendedParts, goesOn)
@@ -193,7 +193,7 @@ const stray = fc
   .constantFrom(copyData("stray\n"), copyDone, copyFail, flush)
   .map((one): Step[] => [step([one], 0, "nothing")]);
 const definition = fc
-  .tuple(pick(sql.definitions), fc.boolean())
+  .tuple(pick(sql.ddl), fc.boolean())
   .map(([text, extended]): Step[] => [
     step([query("ROLLBACK")], 1, "nothing"),
     extended
@@ -206,7 +206,7 @@ const definition = fc
  * node. So they stand alone.
  */
 const alone = fc
-  .tuple(pick(sql.alone), fc.boolean())
+  .tuple(pick(sql.standalone), fc.boolean())
   .map(([text, extended]): Step[] => [
     extended
       ? step([parse("", text), bind("", ""), describeOf("P", ""), execute(""), sync], 1, "nothing")
@@ -215,10 +215,10 @@ const alone = fc
 
 /** One statement of a pipeline: as a Query, with a Sync, or in the segment of the next one. */
 const pipelined = (text: fc.Arbitrary<string>) =>
-  fc.tuple(text, fc.nat(3)).map(([text, way]): Script => {
-    if (way === 0) return [query(text)];
+  fc.tuple(text, fc.nat(3)).map(([text, variant]): Script => {
+    if (variant === 0) return [query(text)];
     const run = [parse("", text), bind("", ""), describeOf("P", ""), execute("")];
-    return way === 1 ? [...run, sync] : run;
+    return variant === 1 ? [...run, sync] : run;
   });
 /** A BEGIN with statements and perhaps the end of its transaction, in one write. */
 const opened = fc
@@ -355,14 +355,14 @@ const extended: ReadonlySet<string> = new Set(["P", "B", "D", "E", "C"]);
  * PostgreSQL 15 crashes at an Execute of the unnamed portal after a failed simple query, as the portal's
  * statements are in freed memory. So the portal is closed first.
  */
-function withoutRemains(steps: readonly Step[]): readonly Step[] {
-  let remains = false;
+function withoutSessionState(steps: readonly Step[]): readonly Step[] {
+  let sessionState = false;
   return steps.map((each) => ({
     ...each,
     messages: each.messages.flatMap((raw) => {
       const type = String.fromCharCode(raw[0] ?? 0);
-      const closes = remains && extended.has(type);
-      if (closes || type === "Q") remains = type === "Q";
+      const closes = sessionState && extended.has(type);
+      if (closes || type === "Q") sessionState = type === "Q";
       return closes ? [closeOf("P", ""), raw] : [raw];
     }),
   }));
@@ -370,7 +370,7 @@ function withoutRemains(steps: readonly Step[]): readonly Step[] {
 
 export const sequence: fc.Arbitrary<readonly Step[]> = fc
   .array(block, { minLength: 1, maxLength: 12 })
-  .map((blocks) => withoutRemains(blocks.flat()));
+  .map((blocks) => withoutSessionState(blocks.flat()));
 
 /** Ends everything that the sequence has left: a COPY, a segment, a transaction. */
-export const wayOut: Script = [copyDone, sync, copyDone, sync, query("ROLLBACK"), sync];
+export const cleanup: Script = [copyDone, sync, copyDone, sync, query("ROLLBACK"), sync];

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type Team, withTeam } from "../harness/failover_stage.ts";
+import { type TestCluster, withTestCluster } from "../harness/failover_stage.ts";
 import {
   bind,
   cString,
@@ -36,19 +36,19 @@ function messageOf(step: string): Buffer {
 }
 
 /** The answers to a line in a new session, in which `read` and `write` are prepared. */
-async function answersTo(target: Target, line: string): Promise<string> {
+async function responsesTo(target: Target, line: string): Promise<string> {
   const client = await RawClient.login(target, login);
   const steps = `P read SELECT 1 | P write DELETE FROM t | S | ${line} | Q ROLLBACK`.split(" | ");
   client.send(Buffer.concat(steps.map(messageOf)));
-  const answers = [];
+  const responses = [];
   for (const _ of steps.filter((step) => /^[SQ]/.test(step))) {
     const frames = await client.until("Z");
     const { errors, status } = gatherResult(frames);
     const types = frames.map(({ type }) => type).join("");
-    answers.push([types, status, ...errors.map(({ C }) => C)].join(":"));
+    responses.push([types, status, ...errors.map(({ C }) => C)].join(":"));
   }
   await client.terminate();
-  return answers.join(" ");
+  return responses.join(" ");
 }
 
 function* lines(): Generator<string> {
@@ -71,18 +71,18 @@ function* lines(): Generator<string> {
 }
 
 /** PostgreSQL's own answers by line, which are the same for all tests. */
-const directAnswers = new Map<string, string>();
+const directResponses = new Map<string, string>();
 
-async function expectAsDirectly({ nodes, pgpool }: Team): Promise<void> {
+async function expectAsDirectly({ nodes, pgpool }: TestCluster): Promise<void> {
   const { host, port } = nodes[0] as Postgres;
   await pgpool.sql("CREATE TABLE t (n int)");
   await pgpool.sql("CREATE PROCEDURE nothing() LANGUAGE sql AS 'SELECT'");
   const differing = [];
   for (const line of lines()) {
-    const directly = directAnswers.get(line) ?? (await answersTo({ host, port }, line));
-    directAnswers.set(line, directly);
-    const told = await answersTo(pgpool.tcp, line);
-    if (told !== directly) differing.push(`${line}: ${told}, and directly ${directly}`);
+    const directly = directResponses.get(line) ?? (await responsesTo({ host, port }, line));
+    directResponses.set(line, directly);
+    const received = await responsesTo(pgpool.tcp, line);
+    if (received !== directly) differing.push(`${line}: ${received}, and directly ${directly}`);
   }
   expect(differing).toEqual([]);
 }
@@ -91,8 +91,8 @@ const title = "a second Bind to a name is answered as by one server";
 const onOther = { backend_weight0: 0 };
 
 for (const pool_mode of ["session", "transaction"]) {
-  const play = () => withTeam(1, { ...onOther, pool_mode }, expectAsDirectly);
-  portalTest(`${title}: with a standby, pool_mode = ${pool_mode}`, play, 120_000);
+  const runScenario = () => withTestCluster(1, { ...onOther, pool_mode }, expectAsDirectly);
+  portalTest(`${title}: with a standby, pool_mode = ${pool_mode}`, runScenario, 120_000);
 }
 
 for (const [mode, settings] of [

@@ -95,7 +95,7 @@ for (const install of await everyPostgres()) {
 
     beforeAll(async () => {
       scope = new Scope();
-      scope.giveToOwner(scope.dir);
+      scope.chownToOwner(scope.dir);
       const { key, cert } = await serverCertificate(scope);
       const config = { num_init_children: 6, ssl: true, ssl_key: key, ssl_cert: cert };
       cluster = await startCluster(scope, {
@@ -137,7 +137,7 @@ for (const install of await everyPostgres()) {
       expect(keySize(frames)).toBe(4);
     });
 
-    const asked: [string, number, Record<string, string>, Negotiated | undefined][] = [
+    const requested: [string, number, Record<string, string>, Negotiated | undefined][] = [
       ["3.2", v32, {}, modern ? undefined : { minor: 0, unknown: [] }],
       ["3.9998", protocolVersion(3, 9998), {}, { minor: modern ? 2 : 0, unknown: [] }],
       [
@@ -147,7 +147,7 @@ for (const install of await everyPostgres()) {
         { minor: 0, unknown: ["_pq_.a", "_pq_.b"] },
       ],
     ];
-    test.each(asked)(
+    test.each(requested)(
       "%s is answered as the server does, on a pooled connection too",
       async (_, version, extra, expected) => {
         const fresh = await greeting(single.tcp, version, extra);
@@ -170,28 +170,31 @@ for (const install of await everyPostgres()) {
       },
     );
 
-    const ways: [string, number, () => Target, boolean][] = [
+    const variants: [string, number, () => Target, boolean][] = [
       ["3.0 over TCP", protocolVersion(3, 0), () => pgpool.tcp, false],
       ["3.2 over TCP", v32, () => pgpool.tcp, false],
       ["3.2 over TLS", v32, () => pgpool.tcp, true],
       ["3.0 over a Unix socket", protocolVersion(3, 0), () => ({ path: pgpool.socketPath }), false],
       ["3.2 over a Unix socket", v32, () => ({ path: pgpool.socketPath }), false],
     ];
-    test.each(ways)("%s, a cancel request reaches its own session", async (_, version, to, tls) => {
-      const [a, b, c] = await Promise.all([
-        running(to(), "a", version),
-        running(to(), "b", version),
-        running(to(), "c", version),
-      ]);
-      await untilRunning("a", "b", "c");
-      await cancel(to(), b.pid, b.secret, tls);
-      await cancelled(b);
-      expect(await stillRunning()).toEqual(["a", "c"]);
-      await cancel(to(), c.pid, c.secret, tls);
-      await cancelled(c);
-      await cancel(to(), a.pid, a.secret, tls);
-      await cancelled(a);
-    });
+    test.each(variants)(
+      "%s, a cancel request reaches its own session",
+      async (_, version, to, tls) => {
+        const [a, b, c] = await Promise.all([
+          running(to(), "a", version),
+          running(to(), "b", version),
+          running(to(), "c", version),
+        ]);
+        await untilRunning("a", "b", "c");
+        await cancel(to(), b.pid, b.secret, tls);
+        await cancelled(b);
+        expect(await stillRunning()).toEqual(["a", "c"]);
+        await cancel(to(), c.pid, c.secret, tls);
+        await cancelled(c);
+        await cancel(to(), a.pid, a.secret, tls);
+        await cancelled(a);
+      },
+    );
 
     test("an invalid key cancels nothing and is logged", async () => {
       const target = await running(pgpool.tcp, "target");

@@ -14,7 +14,7 @@ import {
   eventually,
   frame,
   int32s,
-  Ledger,
+  LeakCheck,
   monitor,
   Pgpool,
   Postgres,
@@ -133,10 +133,10 @@ function conversation(random: Random): Buffer[] {
 /** Says its bytes; then vanishes, says that it is done, or waits to be let go. */
 async function converse(random: Random): Promise<void> {
   const client = await RawClient.connect(pgpool.tcp, 15_000);
-  const said = conversation(random);
-  for (const bytes of said) client.send(bytes);
+  const output = conversation(random);
+  for (const bytes of output) client.send(bytes);
   // One whom the rules let in would never be let go.
-  const mayStay = said.some((bytes) => bytes.includes("postgres"));
+  const mayStay = output.some((bytes) => bytes.includes("postgres"));
   const ending = random();
   if (ending < 0.3) client.destroy();
   else if (ending < 0.9 || mayStay) client.end();
@@ -153,7 +153,7 @@ describe(`random first bytes (seed ${seed})`, () => {
   test(
     "are closed or time out while another client is served",
     async () => {
-      const ledger = await Ledger.open(pgpool, server);
+      const leakCheck = await LeakCheck.open(pgpool, server);
       const random = randomOf(seed);
       const before = residentMb(pgpool.pid);
       const until = performance.now() + budgetMs;
@@ -170,9 +170,9 @@ describe(`random first bytes (seed ${seed})`, () => {
       };
       const witness = async () => {
         while (!isOver()) {
-          const askedAt = performance.now();
-          expect(await ledger.bystander.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
-          slowestMs = Math.max(slowestMs, performance.now() - askedAt);
+          const requestedAt = performance.now();
+          expect(await leakCheck.bystander.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+          slowestMs = Math.max(slowestMs, performance.now() - requestedAt);
         }
       };
       await Promise.all([witness(), ...Array.from({ length: 6 }, attacker)]);
@@ -187,8 +187,8 @@ describe(`random first bytes (seed ${seed})`, () => {
         },
       );
       expect(pgpool.log()).not.toContain("internal error");
-      await ledger.balanced();
-      await ledger.close();
+      await leakCheck.expectNoLeaks();
+      await leakCheck.close();
     },
     budgetMs + 60_000,
   );

@@ -5,7 +5,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { Team } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_stage.ts";
 import {
   bind,
   eventually,
@@ -68,12 +68,12 @@ const rows: readonly Row[] = [
 nativeTest(
   "each statement has the same effect on every node, and the client sees one server",
   async () => {
-    const body = async ({ pgpool, nodes }: Team) => {
+    const body = async ({ pgpool, nodes }: TestCluster) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
       for (const [sql, expected, status = "I"] of rows) {
-        const answer = await client.query(sql);
-        const told = [...answer.tags, ...answer.errors.map(({ C }) => C)].join(", ");
-        expect([sql, told, answer.status]).toEqual([sql, expected, status]);
+        const response = await client.query(sql);
+        const received = [...response.tags, ...response.errors.map(({ C }) => C)].join(", ");
+        expect([sql, received, response.status]).toEqual([sql, expected, status]);
       }
       for (const sql of [
         "SELECT * FROM t ORDER BY n",
@@ -102,8 +102,8 @@ nativeTest(
       );
       for (const [sql, ...values] of [["VACUUM t"], ["CALL put($1)", "7"], ["BEGIN"]] as const) {
         client.send(parse("", sql), bind("", values), flush, execute(), sync);
-        const told = (await client.until("Z")).map(({ type }) => type).join("");
-        expect([sql, told]).toEqual([sql, "12CZ"]);
+        const received = (await client.until("Z")).map(({ type }) => type).join("");
+        expect([sql, received]).toEqual([sql, "12CZ"]);
       }
       expect(await client.rows("SELECT name FROM pg_prepared_statements")).toEqual([]);
       expect(await everywhere(nodes, "SELECT n::text FROM t")).toEqual(
@@ -113,7 +113,7 @@ nativeTest(
       await client.rows("COMMIT");
       await client.rows("CREATE PROCEDURE doubled() LANGUAGE sql AS 'UPDATE t SET n = 2 * n'");
       const doubling = "DO 'BEGIN UPDATE t SET n = 2 * n; END'";
-      for (const [statements, answers, n] of [
+      for (const [statements, responses, n] of [
         [["CALL doubled()", "CALL put(1)", "CALL doubled()"], "12C12C12CZ", "30"],
         [[doubling, "CALL put(1)", doubling, "DO 'BEGIN COMMIT; END'"], "12C12C12C12CZ", "122"],
         [["CALL doubled()", doubling, "CALL doubled()", "SELECT 1 / 0"], "12C12C12C1EZ", "122"],
@@ -122,7 +122,7 @@ nativeTest(
           ...statements.flatMap((sql) => [parse("", sql), bind("", []), execute()]),
           sync,
         );
-        expect((await client.until("Z")).map(({ type }) => type).join("")).toBe(answers);
+        expect((await client.until("Z")).map(({ type }) => type).join("")).toBe(responses);
         expect(await everywhere(nodes, "SELECT sum(n)::text AS n FROM t")).toEqual(
           nodes.map(() => JSON.stringify([{ n }])),
         );
@@ -194,11 +194,11 @@ nativeTest(
 nativeTest(
   "table lookups in a transaction are cached for later ones",
   async () => {
-    const body = async ({ pgpool, nodes }: Team) => {
+    const body = async ({ pgpool, nodes }: TestCluster) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
       await client.query("CREATE TABLE visits (n int PRIMARY KEY, at timestamptz DEFAULT now())");
       await client.query("INSERT INTO visits VALUES (0)");
-      const asked = () => nodes[0]?.log().split(/execute pgpool_ask.*pg_attribute/).length ?? 0;
+      const requested = () => nodes[0]?.log().split(/execute pgpool_ask.*pg_attribute/).length ?? 0;
       const transaction = async (n: number) => {
         for (const sql of [
           "BEGIN",
@@ -210,9 +210,9 @@ nativeTest(
         }
       };
       await client.query("ALTER TABLE visits ADD note text"); // what was known is void
-      const before = asked();
+      const before = requested();
       for (const n of [1, 2, 3]) await transaction(n);
-      expect(asked() - before).toBe(1);
+      expect(requested() - before).toBe(1);
     };
     await withReplicas(2, {}, body, { log_statement: "all" });
   },
@@ -232,33 +232,33 @@ nativeTest(
     const remaining = "SELECT coalesce(string_agg(r::text, ' ' ORDER BY id), '') FROM r";
     await withReplicas(3, {}, async ({ pgpool, nodes }) => {
       const client = await RawClient.login(pgpool.tcp, login, 30_000);
-      const ways = {
+      const variants = {
         simple: (sql: string) => client.query(sql),
         extended: (sql: string) => client.extended(sql),
         prepared: async (sql: string) => {
           await client.query(`PREPARE p AS ${sql}`);
-          const answer = await client.query("EXECUTE p");
+          const response = await client.query("EXECUTE p");
           await client.query("DEALLOCATE p");
-          return answer;
+          return response;
         },
       };
-      for (const [way, say] of Object.entries(ways)) {
+      for (const [variant, send] of Object.entries(variants)) {
         await client.query(
           "CREATE TABLE r (id int GENERATED ALWAYS AS IDENTITY, at timestamp DEFAULT LOCALTIMESTAMP, n int)",
         );
-        const told = new Map<string, string>();
+        const received = new Map<string, string>();
         const counts: number[] = [];
         for (const sql of statements) {
-          const { rows, errors } = await say(sql);
-          expect([way, sql, errors]).toEqual([way, sql, []]);
+          const { rows, errors } = await send(sql);
+          expect([variant, sql, errors]).toEqual([variant, sql, []]);
           counts.push(rows.length);
           for (const [id = "", at, n] of rows) {
-            if (sql.startsWith("DELETE")) told.delete(String(id));
-            else told.set(String(id), `(${id},"${at}",${n})`);
+            if (sql.startsWith("DELETE")) received.delete(String(id));
+            else received.set(String(id), `(${id},"${at}",${n})`);
           }
         }
-        expect([way, counts]).toEqual([way, [3, 0, 2, 2, 2]]);
-        const whole = [...told.values()].join(" ");
+        expect([variant, counts]).toEqual([variant, [3, 0, 2, 2, 2]]);
+        const whole = [...received.values()].join(" ");
         expect(await valuesOn(nodes, remaining)).toEqual([whole, whole, whole]);
         await client.query("DROP TABLE r");
       }
@@ -279,8 +279,8 @@ nativeTest(
       const run = [bind("s", [7]), execute(), sync];
       const executed = async (messages: readonly Buffer[]) => {
         client.send(...messages);
-        const told = (await client.until("Z")).map(({ type }) => type);
-        expect(told.slice(-3)).toEqual(["2", "C", "Z"]);
+        const received = (await client.until("Z")).map(({ type }) => type);
+        expect(received.slice(-3)).toEqual(["2", "C", "Z"]);
       };
       await executed([parse("s", "INSERT INTO later (n) VALUES ($1)"), ...run]);
       for (const column of ["at", "also"]) {
@@ -311,9 +311,9 @@ const executions: Record<string, (client: RawClient, n: number) => Promise<Query
   },
 };
 
-for (const [way, run] of Object.entries(executions)) {
+for (const [variant, run] of Object.entries(executions)) {
   nativeTest(
-    `a statement from PREPARE uses a default added later: ${way}`,
+    `a statement from PREPARE uses a default added later: ${variant}`,
     async () => {
       await withReplicas(2, {}, async ({ pgpool, nodes }) => {
         const client = await RawClient.login(pgpool.tcp, login, 30_000);
@@ -344,7 +344,7 @@ for (const [way, run] of Object.entries(executions)) {
   );
 
   nativeTest(
-    `a statement from PREPARE is serialized with all INSERTs into its table: ${way}`,
+    `a statement from PREPARE is serialized with all INSERTs into its table: ${variant}`,
     async () => {
       await withReplicas(2, {}, async ({ pgpool, nodes }) => {
         const [main] = nodes;
@@ -425,8 +425,8 @@ nativeTest(
         "CREATE FUNCTION run(text) RETURNS SETOF int LANGUAGE plpgsql AS 'BEGIN RETURN QUERY EXECUTE $1; END'",
       );
       await client.query("PREPARE four AS SELECT 4");
-      const told = await client.query("SELECT run('EXECUTE four')");
-      expect([told.errors, told.rows]).toEqual([[], [["4"]]]);
+      const received = await client.query("SELECT run('EXECUTE four')");
+      expect([received.errors, received.rows]).toEqual([[], [["4"]]]);
     });
   },
   120_000,

@@ -65,21 +65,21 @@ replicaTest(
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       const [main, other] = two(nodes);
       for (const [what, difference, sql] of differences) {
-        for (const way of ["alone", "in a transaction", "extended"] as const) {
+        for (const variant of ["alone", "in a transaction", "extended"] as const) {
           for (const node of nodes)
             await node.sql("DROP TABLE IF EXISTS t, u, moved; DROP FUNCTION IF EXISTS no");
           for (const node of nodes) await node.sql(schema);
           await other.sql(difference);
           const before = await main.sql("SELECT * FROM t ORDER BY id");
           const client = await RawClient.login(pgpool.tcp, login, 30_000);
-          const codes = await sayIt(client, sql, way);
+          const codes = await sendRequest(client, sql, variant);
           client.destroy();
           await settled(nodes);
           const after = await main.sql("SELECT * FROM t ORDER BY id");
-          expect({ what, way, told: codes.length > 0, after }).toEqual({
+          expect({ what, variant, received: codes.length > 0, after }).toEqual({
             what,
-            way,
-            told: true,
+            variant,
+            received: true,
             after: before,
           });
         }
@@ -92,16 +92,16 @@ replicaTest(
 );
 
 /** SQLSTATEs of the errors that the client got. */
-async function sayIt(
+async function sendRequest(
   client: RawClient,
   sql: string,
-  way: "alone" | "in a transaction" | "extended",
+  variant: "alone" | "in a transaction" | "extended",
 ): Promise<string[]> {
   const codes: string[] = [];
-  const texts = way === "in a transaction" ? ["BEGIN", sql, "COMMIT"] : [sql];
+  const texts = variant === "in a transaction" ? ["BEGIN", sql, "COMMIT"] : [sql];
   for (const text of texts) {
     const { errors, status } =
-      way === "extended" ? await client.extended(text) : await client.query(text);
+      variant === "extended" ? await client.extended(text) : await client.query(text);
     codes.push(...errors.map(({ C = "" }) => C));
     if (status === undefined) break;
   }

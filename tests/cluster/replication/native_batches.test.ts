@@ -3,7 +3,7 @@
 
 import { expect } from "bun:test";
 import { snapshotInSegment } from "../../../proxy/session/replication/extended/segment_messages.ts";
-import type { Team } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_stage.ts";
 import {
   bind,
   cString,
@@ -36,16 +36,16 @@ function messagesOf(step: string): Buffer {
 }
 
 /** Sends all steps at once. Returns the types of the answers, and what they say, for each ReadyForQuery. */
-async function say(client: RawClient, steps: readonly string[]) {
+async function send(client: RawClient, steps: readonly string[]) {
   client.send(Buffer.concat(steps.map(messagesOf)));
-  const answers = [];
+  const responses = [];
   for (const _ of steps.filter((step) => step === "S" || step.startsWith("Q "))) {
     const frames = await client.until("Z");
     const { rows, tags, errors, status } = gatherResult(frames);
     const types = frames.map(({ type }) => type).join("");
-    answers.push({ types, rows, tags, status, codes: errors.map(({ C }) => C) });
+    responses.push({ types, rows, tags, status, codes: errors.map(({ C }) => C) });
   }
-  return answers;
+  return responses;
 }
 
 const tables = `
@@ -68,7 +68,7 @@ const untilWaiting = (node: Postgres | undefined) =>
     (found) => found === "1",
   );
 
-async function expectSameRows({ nodes }: Team): Promise<void> {
+async function expectSameRows({ nodes }: TestCluster): Promise<void> {
   for (const table of ["plain", "numbered", "timed", "audit"]) {
     const [first, second] = await valuesOn(nodes, rowsOf(table));
     expect([table, second]).toEqual([table, first ?? null]);
@@ -163,17 +163,17 @@ const [insert, update] = ["INSERT INTO plain VALUES (1)", "UPDATE timed SET n = 
  */
 function lockedRowTest(
   title: string,
-  play: (team: Team, holder: RawClient, client: RawClient) => Promise<void>,
+  runScenario: (testCluster: TestCluster, holder: RawClient, client: RawClient) => Promise<void>,
 ): void {
-  const body = async (team: Team) => {
-    const { pgpool } = team;
+  const body = async (testCluster: TestCluster) => {
+    const { pgpool } = testCluster;
     await pgpool.sql(tables);
     await pgpool.sql("INSERT INTO timed (n) VALUES (0)");
     const holder = await RawClient.login(pgpool.tcp, login);
     const client = await RawClient.login(pgpool.tcp, login);
-    await say(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
-    await say(holder, ["BEGIN", update, "S"]);
-    await play(team, holder, client);
+    await send(client, ["BEGIN", insert, update, "S", "Q ROLLBACK"]);
+    await send(holder, ["BEGIN", update, "S"]);
+    await runScenario(testCluster, holder, client);
     for (const each of [holder, client]) await each.terminate();
   };
   for (const [mode, settings] of modes) {
@@ -188,22 +188,22 @@ for (const [mode, settings] of modes) {
   batchTest(
     `a pipeline is answered as by one server, wherever it fails: ${mode}`,
     async () => {
-      const body = async (team: Team) => {
-        const [main] = team.nodes;
+      const body = async (testCluster: TestCluster) => {
+        const [main] = testCluster.nodes;
         if (main === undefined) throw new Error("no main node");
         await main.sql("CREATE DATABASE alone");
         const { host, port } = main;
         const direct = await RawClient.login({ host, port }, { ...login, database: "alone" });
-        const client = await RawClient.login(team.pgpool.tcp, login);
+        const client = await RawClient.login(testCluster.pgpool.tcp, login);
         for (const each of [direct, client]) {
           await each.rows(tables);
           for (const table of ["plain", "numbered"])
             await each.rows(`INSERT INTO ${table} (n) VALUES (0)`);
         }
         for (const steps of pipelines()) {
-          expect([steps, await say(client, steps)]).toEqual([steps, await say(direct, steps)]);
+          expect([steps, await send(client, steps)]).toEqual([steps, await send(direct, steps)]);
         }
-        await expectSameRows(team);
+        await expectSameRows(testCluster);
         for (const sql of ["plain", "numbered", "audit"].map(rowsOf)) {
           expect(await client.rows(sql)).toEqual(await direct.rows(sql));
         }
@@ -217,57 +217,57 @@ for (const [mode, settings] of modes) {
 
 lockedRowTest(
   "others commit while a statement waits, and its cancel leaves the nodes consistent",
-  async (team, holder, client) => {
-    const { nodes, pgpool } = team;
+  async (testCluster, holder, client) => {
+    const { nodes, pgpool } = testCluster;
     for (const [i, begin] of [[], ["BEGIN"], ["Q BEGIN"]].entries()) {
-      const answers = say(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
+      const responses = send(client, [...begin, insert, update, "S", "Q ROLLBACK"]);
       await untilWaiting(nodes[0]);
       await pgpool.sql(`INSERT INTO numbered (n) VALUES (${i})`);
       await nodes[0]?.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
-      expect((await answers).flatMap(({ codes }) => codes)).toEqual(["57014"]);
+      expect((await responses).flatMap(({ codes }) => codes)).toEqual(["57014"]);
     }
     await holder.rows("COMMIT");
     await client.rows(insert);
     expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(5,1)", "(5,1)"]);
-    await expectSameRows(team);
+    await expectSameRows(testCluster);
   },
 );
 
 lockedRowTest(
   "a trigger takes the same sequence values on all nodes when the next write waits for a lock",
   async ({ nodes, pgpool }, holder, client) => {
-    const answers = say(client, [insert, update, "S"]);
+    const responses = send(client, [insert, update, "S"]);
     await untilWaiting(nodes[0]);
     await pgpool.sql("INSERT INTO plain VALUES (2)");
     await holder.rows("ROLLBACK");
-    expect((await answers).flatMap(({ codes }) => codes)).toEqual([]);
+    expect((await responses).flatMap(({ codes }) => codes)).toEqual([]);
     expect(await valuesOn(nodes, rowsOf("audit"))).toEqual(["(2,1) (3,2)", "(2,1) (3,2)"]);
   },
 );
 
 lockedRowTest(
   "a read after a write of its segment runs on the main node, which sees their deadlock with another client",
-  async (team, holder, client) => {
-    const [main] = team.nodes;
+  async (testCluster, holder, client) => {
+    const [main] = testCluster.nodes;
     await holder.rows("LOCK numbered");
-    const answers = say(client, [insert, "TABLE numbered", "S"]);
+    const responses = send(client, [insert, "TABLE numbered", "S"]);
     await untilWaiting(main);
-    const outcomes = await Promise.all([answers, say(holder, [`Q ${insert}`, "Q COMMIT"])]);
+    const outcomes = await Promise.all([responses, send(holder, [`Q ${insert}`, "Q COMMIT"])]);
     expect(outcomes.flat().flatMap(({ codes }) => codes)).toEqual(["40P01"]);
-    expect(await valuesOn(team.nodes, count)).toEqual(["1", "1"]);
+    expect(await valuesOn(testCluster.nodes, count)).toEqual(["1", "1"]);
   },
 );
 
 /** A test with one client, after which the nodes must have the same rows. */
 function oneClientTest(
   title: string,
-  play: (client: RawClient, team: Team) => Promise<void>,
+  runScenario: (client: RawClient, testCluster: TestCluster) => Promise<void>,
 ): void {
-  const body = async (team: Team) => {
-    await team.pgpool.sql(tables);
-    const client = await RawClient.login(team.pgpool.tcp, login);
-    await play(client, team);
-    await expectSameRows(team);
+  const body = async (testCluster: TestCluster) => {
+    await testCluster.pgpool.sql(tables);
+    const client = await RawClient.login(testCluster.pgpool.tcp, login);
+    await runScenario(client, testCluster);
+    await expectSameRows(testCluster);
     await client.terminate();
   };
   const settings = { max_prepared_transactions: 1 };
@@ -276,7 +276,7 @@ function oneClientTest(
 
 oneClientTest("DDL rolled back in its segment is not cached", async (client) => {
   const timed = "INSERT INTO timed (n) VALUES (1)";
-  await say(client, ["ALTER TABLE timed ALTER at DROP DEFAULT", count, timed, "SELECT 1/0", "S"]);
+  await send(client, ["ALTER TABLE timed ALTER at DROP DEFAULT", count, timed, "SELECT 1/0", "S"]);
   await client.rows(timed);
 });
 
@@ -284,7 +284,7 @@ oneClientTest(
   "DISCARD and a held cursor are in the transaction of their segment",
   async (client) => {
     const codes = async (...steps: string[]) =>
-      (await say(client, [...steps, "S"])).flatMap((answer) => answer.codes);
+      (await send(client, [...steps, "S"])).flatMap((response) => response.codes);
     expect(await codes(insert, "DISCARD ALL")).toEqual(["25001"]);
     await client.rows("CREATE TEMP TABLE kept ()");
     expect(await codes(insert, "DISCARD TEMP", "SELECT 1/0")).toEqual(["22012"]);
@@ -312,11 +312,11 @@ oneClientTest(
         FOR EACH ROW EXECUTE FUNCTION audited()`);
     const locker = await directly(main);
     await locker.rows("BEGIN; LOCK audit");
-    await say(client, ["BEGIN", "INSERT INTO timed (n) VALUES (1)", "S"]);
-    const answers = say(client, ["Q PREPARE TRANSACTION 'a'"]);
+    await send(client, ["BEGIN", "INSERT INTO timed (n) VALUES (1)", "S"]);
+    const responses = send(client, ["Q PREPARE TRANSACTION 'a'"]);
     await untilWaiting(main);
     await main.sql(`SELECT pg_cancel_backend(pid) ${waiting}`);
-    expect(await answers).toMatchObject([{ codes: ["57014"], status: "I" }]);
+    expect(await responses).toMatchObject([{ codes: ["57014"], status: "I" }]);
     expect(await client.rows(count)).toEqual([{ count: "0" }]);
     await locker.terminate();
   },
@@ -324,7 +324,7 @@ oneClientTest(
 
 oneClientTest(
   "an insert beside an EXECUTE takes the lock for its sequence",
-  async (client, team) => {
+  async (client, testCluster) => {
     await client.rows("CREATE TABLE counted (id serial)");
     await client.rows("PREPARE r AS SELECT 1");
     await client.rows("PREPARE w AS INSERT INTO counted DEFAULT VALUES");
@@ -333,7 +333,7 @@ oneClientTest(
     for (const text of ["EXECUTE r; INSERT INTO counted DEFAULT VALUES", "SELECT 1; EXECUTE w"]) {
       await client.rows("BEGIN");
       await client.rows(text);
-      expect(await team.nodes[0]?.value(locks)).toBe("1");
+      expect(await testCluster.nodes[0]?.value(locks)).toBe("1");
       await client.rows("COMMIT");
     }
   },
@@ -344,39 +344,39 @@ const directly = ({ host, port }: Postgres) => RawClient.login({ host, port }, l
 batchTest(
   "a read that fails does not release the locks of the write before it until all nodes have run that",
   async () => {
-    const body = async (team: Team) => {
-      const [main, other] = team.nodes as [Postgres, Postgres];
+    const body = async (testCluster: TestCluster) => {
+      const [main, other] = testCluster.nodes as [Postgres, Postgres];
       const [update, failing, remove] = [
         "UPDATE plain SET n = n",
         "SELECT 1/0",
         "DELETE FROM plain",
       ];
-      await team.pgpool.sql(tables);
+      await testCluster.pgpool.sql(tables);
 
       // If the main node got the read with the write, another client could delete the row before the other node has it.
-      await team.pgpool.sql("INSERT INTO plain VALUES (1)");
+      await testCluster.pgpool.sql("INSERT INTO plain VALUES (1)");
       const [first, second] = [await directly(main), await directly(other)];
-      const [onMain] = await say(first, [update, failing, "S"]);
-      await team.pgpool.sql(remove);
-      const [onOther] = await say(second, [update, "S"]);
+      const [onMain] = await send(first, [update, failing, "S"]);
+      await testCluster.pgpool.sql(remove);
+      const [onOther] = await send(second, [update, "S"]);
       expect([onMain?.tags, onOther?.tags]).toEqual([["UPDATE 1"], ["UPDATE 0"]]);
 
       // The same clients through pgpool, while the other node is slow to begin the write.
-      await team.pgpool.sql("INSERT INTO plain VALUES (1)");
+      await testCluster.pgpool.sql("INSERT INTO plain VALUES (1)");
       await other.sql(`
         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
           'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
         CREATE TRIGGER slow BEFORE UPDATE ON plain EXECUTE FUNCTION slow()`);
       await second.rows("SELECT pg_advisory_lock(1)");
-      const client = await RawClient.login(team.pgpool.tcp, login);
-      const answers = say(client, ["BEGIN", update, failing, "S", "Q ROLLBACK"]);
+      const client = await RawClient.login(testCluster.pgpool.tcp, login);
+      const responses = send(client, ["BEGIN", update, failing, "S", "Q ROLLBACK"]);
       await untilWaiting(other);
-      const removing = team.pgpool.sql(remove);
+      const removing = testCluster.pgpool.sql(remove);
       await untilWaiting(main);
       await second.rows("SELECT pg_advisory_unlock(1)");
-      expect((await answers)[0]).toMatchObject({ tags: ["BEGIN", "UPDATE 1"], codes: ["22012"] });
+      expect((await responses)[0]).toMatchObject({ tags: ["BEGIN", "UPDATE 1"], codes: ["22012"] });
       await removing;
-      expect(await valuesOn(team.nodes, count)).toEqual(["0", "0"]);
+      expect(await valuesOn(testCluster.nodes, count)).toEqual(["0", "0"]);
       for (const each of [first, second, client]) await each.terminate();
     };
     await withReplicas(2, {}, body);
@@ -386,14 +386,14 @@ batchTest(
 
 lockedRowTest(
   "the client gets the commit response while its next write waits for a lock",
-  async (team, holder, client) => {
+  async (testCluster, holder, client) => {
     client.send(Buffer.concat([insert, "S", update, "S"].map(messagesOf)));
     expect(gatherResult(await client.until("Z")).tags).toEqual(["INSERT 0 1"]);
-    await untilWaiting(team.nodes[0]);
-    expect(await valuesOn(team.nodes, count)).toEqual(["1", "1"]);
+    await untilWaiting(testCluster.nodes[0]);
+    expect(await valuesOn(testCluster.nodes, count)).toEqual(["1", "1"]);
     await holder.rows("ROLLBACK");
     expect(gatherResult(await client.until("Z")).tags).toEqual(["UPDATE 1"]);
-    await expectSameRows(team);
+    await expectSameRows(testCluster);
   },
 );
 
@@ -401,7 +401,7 @@ lockedRowTest(
 batchTest(
   "a read for another node takes no lock while the commit before it waits on the main node",
   async () => {
-    const body = async ({ nodes, pgpool }: Team) => {
+    const body = async ({ nodes, pgpool }: TestCluster) => {
       const [main, other] = nodes as [Postgres, Postgres];
       await pgpool.sql(tables);
       await pgpool.sql(`
@@ -410,17 +410,17 @@ batchTest(
       const locker = await RawClient.login(pgpool.tcp, login);
       const client = await RawClient.login(pgpool.tcp, login);
       const steps = ["INSERT INTO timed (n) VALUES (1)", "S", "BEGIN", "TABLE audit", "S"];
-      await say(client, [...steps, "Q COMMIT"]);
+      await send(client, [...steps, "Q COMMIT"]);
       // The LOCK has run on the main node, and the other node is slow to begin it.
       const direct = await directly(other);
       await direct.rows("SELECT pg_advisory_lock(1)");
       const lock = "DO 'BEGIN PERFORM pg_advisory_xact_lock(1); LOCK audit; END'";
-      const locking = say(locker, ["Q BEGIN", `Q ${lock}`, "Q COMMIT"]);
+      const locking = send(locker, ["Q BEGIN", `Q ${lock}`, "Q COMMIT"]);
       await untilWaiting(other);
-      const answers = say(client, [...steps, "Q COMMIT"]);
+      const responses = send(client, [...steps, "Q COMMIT"]);
       await untilWaiting(main);
       await direct.rows("SELECT pg_advisory_unlock(1)");
-      expect([...(await locking), ...(await answers)].flatMap(({ codes }) => codes)).toEqual([]);
+      expect([...(await locking), ...(await responses)].flatMap(({ codes }) => codes)).toEqual([]);
       for (const each of [locker, client, direct]) await each.terminate();
     };
     await withReplicas(2, { backend_weight0: 0 }, body);
@@ -429,11 +429,11 @@ batchTest(
 );
 
 /** Logs in until a session has this load-balance node, which is chosen at random. */
-async function readingOn({ pgpool }: Team, { port }: Postgres): Promise<RawClient> {
+async function readingOn({ pgpool }: TestCluster, { port }: Postgres): Promise<RawClient> {
   for (let tries = 0; tries < 100; tries++) {
     const client = await RawClient.login(pgpool.tcp, login);
-    const [answer] = await say(client, ["Q SELECT inet_server_port()"]);
-    if (answer?.rows[0]?.[0] === String(port)) return client;
+    const [response] = await send(client, ["Q SELECT inet_server_port()"]);
+    if (response?.rows[0]?.[0] === String(port)) return client;
     await client.terminate();
   }
   throw new Error(`no session reads on port ${port}`);
@@ -443,35 +443,38 @@ for (const onWrite of ["off", "dml_adaptive"]) {
   batchTest(
     `a read for another node takes no lock while the write before it waits on a third node: ${onWrite}`,
     async () => {
-      const body = async (team: Team) => {
-        const { nodes, pgpool } = team;
+      const body = async (testCluster: TestCluster) => {
+        const { nodes, pgpool } = testCluster;
         const [, second, third] = nodes as [Postgres, Postgres, Postgres];
         await pgpool.sql(`${tables}
           CREATE MATERIALIZED VIEW total AS ${count};
           CREATE FUNCTION refreshed() RETURNS trigger LANGUAGE plpgsql AS
             'BEGIN REFRESH MATERIALIZED VIEW total; RETURN NULL; END';
           CREATE TRIGGER refreshed AFTER INSERT ON plain EXECUTE FUNCTION refreshed()`);
-        const [client, locker] = [await readingOn(team, second), await readingOn(team, third)];
+        const [client, locker] = [
+          await readingOn(testCluster, second),
+          await readingOn(testCluster, third),
+        ];
         const [write, read, lock] = [["BEGIN", insert], "TABLE timed", "Q LOCK timed"] as const;
 
         // If the second node got the read with the write, each client would wait for the other on another node.
-        await say(locker, ["Q BEGIN", "Q TABLE total"]);
+        await send(locker, ["Q BEGIN", "Q TABLE total"]);
         const direct = await Promise.all(nodes.map(directly));
         const [toMain, toSecond, toThird] = direct as [RawClient, RawClient, RawClient];
-        await say(toMain, [...write, "S"]);
-        await say(toSecond, [...write, read, "S"]);
-        const writing = say(toThird, [...write, "S"]);
+        await send(toMain, [...write, "S"]);
+        await send(toSecond, [...write, read, "S"]);
+        const writing = send(toThird, [...write, "S"]);
         await untilWaiting(third);
-        const locking = say(locker, [lock, "Q COMMIT"]);
+        const locking = send(locker, [lock, "Q COMMIT"]);
         await untilWaiting(second);
         await toSecond.rows("ROLLBACK");
         await Promise.all([locking, writing]);
         for (const each of [toMain, toThird]) await each.rows("ROLLBACK");
 
         // The same clients through pgpool, when the second node has answered all that it was sent.
-        await say(client, [...write, read, "S", "Q ROLLBACK"]); // the catalogs are asked here
-        await say(locker, ["Q BEGIN", "Q TABLE total"]);
-        const answers = say(client, [...write, read, "S"]);
+        await send(client, [...write, read, "S", "Q ROLLBACK"]); // the catalogs are asked here
+        await send(locker, ["Q BEGIN", "Q TABLE total"]);
+        const responses = send(client, [...write, read, "S"]);
         await untilWaiting(third);
         const holders = (table: string) => `SELECT count(DISTINCT pid) FROM pg_locks
           JOIN pg_stat_activity USING (pid) WHERE relation = '${table}'::regclass AND state <> 'active'`;
@@ -479,7 +482,7 @@ for (const onWrite of ["off", "dml_adaptive"]) {
           () => second.value(holders("total")),
           (found) => found === "1",
         );
-        const outcomes = [...(await say(locker, [lock, "Q COMMIT"])), ...(await answers)];
+        const outcomes = [...(await send(locker, [lock, "Q COMMIT"])), ...(await responses)];
         expect(outcomes.flatMap(({ codes }) => codes)).toEqual([]);
         expect(await valuesOn(nodes, holders("timed"))).toEqual(["0", "1", "0"]);
         for (const each of [client, locker, ...direct]) await each.terminate();
@@ -496,15 +499,15 @@ batchTest(
   "of two reads with a Sync each, the second sees the commit for which the first has waited",
   async () => {
     const [mode, settings] = modes[1];
-    const body = async ({ nodes, pgpool }: Team) => {
+    const body = async ({ nodes, pgpool }: TestCluster) => {
       await pgpool.sql(tables);
       const holder = await RawClient.login(pgpool.tcp, login);
       const client = await RawClient.login(pgpool.tcp, login);
-      await say(holder, ["BEGIN", "INSERT INTO plain VALUES (1)", "LOCK plain", "S"]);
-      const answers = say(client, ["TABLE plain", "S", "TABLE plain", "S"]);
+      await send(holder, ["BEGIN", "INSERT INTO plain VALUES (1)", "LOCK plain", "S"]);
+      const responses = send(client, ["TABLE plain", "S", "TABLE plain", "S"]);
       await untilWaiting(nodes[1]);
       await holder.rows("COMMIT");
-      expect((await answers).map(({ rows }) => rows)).toEqual([[], [["1"]]]);
+      expect((await responses).map(({ rows }) => rows)).toEqual([[], [["1"]]]);
       for (const each of [holder, client]) await each.terminate();
     };
     await withReplicas(2, { backend_clustering_mode: mode, backend_weight0: 0 }, body, settings);
@@ -516,14 +519,14 @@ batchTest(
   "a server has its snapshot when it has answered the messages for it after a BEGIN",
   async () => {
     const [mode, settings] = modes[1];
-    const body = async ({ nodes, pgpool }: Team) => {
+    const body = async ({ nodes, pgpool }: TestCluster) => {
       await pgpool.sql(tables);
       const direct = await directly(nodes[0] as Postgres);
       const messages = snapshotInSegment.map(({ bytes }) => bytes);
       direct.send(Buffer.concat([messagesOf("BEGIN"), ...messages]));
       for (const type of "313") await direct.until(type);
       await pgpool.sql("INSERT INTO plain VALUES (1)");
-      expect((await say(direct, [count, "S"]))[0]?.rows).toEqual([["0"]]);
+      expect((await send(direct, [count, "S"]))[0]?.rows).toEqual([["0"]]);
       await direct.terminate();
     };
     await withReplicas(1, { backend_clustering_mode: mode }, body, settings);
@@ -531,22 +534,25 @@ batchTest(
   120_000,
 );
 
-batchTest("a COMMIT does not request the snapshot lock while the read before it waits for a lock", async () => {
-  const body = async ({ nodes, pgpool }: Team) => {
-    await pgpool.sql(tables);
-    const holder = await RawClient.login(pgpool.tcp, login);
-    const client = await RawClient.login(pgpool.tcp, login);
-    await say(client, ["Q BEGIN", "Q INSERT INTO timed VALUES (1)"]);
-    await say(holder, ["Q BEGIN", "Q LOCK plain"]);
-    const answers = say(client, [count, "COMMIT", "S"]);
-    await untilWaiting(nodes[0]);
-    await say(holder, [`Q ${count}`, "Q COMMIT"]);
-    expect((await answers).flatMap(({ tags }) => tags)).toEqual(["SELECT 1", "COMMIT"]);
-    for (const each of [holder, client]) await each.terminate();
-  };
-  const [, [mode, settings]] = modes;
-  await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
-});
+batchTest(
+  "a COMMIT does not request the snapshot lock while the read before it waits for a lock",
+  async () => {
+    const body = async ({ nodes, pgpool }: TestCluster) => {
+      await pgpool.sql(tables);
+      const holder = await RawClient.login(pgpool.tcp, login);
+      const client = await RawClient.login(pgpool.tcp, login);
+      await send(client, ["Q BEGIN", "Q INSERT INTO timed VALUES (1)"]);
+      await send(holder, ["Q BEGIN", "Q LOCK plain"]);
+      const responses = send(client, [count, "COMMIT", "S"]);
+      await untilWaiting(nodes[0]);
+      await send(holder, [`Q ${count}`, "Q COMMIT"]);
+      expect((await responses).flatMap(({ tags }) => tags)).toEqual(["SELECT 1", "COMMIT"]);
+      for (const each of [holder, client]) await each.terminate();
+    };
+    const [, [mode, settings]] = modes;
+    await withReplicas(2, { backend_clustering_mode: mode }, body, settings);
+  },
+);
 
 batchTest("a write after a change of client_encoding is read in the new encoding", () =>
   withReplicas(2, {}, async ({ nodes, pgpool }) => {
@@ -562,8 +568,8 @@ batchTest("a write after a change of client_encoding is read in the new encoding
       ["SET NAMES 'SJIS'", split, "S"],
       ["SET NAMES 'SJIS'", `Q ${split}`],
     ]) {
-      const answers = await say(client, [...steps, "Q RESET ALL"]);
-      expect(answers.flatMap(({ codes }) => codes)).toEqual([]);
+      const responses = await send(client, [...steps, "Q RESET ALL"]);
+      expect(responses.flatMap(({ codes }) => codes)).toEqual([]);
       for (const table of ['"Ã¤"', "timed"]) {
         const [first, second] = await valuesOn(nodes, rowsOf(table));
         expect([steps, second]).toEqual([steps, first ?? null]);
@@ -574,10 +580,10 @@ batchTest("a write after a change of client_encoding is read in the new encoding
 );
 
 for (const [mode, settings] of modes) {
-  const body = async ({ pgpool, nodes }: Team) => {
+  const body = async ({ pgpool, nodes }: TestCluster) => {
     const client = await RawClient.login(pgpool.tcp, login);
     const begin = "Q BEGIN ISOLATION LEVEL REPEATABLE READ";
-    await say(client, [begin, "SET application_name = 'led'", "SELECT 1", "S"]);
+    await send(client, [begin, "SET application_name = 'led'", "SELECT 1", "S"]);
     const state = "SELECT state FROM pg_stat_activity WHERE application_name = 'led'";
     expect(await valuesOn(nodes, state)).toEqual(nodes.map(() => "idle in transaction"));
     await client.terminate();

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type Team, untilStatuses } from "../harness/failover_stage.ts";
+import { type TestCluster, untilStatuses } from "../harness/failover_stage.ts";
 import {
   bind,
   cString,
@@ -57,7 +57,7 @@ deadlockTest(
     const locker = await RawClient.login(pgpool.tcp, alice, 20_000);
     await run(locker, table);
 
-    for (const say of [
+    for (const send of [
       (sql: string) => reader.query(sql),
       (sql: string) => extended(reader, sql),
     ]) {
@@ -65,7 +65,7 @@ deadlockTest(
       await run(locker, "BEGIN");
       const locked = run(locker, "LOCK t", "UPDATE t SET v = v + 1", "COMMIT");
       await untilWaiting(nodes[1]);
-      const { errors, status } = await say("UPDATE t SET v = extract(day FROM clock_timestamp())");
+      const { errors, status } = await send("UPDATE t SET v = extract(day FROM clock_timestamp())");
       expect([errors.map(({ C, M }) => `${C} ${M}`), status]).toEqual([
         ["40P01 deadlock detected"],
         "E",
@@ -150,7 +150,7 @@ deadlockTest(
 );
 
 /** Two clients copy the same key, and each of them is first on another node. */
-async function crossCopies({ pgpool, nodes }: Team, sql: string): Promise<RawClient[]> {
+async function crossCopies({ pgpool, nodes }: TestCluster, sql: string): Promise<RawClient[]> {
   const delays = await Promise.all(nodes.map((node) => connect(node)));
   const clients: RawClient[] = [];
   for (const [id, delay] of delays.entries()) {
@@ -173,15 +173,15 @@ async function crossCopies({ pgpool, nodes }: Team, sql: string): Promise<RawCli
 deadlockTest(
   "of two COPYs that have won the same key on different nodes, one fails unless it commits itself",
   async () => {
-    await withReplicas(2, {}, async (team) => {
-      const { pgpool, nodes } = team;
+    await withReplicas(2, {}, async (testCluster) => {
+      const { pgpool, nodes } = testCluster;
       // A row waits on the node on which the advisory lock with its value is held.
       await pgpool.sql(`${table};
         CREATE FUNCTION delayed() RETURNS trigger LANGUAGE plpgsql AS
           'BEGIN PERFORM pg_advisory_xact_lock_shared(NEW.v); RETURN NEW; END';
         CREATE TRIGGER delayed BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION delayed()`);
       for (const sql of ["COPY t FROM STDIN", "BEGIN; COPY t FROM STDIN; COMMIT"]) {
-        const outcomes = (await crossCopies(team, sql)).map(async (client) => {
+        const outcomes = (await crossCopies(testCluster, sql)).map(async (client) => {
           client.send(frame("c"));
           const codes = codesOf(gatherResult(await client.until("Z")));
           await run(client, "COMMIT");
@@ -192,7 +192,7 @@ deadlockTest(
         await pgpool.sql("DELETE FROM t WHERE n = 2");
       }
 
-      const clients = await crossCopies(team, "COPY t FROM STDIN; COMMIT");
+      const clients = await crossCopies(testCluster, "COPY t FROM STDIN; COMMIT");
       await eventually(
         () => pgpool.log(),
         (log) => log.includes("pgpool cancels nothing"),

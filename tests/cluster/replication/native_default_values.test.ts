@@ -119,40 +119,40 @@ const conversations = {
   "DEALLOCATE of what cannot be prepared again": `${plain} | ${update} | ALTER TABLE t DROP a | EXECUTE s | DEALLOCATE s | PREPARE s AS ${insert} | EXECUTE s`,
 };
 
-async function answersTo(conversation: string, client: RawClient) {
+async function responsesTo(conversation: string, client: RawClient) {
   await client.rows(
     "DROP SCHEMA IF EXISTS public, x CASCADE; CREATE SCHEMA public; CREATE SCHEMA x",
   );
-  const answers = [];
+  const responses = [];
   for (const step of [...conversation.split(" | "), "TABLE t"]) {
     const messages = { Parse: [parse("s", insert)], Bind: [bind("s"), execute()] }[step];
     if (messages) client.send(...messages, sync);
     const { errors, rows } = messages
       ? gatherResult(await client.until("Z"))
       : await client.query(step);
-    answers.push(`${step}: ${errors.map(({ C }) => C)} ${rows.join(" ")}`);
+    responses.push(`${step}: ${errors.map(({ C }) => C)} ${rows.join(" ")}`);
   }
-  return answers;
+  return responses;
 }
 
 valuesTest("defaults follow types, savepoints and settings as on one server", async () => {
   await withReplicas(2, {}, async ({ pgpool, nodes }) => {
     const alone = { host: "127.0.0.1", port: nodes[0]?.port ?? 0 };
-    const [expected, told] = [new Map(), new Map()];
+    const [expected, received] = [new Map(), new Map()];
     for (const [title, conversation] of Object.entries(conversations)) {
-      const talk = (client: RawClient) => answersTo(conversation, client);
+      const talk = (client: RawClient) => responsesTo(conversation, client);
       expected.set(
         title,
         await RawClient.session(alone, { user: superuser, database: "postgres" }, talk),
       );
-      told.set(
+      received.set(
         title,
         await RawClient.session(pgpool.tcp, { user: superuser, database: "test" }, talk),
       );
       const [first, second] = await valuesOn(nodes, "SELECT array_agg(t) FROM t");
-      if (second !== first) told.set(title, "the nodes differ");
+      if (second !== first) received.set(title, "the nodes differ");
     }
-    expect(told).toEqual(expected);
+    expect(received).toEqual(expected);
   });
 });
 

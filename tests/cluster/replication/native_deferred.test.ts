@@ -181,7 +181,7 @@ deferredTest(
       const [main] = nodes;
       if (main === undefined) throw new Error("no main node");
       const login = { user: superuser, database: "test" };
-      const play = (target: Target, messages: readonly Buffer[]) =>
+      const runScenario = (target: Target, messages: readonly Buffer[]) =>
         RawClient.session(target, login, async (client) => {
           await run(
             client,
@@ -197,8 +197,8 @@ deferredTest(
           return frames.map(({ type, body }) => (type === "T" ? type : `${type} ${body}`));
         });
       for (const messages of conversations) {
-        const expected = await play(main, messages);
-        expect(await play(pgpool.tcp, messages)).toEqual(expected);
+        const expected = await runScenario(main, messages);
+        expect(await runScenario(pgpool.tcp, messages)).toEqual(expected);
         const [first, second] = await valuesOn(nodes, "SELECT count(*) FROM child");
         expect(second).toBe(first);
       }

@@ -2,7 +2,7 @@
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
-import { encodedNames, speaking } from "../harness/encoded_client.ts";
+import { encodedClient, encodedNames } from "../harness/encoded_client.ts";
 import {
   bind,
   execute,
@@ -128,8 +128,8 @@ encodingTest(
             for (const used of ["UTF8", encoding, "UTF8"]) {
               await client.rows(`SET client_encoding = ${used}`);
               for (const protocol of ["simple", "extended"]) {
-                const say = await speaking(client, used, name, protocol);
-                for (const sql of [...writes, ...writes, ...writes]) await say(sql);
+                const send = await encodedClient(client, used, name, protocol);
+                for (const sql of [...writes, ...writes, ...writes]) await send(sql);
               }
             }
           },

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type Team, untilStatuses } from "../harness/failover_stage.ts";
+import { type TestCluster, untilStatuses } from "../harness/failover_stage.ts";
 import {
   cString,
   eventually,
@@ -19,21 +19,24 @@ import { untilWaiting, valuesOn, withReplicas } from "../harness/replicated_stag
 const faultsTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };
 
-const connect = ({ pgpool }: Pick<Team, "pgpool">) => RawClient.login(pgpool.tcp, login, 30_000);
+const connect = ({ pgpool }: Pick<TestCluster, "pgpool">) =>
+  RawClient.login(pgpool.tcp, login, 30_000);
 
 /** Two nodes; `alone` is a table that node 1 does not have, and of `t` it has a row less. */
 async function withDifferentNodes(
   config: Record<string, boolean>,
-  body: (team: Team & { readonly main: Postgres; readonly other: Postgres }) => Promise<void>,
+  body: (
+    testCluster: TestCluster & { readonly main: Postgres; readonly other: Postgres },
+  ) => Promise<void>,
 ): Promise<void> {
-  await withReplicas(2, config, async (team) => {
-    const [main, other] = team.nodes;
+  await withReplicas(2, config, async (testCluster) => {
+    const [main, other] = testCluster.nodes;
     if (main === undefined || other === undefined) return;
-    await team.pgpool.sql("CREATE TABLE t (n int PRIMARY KEY, v int)");
-    await team.pgpool.sql("INSERT INTO t VALUES (1, 0), (2, 0)");
+    await testCluster.pgpool.sql("CREATE TABLE t (n int PRIMARY KEY, v int)");
+    await testCluster.pgpool.sql("INSERT INTO t VALUES (1, 0), (2, 0)");
     await main.sql("CREATE TABLE alone (n int); INSERT INTO alone VALUES (1)");
     await other.sql("DELETE FROM t WHERE n = 2");
-    await body({ ...team, main, other });
+    await body({ ...testCluster, main, other });
   });
 }
 
@@ -57,14 +60,14 @@ const around: readonly (readonly [title: string, before: string[], after: string
 async function withWaiting(
   nodes: number,
   body: (waiting: {
-    readonly team: Team;
+    readonly testCluster: TestCluster;
     readonly holder: RawClient;
     readonly client: RawClient;
     run(sql: string): Promise<void>;
   }) => Promise<void>,
 ): Promise<void> {
-  await withReplicas(nodes, {}, async (team) => {
-    const { pgpool } = team;
+  await withReplicas(nodes, {}, async (testCluster) => {
+    const { pgpool } = testCluster;
     for (const sql of [
       "CREATE TABLE parent (n int PRIMARY KEY)",
       "INSERT INTO parent VALUES (1), (2)",
@@ -79,7 +82,7 @@ async function withWaiting(
     await holder.query("BEGIN");
     await holder.query("SELECT * FROM parent WHERE n = 1 FOR UPDATE");
     await run("SET statement_timeout = '1s'");
-    await body({ team, holder, client, run });
+    await body({ testCluster, holder, client, run });
   });
 }
 
@@ -90,13 +93,13 @@ for (const [title, before, after] of around) {
   faultsTest(
     `sequence values consumed by a cancelled INSERT are consumed on every node: ${title}`,
     async () => {
-      await withWaiting(3, async ({ team, holder, client, run }) => {
+      await withWaiting(3, async ({ testCluster, holder, client, run }) => {
         // No number has been given yet, nor is the first of them what it was.
-        await team.pgpool.sql("ALTER SEQUENCE child_id_seq RESTART WITH 1000");
-        const said = [(sql: string) => client.query(sql), (sql: string) => client.extended(sql)];
-        for (const say of said) {
+        await testCluster.pgpool.sql("ALTER SEQUENCE child_id_seq RESTART WITH 1000");
+        const output = [(sql: string) => client.query(sql), (sql: string) => client.extended(sql)];
+        for (const send of output) {
           for (const sql of before) await run(sql);
-          const { errors, status } = await say(cancelled);
+          const { errors, status } = await send(cancelled);
           const code = before.length > 0 ? "E" : "I";
           expect([errors.map(({ C }) => C), status]).toEqual([["57014"], code]);
           for (const sql of after) await run(sql);
@@ -104,7 +107,7 @@ for (const [title, before, after] of around) {
         }
         await holder.query("ROLLBACK");
         await run("INSERT INTO child (p) VALUES (1)");
-        const [first = "", ...others] = await valuesOn(team.nodes, rowsOfChild);
+        const [first = "", ...others] = await valuesOn(testCluster.nodes, rowsOfChild);
         expect(others).toEqual([first, first]);
         expect(first).toMatch(/^\(10\d\d,-\d+,2\)/);
       });
@@ -116,15 +119,15 @@ for (const [title, before, after] of around) {
 faultsTest(
   "an INSERT that lock_timeout has ended on the main node leaves the same sequence values on all nodes",
   async () => {
-    await withWaiting(2, async ({ team: { nodes }, holder, client, run }) => {
+    await withWaiting(2, async ({ testCluster: { nodes }, holder, client, run }) => {
       const [main] = nodes as [Postgres];
       await holder.query("ROLLBACK");
       // A transaction that commits has its locks longer on the main node than on the others.
       const committing = await RawClient.login({ host: main.host, port: main.port }, login);
       await committing.query("BEGIN; LOCK parent");
       await run("SET lock_timeout = 10");
-      const told = await client.query(`DELETE FROM parent WHERE n = 3; ${cancelled}`);
-      expect(told.errors.map(({ C }) => C)).toEqual(["55P03"]);
+      const received = await client.query(`DELETE FROM parent WHERE n = 3; ${cancelled}`);
+      expect(received.errors.map(({ C }) => C)).toEqual(["55P03"]);
       await committing.query("COMMIT");
       await run("RESET lock_timeout");
       await run("INSERT INTO child (p) VALUES (1)");
@@ -137,7 +140,7 @@ faultsTest(
 faultsTest(
   "a trigger takes the same sequence values on all nodes when lock_timeout ends its INSERT",
   async () => {
-    await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
+    await withWaiting(2, async ({ testCluster: { pgpool, nodes }, holder, client, run }) => {
       await holder.query("ROLLBACK");
       await pgpool.sql(`CREATE TABLE audit (id serial);
         CREATE FUNCTION audits() RETURNS trigger LANGUAGE plpgsql
@@ -160,12 +163,12 @@ faultsTest(
 faultsTest(
   "the log warns of the sequence values of an INSERT whose process is terminated",
   async () => {
-    await withWaiting(2, async ({ team: { pgpool, nodes }, client, run }) => {
+    await withWaiting(2, async ({ testCluster: { pgpool, nodes }, client, run }) => {
       await run("RESET statement_timeout");
-      const told = client.query(cancelled);
+      const received = client.query(cancelled);
       await untilWaiting(nodes[0]);
       await nodes[0]?.sql("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted");
-      expect((await told).errors.map(({ C }) => C)).toEqual(["57P01"]);
+      expect((await received).errors.map(({ C }) => C)).toEqual(["57P01"]);
       await pgpool.logged(/sequences of "public"."child" may differ among the nodes/);
     });
   },
@@ -175,7 +178,7 @@ faultsTest(
 faultsTest(
   "a cancelled INSERT reports possible sequence mismatches without blocking",
   async () => {
-    await withWaiting(2, async ({ team: { pgpool, nodes }, holder, client, run }) => {
+    await withWaiting(2, async ({ testCluster: { pgpool, nodes }, holder, client, run }) => {
       const codesOf = async (sql: string) => (await client.query(sql)).errors.map(({ C }) => C);
       await pgpool.sql("ALTER SEQUENCE child_id_seq CACHE 20");
       expect(await codesOf(cancelled)).toEqual(["57014"]);
@@ -254,17 +257,17 @@ faultsTest(
   async () => {
     await withDifferentNodes({}, async ({ pgpool, nodes, main, other }) => {
       const first = await connect({ pgpool });
-      const told = await first.query("INSERT INTO alone VALUES (2)");
-      expect(told.errors.map(({ V, C, M }) => [V, C, M])).toEqual([
+      const received = await first.query("INSERT INTO alone VALUES (2)");
+      expect(received.errors.map(({ V, C, M }) => [V, C, M])).toEqual([
         ["FATAL", "XX000", "failed to read kind from backend"],
       ]);
-      expect(told.errors[0]?.D).toContain(
+      expect(received.errors[0]?.D).toContain(
         'Possible last query was: "INSERT INTO alone VALUES (2)" kind details are: 0[C] 1[E: relation "alone" does not exist]',
       );
-      expect(told.notices.map(({ M }) => M)).toEqual([
+      expect(received.notices.map(({ M }) => M)).toEqual([
         "packet kind of backend 1 ['E'] does not match with main/majority nodes packet kind ['C']",
       ]);
-      expect(told.status).toBeUndefined();
+      expect(received.status).toBeUndefined();
       expect(await main.value("SELECT count(*) FROM alone")).toBe("1");
 
       const client = await connect({ pgpool });
@@ -322,14 +325,14 @@ faultsTest(
   "a statement that one node rejects because of its local reads is rolled back on all",
   async () => {
     const config = { backend_weight0: 0, backend_weight1: 1 };
-    const body = async ({ pgpool, nodes }: Team) => {
+    const body = async ({ pgpool, nodes }: TestCluster) => {
       const client = await connect({ pgpool });
       await client.query("CREATE TABLE t (n int); CREATE TEMP TABLE own (n int)");
       const refused = async (texts: readonly string[], code: string, status: string) => {
         for (const text of texts.slice(0, -1))
           expect((await client.query(text)).errors).toEqual([]);
-        const told = await client.query(texts.at(-1) ?? "");
-        expect([told.errors.map(({ C }) => C), told.status]).toEqual([[code], status]);
+        const received = await client.query(texts.at(-1) ?? "");
+        expect([received.errors.map(({ C }) => C), received.status]).toEqual([[code], status]);
       };
       const isOpen = "SELECT count(*) FROM pg_prepared_xacts";
 
@@ -444,8 +447,8 @@ faultsTest(
         (count) => count === "1",
       );
       await n0.kill();
-      const told = gatherResult(await client.until("Z"));
-      expect([told.tags, told.errors, told.status]).toEqual([["INSERT 0 1"], [], "T"]);
+      const received = gatherResult(await client.until("Z"));
+      expect([received.tags, received.errors, received.status]).toEqual([["INSERT 0 1"], [], "T"]);
       await n2.kill();
       expect((await client.query("INSERT INTO t VALUES (3)")).tags).toEqual(["INSERT 0 1"]);
       expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
@@ -481,13 +484,13 @@ faultsTest(
             "CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON late DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION slow()",
           );
           const client = await connect({ pgpool });
-          const told = client.query("INSERT INTO late VALUES (1)");
+          const received = client.query("INSERT INTO late VALUES (1)");
           await eventually(
             () => node.value(`SELECT count(*) ${asleep}`),
             (count) => count === "1",
           );
           await node.sql(`SELECT pg_terminate_backend(pid) ${asleep}`);
-          expect((await told).errors.map(({ C }) => C)).toEqual(["57P01"]);
+          expect((await received).errors.map(({ C }) => C)).toEqual(["57P01"]);
           await node.sql("DROP TRIGGER slow ON late");
           // Node 1 goes ahead: what it has undone lasts nowhere. Of the main node the log tells.
           const lasting = id === 1 ? ["0", "0"] : ["0", "1"];
@@ -503,10 +506,12 @@ faultsTest(
 );
 
 /** The numbers of rows on two nodes after pgpool has ended while node 1, which goes ahead, was committing. */
-async function rowsAfter(end: (team: Team, release: () => Promise<unknown>) => Promise<void>) {
+async function rowsAfter(
+  end: (testCluster: TestCluster, release: () => Promise<unknown>) => Promise<void>,
+) {
   let counts: (string | null)[] = [];
-  await withReplicas(2, {}, async (team) => {
-    const { pgpool, nodes } = team;
+  await withReplicas(2, {}, async (testCluster) => {
+    const { pgpool, nodes } = testCluster;
     const ahead = nodes[1] as Postgres;
     await pgpool.sql("CREATE TABLE late (n int)");
     await ahead.sql(
@@ -523,14 +528,14 @@ async function rowsAfter(end: (team: Team, release: () => Promise<unknown>) => P
     );
     const holder = await RawClient.login({ host: "127.0.0.1", port: ahead.port }, login);
     await holder.rows("SELECT pg_advisory_lock(1)");
-    const client = await connect(team);
-    const told = client.rows("INSERT INTO late VALUES (1)").catch(() => "no answer");
+    const client = await connect(testCluster);
+    const received = client.rows("INSERT INTO late VALUES (1)").catch(() => "no answer");
     await eventually(
       () => ahead.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'"),
       (count) => count === "1",
     );
-    await end(team, () => holder.terminate());
-    expect(await told).toBe("no answer");
+    await end(testCluster, () => holder.terminate());
+    expect(await received).toBe("no answer");
     await eventually(
       () => valuesOn(nodes, "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid'"),
       (open) => open.every((count) => count === "0"),

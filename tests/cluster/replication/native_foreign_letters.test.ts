@@ -2,7 +2,7 @@
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
-import { speaking } from "../harness/encoded_client.ts";
+import { encodedClient } from "../harness/encoded_client.ts";
 import {
   bind,
   execute,
@@ -33,7 +33,7 @@ const storing =
 
 async function changing(client: RawClient, encoding: string, name = "größe", protocol?: string) {
   await client.rows(`SET client_encoding = ${encoding}`);
-  return speaking(client, encoding, name, protocol);
+  return encodedClient(client, encoding, name, protocol);
 }
 
 const lacking = `CREATE SCHEMA 表; CREATE DOMAIN 時 AS timestamptz; CREATE TABLE 表.größe ("€\\" int, s text, id serial,
@@ -47,11 +47,11 @@ for (const [kind, more] of Object.entries({ table: "", row: lockTable }))
     `the encoding may lack the letters of schema, columns, types and defaults, with a ${kind} lock`,
     storing("a b c", `${lacking}; ${more}`, async (client) => {
       await client.rows("SET search_path = 表");
-      const say = await changing(client, "LATIN1");
-      await say("INSERT INTO # (s) VALUES ('a')");
-      await say("INSERT INTO # SELECT 1, 'b'");
-      await say("INSERT INTO # DEFAULT VALUES");
-      await say(String.raw`INSERT INTO U&"gr\00f6\00dfe" (s, U&"\+01f600") VALUES ('c', DEFAULT)`);
+      const send = await changing(client, "LATIN1");
+      await send("INSERT INTO # (s) VALUES ('a')");
+      await send("INSERT INTO # SELECT 1, 'b'");
+      await send("INSERT INTO # DEFAULT VALUES");
+      await send(String.raw`INSERT INTO U&"gr\00f6\00dfe" (s, U&"\+01f600") VALUES ('c', DEFAULT)`);
     }),
   );
 
@@ -62,10 +62,10 @@ lettersTest(
     "a b",
     `CREATE TABLE größe (s text UNIQUE, ${long} timestamptz DEFAULT now())`,
     async (client) => {
-      const say = await changing(client, "LATIN1", long);
-      await say("INSERT INTO größe (s, #) VALUES ('a', now()), ('b', DEFAULT)");
-      await say("UPDATE größe SET # = DEFAULT WHERE s = 'a'");
-      await say("INSERT INTO größe VALUES ('b') ON CONFLICT (s) DO UPDATE SET # = DEFAULT");
+      const send = await changing(client, "LATIN1", long);
+      await send("INSERT INTO größe (s, #) VALUES ('a', now()), ('b', DEFAULT)");
+      await send("UPDATE größe SET # = DEFAULT WHERE s = 'a'");
+      await send("INSERT INTO größe VALUES ('b') ON CONFLICT (s) DO UPDATE SET # = DEFAULT");
     },
   ),
 );
@@ -113,29 +113,31 @@ lettersTest(
 lettersTest(
   "each byte of a long text counts once",
   storing("a", twoTimes, async (client) => {
-    const say = await changing(client, "LATIN1", "ä");
-    await say(`INSERT INTO größe (s) VALUES (left('${"a#".repeat(400_000)}', 1))`);
+    const send = await changing(client, "LATIN1", "ä");
+    await send(`INSERT INTO größe (s) VALUES (left('${"a#".repeat(400_000)}', 1))`);
   }),
 );
 
-lettersTest("column names in a non-UTF8 database may have characters that the client encoding lacks", () =>
-  withReplicas(async ({ pgpool, nodes }) => {
-    await pgpool.sql("CREATE DATABASE cyrillic TEMPLATE template0 ENCODING WIN1251 LOCALE 'C'");
-    const client = await connect(pgpool.tcp, "cyrillic");
-    await client.during(async () => {
-      await run(
-        client,
-        "SET client_encoding = UTF8",
-        "CREATE TABLE t (й int, ђ timestamptz DEFAULT now())",
-      );
-      await (await changing(client, "KOI8R", "й"))("INSERT INTO t (#) VALUES (1)");
-    });
-    const rows = [];
-    for (const { port } of nodes) {
-      const direct = await connect({ host: "127.0.0.1", port }, "cyrillic");
-      rows.push(await direct.during(() => direct.rows("SELECT t::text FROM t")));
-    }
-    expect(rows[0]).toHaveLength(1);
-    expect(rows[1]).toEqual(rows[0]);
-  }),
+lettersTest(
+  "column names in a non-UTF8 database may have characters that the client encoding lacks",
+  () =>
+    withReplicas(async ({ pgpool, nodes }) => {
+      await pgpool.sql("CREATE DATABASE cyrillic TEMPLATE template0 ENCODING WIN1251 LOCALE 'C'");
+      const client = await connect(pgpool.tcp, "cyrillic");
+      await client.during(async () => {
+        await run(
+          client,
+          "SET client_encoding = UTF8",
+          "CREATE TABLE t (й int, ђ timestamptz DEFAULT now())",
+        );
+        await (await changing(client, "KOI8R", "й"))("INSERT INTO t (#) VALUES (1)");
+      });
+      const rows = [];
+      for (const { port } of nodes) {
+        const direct = await connect({ host: "127.0.0.1", port }, "cyrillic");
+        rows.push(await direct.during(() => direct.rows("SELECT t::text FROM t")));
+      }
+      expect(rows[0]).toHaveLength(1);
+      expect(rows[1]).toEqual(rows[0]);
+    }),
 );

@@ -5,7 +5,7 @@
 // No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
-import { speaking } from "../harness/encoded_client.ts";
+import { encodedClient } from "../harness/encoded_client.ts";
 import {
   cString,
   eventually,
@@ -108,11 +108,11 @@ snapshotTest("the current columns are read with the session's search_path and en
     await pgpool.sql(`CREATE TABLE 表 (i int); CREATE SCHEMA x CREATE TABLE 表 (i int)`);
     const client = await connect(pgpool.tcp);
     await client.during(async () => {
-      const say = await speaking(client, "SJIS", "表", "extended");
+      const send = await encodedClient(client, "SJIS", "表", "extended");
       await run(client, "SET client_encoding = SJIS", begin, "SET LOCAL search_path = x");
       await run(client, "SELECT 1");
       await pgpool.sql(`ALTER TABLE x.表 ADD 時 timestamptz ${later}`);
-      await say("INSERT INTO # VALUES (1)");
+      await send("INSERT INTO # VALUES (1)");
       await run(client, "COMMIT");
     });
     const [first, second] = await valuesOn(nodes, "SELECT max(時) FROM x.表");

@@ -39,18 +39,18 @@ async function sendSegment(client: RawClient, messages: readonly Uint8Array[]) {
   return gatherResult(await client.until("Z"));
 }
 
-async function play(to: Target, steps: readonly string[], protocol: "query" | "extended") {
+async function runScenario(to: Target, steps: readonly string[], protocol: "query" | "extended") {
   const client = await connect(to);
   await run(client, "BEGIN ISOLATION LEVEL READ COMMITTED");
-  const heard = [];
+  const observed = [];
   for (const step of [...steps, "ROLLBACK"]) {
     const result = await (step === PORTAL
       ? sendSegment(client, boundRead)
       : client[protocol](step));
-    heard.push([step, codesOf(result), result.tags, result.rows, result.status]);
+    observed.push([step, codesOf(result), result.tags, result.rows, result.status]);
   }
   await client.terminate();
-  return heard;
+  return observed;
 }
 
 const declare = "DECLARE p CURSOR FOR SELECT -n FROM t ORDER BY n FOR UPDATE";
@@ -80,8 +80,8 @@ describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clust
   ])("%j", async (steps) => {
     for (const protocol of ["query", "extended"] as const) {
       const [{ host, port }] = nodes;
-      const direct = await play({ host, port }, steps, protocol);
-      expect(await play(pgpool.tcp, steps, protocol)).toEqual(direct);
+      const direct = await runScenario({ host, port }, steps, protocol);
+      expect(await runScenario(pgpool.tcp, steps, protocol)).toEqual(direct);
     }
   });
 
@@ -93,23 +93,23 @@ describe.each(["native_replication", "snapshot_isolation"])("%s", (backend_clust
         [parse("s", sql), ...boundRead, bind("s"), execute(), execute("p")],
         [...bound("c", sql), ...boundRead, execute("c"), execute("p")],
       ];
-      async function answersOf(to: Target) {
+      async function responsesOf(to: Target) {
         const client = await connect(to);
-        const heard = [];
+        const observed = [];
         // Outside of a block that DECLARE has two faults, and the version decides which one is reported.
         for (const begin of sql === declare ? ["BEGIN"] : ["SELECT", "BEGIN"]) {
           for (const messages of segments) {
             await run(client, begin);
             const result = await sendSegment(client, messages);
-            heard.push([codesOf(result), result.tags, result.rows, result.status]);
+            observed.push([codesOf(result), result.tags, result.rows, result.status]);
             for (const end of ["ROLLBACK", "DEALLOCATE ALL"]) await run(client, end);
           }
         }
         await client.terminate();
-        return heard;
+        return observed;
       }
       const [{ host, port }] = nodes;
-      expect(await answersOf(pgpool.tcp)).toEqual(await answersOf({ host, port }));
+      expect(await responsesOf(pgpool.tcp)).toEqual(await responsesOf({ host, port }));
     },
   );
 });

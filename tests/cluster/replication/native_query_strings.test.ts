@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { Team } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_stage.ts";
 import {
   cString,
   eventually,
@@ -161,14 +161,14 @@ for (const [mode, settings] of modes) {
         { backend_clustering_mode: mode },
         async ({ pgpool, nodes }) => {
           await nodes[0]?.sql("CREATE DATABASE direct");
-          const answers = [];
+          const responses = [];
           for (const client of [
             await connect(nodes[0] as Postgres, "direct"),
             await connect(pgpool.tcp),
           ]) {
             await run(client, tables);
             let n = 0;
-            const told = [];
+            const received = [];
             for (const strings of conversations) {
               const write = () => `INSERT INTO t (n) VALUES (${++n})`;
               for (const sql of strings)
@@ -177,12 +177,12 @@ for (const [mode, settings] of modes) {
                 const frames = await client.until("Z");
                 const { rows, tags, errors, status } = gatherResult(frames);
                 const types = frames.map(({ type }) => type).join("");
-                told.push({ sql, types, rows, tags, errors, status });
+                received.push({ sql, types, rows, tags, errors, status });
               }
             }
-            answers.push(told);
+            responses.push(received);
           }
-          expect(answers[1]).toEqual(answers[0]);
+          expect(responses[1]).toEqual(responses[0]);
           await expectSame(nodes);
         },
         settings,
@@ -196,7 +196,7 @@ stringTest(
   "snapshot_isolation: a transaction sees the commit for which its LOCK has waited",
   async () => {
     const [mode, settings] = modes[1];
-    const body = async ({ pgpool, nodes }: Team) => {
+    const body = async ({ pgpool, nodes }: TestCluster) => {
       await pgpool.sql(tables);
       const [writer, locker] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
       const statements = ["BEGIN", "LOCK one", "UPDATE one SET v = v * 2", "COMMIT"];

@@ -5,7 +5,7 @@ import { expect } from "bun:test";
 import { testNeeding } from "../harness/harness.ts";
 import { connect, run, sharedReplicas, valuesOn } from "../harness/replicated_stage.ts";
 
-const questionsTest = await testNeeding("dist/pgpool", "postgres");
+const lookupsTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas("x");
 
 const table = "CREATE TABLE t (i int, a timestamptz)";
@@ -28,7 +28,7 @@ const cases = {
 };
 
 for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
-  questionsTest(`${title}: columns are read again only when they have changed`, () =>
+  lookupsTest(`${title}: columns are read again only when they have changed`, () =>
     withReplicas(async ({ pgpool, nodes }) => {
       await pgpool.sql(definitions);
       const logged = nodes[0]?.log().length;
@@ -50,7 +50,7 @@ for (const [title, [definitions = "", ...statements]] of Object.entries(cases))
     }),
   );
 
-questionsTest("an old snapshot does not mark a function read-only for other clients", () =>
+lookupsTest("an old snapshot does not mark a function read-only for other clients", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql(`${table}; CREATE FUNCTION f() RETURNS int STABLE RETURN 1`);
     const client = await connect(pgpool.tcp);
@@ -67,7 +67,7 @@ questionsTest("an old snapshot does not mark a function read-only for other clie
   }),
 );
 
-questionsTest("a function in the arguments of EXECUTE writes on all nodes", () =>
+lookupsTest("a function in the arguments of EXECUTE writes on all nodes", () =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql("CREATE SEQUENCE s");
     const client = await connect(pgpool.tcp);

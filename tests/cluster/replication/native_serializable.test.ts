@@ -16,7 +16,7 @@ const serializableTest = await testNeeding("dist/pgpool", "postgres");
 
 const level = "ISOLATION LEVEL SERIALIZABLE";
 /** The ways in which a client begins such a transaction, with its database. */
-const ways: readonly (readonly [database: string, ...statements: string[]])[] = [
+const variants: readonly (readonly [database: string, ...statements: string[]])[] = [
   ["test", `BEGIN ${level}`],
   ["test", "BEGIN", `SET TRANSACTION ${level}`],
   ["test", `BEGIN; SET TRANSACTION ${level}`],
@@ -33,7 +33,7 @@ for (const mode of ["native_replication", "snapshot_isolation"]) {
         await pgpool.sql("ALTER DATABASE strict SET default_transaction_isolation = serializable");
         for (const database of ["test", "strict"])
           await pgpool.sql("CREATE TABLE t (n int)", database);
-        for (const [database, ...begin] of ways) {
+        for (const [database, ...begin] of variants) {
           const winner = await connect(pgpool.tcp, database);
           const loser = await connect(pgpool.tcp, database);
           // The second round is that of a client which repeats its statements.
@@ -42,8 +42,8 @@ for (const mode of ["native_replication", "snapshot_isolation"]) {
             await run(winner, "INSERT INTO t VALUES (1)");
             await run(loser, "INSERT INTO t VALUES (2)");
             await run(winner, "COMMIT");
-            const told = await (round === 1 ? loser.extended("COMMIT") : loser.query("COMMIT"));
-            expect([begin, codesOf(told), told.status]).toEqual([begin, ["40001"], "I"]);
+            const received = await (round === 1 ? loser.extended("COMMIT") : loser.query("COMMIT"));
+            expect([begin, codesOf(received), received.status]).toEqual([begin, ["40001"], "I"]);
           }
           const sums = nodes.map((node) => node.value("SELECT sum(n) FROM t", database));
           expect(await Promise.all(sums)).toEqual(["2", "2"]);
@@ -85,8 +85,8 @@ serializableTest(
       for (const [n, [isSerializable, ...history]] of histories.entries()) {
         const client = await connect(pgpool.tcp);
         for (const sql of history) {
-          const told = await (sql.includes(";") ? client.query(sql) : client.extended(sql));
-          expect(codesOf(told)).toEqual([]);
+          const received = await (sql.includes(";") ? client.query(sql) : client.extended(sql));
+          expect(codesOf(received)).toEqual([]);
         }
         await run(holder, "SELECT pg_advisory_lock(1)");
         const committed = run(client, "BEGIN", `INSERT INTO t VALUES (${n})`, "COMMIT");

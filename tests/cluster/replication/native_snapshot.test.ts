@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { Team } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_stage.ts";
 import {
   cString,
   eventually,
@@ -21,7 +21,7 @@ const login = { user: superuser, database: "test" };
 const settings = { default_transaction_isolation: "repeatable read", deadlock_timeout: "50ms" };
 const mode = (name: string) => ({ backend_clustering_mode: name });
 
-const connect = ({ pgpool }: Team) => RawClient.login(pgpool.tcp, login, 30_000);
+const connect = ({ pgpool }: TestCluster) => RawClient.login(pgpool.tcp, login, 30_000);
 
 /** COMMIT waits on the main node, when the other node has committed, for whoever holds this lock. */
 const slowCommit = `
@@ -39,8 +39,8 @@ snapshotTest(
       ["snapshot_isolation", ["1", "1"]],
     ] as const;
     for (const [name, copied] of rows) {
-      const body = async (team: Team) => {
-        const { nodes, pgpool } = team;
+      const body = async (testCluster: TestCluster) => {
+        const { nodes, pgpool } = testCluster;
         const [main] = nodes;
         if (main === undefined) throw new Error("no main node");
         await pgpool.sql("CREATE TABLE t (v int)");
@@ -49,8 +49,8 @@ snapshotTest(
         await main.sql(slowCommit);
         const holder = await RawClient.login({ host: main.host, port: main.port }, login);
         await holder.rows("SELECT pg_advisory_lock(1)");
-        const writer = await connect(team);
-        const reader = await connect(team);
+        const writer = await connect(testCluster);
+        const reader = await connect(testCluster);
         await writer.query("BEGIN");
         await writer.query("UPDATE t SET v = 1");
         writer.send(frame("Q", cString("COMMIT")));
@@ -75,26 +75,26 @@ snapshotTest(
 snapshotTest(
   "a function writes on all nodes when READ ONLY has ended with its savepoint",
   async () => {
-    const body = async (team: Team) => {
-      const client = await connect(team);
+    const body = async (testCluster: TestCluster) => {
+      const client = await connect(testCluster);
       await run(
         client,
         "CREATE TABLE t (v int)",
         "CREATE FUNCTION put(v int) RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (v) RETURNING v'",
       );
       const [set, read] = ["SET TRANSACTION READ ONLY", "SELECT count(*) FROM t"];
-      const ways = [
+      const variants = [
         ["SAVEPOINT a", set, read, "ROLLBACK TO a"],
         ["SAVEPOINT a", set, read, "RELEASE a"],
         [`SAVEPOINT a; ${set}; ${read}; RELEASE a`],
         [read, "SAVEPOINT a", "ROLLBACK TO a", set, "ROLLBACK TO a"],
       ];
-      for (const [v, way] of ways.entries())
-        await run(client, "BEGIN", ...way, `SELECT put(${v})`, "COMMIT");
+      for (const [v, variant] of variants.entries())
+        await run(client, "BEGIN", ...variant, `SELECT put(${v})`, "COMMIT");
       const texts = ["BEGIN", "SAVEPOINT a", set, read, "RELEASE a", "SELECT put(4)", "COMMIT"];
       client.send(...texts.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
       await client.until("Z");
-      const values = await valuesOn(team.nodes, "SELECT array_agg(v ORDER BY v) FROM t");
+      const values = await valuesOn(testCluster.nodes, "SELECT array_agg(v ORDER BY v) FROM t");
       expect(values).toEqual(["{0,1,2,3,4}", "{0,1,2,3,4}"]);
       await client.terminate();
     };
@@ -106,12 +106,12 @@ snapshotTest(
 snapshotTest(
   "the first to update wins, on every node; reads of a read-only transaction are balanced",
   async () => {
-    const body = async (team: Team) => {
-      const { nodes, pgpool } = team;
+    const body = async (testCluster: TestCluster) => {
+      const { nodes, pgpool } = testCluster;
       await pgpool.sql("CREATE TABLE t (v int)");
       await pgpool.sql("INSERT INTO t VALUES (0)");
-      const first = await connect(team);
-      const second = await connect(team);
+      const first = await connect(testCluster);
+      const second = await connect(testCluster);
       for (const client of [first, second]) {
         await client.query("BEGIN");
         await client.query("SELECT v FROM t");
@@ -126,7 +126,7 @@ snapshotTest(
 
       const ports = new Set<string | null | undefined>();
       for (let i = 0; i < 40 && ports.size < 2; i++) {
-        const client = await connect(team);
+        const client = await connect(testCluster);
         await client.query("BEGIN READ ONLY");
         const { rows, status } = await client.query("SELECT inet_server_port(), v FROM t");
         expect([rows[0]?.[1], status]).toEqual(["1", "T"]);
@@ -147,11 +147,11 @@ snapshotTest(
   async () => {
     const levels = ["REPEATABLE READ", "REPEATABLE READ, READ ONLY", "SERIALIZABLE"];
     for (const name of ["native_replication", "snapshot_isolation"]) {
-      const body = async (team: Team) => {
-        const { nodes, pgpool } = team;
+      const body = async (testCluster: TestCluster) => {
+        const { nodes, pgpool } = testCluster;
         await pgpool.sql("CREATE TABLE t (v int)");
-        const client = await connect(team);
-        const other = await connect(team);
+        const client = await connect(testCluster);
+        const other = await connect(testCluster);
         for (const each of [client, other]) {
           await each.rows("PREPARE p AS SELECT inet_server_port(), count(*) FROM t");
         }
@@ -192,20 +192,20 @@ snapshotTest(
 snapshotTest(
   "a transaction that a query string leaves open has the same snapshot on all nodes",
   async () => {
-    const body = async (team: Team) => {
-      const { nodes, pgpool } = team;
+    const body = async (testCluster: TestCluster) => {
+      const { nodes, pgpool } = testCluster;
       await pgpool.sql("CREATE TABLE t (v int); CREATE TABLE seen (n bigint)");
-      const client = await connect(team);
+      const client = await connect(testCluster);
       const [main, other] = nodes as [Postgres, Postgres];
       const holder = await RawClient.login({ host: main.host, port: main.port }, login);
       const waits = "SELECT pg_advisory_xact_lock(1)";
       for (const text of [`BEGIN; ${waits}`, `BEGIN; COMMIT; BEGIN; ${waits}`]) {
         await holder.rows("SELECT pg_advisory_lock(1)");
-        const told = client.rows(text);
+        const received = client.rows(text);
         await untilWaiting(main);
         await pgpool.sql("INSERT INTO t VALUES (1)");
         await holder.rows("SELECT pg_advisory_unlock(1)");
-        await told;
+        await received;
         await client.rows("INSERT INTO seen SELECT count(*) FROM t");
         await client.rows("COMMIT");
         const sum = "SELECT sum(n) FROM seen";
@@ -220,13 +220,13 @@ snapshotTest(
 snapshotTest(
   "SET TRANSACTION may follow the statements of a query string that take no snapshot",
   async () => {
-    const body = async (team: Team) => {
-      const client = await connect(team);
+    const body = async (testCluster: TestCluster) => {
+      const client = await connect(testCluster);
       for (const before of ["SHOW work_mem; SHOW DateStyle", "LISTEN a; NOTIFY a; UNLISTEN a"]) {
-        const told = await client.query(
+        const received = await client.query(
           `BEGIN; ${before}; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT 1`,
         );
-        expect([before, told.errors, told.status]).toEqual([before, [], "T"]);
+        expect([before, received.errors, received.status]).toEqual([before, [], "T"]);
         await client.rows("COMMIT");
       }
     };
@@ -238,12 +238,12 @@ snapshotTest(
 snapshotTest(
   "a transaction can commit while a DEFERRABLE one waits for it",
   async () => {
-    const body = async (team: Team) => {
-      const { nodes, pgpool } = team;
+    const body = async (testCluster: TestCluster) => {
+      const { nodes, pgpool } = testCluster;
       await pgpool.sql("CREATE TABLE t (v int)");
-      const writer = await connect(team);
-      const reader = await connect(team);
-      const pipelining = await connect(team);
+      const writer = await connect(testCluster);
+      const reader = await connect(testCluster);
+      const pipelining = await connect(testCluster);
       await writer.rows("BEGIN ISOLATION LEVEL SERIALIZABLE");
       await writer.rows("INSERT INTO t VALUES (1)");
       const begin = "BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY DEFERRABLE";
@@ -271,13 +271,13 @@ snapshotTest(
 snapshotTest(
   "a commit fails that waits for the lock of a transaction without a snapshot",
   async () => {
-    const body = async (team: Team) => {
-      const { nodes, pgpool } = team;
+    const body = async (testCluster: TestCluster) => {
+      const { nodes, pgpool } = testCluster;
       await pgpool.sql(`CREATE TABLE parent (id int); CREATE TABLE child (id int);
         CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM parent FOR SHARE; RETURN NULL; END';
         CREATE CONSTRAINT TRIGGER late AFTER INSERT ON child INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION look()`);
-      const writer = await connect(team);
-      const locker = await connect(team);
+      const writer = await connect(testCluster);
+      const locker = await connect(testCluster);
       await run(writer, "BEGIN", "INSERT INTO child VALUES (1)");
       await run(locker, "BEGIN", "LOCK parent");
       const committing = writer.query("COMMIT");

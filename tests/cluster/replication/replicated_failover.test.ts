@@ -66,8 +66,8 @@ replicasTest(
       await untilStatuses(pgpool, "down up up");
       await pgpool.logged(/node 2 is attached as it is: what was written without it/);
       // They began without it: what they wrote now would not reach it.
-      const told = await session.query("INSERT INTO t VALUES (6)");
-      expect([told.errors[0]?.C, told.status]).toEqual(["57P01", undefined]);
+      const received = await session.query("INSERT INTO t VALUES (6)");
+      expect([received.errors[0]?.C, received.status]).toEqual(["57P01", undefined]);
       await pgpool.sql("INSERT INTO t VALUES (7)");
       expect([await numbersOn(n1), await numbersOn(n2)]).toEqual(["1 2 3 4 5 7", "1 2 3 4 5 7"]);
       expect(failback.calls()).toBe(`2 1 1 1 ${host} ${host}\n`);
@@ -89,10 +89,10 @@ replicasTest(
         // The lock of a prepared transaction lasts until the server has stopped.
         await holder.rows("BEGIN; LOCK t; PREPARE TRANSACTION 'holder'");
         const client = await RawClient.login(pgpool.tcp, login, 60_000);
-        const told = client.query("INSERT INTO t DEFAULT VALUES");
+        const received = client.query("INSERT INTO t DEFAULT VALUES");
         await untilWaiting(other);
         await other.stop("fast");
-        expect(await told).toMatchObject({ errors: [], tags: ["INSERT 0 1"] });
+        expect(await received).toMatchObject({ errors: [], tags: ["INSERT 0 1"] });
       },
       { max_prepared_transactions: 1 },
     );

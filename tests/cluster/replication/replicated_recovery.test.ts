@@ -16,7 +16,7 @@ recoveryTest(
   "a node that died is recovered while clients write, and then has the same data",
   async () => {
     await using scope = new Scope();
-    const site = await Site.make(scope, 3, "-m", "r");
+    const site = await Site.create(scope, 3, "-m", "r");
     await site.configure("client_idle_limit_in_recovery = -1");
     await site.sql("CREATE TABLE acked (id int PRIMARY KEY)");
     await site.sql('CREATE TABLE "odd \' name" AS SELECT generate_series(1, 1000) AS n');
@@ -41,11 +41,11 @@ recoveryTest(
     const ids = new Set((await site.sql("SELECT id FROM acked")).map(({ id }) => Number(id)));
     expect(load.acked.filter((id) => !ids.has(id))).toEqual([]);
     // Nobody was let down but by the node's death, and by being sent away.
-    const told = load.failures.filter(
+    const received = load.failures.filter(
       (text) => !/57000|due to online recovery|57P01|08006/.test(text),
     );
     const reasons = site.log().match(/kind mismatch.*/g) ?? [];
-    expect({ told, reasons }).toEqual({ told: [], reasons: [] });
+    expect({ received, reasons }).toEqual({ received: [], reasons: [] });
   },
   180_000,
 );
@@ -54,7 +54,7 @@ recoveryTest(
   "the sample scripts recover the main node once no client blocks it and nothing is missing",
   async () => {
     await using scope = new Scope();
-    const site = await Site.make(scope, 2, "-m", "i", "-c");
+    const site = await Site.create(scope, 2, "-m", "i", "-c");
     await site.sql("CREATE TABLE t (n int)");
     const idle = await site.login();
     await site.crash(0);
@@ -84,8 +84,8 @@ recoveryTest(
     );
     expect(await site.recover(0)).toContain("node 0 does not have all that was written");
     expect(await site.statuses()).toBe("down up");
-    const told = await idle.query("INSERT INTO t VALUES (3)");
-    expect([told.errors[0]?.C, told.errors[0]?.D]).toEqual([
+    const received = await idle.query("INSERT INTO t VALUES (3)");
+    expect([received.errors[0]?.C, received.errors[0]?.D]).toEqual([
       "57000",
       expect.stringContaining("client_idle_limit_in_recovery:1 is reached"),
     ]);

@@ -5,7 +5,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { Team } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_stage.ts";
 import { type Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { contentsOf, differencesOf, MixedLoad, mixedSchema } from "../harness/mixed_load.ts";
 import { Site } from "../harness/replicated_site.ts";
@@ -37,7 +37,7 @@ for (const [mode, default_transaction_isolation, predicates] of modes) {
   consistencyTest(
     `${mode}: 16 clients leave three nodes the same`,
     async () => {
-      const body = async ({ pgpool, nodes }: Team) => {
+      const body = async ({ pgpool, nodes }: TestCluster) => {
         await prepare(nodes);
         const load = new MixedLoad({ pgpool, seed, clients: 16, transactions, predicates });
         await load.done();
@@ -56,7 +56,7 @@ for (const [mode, default_transaction_isolation, predicates] of modes) {
 consistencyTest(
   "a node is killed in the middle: the others stay identical, and nothing acknowledged is lost",
   async () => {
-    const body = async ({ pgpool, nodes }: Team) => {
+    const body = async ({ pgpool, nodes }: TestCluster) => {
       await prepare(nodes);
       const load = new MixedLoad({ pgpool, seed, clients: 16, transactions });
       await load.untilCommitted((16 * transactions) / 8);
@@ -82,7 +82,7 @@ recoveryTest(
   "a node killed and recovered under load ends up with the same data",
   async () => {
     await using scope = new Scope();
-    const site = await Site.make(scope, 3, "-m", "r");
+    const site = await Site.create(scope, 3, "-m", "r");
     await site.configure("client_idle_limit_in_recovery = -1");
     await site.sql(`ALTER SYSTEM SET deadlock_timeout = '${settings.deadlock_timeout}'`);
     await site.sql("SELECT pg_reload_conf()");

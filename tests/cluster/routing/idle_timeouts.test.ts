@@ -19,7 +19,7 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-async function play(config: Record<string, string>) {
+async function runScenario(config: Record<string, string>) {
   const second = "backend_clustering_mode" in config ? replica : standby;
   const pgpool = await Pgpool.create(scope, {
     backends: [primary, second],
@@ -27,7 +27,7 @@ async function play(config: Record<string, string>) {
   });
   await pgpool.untilServing();
   const withReads = async (reads: readonly string[]) => {
-    const client = await pgpool.loginWhole({ ...login, parameters });
+    const client = await pgpool.loginAllNodes({ ...login, parameters });
     await client.rows("BEGIN");
     await client.rows("SHOW transaction_read_only"); // on the primary
     for (const read of reads) {
@@ -49,7 +49,7 @@ test("a hung standby blocks neither the primary's response nor its timeout", asy
     config: { backend_weight0: 0 },
   });
   await pgpool.untilServing();
-  const client = await pgpool.loginWhole({ ...login, parameters });
+  const client = await pgpool.loginAllNodes({ ...login, parameters });
   await client.rows("BEGIN");
   const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
   expect(await standby.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe("1");
@@ -72,7 +72,7 @@ async function sharingPgpool(): Promise<Pgpool> {
 }
 
 async function beginOnStandby(pgpool: Pgpool, begin: string, first: string) {
-  const client = await pgpool.loginWhole({ ...login, parameters });
+  const client = await pgpool.loginAllNodes({ ...login, parameters });
   await client.rows("SELECT 1");
   // A BEGIN that stays alone for a moment would go to the primary.
   client.send(query(begin), query(first));
@@ -116,6 +116,6 @@ test.concurrent.each<Record<string, string>>([
   { backend_clustering_mode: "native_replication" },
 ])(
   "a transaction that reads on one node ends only when its client is idle, with %j",
-  play,
+  runScenario,
   120_000,
 );

@@ -83,7 +83,7 @@ describe.each([
         async (locker) => {
           if (database === "locked") await locker.rows("BEGIN; LOCK pg_inherits");
           for (const script of scripts) {
-            await pgpool.sessionWhole({ user: "app", database }, async (client) => {
+            await pgpool.sessionAllNodes({ user: "app", database }, async (client) => {
               const rows = [];
               for (const request of script) rows.push(...(await rowsOf(client, request)));
               expect(rows).toEqual([[String(primary.port), script.length > 1 ? "7MB" : "4MB"]]);

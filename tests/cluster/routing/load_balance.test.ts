@@ -6,7 +6,7 @@ import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { eventually, frame, int32s, type RawClient, Scope } from "../harness/harness.ts";
 import {
   expectShares,
-  LoadBalanceStage,
+  LoadBalanceFixture,
   type Login,
   readT,
   type Settings,
@@ -33,29 +33,29 @@ const objects = [
 ];
 
 let scope: Scope;
-let stage: LoadBalanceStage;
+let fixture: LoadBalanceFixture;
 beforeAll(async () => {
   scope = new Scope();
-  stage = await LoadBalanceStage.create(scope, objects);
-  await stage.nodes[0].sql("CREATE TABLE t (i int); INSERT INTO t VALUES (1)", "other");
-  await stage.nodes[0].sql("GRANT SELECT ON t TO PUBLIC", "other");
-  await stage.caughtUp();
+  fixture = await LoadBalanceFixture.create(scope, objects);
+  await fixture.nodes[0].sql("CREATE TABLE t (i int); INSERT INTO t VALUES (1)", "other");
+  await fixture.nodes[0].sql("GRANT SELECT ON t TO PUBLIC", "other");
+  await fixture.caughtUp();
 }, 300_000);
 afterAll(() => scope.close());
 
 describe("weights", () => {
   test("new sessions are distributed by weight, weight 0 gets none", async () => {
-    await stage.reload({ backend_weight0: 1, backend_weight1: 3, backend_weight2: 0 });
-    expectShares(await stage.spread(120), [1, 3, 0]);
+    await fixture.reload({ backend_weight0: 1, backend_weight1: 3, backend_weight2: 0 });
+    expectShares(await fixture.spread(120), [1, 3, 0]);
   }, 300_000);
 
   test("reloaded weights apply only to new sessions", async () => {
-    await stage.reload();
-    await stage.session(async (running) => {
-      expect(await stage.where(running)).toBe(1);
-      await stage.reload({ backend_weight1: 0, backend_weight2: 1 });
-      expect(await stage.where(running)).toBe(1);
-      expect(await stage.spread(3)).toEqual([0, 0, 3]);
+    await fixture.reload();
+    await fixture.session(async (running) => {
+      expect(await fixture.where(running)).toBe(1);
+      await fixture.reload({ backend_weight1: 0, backend_weight2: 1 });
+      expect(await fixture.where(running)).toBe(1);
+      expect(await fixture.spread(3)).toEqual([0, 0, 3]);
     });
   });
 });
@@ -64,26 +64,26 @@ describe("statement_level_load_balance", () => {
   const weights = { backend_weight0: 1, backend_weight1: 1, backend_weight2: 2 };
 
   test("balances each statement, and can be toggled by reload in existing sessions", async () => {
-    await stage.reload(weights);
-    await stage.session(async (running) => {
-      const first = await stage.where(running);
-      await stage.reload({ ...weights, statement_level_load_balance: true });
+    await fixture.reload(weights);
+    await fixture.session(async (running) => {
+      const first = await fixture.where(running);
+      await fixture.reload({ ...weights, statement_level_load_balance: true });
       const counts = [0, 0, 0];
       for (let i = 0; i < 400; i++) {
-        const node = Number(await stage.where(running));
+        const node = Number(await fixture.where(running));
         counts[node] = (counts[node] ?? 0) + 1;
       }
       expectShares(counts, [1, 1, 2]);
-      await stage.reload(weights);
-      const last = await stage.where(running);
-      for (let i = 0; i < 20; i++) expect(await stage.where(running)).toBe(last as number);
+      await fixture.reload(weights);
+      const last = await fixture.where(running);
+      for (let i = 0; i < 20; i++) expect(await fixture.where(running)).toBe(last as number);
       expect([0, 1, 2]).toContain(first as number);
     });
   }, 300_000);
 
   test("settings and transactions reach every node", async () => {
-    await stage.reload({ ...weights, statement_level_load_balance: true });
-    await stage.session(async (client) => {
+    await fixture.reload({ ...weights, statement_level_load_balance: true });
+    await fixture.session(async (client) => {
       await client.rows("SET work_mem TO '7MB'");
       await client.rows("BEGIN");
       const seen = new Set<unknown>();
@@ -101,10 +101,10 @@ describe("statement_level_load_balance", () => {
 });
 
 describe("a session on two servers behaves as on one", () => {
-  beforeAll(() => stage.reload());
+  beforeAll(() => fixture.reload());
 
   test("REPEATABLE READ is protected from concurrent updates", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       for (const begin of [
         ["BEGIN ISOLATION LEVEL REPEATABLE READ"],
         ["BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"],
@@ -113,9 +113,9 @@ describe("a session on two servers behaves as on one", () => {
       ]) {
         await client.rows("DISCARD ALL");
         for (const sql of begin) await client.rows(sql);
-        expect(await stage.where(client)).toBe(0);
+        expect(await fixture.where(client)).toBe(0);
         await client.rows("SELECT i FROM m");
-        await stage.nodes[0].sql("UPDATE m SET i = i + 1");
+        await fixture.nodes[0].sql("UPDATE m SET i = i + 1");
         const { errors } = await client.query("UPDATE m SET i = 0");
         expect(errors[0]?.C).toBe("40001");
         await client.rows("ROLLBACK");
@@ -124,17 +124,17 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("a READ ONLY one has one snapshot on the standby, for its cursors too", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-      expect(await stage.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(1);
       const [before] = await client.rows("SELECT i FROM m");
-      await stage.nodes[0].sql("UPDATE m SET i = i + 1");
-      await stage.caughtUp();
+      await fixture.nodes[0].sql("UPDATE m SET i = i + 1");
+      await fixture.caughtUp();
       await client.rows("DECLARE c CURSOR FOR SELECT i, inet_server_port() FROM m");
       const [fetched] = await client.rows("FETCH c");
-      const { port: standby } = stage.nodes[1];
+      const { port: standby } = fixture.nodes[1];
       expect(fetched).toEqual({ ...before, inet_server_port: String(standby) });
-      expect(await stage.where(client, `SELECT ${port} FROM pg_class LIMIT 1`)).toBe(1);
+      expect(await fixture.where(client, `SELECT ${port} FROM pg_class LIMIT 1`)).toBe(1);
       const { rows } = await client.extended("SELECT i FROM m");
       expect(rows).toEqual([Object.values(before ?? {})]);
       await client.rows("COMMIT");
@@ -142,17 +142,17 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("query strings and pipelines see that snapshot too", async () => {
-    const standby = String(stage.nodes[1].port);
-    await stage.session(async (client) => {
-      const answer = async (...messages: Buffer[]) => {
+    const standby = String(fixture.nodes[1].port);
+    await fixture.session(async (client) => {
+      const response = async (...messages: Buffer[]) => {
         client.send(Buffer.concat(messages));
         return await client.until("Z");
       };
-      const query = (sql: string) => answer(frame("Q", Buffer.from(`${sql}\0`)));
-      const lastValue = (messages: Awaited<ReturnType<typeof answer>>) =>
+      const query = (sql: string) => response(frame("Q", Buffer.from(`${sql}\0`)));
+      const lastValue = (messages: Awaited<ReturnType<typeof response>>) =>
         messages.findLast(({ type }) => type === "D")?.body.toString("utf8", 6);
       await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-      expect(await stage.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(1);
       for (const sql of [
         `SAVEPOINT a; ${readT}; RELEASE a`,
         `SET LOCAL work_mem = '5MB'; ${readT}`,
@@ -160,7 +160,7 @@ describe("a session on two servers behaves as on one", () => {
       ])
         expect(lastValue(await query(sql))).toBe(standby);
       const run = (sql: string) => [parse("", sql), bind(""), execute()];
-      expect(lastValue(await answer(...run("SHOW work_mem"), ...run(readT), sync))).toBe(standby);
+      expect(lastValue(await response(...run("SHOW work_mem"), ...run(readT), sync))).toBe(standby);
 
       const failed = await query("SAVEPOINT a; SELECT missing; RELEASE a");
       expect(failed.map(({ type }) => type)).toEqual(["C", "E", "Z"]);
@@ -171,10 +171,10 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("a query string is not split if it depends on its own session state", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       const inSnapshot = async (sql: string) => {
         await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-        expect(await stage.where(client)).toBe(1);
+        expect(await fixture.where(client)).toBe(1);
         return (await client.rows(`${sql}; COMMIT`)).flatMap((row) => Object.values(row)).at(-1);
       };
       const tenant = "SELECT set_config('app.t', '7', true); SELECT current_setting('app.t', true)";
@@ -186,43 +186,45 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("prepared statements and calls by OID see that snapshot too", async () => {
-    const [{ oid } = {}] = await stage.pgpool.sql("SELECT 'inet_server_port'::regproc::oid AS oid");
+    const [{ oid } = {}] = await fixture.pgpool.sql(
+      "SELECT 'inet_server_port'::regproc::oid AS oid",
+    );
     // No arguments, and an answer as text.
     const call = frame("F", int32s(Number(oid)), Buffer.alloc(6));
     const called = async (client: RawClient) => {
       client.send(call);
-      const answer = (await client.until("Z")).find(({ type }) => type === "V");
-      return answer?.body.toString("utf8", 4);
+      const response = (await client.until("Z")).find(({ type }) => type === "V");
+      return response?.body.toString("utf8", 4);
     };
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       await client.rows(`PREPARE p AS ${readT}`);
       await client.rows("PREPARE catalogs AS SELECT inet_server_port() FROM pg_class LIMIT 1");
       await client.rows("PREPARE role AS SELECT pg_is_in_recovery()");
       const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY";
       for (const first of [readT, "EXECUTE p"]) {
         await client.rows(begin);
-        expect(await stage.where(client, first)).toBe(1);
+        expect(await fixture.where(client, first)).toBe(1);
         await client.rows("SAVEPOINT a");
         await client.rows("ROLLBACK TO a");
         for (const sql of ["EXECUTE p", "EXECUTE catalogs", readT]) {
-          expect(await stage.where(client, sql)).toBe(1);
-          const { port: standby } = stage.nodes[1];
+          expect(await fixture.where(client, sql)).toBe(1);
+          const { port: standby } = fixture.nodes[1];
           expect((await client.extended(sql)).rows).toEqual([[String(standby)]]);
         }
-        expect(await called(client)).toBe(String(stage.nodes[1].port));
+        expect(await called(client)).toBe(String(fixture.nodes[1].port));
         expect(await client.rows("EXECUTE role")).toEqual([{ pg_is_in_recovery: "f" }]);
         await client.rows("COMMIT");
       }
       await client.rows(begin);
-      expect(await called(client)).toBe(String(stage.nodes[0].port));
-      expect(await stage.where(client)).toBe(0);
-      expect(await stage.where(client, "EXECUTE p")).toBe(0);
+      expect(await called(client)).toBe(String(fixture.nodes[0].port));
+      expect(await fixture.where(client)).toBe(0);
+      expect(await fixture.where(client, "EXECUTE p")).toBe(0);
       await client.rows("COMMIT");
     });
   });
 
   test("COPY and PREPARE go to the primary if no standby can run them", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       for (const select of ["SELECT * FROM unlogged", "SELECT f_write()"]) {
         expect((await client.query(`COPY (${select}) TO STDOUT`)).errors).toEqual([]);
         expect((await client.query(`PREPARE p AS ${select}`)).errors).toEqual([]);
@@ -233,19 +235,19 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("EXECUTE leaves the standby when a list or a temporary table concerns its statement", async () => {
-    await stage.reload();
-    await stage.session(async (client) => {
+    await fixture.reload();
+    await fixture.session(async (client) => {
       await client.rows(`PREPARE calls AS SELECT ${port}, f_stable()`);
       await client.rows(`PREPARE reads AS SELECT ${port} FROM m`);
       client.send(parse("parsed", `SELECT ${port} FROM m`), sync);
       await client.until("Z");
       const places = async () => [
-        await stage.where(client, "EXECUTE calls"),
-        await stage.where(client, "EXECUTE reads"),
-        await stage.where(client, "EXECUTE parsed"),
+        await fixture.where(client, "EXECUTE calls"),
+        await fixture.where(client, "EXECUTE reads"),
+        await fixture.where(client, "EXECUTE parsed"),
       ];
       expect(await places()).toEqual([1, 1, 1]);
-      await stage.reload({ write_function_list: "f_stable" });
+      await fixture.reload({ write_function_list: "f_stable" });
       expect(await places()).toEqual([0, 1, 1]);
       await client.rows("CREATE TEMP TABLE m AS SELECT 1 AS i");
       expect(await places()).toEqual([0, 0, 0]);
@@ -253,7 +255,7 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("a cursor that a stable function opens can be fetched from", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       await client.rows("BEGIN");
       await client.rows("SELECT opens('c')");
       expect(await client.rows("FETCH ALL FROM c")).toEqual([{ i: "1" }]);
@@ -264,9 +266,9 @@ describe("a session on two servers behaves as on one", () => {
   test.each([{}, { read_only_function_list: ".*" }])(
     "all reads see settings changed by a function, with %j",
     async (settings) => {
-      await stage.reload(settings);
+      await fixture.reload(settings);
       const read = `SELECT current_setting('app.tenant', true) AS tenant FROM t`;
-      await stage.session(async (client) => {
+      await fixture.session(async (client) => {
         for (const set of ["SELECT set_own($1)", "SELECT set_tenant($1)"]) {
           for (const tenant of ["a", "b"]) {
             await client.extended(set, [tenant]);
@@ -286,9 +288,9 @@ describe("a session on two servers behaves as on one", () => {
         const memory = "SELECT current_setting('work_mem') AS size FROM t";
         expect(await client.rows(memory)).toEqual([{ size: "7MB" }]);
         await client.rows("UNLISTEN *; CLOSE ALL; RESET ALL; SELECT pg_advisory_unlock_all()");
-        expect(await stage.where(client)).toBe(1);
+        expect(await fixture.where(client)).toBe(1);
       });
-      await stage.reload();
+      await fixture.reload();
     },
   );
 
@@ -297,19 +299,19 @@ describe("a session on two servers behaves as on one", () => {
     ["a transaction", ["BEGIN", "SELECT 1 FROM t", "INSERT INTO t VALUES (-1)"]],
     ["a failed transaction", ["BEGIN", "SELECT 1 FROM t", "SELECT 1 / 0 FROM t"]],
   ])("a pool's reset that begins with ROLLBACK reaches every node, in %s", async (_, before) => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       await client.rows("SET app.tenant = 'a'");
       for (const sql of before) await client.rows(sql).catch(() => {});
       await client.rows("ROLLBACK;\nSELECT pg_advisory_unlock_all();\nCLOSE ALL;\nRESET ALL;");
       const read = "SELECT current_setting('app.tenant', true) AS tenant, pg_sleep(0) FROM t";
       expect(await client.rows(read)).toEqual([{ tenant: "", pg_sleep: "" }]);
-      expect(await stage.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(1);
     });
   });
 
   test("role checks report a primary in both protocols", async () => {
-    await stage.session(async (client) => {
-      for (const [sql, answer] of [
+    await fixture.session(async (client) => {
+      for (const [sql, response] of [
         ["SHOW transaction_read_only", "off"],
         ["SHOW in_hot_standby", "off"],
         ["SELECT current_setting('in_hot_standby')", "off"],
@@ -317,25 +319,25 @@ describe("a session on two servers behaves as on one", () => {
         ["SELECT txid_current() IS NOT NULL", "t"],
         ["SELECT length(pg_walfile_name(pg_current_wal_lsn()))", "24"],
       ] as const) {
-        expect((await client.query(sql)).rows).toEqual([[answer]]);
-        expect((await client.extended(sql)).rows).toEqual([[answer]]);
+        expect((await client.query(sql)).rows).toEqual([[response]]);
+        expect((await client.extended(sql)).rows).toEqual([[response]]);
       }
     });
   });
 
   test("very long query strings are routed like others", async () => {
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       const list = Array.from({ length: 40_000 }, (_, i) => `$${i + 1}::int`).join(", ");
       const values = Array.from({ length: 40_000 }, (_, i) => String(i));
       const read = await client.extended(`SELECT ${port} FROM t WHERE i IN (${list})`, values);
-      expect(read.rows).toEqual([[String(stage.nodes[1].port)]]);
+      expect(read.rows).toEqual([[String(fixture.nodes[1].port)]]);
       const readOf = (size: number) => `SELECT ${port} FROM t WHERE '${"x".repeat(size)}' <> ''`;
-      expect(await stage.where(client, readOf(900_000))).toBe(1);
+      expect(await fixture.where(client, readOf(900_000))).toBe(1);
       // It passes in pieces, and a write may stand at its end.
-      expect(await stage.where(client, readOf(5_000_000))).toBe(0);
+      expect(await fixture.where(client, readOf(5_000_000))).toBe(0);
       const long = "x".repeat(2_000_000);
       await client.rows(`INSERT INTO m SELECT length('${long}')`);
-      expect(stage.pgpool.log()).not.toContain("Unable to parse");
+      expect(fixture.pgpool.log()).not.toContain("Unable to parse");
     });
   });
 });
@@ -365,28 +367,28 @@ describe("redirect preferences", () => {
     ["three tenths to a standby, the rest to the primary", { app: "third" }, [7, 3, 0]],
     ["nobody who only contains the pattern", { app: "xap1" }, [1, 1, 0]],
   ];
-  beforeAll(() => stage.reload(lists));
+  beforeAll(() => fixture.reload(lists));
 
   test.each(sure)("send %s", async (_, login, node) => {
     for (let i = 0; i < 6; i++) {
-      expect(await stage.session((client) => stage.where(client), login)).toBe(node);
+      expect(await fixture.session((client) => fixture.where(client), login)).toBe(node);
     }
   });
 
   test.each(shared)(
     "send %s",
     async (_, login, shares) => {
-      expectShares(await stage.spread(100, login), shares);
+      expectShares(await fixture.spread(100, login), shares);
     },
     300_000,
   );
 
   test("a reloaded list applies only to new sessions", async () => {
-    const running = await stage.client({ user: "u2" });
-    expect(await stage.where(running)).toBe(2);
-    await stage.reload({ user_redirect_preference_list: "u2:primary" });
-    expect(await stage.where(running)).toBe(2);
-    expect(await stage.session((client) => stage.where(client), { user: "u2" })).toBe(0);
+    const running = await fixture.client({ user: "u2" });
+    expect(await fixture.where(running)).toBe(2);
+    await fixture.reload({ user_redirect_preference_list: "u2:primary" });
+    expect(await fixture.where(running)).toBe(2);
+    expect(await fixture.session((client) => fixture.where(client), { user: "u2" })).toBe(0);
     await running.terminate();
   });
 });
@@ -477,32 +479,32 @@ const rules: readonly [what: string, settings: Settings, reads: readonly Read[]]
 describe("read classification in an existing session", () => {
   let running: RawClient;
   beforeAll(async () => {
-    await stage.reload();
-    running = await stage.client();
+    await fixture.reload();
+    running = await fixture.client();
   });
   afterAll(() => running.terminate());
 
   test.each(rules)("%s", async (_, settings, reads) => {
-    await stage.reload(settings);
+    await fixture.reload(settings);
     const seen: [string, unknown][] = [];
-    for (const [sql] of reads) seen.push([sql, await stage.where(running, sql)]);
+    for (const [sql] of reads) seen.push([sql, await fixture.where(running, sql)]);
     expect(seen).toEqual(reads.map(([sql, node]) => [sql, node]));
   });
 
   test("allow_sql_comments and check_unlogged_table can be set per session", async () => {
-    await stage.reload();
+    await fixture.reload();
     const commented = `/* c */ ${readT}`;
     await running.rows("PGPOOL SET allow_sql_comments TO on");
     await running.rows("PGPOOL SET check_unlogged_table TO off");
-    expect(await stage.where(running, commented)).toBe(1);
-    expect(await stage.where(running, `SELECT ${port} FROM unlogged`)).toBe("0A000");
-    await stage.reload({ ignore_leading_white_space: false });
-    expect(await stage.where(running, commented)).toBe(1);
-    expect(await stage.session((client) => stage.where(client, commented))).toBe(0);
+    expect(await fixture.where(running, commented)).toBe(1);
+    expect(await fixture.where(running, `SELECT ${port} FROM unlogged`)).toBe("0A000");
+    await fixture.reload({ ignore_leading_white_space: false });
+    expect(await fixture.where(running, commented)).toBe(1);
+    expect(await fixture.session((client) => fixture.where(client, commented))).toBe(0);
     await running.rows("PGPOOL RESET allow_sql_comments");
     await running.rows("PGPOOL RESET check_unlogged_table");
-    expect(await stage.where(running, commented)).toBe(0);
-    expect(await stage.where(running, `SELECT ${port} FROM unlogged`)).toBe(0);
+    expect(await fixture.where(running, commented)).toBe(0);
+    expect(await fixture.where(running, `SELECT ${port} FROM unlogged`)).toBe(0);
   });
 
   test("check_unlogged_table and check_temp_table", async () => {
@@ -513,13 +515,13 @@ describe("read classification in an existing session", () => {
       ["none", "42P01"],
       ["trace", "42P01"], // CREATE TABLE AS is not traced
     ] as const) {
-      await stage.reload({ check_temp_table: check, check_unlogged_table: false });
-      expect(await stage.where(running, temporary)).toBe(node);
-      expect(await stage.where(running, `SELECT ${port} FROM unlogged`)).toBe("0A000");
+      await fixture.reload({ check_temp_table: check, check_unlogged_table: false });
+      expect(await fixture.where(running, temporary)).toBe(node);
+      expect(await fixture.where(running, `SELECT ${port} FROM unlogged`)).toBe("0A000");
     }
     await running.rows("CREATE TEMP TABLE traced (i int)");
     await running.rows("INSERT INTO traced VALUES (1)");
-    expect(await stage.where(running, `SELECT ${port} FROM traced`)).toBe(0);
+    expect(await fixture.where(running, `SELECT ${port} FROM traced`)).toBe(0);
     await running.rows("DROP TABLE mine, traced");
   });
 });
@@ -554,29 +556,29 @@ const onWrite: readonly [value: string, ...steps: Step[]][] = [
 
 describe("disable_load_balance_on_write", () => {
   test.each(onWrite)("%s", async (value, ...steps) => {
-    await stage.reload({
+    await fixture.reload({
       disable_load_balance_on_write: value,
       dml_adaptive_object_relationship_list: "u:v,f_write():m",
     });
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       for (const step of steps) {
         if (typeof step === "string") await client.rows(step);
-        else expect([step[0], await stage.where(client, step[0])]).toEqual([...step]);
+        else expect([step[0], await fixture.where(client, step[0])]).toEqual([...step]);
       }
     });
   });
 
   test("a reload reaches a transaction that has written", async () => {
-    await stage.reload({ disable_load_balance_on_write: "transaction" });
-    await stage.session(async (running) => {
+    await fixture.reload({ disable_load_balance_on_write: "transaction" });
+    await fixture.session(async (running) => {
       await running.rows("BEGIN");
       await running.rows("INSERT INTO u VALUES (3)");
-      expect(await stage.where(running)).toBe(0);
+      expect(await fixture.where(running)).toBe(0);
       await running.rows("ROLLBACK");
-      await stage.reload({ disable_load_balance_on_write: "off" });
+      await fixture.reload({ disable_load_balance_on_write: "off" });
       await running.rows("BEGIN");
       await running.rows("INSERT INTO u VALUES (3)");
-      expect(await stage.where(running)).toBe(1);
+      expect(await fixture.where(running)).toBe(1);
       // A query string sees its own write, also when it is cut for a portal on the standby.
       running.send(parse("", readT), bind("", [], { portal: "p" }), sync);
       await running.until("Z");
@@ -587,25 +589,25 @@ describe("disable_load_balance_on_write", () => {
   });
 
   test("dml_adaptive_global: recently written tables are read on the primary by all sessions", async () => {
-    await stage.reload({
+    await fixture.reload({
       disable_load_balance_on_write: "dml_adaptive_global",
       track_table_mutation_cold_start_duration: 0,
       track_table_mutation_ttl_factor: 100,
       // Both standbys are 100 ms behind, so a write counts for ten seconds.
       replication_delay_source_cmd: "echo 100 100 #",
     });
-    const delay = () => stage.delayOf(1);
+    const delay = () => fixture.delayOf(1);
     await eventually(delay, (shown) => shown === "0.100000", { what: "the delay" });
-    await stage.session(async (writer) => {
-      const reader = await stage.client();
+    await fixture.session(async (writer) => {
+      const reader = await fixture.client();
       await writer.rows("BEGIN");
       await writer.rows("INSERT INTO u VALUES (4)");
-      expect(await stage.where(reader, readU)).toBe(1);
+      expect(await fixture.where(reader, readU)).toBe(1);
       await writer.rows("COMMIT");
-      expect([await stage.where(reader, readU), await stage.where(reader)]).toEqual([0, 1]);
-      expect(await stage.where(writer, readU)).toBe(0);
+      expect([await fixture.where(reader, readU), await fixture.where(reader)]).toEqual([0, 1]);
+      expect(await fixture.where(writer, readU)).toBe(0);
       await eventually(
-        () => stage.where(reader, readU),
+        () => fixture.where(reader, readU),
         (node) => node === 1,
       );
       await reader.terminate();
@@ -618,13 +620,13 @@ describe("disable_load_balance_on_write", () => {
       disable_load_balance_on_write: "dml_adaptive_global",
       track_table_mutation_cold_start_duration: 60_000,
     };
-    const pgpool = await stage.another(own, settings);
-    await stage.session(
+    const pgpool = await fixture.another(own, settings);
+    await fixture.session(
       async (client) => {
-        expect(await stage.where(client)).toBe(0);
+        expect(await fixture.where(client)).toBe(0);
         pgpool.reload({ ...settings, track_table_mutation_cold_start_duration: 0 });
         await eventually(
-          () => stage.where(client),
+          () => fixture.where(client),
           (node) => node === 1,
         );
       },

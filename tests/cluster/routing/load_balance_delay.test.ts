@@ -6,7 +6,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test
 import { chmodSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { eventually, parse, type RawClient, Scope, sync } from "../harness/harness.ts";
-import { LoadBalanceStage, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
 
 const objects = [
   "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",
@@ -14,19 +14,19 @@ const objects = [
 ];
 
 let scope: Scope;
-let stage: LoadBalanceStage;
+let fixture: LoadBalanceFixture;
 beforeAll(async () => {
   scope = new Scope();
-  stage = await LoadBalanceStage.create(scope, objects);
+  fixture = await LoadBalanceFixture.create(scope, objects);
 }, 300_000);
 afterAll(() => scope.close());
 
 /** Some hundred kilobytes of WAL that a paused standby does not replay. */
 const writeBallast = () =>
-  stage.nodes[0].sql("INSERT INTO ballast SELECT generate_series(1, 2000)");
+  fixture.nodes[0].sql("INSERT INTO ballast SELECT generate_series(1, 2000)");
 
 async function pause(node: 1 | 2): Promise<void> {
-  const standby = stage.nodes[node];
+  const standby = fixture.nodes[node];
   await standby.sql("SELECT pg_wal_replay_pause()");
   await eventually(
     () => standby.value("SELECT pg_get_wal_replay_pause_state()"),
@@ -36,14 +36,14 @@ async function pause(node: 1 | 2): Promise<void> {
 }
 
 async function resumeAll(): Promise<void> {
-  for (const standby of stage.nodes.slice(1)) await standby.sql("SELECT pg_wal_replay_resume()");
-  await stage.caughtUp();
+  for (const standby of fixture.nodes.slice(1)) await standby.sql("SELECT pg_wal_replay_resume()");
+  await fixture.caughtUp();
 }
 
 /** Bytes, as the last check has found them. */
 async function untilDelays(holds: (first: number, second: number) => boolean): Promise<void> {
   await eventually(
-    async () => [Number(await stage.delayOf(1)), Number(await stage.delayOf(2))] as const,
+    async () => [Number(await fixture.delayOf(1)), Number(await fixture.delayOf(2))] as const,
     ([first, second]) => holds(first, second),
     { what: "the delays" },
   );
@@ -51,7 +51,7 @@ async function untilDelays(holds: (first: number, second: number) => boolean): P
 
 async function untilReadAt(client: RawClient, node: number, sql = readT): Promise<void> {
   await eventually(
-    () => stage.where(client, sql),
+    () => fixture.where(client, sql),
     (at) => at === node,
     { what: `reads at node ${node}` },
   );
@@ -61,17 +61,17 @@ describe("a standby whose replay is paused", () => {
   afterEach(resumeAll);
 
   test("is not read beyond delay_threshold, and is read again when it has caught up", async () => {
-    await stage.reload({ delay_threshold: 1000 });
+    await fixture.reload({ delay_threshold: 1000 });
     await untilDelays((first, second) => first === 0 && second === 0);
-    await stage.session(async (running) => {
-      expect(await stage.where(running)).toBe(1);
+    await fixture.session(async (running) => {
+      expect(await fixture.where(running)).toBe(1);
       await pause(1);
       await writeBallast();
       await untilReadAt(running, 0);
       await untilDelays((first, second) => first > 1000 && second === 0);
-      expect(await stage.where(running, "SHOW port")).toBe(0);
-      expect(await stage.session((fresh) => stage.where(fresh))).toBe(0);
-      await stage.pgpool.logged(
+      expect(await fixture.where(running, "SHOW port")).toBe(0);
+      expect(await fixture.session((fresh) => fixture.where(fresh))).toBe(0);
+      await fixture.pgpool.logged(
         /Replication of node: 1 is behind \d+ bytes from the primary server/,
       );
       await resumeAll();
@@ -81,56 +81,56 @@ describe("a standby whose replay is paused", () => {
 
   test("is permanently replaced by a less delayed one with prefer_lower_delay_standby", async () => {
     const weights = { backend_weight1: 100_000_000, backend_weight2: 1 };
-    await stage.reload(weights);
-    await stage.session(async (running) => {
-      expect(await stage.where(running)).toBe(1);
+    await fixture.reload(weights);
+    await fixture.session(async (running) => {
+      expect(await fixture.where(running)).toBe(1);
       await pause(1);
       await writeBallast();
       await untilDelays((first, second) => first > 1000 && second === 0);
-      await stage.reload({ ...weights, delay_threshold: 1000, prefer_lower_delay_standby: true });
-      expect(await stage.where(running)).toBe(2);
-      expect(await stage.session((fresh) => stage.where(fresh))).toBe(2);
+      await fixture.reload({ ...weights, delay_threshold: 1000, prefer_lower_delay_standby: true });
+      expect(await fixture.where(running)).toBe(2);
+      expect(await fixture.session((fresh) => fixture.where(fresh))).toBe(2);
       await resumeAll();
       await untilDelays((first) => first === 0);
-      expect(await stage.where(running)).toBe(2);
-      expect(await stage.session((fresh) => stage.where(fresh))).toBe(1);
+      expect(await fixture.where(running)).toBe(2);
+      expect(await fixture.session((fresh) => fixture.where(fresh))).toBe(1);
     });
   }, 300_000);
 
   test("is not read beyond delay_threshold_by_time", async () => {
-    await stage.reload({ delay_threshold_by_time: 100 });
-    await stage.session(async (running) => {
-      expect(await stage.where(running)).toBe(1);
+    await fixture.reload({ delay_threshold_by_time: 100 });
+    await fixture.session(async (running) => {
+      expect(await fixture.where(running)).toBe(1);
       await pause(1);
       // The lag is measured where WAL is on its way: it must go on being written.
       await eventually(
         async () => {
-          await stage.nodes[0].sql("INSERT INTO ballast VALUES (1)");
-          return await stage.where(running);
+          await fixture.nodes[0].sql("INSERT INTO ballast VALUES (1)");
+          return await fixture.where(running);
         },
         (node) => node === 0,
         { what: "reads at the primary", deadlineMs: 20_000 },
       );
-      expect(await stage.delayOf(1)).toMatch(/^\d+\.\d{6}$/);
+      expect(await fixture.delayOf(1)).toMatch(/^\d+\.\d{6}$/);
       await resumeAll();
       await untilReadAt(running, 1);
     });
   }, 300_000);
 
   test("a reloaded threshold applies immediately, and 0 disables it", async () => {
-    await stage.reload();
-    await stage.session(async (running) => {
+    await fixture.reload();
+    await fixture.session(async (running) => {
       await pause(1);
       await writeBallast();
       await untilDelays((first) => first > 1000);
-      expect(await stage.where(running)).toBe(1);
+      expect(await fixture.where(running)).toBe(1);
       await running.rows(`PREPARE made AS ${readT}`);
-      expect(await stage.where(running, "EXECUTE made")).toBe(1);
-      await stage.reload({ delay_threshold: 1000 });
-      expect(await stage.where(running)).toBe(0);
-      expect(await stage.where(running, "EXECUTE made")).toBe(0);
-      await stage.reload({ delay_threshold: "1GB" });
-      expect(await stage.where(running)).toBe(1);
+      expect(await fixture.where(running, "EXECUTE made")).toBe(1);
+      await fixture.reload({ delay_threshold: 1000 });
+      expect(await fixture.where(running)).toBe(0);
+      expect(await fixture.where(running, "EXECUTE made")).toBe(0);
+      await fixture.reload({ delay_threshold: "1GB" });
+      expect(await fixture.where(running)).toBe(1);
     });
   }, 300_000);
 });
@@ -144,22 +144,22 @@ describe("log_standby_delay", () => {
   ];
   test.each(rows)(
     "%s with delay_threshold = %d: %p",
-    async (setting, delay_threshold, told) => {
+    async (setting, delay_threshold, received) => {
       await untilDelays((first) => first === 0); // what was measured before is forgotten
       await pause(1);
       try {
-        await stage.reload({ log_standby_delay: setting, delay_threshold });
-        const before = stage.pgpool.log().length;
+        await fixture.reload({ log_standby_delay: setting, delay_threshold });
+        const before = fixture.pgpool.log().length;
         // The check is seen to have been there twice.
         for (let i = 0; i < 2; i++) {
-          const known = Number(await stage.delayOf(1));
+          const known = Number(await fixture.delayOf(1));
           await writeBallast();
           await untilDelays((first) => first > known + 1000);
         }
-        const said = stage.pgpool.log().slice(before);
+        const output = fixture.pgpool.log().slice(before);
         const line =
           /Replication of node: 1 is behind \d+ bytes from the primary server \(node: 0\)/;
-        expect(line.test(said)).toBe(told);
+        expect(line.test(output)).toBe(received);
       } finally {
         await resumeAll();
       }
@@ -169,16 +169,16 @@ describe("log_standby_delay", () => {
 });
 
 test("sr_check_period: 0 disables the check, and a new value applies immediately", async () => {
-  await stage.reload();
+  await fixture.reload();
   await untilDelays((first) => first === 0);
   // With 0 the check looks only every half minute whether it is wanted again.
-  await stage.reload({ sr_check_period: 0 });
+  await fixture.reload({ sr_check_period: 0 });
   await pause(1);
   try {
-    const known = await stage.delayOf(1);
+    const known = await fixture.delayOf(1);
     await writeBallast();
-    expect(await stage.delayOf(1)).toBe(known);
-    await stage.reload({ sr_check_period: 1 });
+    expect(await fixture.delayOf(1)).toBe(known);
+    await fixture.reload({ sr_check_period: 1 });
     await untilDelays((first) => first > 1000);
   } finally {
     await resumeAll();
@@ -187,28 +187,28 @@ test("sr_check_period: 0 disables the check, and a new value applies immediately
 
 describe("replication_delay_source_cmd", () => {
   test("replaces the SQL check, and routing follows its output", async () => {
-    const script = join(stage.pgpool.dir, "delays.sh");
+    const script = join(fixture.pgpool.dir, "delays.sh");
     const says = (delays: string) => {
       writeFileSync(script, `#!/bin/sh\necho "$@" > ${script}.args\necho ${delays}\n`);
       chmodSync(script, 0o755);
     };
     says("0 0");
-    await stage.reload({ replication_delay_source_cmd: script, delay_threshold_by_time: 500 });
-    await stage.session(async (running) => {
-      expect(await stage.where(running)).toBe(1);
+    await fixture.reload({ replication_delay_source_cmd: script, delay_threshold_by_time: 500 });
+    await fixture.session(async (running) => {
+      expect(await fixture.where(running)).toBe(1);
       says("750.5 0");
       await untilReadAt(running, 0);
-      expect(await stage.delayOf(1)).toBe("0.750500");
-      await stage.pgpool.logged(
+      expect(await fixture.delayOf(1)).toBe("0.750500");
+      await fixture.pgpool.logged(
         /Replication of node: 1 is behind 0\.75[01] second\(s\) from the primary server \(node: 0\) \[external command\]/,
       );
       says("-1 0"); // believed to be down: what was known stays
-      await stage.pgpool.logged(/LOG: .*node 1: reported as down by external command/);
-      expect(await stage.where(running)).toBe(0);
+      await fixture.pgpool.logged(/LOG: .*node 1: reported as down by external command/);
+      expect(await fixture.where(running)).toBe(0);
       says("0 0");
       await untilReadAt(running, 1);
     });
-    const [, first, second] = stage.nodes;
+    const [, first, second] = fixture.nodes;
     await eventually(
       () => Bun.file(`${script}.args`).text(), // written anew each second
       (args) => args === `${first.host}:${first.port} ${second.host}:${second.port}\n`,
@@ -217,28 +217,28 @@ describe("replication_delay_source_cmd", () => {
   }, 300_000);
 
   test("that hangs is killed with its children, without side effects", async () => {
-    await stage.reload({
+    await fixture.reload({
       replication_delay_source_cmd: "sleep 3600 & sleep 3600 #",
       replication_delay_source_timeout: 1,
     });
-    await stage.pgpool.logged(/ERROR: .*replication delay command timed out after 1 seconds/);
-    expect(await stage.session((client) => stage.where(client))).toBe(1);
-    await stage.reload({ replication_delay_source_timeout: 10 });
+    await fixture.pgpool.logged(/ERROR: .*replication delay command timed out after 1 seconds/);
+    expect(await fixture.session((client) => fixture.where(client))).toBe(1);
+    await fixture.reload({ replication_delay_source_timeout: 10 });
   }, 300_000);
 });
 
 describe("startup-only settings", () => {
   test("load_balance_mode = off: everything goes to the primary, and nothing to the others", async () => {
     await using own = new Scope();
-    const pgpool = await stage.another(own, { load_balance_mode: false });
-    await stage.session(
+    const pgpool = await fixture.another(own, { load_balance_mode: false });
+    await fixture.session(
       async (client) => {
-        expect(await stage.where(client)).toBe(0);
-        expect(await stage.where(client, "SHOW port")).toBe(0);
+        expect(await fixture.where(client)).toBe(0);
+        expect(await fixture.where(client, "SHOW port")).toBe(0);
         await client.rows("SET work_mem TO '5MB'");
         pgpool.reload({ load_balance_mode: true });
         await pgpool.logged(/reload config files/);
-        expect(await stage.where(client)).toBe(0);
+        expect(await fixture.where(client)).toBe(0);
       },
       {},
       pgpool,
@@ -250,15 +250,15 @@ describe("startup-only settings", () => {
 
   test("ALWAYS_PRIMARY overrides the role that a node reports", async () => {
     await using own = new Scope();
-    const pgpool = await stage.another(own, { backend_flag2: "ALWAYS_PRIMARY" });
+    const pgpool = await fixture.another(own, { backend_flag2: "ALWAYS_PRIMARY" });
     const roles = (await pgpool.show("pool_nodes")).map(({ role }) => role);
     expect(roles).toEqual(["standby", "standby", "primary"]);
-    await stage.session(
+    await fixture.session(
       async (client) => {
         const { errors } = await client.query("INSERT INTO t VALUES (2)");
         expect(errors[0]?.C).toBe("25006"); // node 2 is a standby all the same
-        expect(await stage.where(client, `${readT} FOR SHARE`)).toBe("25006");
-        expect(await stage.where(client)).toBe(1);
+        expect(await fixture.where(client, `${readT} FOR SHARE`)).toBe("25006");
+        expect(await fixture.where(client)).toBe(1);
       },
       {},
       pgpool,
@@ -270,14 +270,14 @@ describe("pg_terminate_backend", () => {
   test.each([0, 1, 2])(
     "ends the session's connection on node %i, wherever that is",
     async (node) => {
-      await stage.reload({ backend_weight1: 0, [`backend_weight${node}`]: 1 });
-      const victim = await stage.client({ app: `victim${node}` });
-      expect(await stage.where(victim)).toBe(node);
-      const server = stage.nodes[node];
+      await fixture.reload({ backend_weight1: 0, [`backend_weight${node}`]: 1 });
+      const victim = await fixture.client({ app: `victim${node}` });
+      expect(await fixture.where(victim)).toBe(node);
+      const server = fixture.nodes[node];
       const victims = `SELECT pid FROM pg_stat_activity WHERE application_name = 'victim${node}'`;
       const pid = await server?.value(victims);
-      await stage.reload();
-      await stage.session(async (client) => {
+      await fixture.reload();
+      await fixture.session(async (client) => {
         const result = await client.query(`SELECT pg_terminate_backend(${pid})`);
         expect(result.rows).toEqual([["t"]]);
       });
@@ -287,32 +287,32 @@ describe("pg_terminate_backend", () => {
       );
       victim.destroy();
       // The node itself is as well as before.
-      const rows = await stage.pgpool.show("pool_nodes");
+      const rows = await fixture.pgpool.show("pool_nodes");
       expect(rows.map(({ status }) => status)).toEqual(["up", "up", "up"]);
     },
   );
 
   test("pg_cancel_backend() reaches a read on a standby in the same way", async () => {
-    await stage.reload();
-    await stage.session(async (reader) => {
+    await fixture.reload();
+    await fixture.session(async (reader) => {
       const [{ pid } = {}] = await reader.rows("SELECT pg_backend_pid() AS pid");
       const reading = reader.query("SELECT count(*) FROM (SELECT generate_series(1, 1e12)) s");
       const state = `SELECT state FROM pg_stat_activity WHERE pid = ${pid}`;
       await eventually(
-        () => stage.nodes[1].value(state),
+        () => fixture.nodes[1].value(state),
         (found) => found === "active",
       );
-      await stage.session((client) => client.rows(`SELECT pg_cancel_backend(${pid})`));
+      await fixture.session((client) => client.rows(`SELECT pg_cancel_backend(${pid})`));
       expect((await reading).errors[0]?.C).toBe("57014");
     });
   });
 
   test("of an unknown PID goes to the primary like any write function", async () => {
-    await stage.reload();
-    const pid = await stage.nodes[1].value(
+    await fixture.reload();
+    const pid = await fixture.nodes[1].value(
       "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'",
     );
-    await stage.session(async (client) => {
+    await fixture.session(async (client) => {
       const { notices, rows } = await client.query(`SELECT pg_terminate_backend(${pid})`);
       expect(rows).toEqual([["f"]]);
       expect(notices[0]?.M).toStartWith(`PID ${pid} is not a PostgreSQL`);
@@ -321,16 +321,16 @@ describe("pg_terminate_backend", () => {
 });
 
 test("SQL's EXECUTE of what a Parse prepared follows a write to the primary and comes back", async () => {
-  await stage.reload();
-  await stage.session(async (client) => {
+  await fixture.reload();
+  await fixture.session(async (client) => {
     client.send(parse("reader", readT), sync);
     await client.until("Z");
-    const seen = [await stage.where(client, "EXECUTE reader")];
+    const seen = [await fixture.where(client, "EXECUTE reader")];
     await client.rows("BEGIN");
     await client.rows("INSERT INTO ballast VALUES (1)");
-    seen.push(await stage.where(client, "EXECUTE reader"));
+    seen.push(await fixture.where(client, "EXECUTE reader"));
     await client.rows("COMMIT");
-    seen.push(await stage.where(client, "EXECUTE reader"));
+    seen.push(await fixture.where(client, "EXECUTE reader"));
     expect(seen).toEqual([1, 0, 1]);
     await client.rows("DEALLOCATE reader");
     expect((await client.query("EXECUTE reader")).errors[0]?.C).toBe("26000");

@@ -97,7 +97,7 @@ modesTest(
     await withReplicas(2, config, async ({ pgpool, nodes: [n0, n1] }) => {
       if (n0 === undefined || n1 === undefined) return;
       await mark([n0, n1]);
-      const client = await pgpool.loginWhole(login, 30_000);
+      const client = await pgpool.loginAllNodes(login, 30_000);
       const read = "SELECT mark FROM t WHERE mark LIKE 'node%'";
       expect(await client.rows(read)).toEqual([{ mark: "node1" }]);
       await client.rows("INSERT INTO t VALUES ('a')");
@@ -133,7 +133,7 @@ modesTest(
       if (n0 === undefined || n1 === undefined) return;
       await mark([n0, n1]);
       expect(await primaryOf(pgpool)).toBe(1);
-      const client = await pgpool.loginWhole(login, 30_000);
+      const client = await pgpool.loginAllNodes(login, 30_000);
       const read = "SELECT mark FROM t WHERE mark LIKE 'node%'";
       expect(await client.rows(read)).toEqual([{ mark: "node0" }]);
       await client.rows("INSERT INTO t VALUES ('a')");

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cacheSql } from "../../../proxy/cache/cache_questions.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
-import { remainsSql } from "../../../proxy/transaction_pool/remains.ts";
+import { sessionStateSql } from "../../../proxy/transaction_pool/remains.ts";
 import { Pgpool, Postgres, RawClient, Scope, superuser } from "../harness/harness.ts";
 import { run } from "../harness/replicated_stage.ts";
 
@@ -43,16 +43,16 @@ test.each([
   const table = { kind: "relation", relation } as const;
   const called = { kind: "function", function: relation } as const;
   const everything = { own: ["a.b"], suspected: ["a.c"], hidden: true, functions: true };
-  const questions = {
+  const lookups = {
     table: catalogSql([table]),
     function: catalogSql([called]),
     temporary: catalogSql([{ kind: "temporary", name: "t" }, { kind: "any_temporary" }]),
     columns: catalogSql([{ kind: "columns", relation }]),
     cache: cacheSql([table, called, { kind: "database" }, { kind: "settings" }], "UTF8"),
-    remains: remainsSql(everything).replace(/^SET [^;]*;/, ""),
+    sessionState: sessionStateSql(everything).replace(/^SET [^;]*;/, ""),
   };
   const costly: string[] = [];
-  for (const [name, sql] of Object.entries(questions)) {
+  for (const [name, sql] of Object.entries(lookups)) {
     const plan = await primary.value(`SET ${setting} = off; EXPLAIN (FORMAT JSON) ${sql}`);
     // The server adds 10,000,000,000 for a method that is switched off.
     if (JSON.parse(plan ?? "")[0].Plan["Total Cost"] > 100) costly.push(name);
@@ -95,7 +95,7 @@ test.each([
   const path = `ALTER DATABASE ${database} SET search_path = public, pg_catalog`;
   const pgpool = await start(own, config, database, `${traps}; ${path}`);
   for (let visit = 0; visit < 2; visit++) {
-    await pgpool.sessionWhole({ user: superuser, database }, async (client) => {
+    await pgpool.sessionAllNodes({ user: superuser, database }, async (client) => {
       await run(client, "TABLE v", "TABLE t", "SELECT abs(1)", "INSERT INTO t DEFAULT VALUES");
       await run(client, "SELECT enter()", "SELECT pg_advisory_lock(1)", "LISTEN news", "TABLE t");
       await run(client, "CREATE TEMP TABLE own ()", "TABLE own", "DISCARD ALL", "TABLE v");
@@ -123,7 +123,7 @@ test("with quote_all_identifiers reads follow what a function has set", async ()
   const setter =
     "CREATE FUNCTION setter() RETURNS text RETURN set_config('work_mem', '7MB', false)";
   const pgpool = await start(own, {}, "setter", setter);
-  await pgpool.sessionWhole({ user: superuser, database: "setter" }, async (client) => {
+  await pgpool.sessionAllNodes({ user: superuser, database: "setter" }, async (client) => {
     await run(client, "SET quote_all_identifiers = on", "SELECT setter()");
     expect(await client.rows("SHOW work_mem")).toEqual([{ work_mem: "7MB" }]);
   });
@@ -134,7 +134,7 @@ test("a user who may not read the definitions of functions calls them", async ()
   const objects =
     "CREATE ROLE app LOGIN; REVOKE EXECUTE ON FUNCTION pg_get_functiondef FROM PUBLIC";
   const pgpool = await start(own, {}, "hardened", objects);
-  await pgpool.sessionWhole({ user: "app", database: "hardened" }, (client) =>
+  await pgpool.sessionAllNodes({ user: "app", database: "hardened" }, (client) =>
     run(client, "SELECT abs(1)"),
   );
 });

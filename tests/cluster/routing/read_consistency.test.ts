@@ -3,8 +3,8 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import type { History } from "../cache/query_cache_history.ts";
-import { objects, play, seed } from "../harness/counter_load.ts";
-import { makeSynchronous, withTeam } from "../harness/failover_stage.ts";
+import { objects, runLoad, seed } from "../harness/counter_load.ts";
+import { makeSynchronous, withTestCluster } from "../harness/failover_stage.ts";
 import {
   bind,
   type ConfigValue,
@@ -77,7 +77,7 @@ const login = (pgpool: Pgpool) =>
 /** A client that has drawn this node for its reads, and may use all others. */
 const readerOf = (pgpool: Pgpool, node: number) =>
   eventually(async () => {
-    const client = await pgpool.loginWhole({ user: "postgres", database: "test" }, 30_000);
+    const client = await pgpool.loginAllNodes({ user: "postgres", database: "test" }, 30_000);
     const { [node]: { load_balance_node } = {} } = await client.rows("SHOW pool_nodes");
     if (load_balance_node === "true") return client;
     await client.terminate();
@@ -109,7 +109,7 @@ async function trouble(isOver: () => boolean): Promise<void> {
 async function playInTrouble(pgpool: Pgpool): Promise<History> {
   let isOver = false;
   const troubled = trouble(() => isOver);
-  const playing = play(pgpool, {
+  const playing = runLoad(pgpool, {
     writers: 3,
     readers: Array(5).fill("reader"),
     isEnough: ({ watched }) => watched.reads > 100,
@@ -339,14 +339,14 @@ test.each(["session", "transaction"])(
       "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
       "COMMIT",
     ];
-    const say = async (sql: string, isSimple: boolean) => {
+    const send = async (sql: string, isSimple: boolean) => {
       await pause(60); // the position that is known is old by now
       const { errors } = isSimple ? await client.query(sql) : await client.extended(sql, []);
       expect([sql, errors]).toEqual([sql, []]);
     };
     for (const isSimple of [true, false])
-      for (const sql of alone) await say(sql.replace("$", String(isSimple)), isSimple);
-    for (const sql of chained) await say(sql, true);
+      for (const sql of alone) await send(sql.replace("$", String(isSimple)), isSimple);
+    for (const sql of chained) await send(sql, true);
     expect((await client.query("SELECT v FROM w")).rows).toEqual([["1"]]);
     await client.query("DROP TABLE w; DROP PROCEDURE twice()");
     client.destroy();
@@ -438,7 +438,7 @@ test.each([
   "%s, in %s mode: no read misses a commit over a failover",
   async (level, mode) => {
     const config = { failover_method: "promote", read_consistency: level, pool_mode: mode };
-    await withTeam(2, config, async ({ nodes, pgpool }) => {
+    await withTestCluster(2, config, async ({ nodes, pgpool }) => {
       await nodes[0]?.sql("CREATE TABLE t (v int); INSERT INTO t VALUES (0)");
       await makeSynchronous(nodes);
       await pgpool.logged(/synchronous with ANY 1/);

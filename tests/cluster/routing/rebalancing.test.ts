@@ -2,9 +2,9 @@
 import { afterEach, expect, test } from "bun:test";
 import pg from "pg";
 import { eventually, type Postgres, type RawClient } from "../harness/harness.ts";
-import { upkeepStage } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/upkeep_stage.ts";
 
-const withStage = upkeepStage();
+const withFixture = maintenanceFixture();
 const onStandby = { backend_weight0: 0, backend_flag1: "ALLOW_TO_FAILOVER" };
 const read = "SELECT current_setting('port')::int AS port, current_setting('work_mem') AS memory";
 /** `eventually` would hide the error of a read. */
@@ -21,24 +21,27 @@ const untilOn = (client: RawClient, { port }: Postgres) =>
 
 test(
   "each client returns to its node, with the settings that it has made meanwhile",
-  withStage({ ...onStandby, backend_weight0: 1 }, async ({ primary, standby, pgpool, connect }) => {
-    const clients = await Promise.all(Array.from({ length: 24 }, () => connect()));
-    const ports = () => Promise.all(clients.map(portOf));
-    const before = await ports();
-    expect(new Set(before)).toEqual(new Set([primary.port, standby.port]));
-    await pgpool.pcp(["detach_node", "-n", "1"]);
-    for (const client of clients) await client.rows("SET work_mem = '5MB'");
-    expect(new Set(await ports())).toEqual(new Set([primary.port]));
-    await pgpool.pcp(["attach_node", "-n", "1"]);
-    await eventually(ports, (now) => now.join() === before.join());
-    for (const client of clients)
-      expect(await client.rows(read)).toMatchObject([{ memory: "5MB" }]);
-  }),
+  withFixture(
+    { ...onStandby, backend_weight0: 1 },
+    async ({ primary, standby, pgpool, connect }) => {
+      const clients = await Promise.all(Array.from({ length: 24 }, () => connect()));
+      const ports = () => Promise.all(clients.map(portOf));
+      const before = await ports();
+      expect(new Set(before)).toEqual(new Set([primary.port, standby.port]));
+      await pgpool.pcp(["detach_node", "-n", "1"]);
+      for (const client of clients) await client.rows("SET work_mem = '5MB'");
+      expect(new Set(await ports())).toEqual(new Set([primary.port]));
+      await pgpool.pcp(["attach_node", "-n", "1"]);
+      await eventually(ports, (now) => now.join() === before.join());
+      for (const client of clients)
+        expect(await client.rows(read)).toMatchObject([{ memory: "5MB" }]);
+    },
+  ),
 );
 
 test(
   "a client that is never idle takes its prepared statement to a node that was down at its log-in",
-  withStage(onStandby, async ({ primary, standby, pgpool, user }) => {
+  withFixture(onStandby, async ({ primary, standby, pgpool, user }) => {
     await pgpool.pcp(["detach_node", "-n", "1"]);
     const client = new pg.Client({ ...pgpool.tcp, user, password: "old", database: "test" });
     await client.connect();
@@ -57,7 +60,7 @@ test(
 
 test(
   "clients follow a change of weights, each behind its transaction",
-  withStage(onStandby, async ({ primary, standby, pgpool, connect }) => {
+  withFixture(onStandby, async ({ primary, standby, pgpool, connect }) => {
     const [idle, working] = [await connect(), await connect()];
     await working.rows("BEGIN READ ONLY");
     expect([await portOf(idle), await portOf(working)]).toEqual([standby.port, standby.port]);
@@ -71,7 +74,7 @@ test(
 
 test(
   "a client reads on the primary as long as the standby lacks its role",
-  withStage(onStandby, async ({ primary, standby, pgpool, user, connect }) => {
+  withFixture(onStandby, async ({ primary, standby, pgpool, user, connect }) => {
     const client = await connect();
     await standby.sql("SELECT pg_wal_replay_pause()");
     try {
@@ -91,7 +94,7 @@ test(
 
 test(
   "a client that has left a lagging standby returns when that has caught up",
-  withStage(
+  withFixture(
     { ...onStandby, sr_check_period: 1, delay_threshold: 10_000, prefer_lower_delay_standby: true },
     async ({ primary, standby, user, connect }) => {
       const client = await connect();
@@ -109,7 +112,7 @@ test(
 
 test(
   "EXECUTE reads on the standby, unless the statement or its arguments need the primary",
-  withStage(onStandby, async ({ primary, standby, user, connect }) => {
+  withFixture(onStandby, async ({ primary, standby, user, connect }) => {
     const client = await connect();
     const at = ({ port }: Postgres) => [{ port: String(port) }];
     await client.rows(`PREPARE q (bigint) AS ${read}, count(*) FROM ${user}`);
@@ -130,7 +133,7 @@ test(
 for (const pool_mode of ["session", "transaction"])
   test(
     `raw, ${pool_mode}: no client stays on the second node when the first is attached again`,
-    withStage(
+    withFixture(
       {
         ...onStandby,
         pool_mode,
@@ -155,7 +158,7 @@ for (const pool_mode of ["session", "transaction"])
 
 test(
   "slony: a client does not move to the attached node without the lock that its transaction has taken",
-  withStage(
+  withFixture(
     {
       backend_weight0: 1,
       backend_weight1: 0,

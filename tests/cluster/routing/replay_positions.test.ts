@@ -64,7 +64,7 @@ test.each([
       config: { pool_mode, read_consistency, backend_weight0: 0, num_init_children: 10 },
     });
     await pgpool.untilServing();
-    const clients = await Promise.all([1, 2, 3, 4].map(() => pgpool.loginWhole(app)));
+    const clients = await Promise.all([1, 2, 3, 4].map(() => pgpool.loginAllNodes(app)));
     const deadline = performance.now() + 30_000;
     for (let balanced = 0; balanced < 5; ) {
       if ((await writeAndRead(clients)).includes(follower.port)) balanced++;

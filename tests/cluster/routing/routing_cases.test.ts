@@ -5,7 +5,6 @@
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
-  asWeDo,
   type CaseGroup,
   caseGroups,
   expectedNodes,
@@ -14,6 +13,7 @@ import {
   titleOfCase,
   titleOfGroup,
   weightsOf,
+  withOurDifferences,
 } from "../../proxy/routing/case_table.ts";
 import {
   eventually,
@@ -22,67 +22,67 @@ import {
   RawClient,
   Scope,
 } from "../harness/harness.ts";
-import { type Outcome, RoutingStage, type Way } from "../harness/routing_stage.ts";
+import { type Outcome, RoutingFixture, type Variant } from "../harness/routing_stage.ts";
 
 const count = (groups: readonly CaseGroup[]) =>
   groups.reduce((sum, { cases }) => sum + cases.length, 0);
 
-const everyWay: readonly Way[] = ["as written", "extended", "pipelined", "prepared"];
+const everyWay: readonly Variant[] = ["as written", "extended", "pipelined", "prepared"];
 
 for (const [i, install] of (await everyPostgres()).entries()) {
-  const ways = i === 0 ? everyWay : everyWay.slice(0, 1);
-  describe(`PostgreSQL ${install.major}`, () => playAll(install, ways));
+  const variants = i === 0 ? everyWay : everyWay.slice(0, 1);
+  describe(`PostgreSQL ${install.major}`, () => playAll(install, variants));
 }
 
-function playAll(install: PostgresInstall, ways: readonly Way[]): void {
+function playAll(install: PostgresInstall, variants: readonly Variant[]): void {
   const refused: string[] = [];
-  const arrived = new Map<Way, number>(ways.map((way) => [way, 0]));
+  const arrived = new Map<Variant, number>(variants.map((variant) => [variant, 0]));
   let scope: Scope;
-  let streaming: RoutingStage;
-  let replicated: RoutingStage;
+  let streaming: RoutingFixture;
+  let replicated: RoutingFixture;
 
   beforeAll(async () => {
     scope = new Scope();
-    streaming = await RoutingStage.streaming(scope, install);
-    replicated = await RoutingStage.replicated(scope, install);
+    streaming = await RoutingFixture.streaming(scope, install);
+    replicated = await RoutingFixture.replicated(scope, install);
   }, 300_000);
   afterAll(() => scope.close());
 
   describe.each(caseGroups.map((group) => [titleOfGroup(group), group] as const))(
     "%s",
     (_, group) => {
-      let stage: RoutingStage;
+      let fixture: RoutingFixture;
       let own: Scope;
       beforeAll(async () => {
         own = new Scope();
         const isLogical = group.mode === "logical_replication";
         const shared = isReplicated(group.mode) ? replicated : streaming;
-        stage = isLogical ? await RoutingStage.logical(own, install) : shared;
-        await stage.configure(group);
+        fixture = isLogical ? await RoutingFixture.logical(own, install) : shared;
+        await fixture.configure(group);
       }, 300_000);
       afterAll(() => own.close());
 
       if (group.mode === "logical_replication") {
         test("no delay is measured when each server writes its own WAL", async () => {
-          const nodes = await stage.pgpool.show("pool_nodes");
+          const nodes = await fixture.pgpool.show("pool_nodes");
           expect(nodes.map(({ pg_role }) => pg_role)).toEqual(["primary", "standby", "standby"]);
           expect(nodes.map(({ replication_delay }) => replication_delay)).toEqual(["0", "0", "0"]);
         });
       }
 
-      const plays = ways.flatMap((way) => group.cases.map((row) => ({ way, row })));
-      for (const { way, row } of plays) {
-        test(`${way}: ${titleOfCase(row)}`, async () => {
-          const ours = asWeDo(row);
-          const read = way === "as written" ? ours : whenExtended(ours, way);
-          const outcome = await stage.play(row, way);
+      const plays = variants.flatMap((variant) => group.cases.map((row) => ({ variant, row })));
+      for (const { variant, row } of plays) {
+        test(`${variant}: ${titleOfCase(row)}`, async () => {
+          const ours = withOurDifferences(row);
+          const read = variant === "as written" ? ours : whenExtended(ours, variant);
+          const outcome = await fixture.runCase(row, variant);
           if (outcome.refused) {
             refused.push(row.id);
             return;
           }
           expect(outcome.reached).toEqual(expectedTexts(read, group));
-          expectAnswer(read, outcome);
-          arrived.set(way, (arrived.get(way) ?? 0) + 1);
+          expectResponse(read, outcome);
+          arrived.set(variant, (arrived.get(variant) ?? 0) + 1);
         });
       }
     },
@@ -90,12 +90,12 @@ function playAll(install: PostgresInstall, ways: readonly Way[]): void {
 
   test("every case ran and reached its expected nodes", () => {
     const all = count(caseGroups);
-    const sums = [...arrived].map(([way, sum]) => `${sum} ${way}`).join(", ");
+    const sums = [...arrived].map(([variant, sum]) => `${sum} ${variant}`).join(", ");
     console.log(`routing cases on PostgreSQL ${install.major}: ${sums}`);
     if (refused.length > 0) console.log(`not prepared by PostgreSQL: ${refused.join(" ")}`);
     expect(all).toBe(532);
     expect([...arrived]).toEqual(
-      ways.map((way) => [way, way === "prepared" ? all - refused.length : all]),
+      variants.map((variant) => [variant, variant === "prepared" ? all - refused.length : all]),
     );
     // What it cannot read, several statements at once, and what is there only later.
     expect(refused.length).toBeLessThan(40);
@@ -123,22 +123,22 @@ function expectedTexts(row: RoutingCase, { mode }: CaseGroup): string[][] {
 }
 
 /** Exactly one answer per statement, and from the proxy itself what it is known to say. */
-function expectAnswer(row: RoutingCase, { answer }: Outcome): void {
+function expectResponse(row: RoutingCase, { response }: Outcome): void {
   const failed = row.before?.some((sql) => sql.includes("1/0")) === true;
   if (row.expected !== "answered-by-proxy") {
-    expect(answer.status).toBeDefined();
+    expect(response.status).toBeDefined();
     return;
   }
-  expect(answer.errors.map(({ C }) => C)).toEqual(failed ? ["25P02"] : []);
-  expect(answer.status).toBe(failed ? "E" : "I");
-  if (!failed) expect(answer.tags).toHaveLength(1);
+  expect(response.errors.map(({ C }) => C)).toEqual(failed ? ["25P02"] : []);
+  expect(response.status).toBe(failed ? "E" : "I");
+  if (!failed) expect(response.tags).toHaveLength(1);
 }
 
 /** What is different in the extended protocol. */
-function whenExtended(row: RoutingCase, way: Way): RoutingCase {
+function whenExtended(row: RoutingCase, variant: Variant): RoutingCase {
   const { id } = row;
   // Sent before the error is known, a read follows the one that fails, to be refused on that node.
-  if (way === "pipelined" && id === "A252") return { ...row, expected: "load-balanced" };
+  if (variant === "pipelined" && id === "A252") return { ...row, expected: "load-balanced" };
   // A failed transaction refuses them itself: only what is pgpool's own is answered by it.
   if (row.expected === "answered-by-proxy" && !/^(?:SHOW pool_|PGPOOL )/.test(row.sql)) {
     return { ...row, expected: "primary" };

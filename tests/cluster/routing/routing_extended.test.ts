@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, everyPostgres, gatherResult, Scope } from "../harness/harness.ts";
 import * as messages from "../harness/messages.ts";
-import { RoutingStage } from "../harness/routing_stage.ts";
+import { RoutingFixture } from "../harness/routing_stage.ts";
 
 type Step = { readonly bytes: Buffer; readonly sql?: string; readonly ready?: true };
 
@@ -115,19 +115,19 @@ const rows: readonly {
 ];
 
 let scope: Scope;
-let stage: RoutingStage;
+let fixture: RoutingFixture;
 
 beforeAll(async () => {
   scope = new Scope();
   const [install] = await everyPostgres();
   if (install === undefined) throw new Error("PostgreSQL is not installed");
-  stage = await RoutingStage.streaming(scope, install);
-  await stage.configure({ mode: "streaming_replication", settings: {}, cases: [] });
+  fixture = await RoutingFixture.streaming(scope, install);
+  await fixture.configure({ mode: "streaming_replication", settings: {}, cases: [] });
 }, 300_000);
 afterAll(() => scope.close());
 
 test.each(rows.map((row) => [row.title, row] as const))("%s", async (_, row) => {
-  const { executed, tags } = await stage.sendAll(
+  const { executed, tags } = await fixture.sendAll(
     row.steps.map(({ bytes }) => bytes),
     row.steps.filter(({ ready }) => ready).length,
     row.steps.flatMap(({ sql }) => sql ?? []),
@@ -138,7 +138,7 @@ test.each(rows.map((row) => [row.title, row] as const))("%s", async (_, row) => 
 const login = { user: "postgres", database: "test" };
 
 test("internal responses in a multi-statement query keep their order and fail with it", async () => {
-  const client = await stage.pgpool.loginWhole(login, 20_000);
+  const client = await fixture.pgpool.loginAllNodes(login, 20_000);
   const all =
     "SELECT 1; SHOW pool_version; PGPOOL SET log_statement = off; PGPOOL SHOW num_init_children";
   const { tags, rows, errors } = await client.query(`${all}; SELECT 2`);
@@ -159,7 +159,7 @@ test("internal responses in a multi-statement query keep their order and fail wi
 });
 
 test("a statement with other columns than it was described with is rejected on another node", async () => {
-  const client = await stage.pgpool.loginWhole(login, 20_000);
+  const client = await fixture.pgpool.loginAllNodes(login, 20_000);
   await client.query("CREATE TABLE altered AS SELECT 1 AS id, 2 AS v");
   const use = async (): Promise<string[]> => {
     client.send(messages.bind("s"), messages.execute(), messages.sync);

@@ -39,7 +39,7 @@ beforeAll(async () => {
 afterAll(() => scope.close());
 
 const clientAs = (name = "") =>
-  cluster.pgpool.loginWhole({ ...login, parameters: { application_name: name } });
+  cluster.pgpool.loginAllNodes({ ...login, parameters: { application_name: name } });
 
 async function explained(client: RawClient, sql: string): Promise<string[]> {
   const rows = await client.rows(`PGPOOL EXPLAIN ROUTE ${sql}`);
@@ -128,14 +128,14 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
       "LISTEN x",
       "SELECT 1; SELECT 2",
     ]) {
-      const told = await explained(client, sql);
+      const received = await explained(client, sql);
       const before = await counts();
       await client.query(sql);
       const after = await counts();
       const risen = [...after].filter(([key, count]) => count > (before.get(key) ?? 0));
       expect([sql, ...risen.map(([key, count]) => [key, count - (before.get(key) ?? 0)])]).toEqual([
         sql,
-        ...told.map((key) => [key, 1]),
+        ...received.map((key) => [key, 1]),
       ]);
     }
     await client.terminate();
@@ -305,10 +305,10 @@ describe("the log", () => {
   test("is also sent to the client as notices if enabled", async () => {
     const client = await clientAs("noticed");
     await client.query("PGPOOL SET notice_per_node_statement TO on");
-    const told = async () => (await client.query("SELECT 1")).notices.map(({ M }) => M);
-    expect(await told()).toEqual(["DB node id: 1 statement: SELECT 1"]);
+    const received = async () => (await client.query("SELECT 1")).notices.map(({ M }) => M);
+    expect(await received()).toEqual(["DB node id: 1 statement: SELECT 1"]);
     await client.query("PGPOOL SET client_min_messages TO error");
-    expect(await told()).toEqual([]);
+    expect(await received()).toEqual([]);
     await client.terminate();
   });
 });

@@ -10,7 +10,7 @@ import {
   Scope,
   superuser,
 } from "../harness/harness.ts";
-import { LoadBalanceStage, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const objects = [
@@ -23,20 +23,20 @@ const objects = [
 ];
 
 let scope: Scope;
-let stage: LoadBalanceStage;
+let fixture: LoadBalanceFixture;
 let pools: { session: Pgpool; transaction: Pgpool };
 beforeAll(async () => {
   scope = new Scope();
-  stage = await LoadBalanceStage.create(scope, objects);
-  const transaction = await stage.another(scope, { pool_mode: "transaction" });
-  pools = { session: stage.pgpool, transaction };
+  fixture = await LoadBalanceFixture.create(scope, objects);
+  const transaction = await fixture.another(scope, { pool_mode: "transaction" });
+  pools = { session: fixture.pgpool, transaction };
 }, 300_000);
 afterAll(() => scope.close());
 
 const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
 
 /** The ways to send several statements. The last row of each result is that of the last statement. */
-const ways: Record<string, (client: RawClient, sql: string[]) => Promise<QueryResult>> = {
+const variants: Record<string, (client: RawClient, sql: string[]) => Promise<QueryResult>> = {
   "one Query each": async (client, statements) => {
     for (const sql of statements.slice(0, -1)) await client.query(sql);
     return client.query(statements.at(-1) ?? "");
@@ -50,18 +50,18 @@ const ways: Record<string, (client: RawClient, sql: string[]) => Promise<QueryRe
 
 describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
   const inSnapshot = (body: (client: RawClient) => Promise<void>, before: string[] = []) =>
-    stage.session(
+    fixture.session(
       async (client) => {
         for (const sql of before) await client.rows(sql);
         await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-        expect(await stage.where(client)).toBe(1);
+        expect(await fixture.where(client)).toBe(1);
         await body(client);
       },
       { user: superuser },
       pools[mode],
     );
   const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
-  const onStandby = (value: string) => [value, String(stage.nodes[1].port)];
+  const onStandby = (value: string) => [value, String(fixture.nodes[1].port)];
   const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
 
   test("the client receives the parameters reverted by an error on the standby", () =>
@@ -78,10 +78,10 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       ["SET application_name = 'old'"],
     ));
 
-  describe.each(Object.entries(ways))("%s", (_name, say) => {
+  describe.each(Object.entries(variants))("%s", (_name, send) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
-        expect((await say(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        expect((await send(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
         expect((await client.query("SHOW app.tenant")).rows).toEqual([["b"]]);
         await client.rows("COMMIT");
         expect((await client.query(tenants)).rows).toEqual([onStandby("a,b")]);
@@ -90,14 +90,14 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
     test("row security follows set_config() called by EXECUTE", () =>
       inSnapshot(
         async (client) => {
-          expect((await say(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
+          expect((await send(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
         },
         [`PREPARE s AS ${asTenant}`],
       ));
 
     test("settings for the session survive the transaction", () =>
       inSnapshot(async (client) => {
-        await say(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
+        await send(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
         const both = "SELECT current_setting('app.t'), current_setting('work_mem') FROM t";
         expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
         await client.rows("COMMIT");
@@ -110,21 +110,21 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         const locks = ["xact_lock(1)", "lock(2)", "unlock(2)"].map(
           (f) => `SELECT pg_advisory_${f}`,
         );
-        const { rows, errors } = await say(client, [...locks, "SELECT pg_notify('c', '')", readT]);
-        expect([errors, rows.at(-1)]).toEqual([[], [String(stage.nodes[1].port)]]);
+        const { rows, errors } = await send(client, [...locks, "SELECT pg_notify('c', '')", readT]);
+        expect([errors, rows.at(-1)]).toEqual([[], [String(fixture.nodes[1].port)]]);
         const held =
           "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
-        expect(await stage.nodes[0].value(held)).toBe("1");
+        expect(await fixture.nodes[0].value(held)).toBe("1");
         await client.rows("COMMIT");
       }));
 
     test("the transaction fails when the standby alone refuses a setting", () =>
       inSnapshot(async (client) => {
         const setting = "SELECT set_config('app.t', i::text, true) FROM unlogged";
-        const { errors, status } = await say(client, [setting, readT]);
+        const { errors, status } = await send(client, [setting, readT]);
         expect([errors.length, status]).toEqual([1, "E"]);
         expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
-        expect(await stage.where(client)).toBeNumber();
+        expect(await fixture.where(client)).toBeNumber();
       }));
   });
 });

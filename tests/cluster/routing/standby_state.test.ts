@@ -1,7 +1,7 @@
 /** A read stays on the primary while the session has a lock or a setting there that matters to it. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { gatherResult, type RawClient, Scope } from "../harness/harness.ts";
-import { LoadBalanceStage, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const code = (name: string, body: string, parameters = "") =>
@@ -24,10 +24,10 @@ const objects = [
 ];
 
 let scope: Scope;
-let stage: LoadBalanceStage;
+let fixture: LoadBalanceFixture;
 beforeAll(async () => {
   scope = new Scope();
-  stage = await LoadBalanceStage.create(scope, [objects.join(";")]);
+  fixture = await LoadBalanceFixture.create(scope, [objects.join(";")]);
 }, 300_000);
 afterAll(() => scope.close());
 
@@ -39,17 +39,17 @@ async function inSegment(client: RawClient, ...statements: string[]) {
 }
 
 describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (value) => {
-  beforeAll(() => stage.reload({ disable_load_balance_on_write: value }));
+  beforeAll(() => fixture.reload({ disable_load_balance_on_write: value }));
 
   test("a read does not wait for the replayed lock of its own transaction", () =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       for (const sql of ["SET lock_timeout = 500", "BEGIN", "LOCK t"]) await client.rows(sql);
-      await stage.nodes[0].sql("SELECT pg_logical_emit_message(true, 'flush', '')");
-      await stage.caughtUp();
-      expect(await stage.where(client)).toBe(0);
+      await fixture.nodes[0].sql("SELECT pg_logical_emit_message(true, 'flush', '')");
+      await fixture.caughtUp();
+      expect(await fixture.where(client)).toBe(0);
       await client.rows("COMMIT");
-      await stage.nodes[0].sql("SELECT pg_logical_emit_message(true, 'flush', '')");
-      await stage.caughtUp();
+      await fixture.nodes[0].sql("SELECT pg_logical_emit_message(true, 'flush', '')");
+      await fixture.caughtUp();
     }));
 
   test.each([
@@ -58,17 +58,17 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
     [["SAVEPOINT b; LOCK u; SAVEPOINT a"], 0],
     [["SELECT locks()", "SAVEPOINT a"], 0],
   ])("after %j and ROLLBACK TO a the transaction reads on node %d", (texts, node) =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       for (const sql of ["BEGIN", ...texts, "ROLLBACK TO a"]) await client.rows(sql);
-      expect(await stage.where(client)).toBe(node);
+      expect(await fixture.where(client)).toBe(node);
       await client.rows("ROLLBACK");
     }),
   );
 
   test("a lock counts for a block that begins after it in the same segment", () =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       await inSegment(client, "TRUNCATE u", "BEGIN");
-      expect(await stage.where(client)).toBe(0);
+      expect(await fixture.where(client)).toBe(0);
       await client.rows("ROLLBACK");
     }));
 
@@ -93,20 +93,20 @@ describe.each(["off", "dml_adaptive"])("disable_load_balance_on_write = %s", (va
     ["CREATE TABLE fresh ()", 1],
     ["SELECT writes()", 1],
   ])("after %s the transaction reads on node %d", (sql, node) =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       await client.rows("PREPARE locking AS SELECT locks()");
       for (const each of [`PREPARE r AS ${readT}`, "BEGIN", sql]) await client.rows(each);
-      expect(await stage.where(client)).toBe(node);
-      expect(await stage.where(client, "EXECUTE r")).toBe(node);
+      expect(await fixture.where(client)).toBe(node);
+      expect(await fixture.where(client, "EXECUTE r")).toBe(node);
       await client.rows("ROLLBACK AND CHAIN");
-      expect(await stage.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(1);
       await client.rows("ROLLBACK");
     }),
   );
 });
 
 describe("with the default settings", () => {
-  beforeAll(() => stage.reload());
+  beforeAll(() => fixture.reload());
 
   const report = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
   test.each([
@@ -117,12 +117,12 @@ describe("with the default settings", () => {
     [[report], "1"],
     [["SET default_transaction_isolation = 'repeatable read'", "BEGIN READ ONLY"], "1"],
   ])("after %j a weak LOCK takes %s locks on the standby", (before, onStandby) =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
       // A standby may still have the replayed lock of an earlier test.
       const held =
         "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass AND mode = 'AccessShareLock'";
-      const counts = await Promise.all(stage.nodes.map((node) => node.value(held)));
+      const counts = await Promise.all(fixture.nodes.map((node) => node.value(held)));
       expect(counts).toEqual(["1", onStandby, "0"]);
       await client.rows("COMMIT");
     }),
@@ -134,25 +134,25 @@ describe("with the default settings", () => {
     "SELECT assign('role', 'web')",
     "SELECT set_config(lower('ROLE'), 'web', false)",
   ])("the role of %s survives RESET ALL", (sql) =>
-    stage.session(async (client) => {
+    fixture.session(async (client) => {
       for (const each of [sql, "RESET ALL"]) await client.rows(each);
       expect((await client.query("SELECT current_user FROM t")).rows).toEqual([["web"]]);
       await client.rows("DISCARD ALL");
-      expect(await stage.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(1);
     }),
   );
 
   test.each(["SELECT tenant()", "EXECUTE by_function", "EXECUTE by_text"])(
     "the setting of %s keeps reads on the primary until RESET ALL",
     (sql) =>
-      stage.session(async (client) => {
+      fixture.session(async (client) => {
         await client.rows("PREPARE by_function AS SELECT tenant()");
         await client.rows("PREPARE by_text AS SELECT set_config('app.tenant', '1', false)");
         for (let round = 0; round < 2; round++) {
           await client.rows(sql);
-          expect(await stage.where(client)).toBe(0);
+          expect(await fixture.where(client)).toBe(0);
           await client.rows("RESET ALL");
-          expect(await stage.where(client)).toBe(1);
+          expect(await fixture.where(client)).toBe(1);
         }
       }),
   );

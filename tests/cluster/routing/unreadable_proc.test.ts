@@ -36,10 +36,10 @@ procTest("with a standby such a user reads tables there, and views on the primar
     await pgpool.sql(revoke);
     await standbys[0]?.catchUpWith(primary);
     // pgpool learns of the REVOKE when this session's catalog query fails.
-    await pgpool.sessionWhole(app, async (first) => {
+    await pgpool.sessionAllNodes(app, async (first) => {
       expect(codesOf(await first.query("TABLE t"))).toEqual([]);
     });
-    const client = await pgpool.loginWhole(app);
+    const client = await pgpool.loginAllNodes(app);
     await client.during(async () => {
       await run(client, "BEGIN", "TABLE t LIMIT 7", "COMMIT");
       await run(client, "TABLE next", "SELECT nextval('t_i_seq')");
@@ -56,7 +56,7 @@ procTest("the privilege is that of the session's current role", async () => {
   await withCluster({ standbys: 1, postgres, pgpool }, async ({ pgpool, primary, standbys }) => {
     await pgpool.sql(`${definitions}; ${revoke}`);
     await standbys[0]?.catchUpWith(primary);
-    const client = await pgpool.loginWhole({ ...app, user: superuser });
+    const client = await pgpool.loginAllNodes({ ...app, user: superuser });
     await client.during(async () => {
       await run(client, "SELECT abs(1)", "SET ROLE app", "SELECT sign(1)");
       await run(client, "RESET ROLE", "SELECT floor(1)");

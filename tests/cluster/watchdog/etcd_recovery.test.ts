@@ -42,7 +42,7 @@ recoveryTest(
       },
     });
     await source.sql("CREATE TABLE acked (id int)");
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start();
       const { id: leader } = await cluster.untilAgreed();
       const [asker = -1, third = -1] = [0, 1, 2].filter((id) => id !== leader);

@@ -16,7 +16,7 @@ clusterTest(
       MockPostgres.create(scope, {
         onQuery: async (session, sql) => {
           if (!sql.includes("pg_is_in_recovery")) return "as usual";
-          session.answer(id === primary ? "f" : "t");
+          session.response(id === primary ? "f" : "t");
           return "done";
         },
       });
@@ -32,7 +32,7 @@ clusterTest(
         sr_check_period: 0,
       },
     });
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start();
       await cluster.untilAgreed();
       const [first, second] = [cluster.pgpool(0), cluster.pgpool(1)];

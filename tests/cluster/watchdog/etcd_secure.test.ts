@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { etcdOf } from "../../../cmd/server/watchdog/watchdog_links.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { EtcdClient } from "../../../watchdog/etcd/client.ts";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import type { ServerCertificate } from "../harness/certificate.ts";
 import { EtcdMembers, manualOf } from "../harness/etcd.ts";
 import { statuses } from "../harness/failover_stage.ts";
@@ -38,13 +38,13 @@ let others: { readonly ca: string; readonly cert: string; readonly key: string }
 beforeAll(async () => {
   scope = new Scope();
   if (!isPossible) return;
-  const authority = await Authority.create(scope, "etcd");
-  const stranger = await Authority.create(scope, "somebody else");
-  const server = await authority.issue("etcd");
-  const own = await authority.issue("");
-  named = await authority.issue("a pgpool");
+  const ca = await CertificateAuthority.create(scope, "etcd");
+  const stranger = await CertificateAuthority.create(scope, "somebody else");
+  const server = await ca.issue("etcd");
+  const own = await ca.issue("");
+  named = await ca.issue("a pgpool");
   others = { ca: stranger.cert, ...(await stranger.issue("")) };
-  etcd = await EtcdMembers.startQuick(scope, undefined, { ...server, ca: authority.cert });
+  etcd = await EtcdMembers.startQuick(scope, undefined, { ...server, ca: ca.cert });
   // etcdctl asks for a password by itself; the first user is the one who may do everything.
   for (const words of ["user add root:root-secret", "user grant-role root root"]) {
     expect(await etcd.ctl(...words.split(" "))).toMatchObject({ code: 0 });
@@ -60,7 +60,7 @@ beforeAll(async () => {
     wd_etcd_lease: 15,
     wd_etcd_user: "pgpool",
     wd_etcd_password: "etcd-secret",
-    wd_etcd_ca_cert: authority.cert,
+    wd_etcd_ca_cert: ca.cert,
     wd_etcd_cert: own.cert,
     wd_etcd_key: own.key,
   };
@@ -86,7 +86,7 @@ clusterTest(
         (seen) => seen.every((each) => each === wanted),
         { deadlineMs: 60_000, what: `all to see ${wanted}` },
       );
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start();
       const leader = await cluster.untilAgreed();
       // The token of each pgpool is older than this.
@@ -143,8 +143,8 @@ const refusals: readonly [string, () => Partial<Settings>, RegExp][] = [
     const client = new EtcdClient(etcdOf(config, (name) => join("/", name)));
     // A busy etcd may be too slow to say it at first.
     await eventually(
-      () => client.ask({ kind: "write", conditions: [], changes: [] }),
-      (answer) => answer.kind === "failed" && why.test(answer.why),
+      () => client.send({ kind: "write", conditions: [], changes: [] }),
+      (response) => response.kind === "failed" && why.test(response.why),
       { deadlineMs: 30_000, what: `to be told ${why}` },
     );
   },

@@ -38,12 +38,12 @@ beforeAll(async () => {
       ...(id === BLIND ? { backend_port1: nowhere } : {}),
     }),
   });
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
 }, 300_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  clusterTest(title, () => cluster.telling(body), 150_000);
+  clusterTest(title, () => cluster.withDiagnostics(body), 150_000);
 
 const untilSeen = (id: number, wanted: string) =>
   eventually(
@@ -61,8 +61,8 @@ claim("what one node alone cannot reach is left out by that one alone", async ()
 
 claim("an operator's word at any node is done by the leader and seen by the others", async () => {
   const { id: leader } = await cluster.untilAgreed();
-  const asked = leader === 0 ? 1 : 0;
-  const order = (...words: string[]) => cluster.pgpool(asked).pcp(words);
+  const requested = leader === 0 ? 1 : 0;
+  const order = (...words: string[]) => cluster.pgpool(requested).pcp(words);
   expect(await order("detach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
   for (const id of [0, 1, 2]) await untilSeen(id, "up down");
   expect(failover.calls()).toBe(`node=${leader} backend=1\n`);
@@ -78,10 +78,10 @@ claim("what most of them cannot reach is detached for all, once, by the leader",
 });
 
 claim("an etcd that was made anew is told by them how the servers are", async () => {
-  await etcd.makeAnew();
+  await etcd.recreate();
   await eventually(
     async () => (await etcd.ctl("get", "--print-value-only", "/pgpool/backends")).stdout,
-    (told) => told.includes('"statuses":[2,3]') || told.includes('"statuses":[1,3]'),
+    (received) => received.includes('"statuses":[2,3]') || received.includes('"statuses":[1,3]'),
     { deadlineMs: 60_000, what: "the leader to write down the servers" },
   );
   await cluster.untilAgreed();

@@ -57,7 +57,7 @@ beforeAll(async () => {
     },
   });
   watching = watch();
-  await cluster.telling(async () => {
+  await cluster.withDiagnostics(async () => {
     await cluster.start();
     await untilServing(everybody);
   });
@@ -131,7 +131,7 @@ function faultTest(title: string, body: (leader: WatchdogNode) => Promise<void>)
   netTest(
     title,
     () =>
-      cluster.telling(async () => {
+      cluster.withDiagnostics(async () => {
         together = [];
         await body(await untilServing(everybody));
         await untilServing(everybody);
@@ -145,7 +145,7 @@ faultTest("a leader that is killed has a successor immediately", async (leader) 
   const killedAt = performance.now();
   await leader.pgpool.kill();
   // The address is still on the host, as nobody was left to take it off.
-  await network.forget(leader.id);
+  await network.removeDelegateIp(leader.id);
   const next = await untilServing(others(leader));
   expect(next.id).not.toBe(leader.id);
   // Not only when its lease has ended.
@@ -170,16 +170,13 @@ faultTest("a killed or paused etcd member has no effect", async (leader) => {
   await etcd.untilHealthy();
 });
 
-faultTest(
-  "a partitioned leader releases the IP before another acquires it",
-  async (leader) => {
-    await network.isolate(leader.id);
-    const next = await untilServing(others(leader));
-    expect(next.id).not.toBe(leader.id);
-    await leader.untilState("NETWORK ISOLATION");
-    await network.rejoin(leader.id);
-  },
-);
+faultTest("a partitioned leader releases the IP before another acquires it", async (leader) => {
+  await network.isolate(leader.id);
+  const next = await untilServing(others(leader));
+  expect(next.id).not.toBe(leader.id);
+  await leader.untilState("NETWORK ISOLATION");
+  await network.rejoin(leader.id);
+});
 
 const untilAllSee = (ids: readonly number[], wanted: string) =>
   eventually(

@@ -48,7 +48,7 @@ beforeAll(async () => {
     backends: [{ host: network.gateway, port: postgres.port }],
     config: { ...soonMissed, wd_monitoring_interfaces_list: "any" },
   });
-  await cluster.telling(async () => {
+  await cluster.withDiagnostics(async () => {
     await cluster.start();
     await untilServing(everybody);
   });
@@ -198,7 +198,7 @@ faultTest("a leader paused beyond the timeout", async (leader) => {
 faultTest("a leader that is killed", async (leader) => {
   await leader.pgpool.kill();
   // The address is still on the host, as nobody was left to take it off.
-  await network.forget(leader.id);
+  await network.removeDelegateIp(leader.id);
   await untilServing(others(leader));
 });
 

@@ -32,12 +32,12 @@ beforeAll(async () => {
     configOf: (id): Config => (id === 1 ? { child_life_time: 77 } : {}),
     legacy: [2],
   });
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
 }, 300_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  pgTest(title, () => cluster.telling(body), 120_000);
+  pgTest(title, () => cluster.withDiagnostics(body), 120_000);
 
 /** On whom. */
 const untilAgreed = async (): Promise<number> => (await cluster.untilAgreed()).id;
@@ -88,7 +88,7 @@ claim("the Unix socket answers each command, and lives through what is none", as
     return `${decodeText(reply.subarray(0, 1))} ${jsonText(reply.subarray(5))}`;
   };
   const frame = (letter: string, text: string) =>
-    encodeIpcFrame({ letter, body: new TextEncoder().encode(text) });
+    encodeIpcFrame({ type: letter, body: new TextEncoder().encode(text) });
 
   expect(await ask(encodeIpcRequest("v", { VarName: "WDState" }, KEY))).toBe(
     '7 {"ValueDataType":1,"ValueData":4}',
@@ -140,15 +140,15 @@ claim("bytes of strangers change nothing: no crash, no other leader", async () =
   }
   // An ADD NODE of somebody who does not know the key, or knows another, is refused.
   for (const key of ["", `,"authkey":"${"0".repeat(64)}"`, ',"authkey":[[]]']) {
-    const answer = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", `${info}${key}}`));
-    expect(decodePacket(answer).message).toEqual({ kind: "reject" });
+    const response = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", `${info}${key}}`));
+    expect(decodePacket(response).message).toEqual({ kind: "reject" });
   }
   // An observer without the key learns nothing.
   expect(await exchange(connect(wdPort, "127.0.0.1"), withBody("o", `${info}}`))).toEqual(nothing);
   await pgpool.logged(/OBSERVE from "127.0.0.1" is refused/);
   for (const text of ["{}", "{", "[".repeat(9000), '{"State":'.repeat(1000), "\0\0\0"]) {
-    const answer = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", text));
-    expect(decodePacket(answer).message).toEqual({ kind: "reject" });
+    const response = await exchange(connect(wdPort, "127.0.0.1"), withBody("A", text));
+    expect(decodePacket(response).message).toEqual({ kind: "reject" });
   }
   expect(await exchange(connect(wdPort, "127.0.0.1"), header("A", 0xffffffff))).toEqual(nothing);
   expect(await exchange(connect(wdPort, "127.0.0.1"), header("A", 100_000))).toEqual(nothing);
@@ -213,11 +213,11 @@ claim("a leader that is stopped says so, leaves no socket, and another leads", a
 
 claim("an order for the cluster reloads all, and one stops all", async () => {
   const leader = await untilAgreed();
-  const asked = (leader + 1) % 3;
-  const reload = await cluster.pgpool(asked).pcp(["reload_config", "-s", "cluster"]);
+  const requested = (leader + 1) % 3;
+  const reload = await cluster.pgpool(requested).pcp(["reload_config", "-s", "cluster"]);
   expect(reload).toMatchObject({ code: 0, stderr: "" });
   for (const { pgpool } of cluster.nodes) await pgpool.logged(/reload config files/);
-  const stop = await cluster.pgpool(asked).pcp(["stop_pgpool", "-m", "fast", "-s", "cluster"]);
+  const stop = await cluster.pgpool(requested).pcp(["stop_pgpool", "-m", "fast", "-s", "cluster"]);
   expect(stop).toMatchObject({ code: 0, stderr: "" });
   for (const { pgpool } of cluster.nodes) {
     const end = await eventually(() => pgpool.end, Boolean, { deadlineMs: 30_000 });

@@ -2,7 +2,7 @@
 // No second run: a client may commit on the former primary.
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { type Config, pcp, primaryOf, script } from "../harness/failover_stage.ts";
 import {
@@ -29,7 +29,7 @@ async function storeConfig(scope: Scope, store: Store): Promise<Config> {
 }
 
 /** Only the leader's word tells of a new primary, and failover_command runs until `endCommand`. */
-async function stage(scope: Scope, store: Store, config: Config = {}) {
+async function fixture(scope: Scope, store: Store, config: Config = {}) {
   const primary = await Postgres.create(scope);
   await primary.sql("CREATE TABLE t (n int)");
   const standby = await primary.createStandby();
@@ -52,7 +52,7 @@ async function stage(scope: Scope, store: Store, config: Config = {}) {
     configOf: (id) => ({ failover_command: `${failover.path} ${id} %d %P %M %m` }),
   });
   scope.defer(endCommand);
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
   const leader = await cluster.untilAgreed();
   const others = cluster.nodes.filter((node) => node !== leader);
   const connect = async ({ pgpool }: WatchdogNode) => {
@@ -93,8 +93,8 @@ for (const store of ["watchdog", "etcd"] as const) {
     `${store}: clients of the others leave a detached primary at once, and wait for the next one`,
     async () => {
       await using scope = new Scope();
-      const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, store);
-      await cluster.telling(async () => {
+      const { primary, standby, cluster, leader, others, ...staged } = await fixture(scope, store);
+      await cluster.withDiagnostics(async () => {
         const open = await Promise.all(others.map(staged.connect));
         const idle = await Promise.all(others.map(staged.connect));
         for (const client of open) await client.rows(`BEGIN; ${insert}`);
@@ -140,11 +140,11 @@ for (const [store, workers] of [
     `${store}: clients of a pgpool in a smart stop follow a switchover, and it does not count for the quorum`,
     async () => {
       await using scope = new Scope();
-      const { primary, standby, cluster, others, ...staged } = await stage(scope, store, {
+      const { primary, standby, cluster, others, ...staged } = await fixture(scope, store, {
         workers,
       });
       const { leader: stopping } = staged;
-      await cluster.telling(async () => {
+      await cluster.withDiagnostics(async () => {
         const [open, idle] = [await staged.connect(stopping), await staged.connect(stopping)];
         await open.rows(`BEGIN; ${insert}`);
         stopping.pgpool.signal("SIGTERM");
@@ -187,8 +187,8 @@ tests.watchdog(
   "log-ins at a pgpool that starts during the leader's failover wait for the next primary",
   async () => {
     await using scope = new Scope();
-    const { standby, cluster, leader, others, ...staged } = await stage(scope, "watchdog");
-    await cluster.telling(async () => {
+    const { standby, cluster, leader, others, ...staged } = await fixture(scope, "watchdog");
+    await cluster.withDiagnostics(async () => {
       const [joining] = others as [WatchdogNode];
       const order = pcp(leader.pgpool, "promote_node", "1", "-s");
       await staged.untilCalls(1);
@@ -210,9 +210,9 @@ tlsTest(
   "a smart stop after an upgrade: clients of the old process follow the failover of a leader that is upgraded too",
   async () => {
     await using scope = new Scope();
-    const authority = await Authority.create(scope, "watchdogs");
-    const { cert, key } = await authority.issue("a watchdog");
-    const { primary, standby, cluster, leader, others, ...staged } = await stage(
+    const ca = await CertificateAuthority.create(scope, "watchdogs");
+    const { cert, key } = await ca.issue("a watchdog");
+    const { primary, standby, cluster, leader, others, ...staged } = await fixture(
       scope,
       "watchdog",
       {
@@ -220,10 +220,10 @@ tlsTest(
         wd_ssl: true,
         wd_ssl_cert: cert,
         wd_ssl_key: key,
-        wd_ssl_ca_cert: authority.cert,
+        wd_ssl_ca_cert: ca.cert,
       },
     );
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       const [stopping] = others as [WatchdogNode];
       const client = await staged.connect(stopping);
       expect(await stopping.upgrade()).toMatchObject({ code: 0 });
@@ -251,8 +251,11 @@ tests.watchdog(
   "the next leader repeats a failover on which the pgpools had agreed, if nobody was promoted",
   async () => {
     await using scope = new Scope();
-    const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, "watchdog");
-    await cluster.telling(async () => {
+    const { primary, standby, cluster, leader, others, ...staged } = await fixture(
+      scope,
+      "watchdog",
+    );
+    await cluster.withDiagnostics(async () => {
       await primary.stop("immediate");
       await staged.untilCalls(1);
       // The leader waits only half a second for the others to hear of it.
@@ -274,11 +277,11 @@ for (const store of ["watchdog", "etcd"] as const) {
     `${store}: while the leader searches for a primary clients of the others wait, and the next leader goes on`,
     async () => {
       await using scope = new Scope();
-      const { primary, standby, cluster, leader, others, ...staged } = await stage(scope, store, {
+      const { primary, standby, cluster, leader, others, ...staged } = await fixture(scope, store, {
         pool_mode: "transaction",
         search_primary_node_timeout: 0,
       });
-      await cluster.telling(async () => {
+      await cluster.withDiagnostics(async () => {
         const idle = await Promise.all(others.map(staged.connect));
         staged.endCommand();
         await primary.stop("immediate");
@@ -312,7 +315,7 @@ tests.watchdog(
     });
     const endCommand = () => rmSync(mark, { force: true });
     scope.defer(endCommand);
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start();
       const leader = await cluster.untilAgreed();
       const others = cluster.nodes.filter((node) => node !== leader);

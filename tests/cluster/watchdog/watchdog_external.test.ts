@@ -35,12 +35,12 @@ rmdir ${busy}`,
     config: { wd_lifecheck_method: "external", wd_authkey: "a key" },
     configOf: (id) => ({ follow_primary_command: `${follow.path} node=${id} backend=%d` }),
   });
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
 }, 300_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  pgTest(title, () => cluster.telling(body), 120_000);
+  pgTest(title, () => cluster.withDiagnostics(body), 120_000);
 
 const others = (id: number) => [0, 1, 2].filter((each) => each !== id);
 
@@ -90,13 +90,13 @@ claim(
     const [one = -1, other = -1] = others(leader);
     const order = async (at: number, ...words: string[]) =>
       expect(await cluster.pgpool(at).pcp(words)).toMatchObject({ code: 0, stderr: "" });
-    const heard = (id: number, operation: string) =>
+    const observed = (id: number, operation: string) =>
       cluster.pgpool(id).logged(new RegExp(`follow primary looking\\[${operation}\\]`));
     writeFileSync(gate, "");
     try {
       await order(one, "promote_node", "-n", "1");
       await eventually(() => follow.calls(), Boolean, { what: "the command to begin" });
-      for (const id of [one, other]) await heard(id, "acquire");
+      for (const id of [one, other]) await observed(id, "acquire");
       await order(other, "attach_node", "-n", "2");
       await untilStatuses(cluster.pgpool(leader), "down up up");
       await order(other, "promote_node", "-n", "2");
@@ -104,11 +104,11 @@ claim(
       // Who comes meanwhile holds off too.
       expect(await cluster.pgpool(one).stop()).toBe("exit 0");
       await cluster.start([one]);
-      await heard(one, "acquire");
+      await observed(one, "acquire");
     } finally {
       rmSync(gate, { force: true });
     }
-    for (const id of [one, other]) await heard(id, "release");
+    for (const id of [one, other]) await observed(id, "release");
     const calls = () => follow.calls().trimEnd().split("\n");
     await eventually(calls, ({ length }) => length >= 3, { what: "both to be over" });
     const run = (backend: number) => `node=${leader} backend=${backend}`;

@@ -25,7 +25,7 @@ pgTest(
         recovery_user: "postgres",
       },
     });
-    await cluster.telling(async () => {
+    await cluster.withDiagnostics(async () => {
       await cluster.start();
       const leader = await cluster.untilAgreed();
       const loads = cluster.nodes.map(({ pgpool }) => new Load(pgpool, 2));

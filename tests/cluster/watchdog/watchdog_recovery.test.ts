@@ -39,7 +39,7 @@ for (const fate of ["stands still", "dies"] as const) {
         configOf: (id) => ({ wd_priority: 3 - id }),
       });
       await source.sql("CREATE TABLE acked (id int)");
-      await cluster.telling(async () => {
+      await cluster.withDiagnostics(async () => {
         await cluster.start();
         const { id: leader } = await cluster.untilAgreed();
         await untilAll(cluster.nodes, "up down");

@@ -8,7 +8,7 @@ import { connect } from "node:net";
 import { networkInterfaces, userInfo } from "node:os";
 import { connect as connectTls } from "node:tls";
 import { decodePacket } from "../../../watchdog/protocol/wire.ts";
-import { Authority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/authority.ts";
 import { script } from "../harness/failover_stage.ts";
 import {
   eventually,
@@ -30,7 +30,7 @@ const ip = `${userInfo().uid === 0 ? "" : "sudo --non-interactive "}ip`;
 
 let scope: Scope;
 let cluster: WatchdogCluster;
-let authority: Authority;
+let ca: CertificateAuthority;
 let up: ReturnType<typeof script>;
 let down: ReturnType<typeof script>;
 let escalation: ReturnType<typeof script>;
@@ -39,8 +39,8 @@ let deEscalation: ReturnType<typeof script>;
 beforeAll(async () => {
   scope = new Scope();
   const primary = await Postgres.create(scope);
-  authority = await Authority.create(scope, "watchdogs");
-  const own = await authority.issue("a watchdog");
+  ca = await CertificateAuthority.create(scope, "watchdogs");
+  const own = await ca.issue("a watchdog");
   up = script(scope, "up", `${ip} addr add "$2/32" dev lo`);
   down = script(scope, "down", `${ip} addr del "$2/32" dev lo`);
   escalation = script(scope, "escalation");
@@ -53,7 +53,7 @@ beforeAll(async () => {
       wd_ssl: true,
       wd_ssl_cert: own.cert,
       wd_ssl_key: own.key,
-      wd_ssl_ca_cert: authority.cert,
+      wd_ssl_ca_cert: ca.cert,
       wd_leader_lease: true,
       delegate_ip: address,
       // Nobody is to be told of an address of the loopback.
@@ -67,12 +67,12 @@ beforeAll(async () => {
       wd_de_escalation_command: `${deEscalation.path} node=${id}`,
     }),
   });
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
 }, 300_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  pgTest(title, () => cluster.telling(body), 120_000);
+  pgTest(title, () => cluster.withDiagnostics(body), 120_000);
 
 const isHeld = () =>
   Object.values(networkInterfaces()).some((list) => list?.some((each) => each.address === address));
@@ -121,9 +121,9 @@ claim("whoever shows no certificate, or one of another authority, is not let in"
   const hello = new TextEncoder().encode("A\0\0\0\x01\0\0\0\x02{}");
   // Nothing, or the alert of a TLS server that is spoken to in clear.
   expect([undefined, 21]).toContain((await exchange(connect(wdPort, "127.0.0.1"), hello))[0]);
-  const forger = await Authority.create(scope, "forger");
+  const forger = await CertificateAuthority.create(scope, "forger");
   const forged = await forger.issue("a watchdog");
-  const own = await authority.issue("a watchdog");
+  const own = await ca.issue("a watchdog");
   const read = (files: { readonly cert: string; readonly key: string }) => ({
     cert: readFileSync(files.cert),
     key: readFileSync(files.key),
@@ -131,8 +131,8 @@ claim("whoever shows no certificate, or one of another authority, is not let in"
   expect(await speak(wdPort, hello, {})).toEqual(new Uint8Array(0));
   expect(await speak(wdPort, hello, read(forged))).toEqual(new Uint8Array(0));
   // A certificate alone makes no node either.
-  const answer = await speak(wdPort, hello, read(own));
-  expect(decodePacket(answer).message).toEqual({ kind: "reject" });
+  const response = await speak(wdPort, hello, read(own));
+  expect(decodePacket(response).message).toEqual({ kind: "reject" });
   expect((await cluster.untilAgreed()).id).toBe(leader);
 });
 

@@ -26,12 +26,12 @@ setupTest(
     const binary = ourBinary()?.path ?? "";
     scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
     const ports = ["-wp", String(port), "-pg", String(port + 12)];
-    const made = await runCommand(
+    const created = await runCommand(
       [binary, "watchdog", "setup", ...ports, "-n", "1", "-m", "s", "-vip"],
       { cwd: dir, deadlineMs: 120_000 },
     );
-    expect(made).toMatchObject({ code: 0, stderr: "" });
-    expect(made.stdout).toContain("============= setting up pgpool 2 =============");
+    expect(created).toMatchObject({ code: 0, stderr: "" });
+    expect(created.stdout).toContain("============= setting up pgpool 2 =============");
     for (const id of [1, 2]) {
       expect(readlinkSync(join(dir, `pgpool${id}/data0`))).toBe("../pgpool0/data0");
       expect(readFileSync(join(dir, `pgpool${id}/etc/pgpool_node_id`), "utf8")).toBe(`${id}\n`);
@@ -44,8 +44,8 @@ setupTest(
     await mustRun(["sh", join(dir, "startall")], { cwd: "/", deadlineMs: 150_000 });
     const config = join(dir, "pgpool2/etc/pgpool.conf");
     const states = async () => {
-      const said = await mustRun([binary, "watchdog", "info", "--json", "-f", config]);
-      const { nodes } = JSON.parse(said) as { nodes: { id: number; state_name: string }[] };
+      const output = await mustRun([binary, "watchdog", "info", "--json", "-f", config]);
+      const { nodes } = JSON.parse(output) as { nodes: { id: number; state_name: string }[] };
       return nodes.sort((a, b) => a.id - b.id).map(({ state_name: state }) => state);
     };
     await eventually(states, (seen) => seen.join() === "LEADER,STANDBY,STANDBY", {

@@ -21,12 +21,12 @@ beforeAll(async () => {
     // All of them dial from 127.0.0.1, so that the last two are in doubt, also with each other.
     config: { hostname1: "127.0.0.2", hostname2: "127.0.0.3" },
   });
-  await cluster.telling(() => cluster.start([0, 1]));
+  await cluster.withDiagnostics(() => cluster.start([0, 1]));
 }, 120_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  pgTest(title, () => cluster.telling(body), 120_000);
+  pgTest(title, () => cluster.withDiagnostics(body), 120_000);
 
 claim("who says that he is a node, and leads, is not believed", async () => {
   const leader = await cluster.untilAgreed([0, 1]);
@@ -40,18 +40,18 @@ claim("who says that he is a node, and leads, is not believed", async () => {
     aliveNodeCount: 2,
     escalated: true,
   });
-  const said = [
+  const output = [
     encodePacket({ id: 1, message: { kind: "add_node", info } }),
     encodePacket({ id: 2, message: { kind: "node_info", info } }),
     encodePacket({ id: 3, message: { kind: "declare_coordinator" } }),
     encodePacket({ id: 4, message: { kind: "service", service: "true_leader" } }),
   ];
-  const answers = await Promise.all(
+  const responses = await Promise.all(
     [0, 1].map((id) =>
-      exchange(connect(cluster.node(id).wdPort, "127.0.0.1"), Buffer.concat(said), 5000),
+      exchange(connect(cluster.node(id).wdPort, "127.0.0.1"), Buffer.concat(output), 5000),
     ),
   );
-  expect(answers.map(({ length }) => length)).toEqual([0, 0]);
+  expect(responses.map(({ length }) => length)).toEqual([0, 0]);
   expect((await cluster.untilAgreed([0, 1])).id).toBe(leader.id);
   for (const id of [0, 1]) expect(await cluster.node(id).view()).toEndWith(" DEAD");
 });

@@ -21,7 +21,7 @@ import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 
 /** A way to a server that can be cut, for one node alone. */
-class Way {
+class Variant {
   readonly port: number;
   readonly #to: number;
   readonly #sockets = new Set<Socket>();
@@ -32,11 +32,11 @@ class Way {
     this.#to = to;
   }
 
-  static async open(scope: Scope, to: number): Promise<Way> {
-    const way = new Way(await freePort(), to);
-    await way.open();
-    scope.defer(() => way.cut());
-    return way;
+  static async open(scope: Scope, to: number): Promise<Variant> {
+    const variant = new Variant(await freePort(), to);
+    await variant.open();
+    scope.defer(() => variant.cut());
+    return variant;
   }
 
   async open(): Promise<void> {
@@ -67,7 +67,7 @@ let scope: Scope;
 let cluster: WatchdogCluster;
 let primary: Postgres;
 let standby: Postgres;
-let way: Way;
+let variant: Variant;
 let failover: ReturnType<typeof script>;
 let failback: ReturnType<typeof script>;
 
@@ -77,7 +77,7 @@ beforeAll(async () => {
   const settings = { ssl: "on", ssl_cert_file: cert, ssl_key_file: key };
   primary = await Postgres.create(scope, { settings });
   standby = await primary.createStandby(settings);
-  way = await Way.open(scope, standby.port);
+  variant = await Variant.open(scope, standby.port);
   failover = script(scope, "failover");
   failback = script(scope, "failback");
   cluster = await WatchdogCluster.create(scope, {
@@ -94,16 +94,16 @@ beforeAll(async () => {
       trusted_server_command: `test -e ${scope.dir}/reaches-%h-${id}`,
       failover_command: `${failover.path} node=${id} backend=%d`,
       failback_command: `${failback.path} node=${id} backend=%d`,
-      ...(id === 2 ? { backend_port1: way.port } : {}),
+      ...(id === 2 ? { backend_port1: variant.port } : {}),
     }),
   });
   for (const id of [0, 1, 2]) writeFileSync(trusted(id), "");
-  await cluster.telling(() => cluster.start());
+  await cluster.withDiagnostics(() => cluster.start());
 }, 300_000);
 afterAll(() => scope.close());
 
 const claim = (title: string, body: () => Promise<void>) =>
-  pgTest(title, () => cluster.telling(body), 150_000);
+  pgTest(title, () => cluster.withDiagnostics(body), 150_000);
 
 /** Node `id` reaches its trusted server `two`, while this file is there. */
 const trusted = (id: number) => join(scope.dir, `reaches-two-${id}`);
@@ -117,13 +117,13 @@ const untilSeen = (id: number, wanted: string) =>
 
 claim("what one node alone cannot reach is left out by that one alone", async () => {
   await cluster.untilAgreed();
-  way.cut();
+  variant.cut();
   await untilSeen(2, "up quarantine");
   expect(await statuses(cluster.pgpool(0))).toBe("up up");
   expect(await statuses(cluster.pgpool(1))).toBe("up up");
   const { stdout } = await cluster.pgpool(2).pcp(["node_info", "-n", "1"]);
   expect(stdout).toContain(" quarantine ");
-  await way.open();
+  await variant.open();
   await untilSeen(2, "up up");
   expect(failover.calls()).toBe("");
 });
@@ -137,9 +137,9 @@ claim("what most of them cannot reach is detached for all, once, by the leader",
 
 claim("an operator's word at any node is done by the leader and seen by all", async () => {
   const { id: leader } = await cluster.untilAgreed();
-  const asked = (leader + 1) % 3;
+  const requested = (leader + 1) % 3;
   await standby.start();
-  const order = (...words: string[]) => cluster.pgpool(asked).pcp(words);
+  const order = (...words: string[]) => cluster.pgpool(requested).pcp(words);
   expect(await order("attach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
   for (const id of [0, 1, 2]) await untilSeen(id, "up up");
   expect(failback.calls()).toBe(`node=${leader} backend=1\n`);

@@ -5,8 +5,8 @@ import {
   type Flags,
   helpText,
   parseOptions,
-  refuse,
   runCommand,
+  usageError,
 } from "../../../cmd/cli/options.ts";
 
 const flags = {
@@ -116,7 +116,7 @@ describe("parseOptions() uses getopt's error messages", () => {
   ])("%s", (line, gnu, bsd) => {
     const args = line.split(" ");
     expect(parseOptions({ flags }, args)).toEqual({ kind: "misuse", message: gnu });
-    const other = parseOptions({ flags, wording: "bsd" }, args);
+    const other = parseOptions({ flags, errorStyle: "bsd" }, args);
     expect(other).toEqual({ kind: "misuse", message: bsd });
   });
 });
@@ -201,7 +201,7 @@ describe("runCommand()", () => {
     const err = (text: string) => {
       shown += text;
     };
-    expect(refuse(command, { ...invocation, err }, undefined)).toBe(7);
+    expect(usageError(command, { ...invocation, err }, undefined)).toBe(7);
     expect(shown).toBe(helpText(command, "tool"));
   });
 });

@@ -4,10 +4,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import fc from "fast-check";
 import {
+  checkNotRunning,
   isAlive,
   parsePid,
   readPidFile,
-  refuseSecondStart,
   removePidFile,
   writePidFile,
 } from "../../../cmd/cli/pid_file.ts";
@@ -75,7 +75,7 @@ test("writePidFile() fails with exit code 3 where no file can be made", () => {
 describe("readPidFile() and refuseSecondStart()", () => {
   const refusal = (): { refused: unknown; notices: string[] } => {
     const notices: string[] = [];
-    const refused = refuseSecondStart(path, (line) => notices.push(line));
+    const refused = checkNotRunning(path, (line) => notices.push(line));
     return { refused, notices };
   };
 

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { EventEmitter } from "node:events";
-import { HiddenPrompt, type Terminal } from "../../../cmd/cli/terminal.ts";
+import { PasswordPrompt, type Terminal } from "../../../cmd/cli/terminal.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 
 /** A terminal whose keys the test presses. */
@@ -29,7 +29,7 @@ function fakeTerminal() {
       interrupts.push(input.raw ? "raw" : "restored");
     },
   };
-  return { input, shown, prompt: new HiddenPrompt(terminal), interrupts };
+  return { input, shown, prompt: new PasswordPrompt(terminal), interrupts };
 }
 
 describe("HiddenPrompt", () => {
@@ -44,12 +44,12 @@ describe("HiddenPrompt", () => {
     ["nothing", "\r", ""],
     ["blanks", " a b \r", " a b "],
   ];
-  test.each(typed)("%s", async (_, keys, answer) => {
+  test.each(typed)("%s", async (_, keys, response) => {
     const { input, prompt, shown } = fakeTerminal();
     const asking = prompt.ask("password: ");
     expect(input.raw).toBe(true);
     for (const key of keys) input.press(key);
-    expect(await asking).toBe(answer);
+    expect(await asking).toBe(response);
     expect(input.raw).toBe(false);
     expect(shown).toEqual(["password: ", "\n"]);
   });

@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { main } from "../../../cmd/main.ts";
 import { freePort } from "../../cluster/harness/harness.ts";
-import { makeCertificates } from "../../runtime/certificates.ts";
+import { createCertificates } from "../../runtime/certificates.ts";
 
 let dir = "";
 beforeEach(() => {
@@ -25,15 +25,15 @@ const [port, pcpPort, sparePort] = [await freePort(), await freePort(), await fr
 const server = "backend_hostname0 = 'localhost'\nbackend_port0 = 5432\ninclude 'local.conf'\n";
 
 async function check(...words: readonly string[]) {
-  let said = "";
-  const hear = (text: string) => {
-    said += text;
+  let output = "";
+  const receive = (text: string) => {
+    output += text;
   };
   const file = (name: string) => join(dir, name);
   const files = ["-f", file("pgpool.conf"), "-a", file("pool_hba.conf"), "-F", file("pcp.conf")];
   const args = [...words, ...files, "-k", file("no key")];
-  const exitCode = await main({ argv0: "pgpool", args, out: hear, err: hear });
-  return { exitCode, said: said.replaceAll(`${dir}/`, "") };
+  const exitCode = await main({ argv0: "pgpool", args, out: receive, err: receive });
+  return { exitCode, output: output.replaceAll(`${dir}/`, "") };
 }
 
 test.each(["check", "-t"])(
@@ -43,7 +43,7 @@ test.each(["check", "-t"])(
     const before = readdirSync(dir);
     expect(await check(word)).toEqual({
       exitCode: 0,
-      said: "pgpool.conf: no errors, no warnings\n",
+      output: "pgpool.conf: no errors, no warnings\n",
     });
     expect(readdirSync(dir)).toEqual(before);
   },
@@ -56,9 +56,9 @@ test("every error of every file is reported with its line", async () => {
   );
   put("pool_hba.conf", "local all all trust\nhosst all all all trust\n");
   put("pcp.conf", "admin:secret\n");
-  const { exitCode, said } = await check("check");
+  const { exitCode, output } = await check("check");
   expect(exitCode).toBe(1);
-  const lines = said.split("\n").filter((line) => /^(ERROR|WARNING|CONTEXT)/.test(line));
+  const lines = output.split("\n").filter((line) => /^(ERROR|WARNING|CONTEXT)/.test(line));
   expect(lines).toEqual([
     'ERROR:  invalid value for parameter "port": "abc"',
     'CONTEXT:  line 4 of configuration file "pgpool.conf"',
@@ -71,8 +71,8 @@ test("every error of every file is reported with its line", async () => {
     "WARNING:  invalid password hash in pcp.conf",
     'CONTEXT:  line 1 of configuration file "pcp.conf"',
   ]);
-  expect(said).not.toContain("secret");
-  expect(said).toEndWith("pgpool.conf: 4 errors, 2 warnings\n");
+  expect(output).not.toContain("secret");
+  expect(output).toEndWith("pgpool.conf: 4 errors, 2 warnings\n");
 });
 
 describe("anything that prevents startup is an error:", () => {
@@ -93,12 +93,12 @@ describe("anything that prevents startup is an error:", () => {
       "Not a directory",
     ],
     ["a watchdog alone", `${server}use_watchdog = on\nwd_port0 = 9000\n`, "other pgpools setting"],
-  ])("%s", async (_, text, said) => {
+  ])("%s", async (_, text, output) => {
     put("pgpool_node_id", "0");
     put("pgpool.conf", text);
     const found = await check("check");
     expect(found.exitCode).toBe(1);
-    expect(found.said).toContain(said);
+    expect(found.output).toContain(output);
   });
 
   test("no server is a warning in a watchdog cluster, where such a pgpool votes", async () => {
@@ -109,22 +109,22 @@ describe("anything that prevents startup is an error:", () => {
         `heartbeat_hostname${id} = 'localhost'\nheartbeat_port${id} = ${sparePort + id}\n`,
     );
     put("pgpool.conf", `use_watchdog = on\ninclude 'local.conf'\n${nodes.join("")}`);
-    const { exitCode, said } = await check("check");
+    const { exitCode, output } = await check("check");
     expect(exitCode).toBe(0);
-    expect(said).toStartWith(
+    expect(output).toStartWith(
       'WARNING:  no PostgreSQL server is named in configuration file "pgpool.conf"\n' +
         "DETAIL:  This pgpool takes part in the watchdog, and serves no client.\n",
     );
   });
 
   test("a file of a parameter without effect may be missing", async () => {
-    const { server: pair } = makeCertificates(dir);
+    const { server: pair } = createCertificates(dir);
     put("server.crt", pair.cert);
     writeFileSync(join(dir, "server.key"), pair.key, { mode: 0o600 });
     const tls = "ssl = on\nssl_cert = 'server.crt'\nssl_key = 'server.key'\n";
     put("pgpool.conf", `${server}${tls}ssl_dh_params_file = 'none'\n`);
-    const { exitCode, said } = await check("check");
-    expect(said).toStartWith('WARNING:  parameter "ssl_dh_params_file" is accepted, but has no');
+    const { exitCode, output } = await check("check");
+    expect(output).toStartWith('WARNING:  parameter "ssl_dh_params_file" is accepted, but has no');
     expect(exitCode).toBe(0);
   });
 
@@ -132,22 +132,22 @@ describe("anything that prevents startup is an error:", () => {
     put("pgpool.conf", `${server}work_dir = 'log'\n`);
     expect(await check("check")).toMatchObject({
       exitCode: 0,
-      said: expect.stringContaining('WARNING:  cannot write to directory "log" of work_dir'),
+      output: expect.stringContaining('WARNING:  cannot write to directory "log" of work_dir'),
     });
   });
 
   test.each(["port", "pcp_port", "http_port"])("%s in use", async (name) => {
     using other = Bun.listen({ hostname: "127.0.0.1", port: 0, socket: { data() {} } });
     put("pgpool.conf", `${server}${name} = ${other.port}`);
-    const { exitCode, said } = await check("check");
-    expect(said).toContain(`HINT:  Check ${name}`);
+    const { exitCode, output } = await check("check");
+    expect(output).toContain(`HINT:  Check ${name}`);
     expect(exitCode).toBe(1);
   });
 
   test("no file", async () => {
-    const { exitCode, said } = await check("check");
+    const { exitCode, output } = await check("check");
     expect(exitCode).toBe(1);
-    expect(said).toStartWith(
+    expect(output).toStartWith(
       'ERROR:  could not open configuration file "pgpool.conf": No such file or directory\n',
     );
   });
@@ -163,5 +163,5 @@ test.each([
   put("pgpool.conf", save(`client_idle_limit = 5 min # fünf\r\n${server}`));
   expect(await check("check")).toMatchObject({ exitCode: 0 });
   put("pgpool.conf", save(`client_idle_limit = lots\r\n${server}`));
-  expect((await check("check")).said).toContain('"client_idle_limit": "lots"');
+  expect((await check("check")).output).toContain('"client_idle_limit": "lots"');
 });

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { checkServers, withServers } from "../../../cmd/commands/check_servers.ts";
+import { checkServers, tryDiscoverServers } from "../../../cmd/commands/check_servers.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { freePort } from "../../cluster/harness/machine.ts";
 
@@ -22,7 +22,10 @@ test("the servers listed by Patroni are checked", async () => {
     hostname: "127.0.0.1",
     fetch: () => Response.json({ members }),
   });
-  const { config } = await withServers(loadedWith(`http://127.0.0.1:${patroni.port}`), files);
+  const { config } = await tryDiscoverServers(
+    loadedWith(`http://127.0.0.1:${patroni.port}`),
+    files,
+  );
   await patroni.stop(true);
   expect(
     config.backends.map(({ hostname, weight, application_name }) => [

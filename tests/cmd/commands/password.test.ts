@@ -14,9 +14,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { runCommand } from "../../../cmd/cli/options.ts";
 import {
-  makeEncCommand,
-  makeMd5Command,
-  type PasswordWorld,
+  createEncCommand,
+  createMd5Command,
+  type PasswordDeps,
 } from "../../../cmd/commands/password.ts";
 import { readPairs } from "../../../cmd/commands/password_file.ts";
 import { encodeText } from "../../../core/wire/text.ts";
@@ -49,15 +49,15 @@ async function call(
   options: { readonly typed?: readonly string[]; readonly env?: Record<string, string> } = {},
 ) {
   const asked: string[] = [];
-  const answers = [...(options.typed ?? [])];
-  const world: PasswordWorld = {
+  const responses = [...(options.typed ?? [])];
+  const deps: PasswordDeps = {
     account: () => ({ name: "root", home: dir }),
     env: options.env ?? {},
     prompt: {
       possible: options.typed !== undefined,
-      ask: async (question) => {
-        asked.push(question);
-        return answers.shift() ?? "";
+      ask: async (lookup) => {
+        asked.push(lookup);
+        return responses.shift() ?? "";
       },
     },
     configDir: dir,
@@ -75,8 +75,8 @@ async function call(
   };
   const exitCode =
     tool === "pg_md5"
-      ? await runCommand(makeMd5Command(world), args, invocation)
-      : await runCommand(makeEncCommand(world), args, invocation);
+      ? await runCommand(createMd5Command(deps), args, invocation)
+      : await runCommand(createEncCommand(deps), args, invocation);
   return { out, err, exitCode, asked };
 }
 
@@ -236,9 +236,9 @@ describe("pg_enc", () => {
   });
 
   test("prompts for a missing password before the key", async () => {
-    const answer = await call("pg_enc", ["-P"], { typed: ["secret", "filekey"] });
-    expect(answer.asked).toEqual(["db password: ", "encryption key: "]);
-    expect(answer.out).toBe(printed(stored));
+    const response = await call("pg_enc", ["-P"], { typed: ["secret", "filekey"] });
+    expect(response.asked).toEqual(["db password: ", "encryption key: "]);
+    expect(response.out).toBe(printed(stored));
   });
 
   test("-m writes the entry beside the others, in place and in the file that pgpool.conf names", async () => {

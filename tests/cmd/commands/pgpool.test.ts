@@ -56,9 +56,9 @@ describe("stop", () => {
     "-m %s sends SIG%s, waits until the server has gone and removes the pid file",
     async (mode, signal) => {
       const { child, line } = await standIn();
-      const said = await pgpool("-f", conf, "-m", mode, "stop");
-      expect(said.exitCode).toBe(0);
-      expect(said.err).toMatch(
+      const output = await pgpool("-f", conf, "-m", mode, "stop");
+      expect(output.exitCode).toBe(0);
+      expect(output.err).toMatch(
         new RegExp(
           `^LOG:  stop request sent to pgpool \\(pid: ${child.pid}\\)\\. waiting for termination\\.\\.\\.\n\\.+done\\.\n$`,
         ),

@@ -3,7 +3,7 @@ import { describe, expect, test } from "bun:test";
 import { pcpNames } from "../../../cmd/cli/classic_names.ts";
 import { runCommand } from "../../../cmd/cli/options.ts";
 import { pcpCommand } from "../../../cmd/pcp/pcp.ts";
-import type { PcpMachine } from "../../../cmd/pcp/pcp_call.ts";
+import type { PcpClientDeps } from "../../../cmd/pcp/pcp_call.ts";
 import {
   nodeInfoText,
   poolStatusText,
@@ -21,13 +21,13 @@ import {
 import type { PcpReply } from "../../../core/pcp/reply.ts";
 
 /** Where no server is, and nobody answers. */
-const nowhere: PcpMachine = {
+const nowhere: PcpClientDeps = {
   env: {},
   account: () => ({ name: "ann", home: "/nowhere" }),
   prompt: { ask: async () => "" },
 };
 
-async function say(program: string, ...args: readonly string[]) {
+async function send(program: string, ...args: readonly string[]) {
   let out = "";
   let err = "";
   const exitCode = await runCommand(pcpCommand(program, nowhere), args, {
@@ -116,11 +116,11 @@ describe("invalid arguments", () => {
     ],
   ];
   test.each(cases)("pcp_%s %j prints %j", async (program, args, err, exitCode) => {
-    expect(await say(program, ...args)).toEqual({ out: "", err, exitCode });
+    expect(await send(program, ...args)).toEqual({ out: "", err, exitCode });
   });
 
   test("further arguments are a warning, and a server that does not run is an error", async () => {
-    const { err, exitCode } = await say("node_count", "-w", "-h", "/nowhere", "a", "b");
+    const { err, exitCode } = await send("node_count", "-w", "-h", "/nowhere", "a", "b");
     expect(exitCode).toBe(1);
     expect(err).toBe(
       ['"a"', '"b"']
@@ -135,7 +135,7 @@ test.each([
   ["node_info", ["--connect-timeout=1"], { PGCONNECT_TIMEOUT: "600" }, "timeout expired"],
   ["recovery_node", ["-n", "1"], { PGCONNECT_TIMEOUT: "1" }, "timeout expired"],
   ["node_info", ["--connect-timeout=1s"], {}, 'invalid integer value "1s"'],
-])("pcp_%s %j with %j does not wait for a silent server", async (name, args, env, said) => {
+])("pcp_%s %j with %j does not wait for a silent server", async (name, args, env, output) => {
   using silent = Bun.listen({ hostname: "127.0.0.1", port: 0, socket: { data() {} } });
   let err = "";
   const place = ["-w", "-h", "127.0.0.1", "-p", String(silent.port)];
@@ -146,7 +146,7 @@ test.each([
       err += text;
     },
   });
-  expect(err).toContain(said);
+  expect(err).toContain(output);
   expect(exitCode).toBe(1);
 });
 
@@ -165,12 +165,12 @@ test("a PGCONNECT_TIMEOUT that is no number does not stop a program", async () =
 
 test("every program prints its options and its version on stderr", async () => {
   for (const name of pcpNames) {
-    const help = await say(name, "--help");
+    const help = await send(name, "--help");
     expect([help.out, help.exitCode]).toEqual(["", 0]);
     for (const option of ["-U, --username", "-w, --no-password", "    --json", "-?, --help"]) {
       expect(help.err).toContain(option);
     }
-    const { err, exitCode } = await say(name, "-V");
+    const { err, exitCode } = await send(name, "-V");
     expect(err).toMatch(new RegExp(`^pcp_${name} \\(pgpool-II\\) \\d+\\.\\d+\\.\\d+\n$`));
     expect(exitCode).toBe(0);
   }

@@ -61,7 +61,7 @@ describe("an overview", () => {
   test("of Pgpool-II has neither a start time nor events", () => {
     const theirs = overviewOf(nodes, processes, undefined);
     expect([theirs.server, theirs.events]).toEqual([undefined, []]);
-    expect(screenText(theirs, { now: () => at * 1000, colours: false })).not.toContain("events");
+    expect(screenText(theirs, { now: () => at * 1000, colors: false })).not.toContain("events");
   });
   test("has the statistics of the query cache, and 0 for those that another release does not send", () => {
     const sent = { hits: 30, selects: 10, entries: 4, usedSize: 2048, forgotten: { command: 2 } };
@@ -72,7 +72,7 @@ describe("an overview", () => {
       forgotten: { command: 2 },
     });
     expect(shown.events).toHaveLength(1);
-    const text = screenText(shown, { now: () => at * 1000, colours: false });
+    const text = screenText(shown, { now: () => at * 1000, colors: false });
     expect(text).toContain("cache      4 results in 2.0 kB, 75 % of 40 reads, 2 forgotten");
   });
   test("of a server before 4.3 includes connected clients", () => {
@@ -86,7 +86,7 @@ describe("an overview", () => {
 
 test("the screen", () => {
   const overview = overviewOf(nodes, processes, [...own, ...events]);
-  const text = screenText(overview, { now: () => at * 1000, colours: false });
+  const text = screenText(overview, { now: () => at * 1000, colors: false });
   const now = formatTime(at * 1000);
   expect(text).toBe(`pgpool 1.2.3, streaming_replication, up 1 d 01:01:01    ${now}
 
@@ -107,14 +107,14 @@ ${now}  node 2 (db:5432) is down, was up
 
 test("control characters in names are replaced", () => {
   const evil = place(11, 0, 0, "Idle", "a\x1b[2J/b\n", "1");
-  const text = screenText(overviewOf(nodes, [evil], undefined), { now: () => 0, colours: false });
+  const text = screenText(overviewOf(nodes, [evil], undefined), { now: () => 0, colors: false });
   expect(text).toContain("1 b? in a?[2J\n");
 });
 
 test("on a terminal a node that is down is red, a degraded one yellow, the others green", () => {
   const doubtful = node({ role: 2, pgRole: "standby" });
   const overview = overviewOf([...nodes, doubtful], [], undefined);
-  const text = screenText(overview, { now: () => 0, colours: true });
+  const text = screenText(overview, { now: () => 0, colors: true });
   const colours = text.split("\x1b[").flatMap((part) => {
     const [, colour, id] = /^(3\d)m (\d)/.exec(part) ?? [];
     return colour === undefined ? [] : [`${id} ${colour}`];

@@ -15,7 +15,7 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { classicNames } from "../../../cmd/cli/classic_names.ts";
-import { layOut } from "../../../cmd/setup/install.ts";
+import { installFiles } from "../../../cmd/setup/install.ts";
 import { sampleFiles, scriptSamples } from "../../../cmd/setup/samples.ts";
 
 let dir = "";
@@ -31,7 +31,7 @@ afterEach(() => rmSync(dir, { recursive: true, force: true }));
 
 describe("layOut()", () => {
   test("creates bin/ with every classic name, etc/ with the samples, share/pgpool-II/", () => {
-    layOut(prefix, binary, sampleFiles());
+    installFiles(prefix, binary, sampleFiles());
     expect(readdirSync(prefix).sort()).toEqual(["bin", "etc", "sbin", "share"]);
     expect(readlinkSync(join(prefix, "sbin"))).toBe("bin");
     expect(readdirSync(join(prefix, "bin")).sort()).toEqual(["pgpool", ...classicNames].sort());
@@ -49,7 +49,7 @@ describe("layOut()", () => {
   });
 
   test("scripts are executable, configuration is not", () => {
-    layOut(prefix, binary, sampleFiles(), scriptSamples());
+    installFiles(prefix, binary, sampleFiles(), scriptSamples());
     const mode = (name: string) => statSync(join(prefix, "etc", name)).mode & 0o777;
     expect(Object.keys(scriptSamples())).toContain("failover.sh.sample");
     for (const name of Object.keys(scriptSamples())) expect(mode(name)).toBe(0o755);
@@ -57,12 +57,12 @@ describe("layOut()", () => {
   });
 
   test("done again, brings binary and samples up to date and leaves the operator's files", () => {
-    layOut(prefix, binary, sampleFiles());
+    installFiles(prefix, binary, sampleFiles());
     writeFileSync(join(prefix, "etc/pgpool.conf"), "port = 1\n");
     writeFileSync(join(prefix, "etc/pgpool.conf.sample"), "old");
     writeFileSync(binary, "two");
     const before = lstatSync(join(prefix, "bin/pgpool")).ino;
-    layOut(prefix, binary, sampleFiles());
+    installFiles(prefix, binary, sampleFiles());
     expect(readFileSync(join(prefix, "bin/pgpool"), "utf8")).toBe("two");
     expect(lstatSync(join(prefix, "bin/pgpool")).ino).not.toBe(before); // a new file: the old may run
     expect(readFileSync(join(prefix, "etc/pgpool.conf"), "utf8")).toBe("port = 1\n");
@@ -72,8 +72,8 @@ describe("layOut()", () => {
   });
 
   test("the installed binary may install itself where it is", () => {
-    layOut(prefix, binary, sampleFiles());
-    layOut(prefix, join(prefix, "bin/pgpool"), sampleFiles());
+    installFiles(prefix, binary, sampleFiles());
+    installFiles(prefix, join(prefix, "bin/pgpool"), sampleFiles());
     expect(readFileSync(join(prefix, "bin/pgpool"), "utf8")).toBe("one");
   });
 
@@ -83,7 +83,7 @@ describe("layOut()", () => {
   ])("refuses a directory where a classic name is %s, before it writes anything", (_, occupy) => {
     mkdirSync(join(prefix, "bin"), { recursive: true });
     occupy(join(prefix, "bin/pcp_node_info"));
-    expect(() => layOut(prefix, binary, sampleFiles())).toThrow(
+    expect(() => installFiles(prefix, binary, sampleFiles())).toThrow(
       `${join(prefix, "bin/pcp_node_info")} exists and is not a link to pgpool`,
     );
     expect(existsSync(join(prefix, "bin/pgpool"))).toBe(false);

@@ -35,8 +35,8 @@ const makesPostgres = () => {
 };
 
 const places = () => ({ debianRoot: join(dir, "debian"), condaFolder: join(dir, "cache/pg") });
-const find = (env: Record<string, string>, say?: (line: string) => void) =>
-  findPostgres({ env, places: places(), ...(say && { say }) });
+const find = (env: Record<string, string>, send?: (line: string) => void) =>
+  findPostgres({ env, paths: places(), ...(send && { print: send }) });
 
 describe("findPostgres()", () => {
   test("PGBIN comes first, then pg_config, Debian's newest, and conda-forge's last", async () => {
@@ -61,10 +61,10 @@ describe("findPostgres()", () => {
     const script = makesPostgres();
     const conda = installerPath("conda", "exit 1");
     const PATH = `${conda}:${installerPath("micromamba", script)}`;
-    const said: string[] = [];
-    const found = await find({ PATH }, (line) => said.push(line));
+    const output: string[] = [];
+    const found = await find({ PATH }, (line) => output.push(line));
     expect(found).toEqual({ bin: join(dir, "cache/pg/bin"), major: 18 });
-    expect(said).toEqual([
+    expect(output).toEqual([
       `PostgreSQL is not installed: micromamba gets it from conda-forge, once, into ${dir}/cache/pg`,
     ]);
     expect(await find({ PATH })).toEqual(found);

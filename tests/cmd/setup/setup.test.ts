@@ -2,10 +2,10 @@ import { describe, expect, test } from "bun:test";
 import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir, userInfo } from "node:os";
 import { join } from "node:path";
-import { tableText } from "../../../cmd/cli/table.ts";
+import { formatTable } from "../../../cmd/cli/table.ts";
 import { findUser, runAs } from "../../../cmd/setup/owner.ts";
 import { sampleFiles } from "../../../cmd/setup/samples.ts";
-import { readChoice } from "../../../cmd/setup/setup.ts";
+import { readOptions } from "../../../cmd/setup/setup.ts";
 import * as files from "../../../cmd/setup/setup_files.ts";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { loadConfig } from "../../../core/config/load.ts";
@@ -175,7 +175,7 @@ describe("scripts", () => {
     backup: files.baseBackupScript({ ...plan, useSlots: true }),
     copy: files.baseBackupScript({ ...plan, mode: "native_replication" }),
     remoteStart: files.remoteStartScript(plan),
-    sshHere: files.sshHere(),
+    sshHere: files.localSshScript(),
   };
   test.each(Object.entries(scripts))("%s is a script that the shell can read", (_, text) => {
     expect(text).toStartWith("#! /bin/sh\n");
@@ -233,7 +233,7 @@ describe("scripts", () => {
 
 describe("readChoice()", () => {
   test("defaults are pgpool_setup's", () => {
-    expect(readChoice({}, {})).toEqual({
+    expect(readOptions({}, {})).toEqual({
       mode: "streaming_replication",
       port: 11000,
       nodeCount: 2,
@@ -252,7 +252,7 @@ describe("readChoice()", () => {
       ...{ BASEPORT: "12000", NUMCLUSTERS: "4", PGSOCKET_DIR: "/s" },
       ...{ ENABLE_TEST: "true", TEST_SAMPLES: "true" },
     };
-    expect(readChoice({ nodes: "3", "pg-port": "13000" }, env)).toMatchObject({
+    expect(readOptions({ nodes: "3", "pg-port": "13000" }, env)).toMatchObject({
       port: 12000,
       nodeCount: 3,
       postgresPort: 13000,
@@ -262,13 +262,13 @@ describe("readChoice()", () => {
     });
   });
 
-  test.each<[Parameters<typeof readChoice>[0], string]>([
+  test.each<[Parameters<typeof readOptions>[0], string]>([
     [{ mode: "q" }, 'unknown mode "q"'],
     [{ nodes: "0" }, "the number of clusters must be between 1 and 128"],
     [{ nodes: "x" }, "the number of clusters must be between 1 and 128"],
     [{ port: "70000" }, '"70000" is no port'],
   ])("%p is rejected", (values, message) => {
-    expect(() => readChoice(values, {})).toThrow(message);
+    expect(() => readOptions(values, {})).toThrow(message);
   });
 });
 
@@ -278,7 +278,7 @@ test.each([
   ["/tmp/it's", false],
   ["/tmp/$x", false],
 ])("a path %p is plain: %p", (path, plain) => {
-  expect(files.isPlainPath(path)).toBe(plain);
+  expect(files.isShellSafePath(path)).toBe(plain);
 });
 
 test("findUser() reads /etc/passwd", () => {
@@ -294,14 +294,14 @@ test.skipIf(userInfo().uid !== 0)(
     const nobody = findUser(readFileSync("/etc/passwd", "utf8"), "nobody");
     if (nobody === undefined) throw new Error("there is no user nobody");
     const ran = await runAs(
-      { ...nobody, switching: true },
+      { ...nobody, switchesUser: true },
       ["sh", "-c", "echo $HOME; echo ~nobody"],
       {
         cwd: "/",
       },
     );
-    const [home, told] = ran.output.split("\n");
-    expect(home).toBe(told);
+    const [home, received] = ran.output.split("\n");
+    expect(home).toBe(received);
   },
 );
 
@@ -313,5 +313,5 @@ test("tableText() looks like psql's tables", () => {
       ["10", null],
     ],
   };
-  expect(tableText(table)).toBe(" id | name\n----+------\n 0  | one\n 10 |");
+  expect(formatTable(table)).toBe(" id | name\n----+------\n 0  | one\n 10 |");
 });

@@ -1,6 +1,6 @@
 /** Options and generated files of watchdog_setup, without creating a cluster. */
 import { describe, expect, test } from "bun:test";
-import { readChoice, withDelegateIp } from "../../../cmd/setup/watchdog_setup.ts";
+import { readOptions, withDelegateIp } from "../../../cmd/setup/watchdog_setup.ts";
 import {
   type PgpoolPorts,
   portsOf,
@@ -16,7 +16,7 @@ const pgpool = (id: number): PgpoolPorts => pgpools[id] ?? { id, ...portsOf(5000
 
 describe("options", () => {
   test("the default is three pgpools from port 50000, and PostgreSQL from port 51000", () => {
-    expect(readChoice({}, {})).toEqual({
+    expect(readOptions({}, {})).toEqual({
       count: 3,
       basePort: 50000,
       postgresPort: 51000,
@@ -31,20 +31,20 @@ describe("options", () => {
 
   test("the command line wins over the environment, and moves PostgreSQL's ports along", () => {
     const env = { W_NUM_PGPOOL: "4", W_BASE_PORT: "41000", NUMCLUSTERS: "3", PGPOOLDEBUG: "true" };
-    expect(readChoice({}, env)).toMatchObject({
+    expect(readOptions({}, env)).toMatchObject({
       ...{ count: 4, basePort: 41000, postgresPort: 42000, clusterCount: 3, debug: true },
     });
     const values = { pgpools: "2", "base-port": "30000", nodes: "1", mode: "n" } as const;
-    expect(readChoice(values, env)).toMatchObject({
+    expect(readOptions(values, env)).toMatchObject({
       ...{ count: 2, basePort: 30000, postgresPort: 31000, clusterCount: 1, mode: "n" },
     });
-    expect(readChoice({ "pg-port": "6000" }, env)).toMatchObject({ postgresPort: 6000 });
+    expect(readOptions({ "pg-port": "6000" }, env)).toMatchObject({ postgresPort: 6000 });
   });
 
   test("a single pgpool and invalid values are rejected", () => {
-    expect(readChoice({ pgpools: "1" }, {})).toBe("too few");
-    expect(() => readChoice({ pgpools: "many" }, {})).toThrow('"many" is no number');
-    expect(() => readChoice({ mode: "l" }, {})).toThrow('unknown mode "l"');
+    expect(readOptions({ pgpools: "1" }, {})).toBe("too few");
+    expect(() => readOptions({ pgpools: "many" }, {})).toThrow('"many" is no number');
+    expect(() => readOptions({ mode: "l" }, {})).toThrow('unknown mode "l"');
   });
 
   test.each([

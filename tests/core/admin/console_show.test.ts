@@ -9,8 +9,8 @@ test("shared connections take none of the slots that SHOW LISTS counts as free",
     ...{ node: nodeId(0), database: "app", user: "bob", clients: 0, inUse: 0, idle: 20 },
     ...{ waiting: 0, longestWaitSeconds: 0, timeouts: 0, connections },
   };
-  const facts = { now: AT, memory: [], hosts: [] };
-  const { rows } = consoleTable("lists", { ...view, serverPools: () => [shared] }, facts);
+  const info = { now: AT, memory: [], hosts: [] };
+  const { rows } = consoleTable("lists", { ...view, serverPools: () => [shared] }, info);
   expect(rows).toContainEqual(["used_servers", "22"]);
   expect(rows).toContainEqual(["free_servers", "6"]);
 });

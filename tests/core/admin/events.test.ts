@@ -28,7 +28,7 @@ test("the last fifty are kept", () => {
   const history = new EventHistory(cluster);
   for (let at = 0; at < 120; at++) {
     const status = at % 2 === 0 ? "down" : "up";
-    history.note(withNode(cluster, one, { status }, at), at);
+    history.record(withNode(cluster, one, { status }, at), at);
   }
   expect(history.events.length).toBe(50);
   expect(history.events.at(-1)?.at).toBe(119);
@@ -38,7 +38,7 @@ test("the last fifty are kept", () => {
 test("neither the first primary nor one that comes back counts as a change", () => {
   const history = new EventHistory(withPrimary(cluster, undefined));
   const counts = [nodeId(0), undefined, nodeId(0), undefined, one, nodeId(0)].map((primary) => {
-    history.note(withPrimary(cluster, primary), AT);
+    history.record(withPrimary(cluster, primary), AT);
     return history.changes.primaries;
   });
   expect(counts).toEqual([0, 0, 0, 0, 1, 2]);

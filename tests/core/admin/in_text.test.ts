@@ -1,15 +1,15 @@
 import { describe, expect, test } from "bun:test";
-import { partsToAnswer, textForServers } from "../../../core/admin/in_text.ts";
+import { rewriteForServers, splitAdminQuery } from "../../../core/admin/in_text.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import { parser } from "../../golden/stage.ts";
 
 const readerOf = (standardStrings: boolean) => ({
   standardStrings,
-  facts: (sql: string) => parser.facts(sql, standardStrings),
+  analysis: (sql: string) => parser.analysis(sql, standardStrings),
 });
 const partsOf = (sql: string, reader = readerOf(true)) =>
-  partsToAnswer(sql, reader.facts(sql), reader)?.map(
-    (part) => `${part.isOwn ? "pgpool" : "servers"}: ${part.sql}`,
+  splitAdminQuery(sql, reader.analysis(sql), reader)?.map(
+    (part) => `${part.isInternal ? "pgpool" : "servers"}: ${part.sql}`,
   );
 
 describe("partsWithOwn", () => {
@@ -42,8 +42,8 @@ describe("partsWithOwn", () => {
 
 test("servers get equivalent replacement statements", () => {
   const sql = "SELECT 1; SHOW pool_nodes; SHOW pool_cache; PGPOOL SHOW nosuch";
-  const parts = partsToAnswer(sql, parser.facts(sql), readerOf(true)) ?? [];
-  const text = textForServers(parts, [
+  const parts = splitAdminQuery(sql, parser.analysis(sql), readerOf(true)) ?? [];
+  const text = rewriteForServers(parts, [
     undefined,
     { kind: "table", table: { columns: ["a", 'b"'], rows: [["it's", "C:\\"]] } },
     { kind: "table", table: { columns: ["a"], rows: [] } },
@@ -55,5 +55,5 @@ test("servers get equivalent replacement statements", () => {
     `SELECT * FROM (VALUES ('')) AS pgpool ("a") WHERE false`,
     "DO 'BEGIN RAISE EXCEPTION USING MESSAGE = ''no such thing'', ERRCODE = ''XX000'', DETAIL = ''look''; END'",
   ]);
-  expect(parser.facts(text).statement.kind).toBe("select");
+  expect(parser.analysis(text).statement.kind).toBe("select");
 });

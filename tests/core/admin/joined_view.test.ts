@@ -1,5 +1,9 @@
 import { expect, test } from "bun:test";
-import { formerReport, joinedView, type WorkerReport } from "../../../core/admin/joined_view.ts";
+import {
+  exitedWorkersReport,
+  mergedView,
+  type WorkerReport,
+} from "../../../core/admin/joined_view.ts";
 import type { ServerPoolView } from "../../../core/admin/view.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { busy, view, waiting } from "./views.ts";
@@ -20,15 +24,15 @@ const shared: ServerPoolView = {
 };
 
 const report = (change: Partial<WorkerReport>): WorkerReport => ({
-  places: [],
-  sharingClients: [],
+  slots: [],
+  pooledClients: [],
   serverPools: [shared],
   waiting: [],
   times: {
-    ...{ requests: times, own: times, waits: times },
+    ...{ requests: times, overhead: times, waits: times },
     ...{ databases: new Map([["app", traffic]]), perSecond: new Map() },
   },
-  refusals: new Map([["28P01", 1]]),
+  loginFailures: new Map([["28P01", 1]]),
   loginDelays: {
     ...{ delayedCount: 1, waitingCount: 1 },
     origins: [{ user: "ann", address: "::1", count: 5, sinceMs: 0, delayMs: 9, waiting: 1 }],
@@ -40,9 +44,9 @@ const report = (change: Partial<WorkerReport>): WorkerReport => ({
 });
 
 test("the clients of several workers are shown as those of one pgpool", () => {
-  const joined = joinedView(view, [
-    report({ places: [{ index: 1, process: busy }] }),
-    report({ places: [{ index: 0, process: waiting }], refusals: new Map([["28P01", 2]]) }),
+  const joined = mergedView(view, [
+    report({ slots: [{ index: 1, process: busy }] }),
+    report({ slots: [{ index: 0, process: waiting }], loginFailures: new Map([["28P01", 2]]) }),
   ]);
   expect(joined.workers).toEqual({ cpuSeconds: 4, residentBytes: 20 });
   expect(joined.processes()).toEqual([waiting, busy]);
@@ -55,7 +59,7 @@ test("the clients of several workers are shown as those of one pgpool", () => {
   expect(joined.serverPools()).toEqual([{ ...shared, clients: 6, inUse: 2, idle: 4, timeouts: 2 }]);
   expect(joined.times().requests).toEqual({ bounds: [1, 2], counts: [2, 0, 4], sum: 6 });
   expect(joined.times().databases.get("app")).toMatchObject({ queries: 4, sent: 40 });
-  expect(joined.refusals()).toEqual(new Map([["28P01", 3]]));
+  expect(joined.loginFailures()).toEqual(new Map([["28P01", 3]]));
   expect(joined.loginDelays()).toMatchObject({
     waitingCount: 2,
     origins: [{ user: "ann", count: 5, waiting: 2 }],
@@ -63,14 +67,14 @@ test("the clients of several workers are shown as those of one pgpool", () => {
 });
 
 test("counters of exited workers are merged into one report", () => {
-  const [one, other] = [report({ places: [{ index: 1, process: busy }] }), report({})];
-  const former = formerReport([formerReport([one]), other]);
-  expect(former).toMatchObject({ places: [], serverPools: [], usage: { cpuSeconds: 4 } });
+  const [one, other] = [report({ slots: [{ index: 1, process: busy }] }), report({})];
+  const former = exitedWorkersReport([exitedWorkersReport([one]), other]);
+  expect(former).toMatchObject({ slots: [], serverPools: [], usage: { cpuSeconds: 4 } });
   const counted = (reports: readonly WorkerReport[]) => {
-    const joined = joinedView(view, reports);
+    const joined = mergedView(view, reports);
     const { counters, reasons, waits } = joined.node(nodeId(1));
     const { requests, databases } = joined.times();
-    return { counters, reasons, waits, requests, databases, refusals: joined.refusals() };
+    return { counters, reasons, waits, requests, databases, refusals: joined.loginFailures() };
   };
   expect(counted([former])).toEqual(counted([one, other]));
 });

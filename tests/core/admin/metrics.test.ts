@@ -5,16 +5,16 @@ import type { AdminView } from "../../../core/admin/view.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { AT, busy, view } from "./views.ts";
 
-const facts = {
+const info = {
   now: AT + 5000,
   cpuSeconds: 1,
   residentBytes: 2,
-  certificateEnds: undefined,
+  certificateExpiresAt: undefined,
   changes: { lostNodes: 1, primaries: 2 },
 };
 
 function metric(name: string, seen: AdminView = view): Metric["samples"] | undefined {
-  return metricsOf(seen, facts).find((each) => each.name === name)?.samples;
+  return metricsOf(seen, info).find((each) => each.name === name)?.samples;
 }
 
 test("names are those that exporters of Pgpool-II use", () => {
@@ -41,7 +41,7 @@ test("reports waiting clients and the longest wait", () => {
   const waiting = [3000, 1000].map((ago) => ({
     database: "app",
     user: "ann",
-    since: facts.now - ago,
+    since: info.now - ago,
   }));
   const seen = { ...view, waiting: () => waiting };
   expect(metric("pgpool_clients_waiting", seen)).toEqual([{ labels: {}, value: 2 }]);
@@ -92,7 +92,7 @@ test("watchdog metrics are reported if it is enabled", () => {
     nodes: [member(0, "zero", "STANDBY"), member(1, "one", "LEADER")],
   };
   const found = new Map(
-    metricsOf(view, { ...facts, watchdog })
+    metricsOf(view, { ...info, watchdog })
       .filter(({ name }) => name.startsWith("pgpool_watchdog_"))
       .map(({ name, samples }) => [name.slice("pgpool_watchdog_".length), samples]),
   );

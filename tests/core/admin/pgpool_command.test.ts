@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
-import { answerAdmin, encodeAnswer } from "../../../core/admin/answer.ts";
+import { encodeAdminResponse, executeAdmin } from "../../../core/admin/answer.ts";
 import { SHOW_ALL_ORDER, STATUS_ORDER } from "../../../core/admin/order.ts";
 import type { AdminView } from "../../../core/admin/view.ts";
-import { paramNames, rowOf } from "../../../core/config/parameters/params.ts";
+import { findParam, paramNames } from "../../../core/config/parameters/params.ts";
 import { setParameter } from "../../../core/config/session.ts";
 import { pgpoolCommandOf } from "../../../core/sql/syntax/pgpool_command.ts";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
@@ -13,12 +13,12 @@ import { config, view } from "./views.ts";
 function run(sql: string, changed: Partial<AdminView> = {}) {
   const command = pgpoolCommandOf(sql);
   if (command === undefined || command.kind === "explain_route") throw new Error(sql);
-  return answerAdmin(command, { ...view, ...changed });
+  return executeAdmin(command, { ...view, ...changed });
 }
 function rows(sql: string, changed: Partial<AdminView> = {}) {
-  const answer = run(sql, changed);
-  if (answer.kind !== "table") throw new Error(JSON.stringify(answer));
-  return answer.table.rows;
+  const response = run(sql, changed);
+  if (response.kind !== "table") throw new Error(JSON.stringify(response));
+  return response.table.rows;
 }
 const decoded = (bytes: Uint8Array) =>
   [...new FrameDecoder({ bodySizeMax: 4096 }).push(bytes)].map((frame) => decodeBackend(frame));
@@ -43,8 +43,8 @@ describe("PGPOOL SHOW name", () => {
     ["logdir", "/tmp"],
     ["replication_mode", "off"],
   ])("%s is %s", (name, value) => {
-    const answer = run(`PGPOOL SHOW ${name}`);
-    expect(answer).toEqual({ kind: "table", table: { columns: [name], rows: [[value]] } });
+    const response = run(`PGPOOL SHOW ${name}`);
+    expect(response).toEqual({ kind: "table", table: { columns: [name], rows: [[value]] } });
   });
 
   test("prints a list as it was written", () => {
@@ -66,8 +66,8 @@ describe("PGPOOL SHOW name", () => {
       "allowed index is between 0 and 127",
     ],
   ])("%s is an error", (name, message, detail) => {
-    const answer = run(`PGPOOL SHOW ${name}`);
-    expect(answer.kind === "error" && [answer.error.message, answer.error.detail]).toEqual([
+    const response = run(`PGPOOL SHOW ${name}`);
+    expect(response.kind === "error" && [response.error.message, response.error.detail]).toEqual([
       message,
       detail,
     ]);
@@ -125,7 +125,7 @@ describe("PGPOOL SHOW ALL", () => {
     const names = all.map(([item]) => item);
     expect(new Set(names).size).toBe(names.length);
     const missing = paramNames.filter(
-      (name) => rowOf(name)?.perNode === undefined && !names.includes(name),
+      (name) => findParam(name)?.perNode === undefined && !names.includes(name),
     );
     expect(missing).toEqual([]);
     const ours = [
@@ -169,10 +169,10 @@ describe("PGPOOL SHOW ALL", () => {
   });
 
   test("names nothing that does not exist", () => {
-    const unknown = SHOW_ALL_ORDER.filter((name) => rowOf(name) === undefined);
+    const unknown = SHOW_ALL_ORDER.filter((name) => findParam(name) === undefined);
     expect(unknown).toEqual(["replication_mode"]);
     expect(SHOW_ALL_ORDER).toHaveLength(170);
-    const strangers = STATUS_ORDER.filter((name) => rowOf(name) === undefined);
+    const strangers = STATUS_ORDER.filter((name) => findParam(name) === undefined);
     expect(strangers).toEqual([
       "watchdog",
       "heartbeats",
@@ -189,8 +189,8 @@ describe("PGPOOL SET and RESET", () => {
   const own = setParameter(config, "client_idle_limit", "99");
 
   test("SET changes the session's configuration", () => {
-    const answer = run("PGPOOL SET client_idle_limit TO 30");
-    expect(answer.kind === "done" && [answer.tag, answer.config.client_idle_limit]).toEqual([
+    const response = run("PGPOOL SET client_idle_limit TO 30");
+    expect(response.kind === "done" && [response.tag, response.config.client_idle_limit]).toEqual([
       "SET",
       30,
     ]);
@@ -201,13 +201,13 @@ describe("PGPOOL SET and RESET", () => {
     ["PGPOOL SET client_idle_limit TO DEFAULT", "SET"],
     ["PGPOOL RESET ALL", "RESET"],
   ])("%s restores the value and returns %s", (sql, tag) => {
-    const answer = run(sql, { config: own });
-    expect(answer).toEqual({ kind: "done", tag, config, notice: undefined } as never);
+    const response = run(sql, { config: own });
+    expect(response).toEqual({ kind: "done", tag, config, notice: undefined } as never);
   });
 
   test("invalid input returns ERROR XX000", () => {
-    const answer = run("PGPOOL SET port = 1");
-    const [message] = decoded(encodeAnswer(answer));
+    const response = run("PGPOOL SET port = 1");
+    const [message] = decoded(encodeAdminResponse(response));
     expect(
       message?.kind === "ErrorResponse" && ["S", "C", "M"].map((code) => errorField(message, code)),
     ).toEqual(["ERROR", "XX000", 'invalid Context, value for parameter "port" cannot be changed']);
@@ -218,11 +218,11 @@ describe("PGPOOL SET and RESET", () => {
     [false, 'query cache does not exist for query: "SELECT 1"'],
   ])("SET CACHE DELETE reports whether it found an entry: %p", (found, notice) => {
     const sql = "PGPOOL SET CACHE DELETE 'SELECT 1'";
-    const messages = decoded(encodeAnswer(run(sql, { deleteCached: () => found })));
+    const messages = decoded(encodeAdminResponse(run(sql, { deleteCached: () => found })));
     expect(messages.map((message) => message.kind)).toEqual(["NoticeResponse", "CommandComplete"]);
     expect(messages[0]?.kind === "NoticeResponse" && errorField(messages[0], "M")).toBe(notice);
     const deaf = setParameter(config, "client_min_messages", "error");
-    const silent = decoded(encodeAnswer(run(sql, { config: deaf })));
+    const silent = decoded(encodeAdminResponse(run(sql, { config: deaf })));
     expect(silent).toEqual([{ kind: "CommandComplete", tag: "SET" }]);
   });
 });

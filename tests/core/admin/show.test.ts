@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
-import { type AdminCommand, answerAdmin, type PoolShowName } from "../../../core/admin/answer.ts";
+import { type AdminCommand, executeAdmin, type PoolShowName } from "../../../core/admin/answer.ts";
 import { encodeTable, type Table } from "../../../core/admin/table.ts";
-import type { AdminView, SharingClientView } from "../../../core/admin/view.ts";
-import { cutBytes } from "../../../core/base/cut.ts";
+import type { AdminView, PooledClientView } from "../../../core/admin/view.ts";
+import { truncateBytes } from "../../../core/base/cut.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { decodeBackend } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
@@ -10,9 +10,9 @@ import { decodeText } from "../../../core/wire/text.ts";
 import { AT, cluster, config, pool, view, waiting } from "./views.ts";
 
 function tableFor(command: AdminCommand, changed: Partial<AdminView> = {}) {
-  const answer = answerAdmin(command, { ...view, ...changed });
-  if (answer.kind !== "table") throw new Error(`answered by ${answer.kind}`);
-  return answer.table;
+  const response = executeAdmin(command, { ...view, ...changed });
+  if (response.kind !== "table") throw new Error(`answered by ${response.kind}`);
+  return response.table;
 }
 const show = (name: PoolShowName, changed: Partial<AdminView> = {}) =>
   tableFor({ kind: "pool_show", name }, changed);
@@ -69,8 +69,11 @@ describe("SHOW pool_nodes", () => {
       "unknown",
       "unknown",
     ]);
-    const unasked = { config: { ...config, sr_check_period: 0 } };
-    expect(show("pool_nodes", unasked).rows.map((row) => row[7])).toEqual(["unknown", "unknown"]);
+    const unsolicited = { config: { ...config, sr_check_period: 0 } };
+    expect(show("pool_nodes", unsolicited).rows.map((row) => row[7])).toEqual([
+      "unknown",
+      "unknown",
+    ]);
   });
 
   test("shows main and replica without streaming replication", () => {
@@ -131,17 +134,17 @@ test("SHOW pool_processes has a row for each client slot", () => {
 });
 
 test("SHOW pool_processes shows which clients hold a shared connection, and why", () => {
-  const idle: SharingClientView = {
+  const idle: PooledClientView = {
     ...{ pid: 600, database: "app", user: "bob", applicationName: "", host: "", port: "", tls: "" },
-    ...{ connectedAt: waiting.startedAt, heardAt: AT, idleSeconds: 0, mode: "transaction" },
-    ...{ status: "Idle", nodes: [], servers: [], statements: [], bond: undefined },
+    ...{ connectedAt: waiting.startedAt, lastActivityAt: AT, idleSeconds: 0, mode: "transaction" },
+    ...{ status: "Idle", nodes: [], servers: [], statements: [], pinReason: undefined },
   };
   const sharingClients = () => [
     idle,
     { ...idle, pid: 601, nodes: [nodeId(1)], status: "Idle in transaction" },
-    { ...idle, pid: 602, nodes: [nodeId(0)], bond: "LISTEN" },
+    { ...idle, pid: 602, nodes: [nodeId(0)], pinReason: "LISTEN" },
   ];
-  expect(lines(show("pool_processes", { sharingClients }))).toEqual([
+  expect(lines(show("pool_processes", { pooledClients: sharingClients }))).toEqual([
     ...lines(show("pool_processes")),
     "601|2026-11-22 17:16:31|1|app|bob|||Idle in transaction",
     "602|2026-11-22 17:16:31|1|app|bob|||Idle (keeps connection: LISTEN)",
@@ -178,8 +181,8 @@ describe("SHOW pool_pools", () => {
 
   test("shows no password of another client's statement", () => {
     const statement = "ALTER ROLE ann PASSWORD 'hunter2'";
-    const told = { ...pool, backends: [{ pid: 1, statement }] };
-    const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [told] }] });
+    const received = { ...pool, backends: [{ pid: 1, statement }] };
+    const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [received] }] });
     expect(table.rows[0]?.[20]).toBe("ALTER ROLE ann PASSWORD '*****'");
   });
 
@@ -187,7 +190,7 @@ describe("SHOW pool_pools", () => {
     const long = { ...pool, backends: [{ pid: 1, statement: "é".repeat(600) }] };
     const table = show("pool_pools", { processes: () => [{ ...waiting, pools: [long] }] });
     expect(table.rows[0]?.[20]).toBe("é".repeat(511));
-    expect(cutBytes("a", 63)).toBe("a");
+    expect(truncateBytes("a", 63)).toBe("a");
   });
 });
 

@@ -5,15 +5,15 @@
 import { describe, expect, test } from "bun:test";
 import {
   type ClientAccess,
-  concludeLogin,
+  finishLogin,
   reauthenticate,
-  secretForDemand,
+  secretForMethod,
 } from "../../../core/auth/access.ts";
 import { BackendRefused, loginToBackend } from "../../../core/auth/client.ts";
 import {
-  type AuthDialogue,
+  type AuthExchange,
   type BackendSecret,
-  type PasswordDemand,
+  type PasswordAuthMethod,
   send,
 } from "../../../core/auth/dialogue.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
@@ -27,10 +27,10 @@ import { AuthenticationFailed } from "../../../core/base/errors.ts";
 import { authenticationOk } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys } from "./passwords.ts";
-import { meet, Side } from "./talk.ts";
+import { runExchange, Side } from "./talk.ts";
 
-type Demand = PasswordDemand | "trust";
-type Pooled = { readonly demand: Demand; readonly secret: BackendSecret | undefined };
+type Demand = PasswordAuthMethod | "trust";
+type Pooled = { readonly authMethod: Demand; readonly secret: BackendSecret | undefined };
 
 const right = encodeText("right");
 const wrong = encodeText("wrong");
@@ -46,20 +46,20 @@ const loginOf = (credential: Credential | undefined): ClientLogin => ({
 });
 
 /** Runs a dialogue with a client that knows this password and answers whatever it is asked. */
-function withClient<R>(dialogue: AuthDialogue<R>, password: Uint8Array): R {
-  function* untilOk(): AuthDialogue<R> {
+function withClient<R>(dialogue: AuthExchange<R>, password: Uint8Array): R {
+  function* untilOk(): AuthExchange<R> {
     const result = yield* dialogue;
     yield* send(authenticationOk());
     return result;
   }
   const server = new Side(untilOk());
   const client = new Side(loginToBackend({ user: "U", scramNonce: "Y2xpZW50" }), clear(password));
-  meet(server, client);
+  runExchange(server, client);
   return server.result;
 }
 
 /** PostgreSQL, where the user's password is `right`. */
-function logInToPostgres(demand: PasswordDemand, secret: BackendSecret): void {
+function logInToPostgres(demand: PasswordAuthMethod, secret: BackendSecret): void {
   const server = new Side(
     (function* () {
       yield* authenticateClient(demand, loginOf(clear(right)), undefined);
@@ -67,8 +67,8 @@ function logInToPostgres(demand: PasswordDemand, secret: BackendSecret): void {
     })(),
   );
   const client = new Side(loginToBackend({ user: "U", scramNonce: "cG9vbGVy" }), secret);
-  meet(server, client);
-  expect(client.result.demand).toBe(demand);
+  runExchange(server, client);
+  expect(client.result.authMethod).toBe(demand);
 }
 
 const proofOf = (access: ClientAccess, password: Uint8Array): ClientProof | undefined =>
@@ -80,14 +80,14 @@ const proofOf = (access: ClientAccess, password: Uint8Array): ClientProof | unde
 function firstLogin(access: ClientAccess, demand: Demand, password: Uint8Array): Pooled {
   const proof = proofOf(access, password);
   if (demand === "trust") {
-    concludeLogin([demand], proof, access.login);
-    return { demand, secret: undefined };
+    finishLogin([demand], proof, access.login);
+    return { authMethod: demand, secret: undefined };
   }
-  const answer = withClient(secretForDemand(demand, access, proof), password);
-  logInToPostgres(demand, answer.secret);
-  const concluded = concludeLogin([demand], answer.proof, access.login);
+  const response = withClient(secretForMethod(demand, access, proof), password);
+  logInToPostgres(demand, response.secret);
+  const concluded = finishLogin([demand], response.proof, access.login);
   expect(concluded.kind).not.toBe("claimed");
-  return { demand, secret: answer.secret };
+  return { authMethod: demand, secret: response.secret };
 }
 
 function reuse(access: ClientAccess, pooled: Pooled, password: Uint8Array): void {
@@ -241,32 +241,32 @@ describe("a verifier as entry", () => {
 
   test("authenticates the client with SCRAM and logs in to a backend with the client key", () => {
     const proof = proofOf(access("scram-sha-256"), right);
-    const answer = withClient(
-      secretForDemand("scram-sha-256", access("scram-sha-256"), proof),
+    const response = withClient(
+      secretForMethod("scram-sha-256", access("scram-sha-256"), proof),
       right,
     );
-    expect(answer.secret).toMatchObject({ kind: "scram", ...salting });
+    expect(response.secret).toMatchObject({ kind: "scram", ...salting });
   });
 
   test("is used when only the backend requires a password", () => {
-    const answer = withClient(
-      secretForDemand("scram-sha-256", access(undefined), undefined),
+    const response = withClient(
+      secretForMethod("scram-sha-256", access(undefined), undefined),
       right,
     );
-    expect(answer.secret.kind).toBe("scram");
-    expect(answer.proof.kind).toBe("verified");
+    expect(response.secret.kind).toBe("scram");
+    expect(response.proof.kind).toBe("verified");
   });
 
-  const answers: [string, PasswordDemand, HbaMethod | undefined, BackendSecret["kind"]][] = [
+  const responses: [string, PasswordAuthMethod, HbaMethod | undefined, BackendSecret["kind"]][] = [
     ["a backend after trust, with what the client shows", "scram-sha-256", "trust", "scram"],
     ["a backend that asks for clear text", "password", undefined, "clear"],
     ["a backend after a rule that asks for clear text", "scram-sha-256", "password", "clear"],
     ["a backend after a rule md5, which asks by SCRAM", "scram-sha-256", "md5", "scram"],
   ];
-  test.each(answers)("supports %s", (_, demand, method, kind) => {
+  test.each(responses)("supports %s", (_, demand, method, kind) => {
     const logIn = (password: Uint8Array) =>
       withClient(
-        secretForDemand(demand, access(method), proofOf(access(method), password)),
+        secretForMethod(demand, access(method), proofOf(access(method), password)),
         password,
       );
     expect(logIn(right).secret.kind).toBe(kind);
@@ -275,26 +275,26 @@ describe("a verifier as entry", () => {
 
   test("authenticates the next client of a pooled connection", () => {
     const demand = "scram-sha-256";
-    const { secret } = withClient(secretForDemand(demand, access(undefined), undefined), right);
-    const opened = { demand, secret } as const;
+    const { secret } = withClient(secretForMethod(demand, access(undefined), undefined), right);
+    const opened = { authMethod: demand, secret } as const;
     const nobody = { ...access(undefined), login: loginOf(undefined) };
     expect(codeOf(() => reuse(nobody, opened, right))).toBe("ok");
     expect(codeOf(() => reuse(nobody, opened, wrong))).toBe("B");
   });
 
-  const refusals: [string, PasswordDemand, HbaMethod | undefined, string][] = [
+  const refusals: [string, PasswordAuthMethod, HbaMethod | undefined, string][] = [
     ["an md5 backend", "md5", undefined, "E1"],
     ["a clear text backend", "password", "scram-sha-256", "E3"],
   ];
   test.each(refusals)("does not support %s", (_, demand, method, code) => {
     const run = () =>
-      withClient(secretForDemand(demand, access(method), proofOf(access(method), right)), right);
+      withClient(secretForMethod(demand, access(method), proofOf(access(method), right)), right);
     expect(codeOf(run)).toBe(code);
   });
 });
 
 describe("an entry that the key cannot decrypt", () => {
-  const demands: [PasswordDemand, string][] = [
+  const demands: [PasswordAuthMethod, string][] = [
     ["md5", "md5 authentication failed"],
     ["scram-sha-256", "SCRAM authentication failed"],
     ["password", "clear text password authentication failed"],
@@ -302,18 +302,18 @@ describe("an entry that the key cannot decrypt", () => {
   test.each(demands)("is reported as such when the backend asks for %s", (demand, message) => {
     const login = loginOf({ kind: "undecryptable" });
     const access = { login, hbaMethod: undefined, allowClearText: false };
-    const run = () => withClient(secretForDemand(demand, access, undefined), right);
+    const run = () => withClient(secretForMethod(demand, access, undefined), right);
     expect(codeOf(run)).toBe(`${message} / unable to decrypt password from pool_passwd`);
   });
 });
 
 test("an unverified password is verified by any backend that requests it", () => {
   const claimed = { kind: "claimed", password: right } as const;
-  expect(concludeLogin(["trust", "md5"], claimed, loginOf(undefined))).toEqual({
+  expect(finishLogin(["trust", "md5"], claimed, loginOf(undefined))).toEqual({
     kind: "verified",
     password: right,
   });
-  expect(() => concludeLogin(["trust", "trust"], claimed, loginOf(undefined))).toThrow(
+  expect(() => finishLogin(["trust", "trust"], claimed, loginOf(undefined))).toThrow(
     AuthenticationFailed,
   );
 });

@@ -1,7 +1,11 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { BackendRefused, loginToBackend } from "../../../core/auth/client.ts";
-import { type BackendSecret, type ClientVoice, runDialogue } from "../../../core/auth/dialogue.ts";
+import {
+  type BackendSecret,
+  type PassThroughClient,
+  runExchange,
+} from "../../../core/auth/dialogue.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import type { Derivation } from "../../../core/auth/scram_keys.ts";
 import { authenticateClient, type ClientLogin } from "../../../core/auth/server.ts";
@@ -50,7 +54,7 @@ const authentication = (code: number) => new ByteWriter().begin(0x52).int32(code
 describe("loginToBackend", () => {
   test("no password is sent with trust authentication", () => {
     const side = facing([ok]);
-    expect(side.result).toEqual({ demand: "trust", relayed: [] });
+    expect(side.result).toEqual({ authMethod: "trust", forwarded: [] });
     expect(side.outbox).toEqual([]);
   });
 
@@ -80,7 +84,7 @@ describe("loginToBackend", () => {
       minor: 0,
       unrecognizedOptions: ["_pq_.foo"],
     });
-    expect(facing([negotiate, notice, ok]).result.relayed).toEqual([negotiate, notice]);
+    expect(facing([negotiate, notice, ok]).result.forwarded).toEqual([negotiate, notice]);
   });
 
   test("buffered notices are bounded", () => {
@@ -265,7 +269,7 @@ describe("pass-through authentication", () => {
       processSecret: new Uint8Array(32),
       unknownUsers: "mock",
     };
-    const server = runDialogue(authenticateClient(method, login, undefined), {
+    const server = runExchange(authenticateClient(method, login, undefined), {
       send: (bytes) => fromServer.send(bytes),
       receive: () => toServer.receive(),
       derive,
@@ -274,17 +278,17 @@ describe("pass-through authentication", () => {
       () => fromServer.send(encodeBackend(ok)),
       (error: PgpoolError) => fromServer.send(toErrorResponse(error)),
     );
-    const heard: string[] = [];
-    const voice: ClientVoice = {
-      tell: (bytes) => toClient.send(bytes),
-      ask: (bytes) => {
+    const observed: string[] = [];
+    const voice: PassThroughClient = {
+      send: (bytes) => toClient.send(bytes),
+      prompt: (bytes) => {
         toClient.send(bytes);
         return fromClient.receive();
       },
     };
-    const ours = runDialogue(loginToBackend({ user: "bob", scramNonce: "unused" }), {
+    const ours = runExchange(loginToBackend({ user: "bob", scramNonce: "unused" }), {
       send: (bytes) => {
-        heard.push(decodeText(bytes));
+        observed.push(decodeText(bytes));
         toServer.send(bytes);
       },
       receive: () => fromServer.receive(),
@@ -292,28 +296,28 @@ describe("pass-through authentication", () => {
       secretFor: async () => ({ kind: "client", client: voice }),
     });
     // Whoever runs our log-in says AuthenticationOk, or passes the refusal on.
-    const told = ours.then(
+    const received = ours.then(
       () => toClient.send(encodeBackend(ok)),
       (error: BackendRefused) => toClient.send(error.response),
     );
-    const client = runDialogue(loginToBackend({ user: "bob", scramNonce: "Y2xpZW50" }), {
+    const client = runExchange(loginToBackend({ user: "bob", scramNonce: "Y2xpZW50" }), {
       send: (bytes) => fromClient.send(bytes),
       receive: () => toClient.receive(),
       derive,
       secretFor: async () => ({ kind: "clear", password: encodeText(password) }),
     });
     const ends = await Promise.allSettled([ours, client]);
-    await Promise.all([server, told]);
-    return { ends, heard };
+    await Promise.all([server, received]);
+    return { ends, observed };
   }
 
   test.each(["md5", "scram-sha-256"] as const)(
     "with %s accepts the client's password",
     async (method) => {
-      const { ends, heard } = await passThrough(method, "pencil");
-      const login = { status: "fulfilled", value: { demand: method, relayed: [] } } as const;
+      const { ends, observed } = await passThrough(method, "pencil");
+      const login = { status: "fulfilled", value: { authMethod: method, forwarded: [] } } as const;
       expect(ends).toEqual([login, login]);
-      expect(heard.join()).not.toContain("pencil");
+      expect(observed.join()).not.toContain("pencil");
     },
   );
 
@@ -327,17 +331,17 @@ describe("pass-through authentication", () => {
     },
   );
 
-  const asked = (answer: Uint8Array, messages: BackendMessage[]) => {
+  const requested = (response: Uint8Array, messages: BackendMessage[]) => {
     const inbox = frames(...messages);
     const sent: Uint8Array[] = [];
-    const login = runDialogue(loginToBackend({ user: "bob", scramNonce: "unused" }), {
+    const login = runExchange(loginToBackend({ user: "bob", scramNonce: "unused" }), {
       send: (bytes) => void sent.push(bytes),
       receive: () => inbox.shift() ?? Promise.reject(new Error("the server says no more")),
       derive,
       secretFor: async () => {
-        const [frame] = new FrameDecoder({ bodySizeMax: 1000 }).push(answer);
+        const [frame] = new FrameDecoder({ bodySizeMax: 1000 }).push(response);
         if (frame === undefined) throw new Error("no answer");
-        return { kind: "client", client: { ask: async () => frame, tell: () => undefined } };
+        return { kind: "client", client: { prompt: async () => frame, send: () => undefined } };
       },
     });
     return { login, sent };
@@ -346,7 +350,7 @@ describe("pass-through authentication", () => {
   test("forwards only authentication responses", async () => {
     for (const demand of [md5, sasl]) {
       const sql = encodeFrontend({ kind: "Query", sql: "SELECT 1" });
-      const { login, sent } = asked(sql, [demand, ok]);
+      const { login, sent } = requested(sql, [demand, ok]);
       await expect(login).rejects.toBeInstanceOf(ProtocolViolation);
       expect(sent).toEqual([]);
     }
@@ -359,7 +363,7 @@ describe("pass-through authentication", () => {
       response: encodeText("y,,n=,r=abc"),
     });
     const mechanisms = ["SCRAM-SHA-256-PLUS", "SCRAM-SHA-256"];
-    const { login, sent } = asked(opening, [{ kind: "AuthenticationSASL", mechanisms }]);
+    const { login, sent } = requested(opening, [{ kind: "AuthenticationSASL", mechanisms }]);
     await expect(login).rejects.toMatchObject({
       hint: expect.stringContaining("entry in pool_passwd"),
     });
@@ -376,7 +380,7 @@ describe("runDialogue", () => {
   test("executes effects sequentially through the actor", async () => {
     const inbox = frames(cleartext, ok);
     const done: string[] = [];
-    const login = await runDialogue(loginToBackend({ user: "bob", scramNonce: "abc" }), {
+    const login = await runExchange(loginToBackend({ user: "bob", scramNonce: "abc" }), {
       send: async (bytes) => {
         await Promise.resolve();
         done.push(`send ${bytes.toHex()}`);
@@ -393,14 +397,14 @@ describe("runDialogue", () => {
         return secret;
       },
     });
-    expect(login.demand).toBe("password");
-    const answer = encodeFrontend({ kind: "PasswordMessage", password: "pencil" }).toHex();
-    expect(done).toEqual(["receive 82", "secret for password", `send ${answer}`, "receive 82"]);
+    expect(login.authMethod).toBe("password");
+    const response = encodeFrontend({ kind: "PasswordMessage", password: "pencil" }).toHex();
+    expect(done).toEqual(["receive 82", "secret for password", `send ${response}`, "receive 82"]);
   });
 
   test("propagates the actor's exception", async () => {
     const gone = new Error("connection closed");
-    const running = runDialogue(loginToBackend({ user: "bob", scramNonce: "abc" }), {
+    const running = runExchange(loginToBackend({ user: "bob", scramNonce: "abc" }), {
       send: () => undefined,
       receive: () => Promise.reject(gone),
       derive: (work) => deriveScramKeys(work),

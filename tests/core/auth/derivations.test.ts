@@ -1,9 +1,9 @@
 /** How often a login, from the client to the server, has to derive keys from a password. */
 import { expect, test } from "bun:test";
-import { type ClientAccess, secretForDemand } from "../../../core/auth/access.ts";
+import { type ClientAccess, secretForMethod } from "../../../core/auth/access.ts";
 import { hmacSha256, sha256 } from "../../../core/auth/bytes.ts";
 import { loginToBackend } from "../../../core/auth/client.ts";
-import { type AuthActor, type AuthDialogue, runDialogue } from "../../../core/auth/dialogue.ts";
+import { type AuthExchange, type AuthIo, runExchange } from "../../../core/auth/dialogue.ts";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import type { Credential } from "../../../core/auth/password.ts";
 import type { Derivation, ScramKeys } from "../../../core/auth/scram_keys.ts";
@@ -40,9 +40,9 @@ class Pipe {
 }
 
 type Talker<Result> = {
-  readonly dialogue: AuthDialogue<Result>;
-  readonly derive?: AuthActor["derive"];
-  readonly secret?: ReturnType<AuthActor["secretFor"]>;
+  readonly dialogue: AuthExchange<Result>;
+  readonly derive?: AuthIo["derive"];
+  readonly secret?: ReturnType<AuthIo["secretFor"]>;
 };
 
 /** Whoever wants to log in speaks with who lets him in. */
@@ -54,12 +54,12 @@ async function talk<Asked>(client: Talker<unknown>, server: Talker<Asked>): Prom
     derive,
     secretFor: () => secret ?? Promise.reject(new Error("nobody knows a secret")),
   });
-  const asked = runDialogue(server.dialogue, actor(server, down, up)).then((result) => {
+  const requested = runExchange(server.dialogue, actor(server, down, up)).then((result) => {
     down.send(authenticationOk());
     return result;
   });
-  await Promise.all([asked, runDialogue(client.dialogue, actor(client, up, down))]);
-  return await asked;
+  await Promise.all([requested, runExchange(client.dialogue, actor(client, up, down))]);
+  return await requested;
 }
 
 const password = encodeText("secret");
@@ -93,7 +93,7 @@ test.each(entries)(
         return quickKeys(work);
       },
     });
-    const derive: AuthActor["derive"] = (work) => cache.keysOf(work);
+    const derive: AuthIo["derive"] = (work) => cache.keysOf(work);
     const users = Array.from({ length: userCount }, (_, at) => `user${at}`);
     const round = async () => {
       for (const user of users) {
@@ -101,7 +101,7 @@ test.each(entries)(
         const access: ClientAccess = { login, hbaMethod: undefined, allowClearText: false };
         const { secret } = await talk(
           { dialogue: toServer(user), secret: { kind: "clear", password } },
-          { dialogue: secretForDemand("scram-sha-256", access, undefined), derive },
+          { dialogue: secretForMethod("scram-sha-256", access, undefined), derive },
         );
         const server = authenticateScram(loginOf(user, verifierOf(user)));
         await talk({ dialogue: toServer(user), secret, derive }, { dialogue: server });

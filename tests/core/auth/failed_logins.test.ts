@@ -10,7 +10,7 @@ function failing(times: number, now = 0, failed = new FailedLogins()): FailedLog
   return failed;
 }
 
-const waitOf = ({ waitMs, isOneTooMany }: LoginAttempt) => (isOneTooMany ? "too many" : waitMs);
+const waitOf = ({ waitMs, isOverLimit }: LoginAttempt) => (isOverLimit ? "too many" : waitMs);
 
 describe("the delay after failed logins", () => {
   test("grows with each failure beyond the threshold, up to the maximum", () => {
@@ -27,8 +27,8 @@ describe("the delay after failed logins", () => {
 
   test("does not affect other clients", () => {
     const failed = failing(9);
-    expect(failed.delays(ann, 0, limits)).toBe(true);
-    expect(failed.delays({ ...ann, user: "bob" }, 0, limits)).toBe(false);
+    expect(failed.isDelayed(ann, 0, limits)).toBe(true);
+    expect(failed.isDelayed({ ...ann, user: "bob" }, 0, limits)).toBe(false);
     expect(failed.begin({ ...ann, user: "bob" }, 0, limits).waitMs).toBe(0);
     expect(failed.begin({ ...ann, address: "10.0.0.8" }, 0, limits).waitMs).toBe(0);
     expect(failed.begin(ann, 0, limits).waitMs).toBe(5000);
@@ -50,7 +50,7 @@ describe("the delay after failed logins", () => {
 
   test("does not grow for clients that disconnect without responding", () => {
     const failed = failing(3);
-    for (let i = 0; i < 100; i++) failed.leave(failed.begin(ann, 0, limits));
+    for (let i = 0; i < 100; i++) failed.abandon(failed.begin(ann, 0, limits));
     expect(waitOf(failed.begin(ann, 0, limits))).toBe(100);
   });
 

@@ -3,13 +3,13 @@ import fc from "fast-check";
 import { type HbaFile, parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
 import {
-  type HbaAnswer,
   type HbaClient,
   type HbaDecision,
-  type HbaQuestion,
+  type HbaLookup,
+  type HbaLookupResult,
   hbaRefusal,
   matchHba,
-  placeOf,
+  ruleLocation,
 } from "../../../core/auth/hba_match.ts";
 import { isInRange, maskOfBits, parseIp } from "../../../core/auth/ip.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
@@ -26,7 +26,7 @@ function parse(text: string, files: Record<string, string> = {}, tlsEnabled = tr
     const found = files[name];
     return found === undefined ? { reason: "No such file or directory" } : { text: found };
   };
-  return parseHba(text, { path, readFile, listFiles, tlsEnabled, knowsRoles: tlsEnabled });
+  return parseHba(text, { path, readFile, listFiles, tlsEnabled, canLookUpRoles: tlsEnabled });
 }
 
 function rulesOf(text: string, files: Record<string, string> = {}) {
@@ -56,15 +56,15 @@ const tcp: HbaClient = {
 const unix: HbaClient = { ...tcp, peer: { kind: "unix" } };
 const from = (address: string): HbaClient => ({ ...tcp, peer: { kind: "tcp", address } });
 
-const unasked = (question: HbaQuestion): readonly string[] => {
-  throw new Error(`nobody should ask ${question.kind}`);
+const unsolicited = (lookup: HbaLookup): readonly string[] => {
+  throw new Error(`nobody should ask ${lookup.kind}`);
 };
 
 /** The line of the rule that meets the client, 0 for none. */
 function metBy(text: string, client: HbaClient, files: Record<string, string> = {}): number {
   const own = client.user === "bob" ? ["bob", "staff", "crm"] : [client.user];
-  const decision = matchHbaWith(filed(text, files), client, (question) =>
-    question.kind === "roles" ? own : unasked(question),
+  const decision = matchHbaWith(filed(text, files), client, (lookup) =>
+    lookup.kind === "roles" ? own : unsolicited(lookup),
   );
   return decision.kind === "rule" ? decision.rule.line : 0;
 }
@@ -145,7 +145,7 @@ describe("PostgreSQL 16+ syntax:", () => {
     const text = "include first\ninclude_if_exists missing\ninclude_dir dir\nlocal e all trust";
     const rules = rulesOf(text, files);
     expect(rules.map(({ databases }) => texts(databases)?.[0])).toEqual(["a", "b", "c", "d", "e"]);
-    expect(rules.map((rule) => placeOf(rule))).toEqual([
+    expect(rules.map((rule) => ruleLocation(rule))).toEqual([
       'line 1 of "/etc/pgpool/first"',
       'line 1 of "/etc/pgpool/sub/second"',
       'line 2 of "/etc/pgpool/dir/1.conf"',
@@ -191,7 +191,7 @@ describe("PostgreSQL 16+ syntax:", () => {
     expect(metBy(`host all ${field} all trust`, { ...tcp, user: name })).toBe(meets ? 1 : 0);
   });
 
-  const mistakes: [string, string][] = [
+  const configErrors: [string, string][] = [
     ["host /( all all trust", 'invalid regular expression "/("'],
     ["host all all all peer", "peer authentication is only supported on local sockets"],
     ["host all all all md5 clientcert=verify-ca", "clientcert can only be configured for"],
@@ -200,7 +200,7 @@ describe("PostgreSQL 16+ syntax:", () => {
     ["hostssl all all all cert clientname=dn", 'invalid value for clientname: "dn"'],
     ["host all all all md5 map=m", "only valid for authentication methods ident, peer, cert"],
   ];
-  test.each(mistakes)("refused: %s", (line, message) => {
+  test.each(configErrors)("refused: %s", (line, message) => {
     expect(parse(line).messages[0]?.message).toContain(message);
   });
 
@@ -623,12 +623,12 @@ describe("a rule with a host name", () => {
     reverse: { "10.1.2.3": ["Web1.example.COM"], "10.1.2.4": ["web1.example.com"] },
     forward: { "Web1.example.COM": ["192.0.2.9", "10.1.2.3"], "web1.example.com": ["10.1.2.3"] },
   } as const;
-  const resolve = (asked: HbaQuestion[]) => (question: HbaQuestion) => {
-    asked.push(question);
-    if (question.kind === "roles") throw new Error("these rules have no groups");
+  const resolve = (requested: HbaLookup[]) => (lookup: HbaLookup) => {
+    requested.push(lookup);
+    if (lookup.kind === "roles") throw new Error("these rules have no groups");
     const table: Record<string, readonly string[]> =
-      question.kind === "reverse_lookup" ? zone.reverse : zone.forward;
-    return table[question.kind === "reverse_lookup" ? question.address : question.name] ?? [];
+      lookup.kind === "reverse_lookup" ? zone.reverse : zone.forward;
+    return table[lookup.kind === "reverse_lookup" ? lookup.address : lookup.name] ?? [];
   };
   const cases: [string, string, string, boolean][] = [
     ["meets its host, whatever the case", "web1.example.com", "10.1.2.3", true],
@@ -645,9 +645,9 @@ describe("a rule with a host name", () => {
 
   test("does each lookup once for all rules, and none if the type does not match", () => {
     const rules = filed("host all all a trust\nhost all all b trust\nhost all all .com trust");
-    const asked: HbaQuestion[] = [];
-    expect(matchHbaWith(rules, tcp, resolve(asked)).kind).toBe("rule");
-    expect(asked).toEqual([
+    const requested: HbaLookup[] = [];
+    expect(matchHbaWith(rules, tcp, resolve(requested)).kind).toBe("rule");
+    expect(requested).toEqual([
       { kind: "reverse_lookup", address: "10.1.2.3" },
       { kind: "forward_lookup", name: "Web1.example.COM" },
     ]);
@@ -716,10 +716,10 @@ describe("addresses", () => {
 export function matchHbaWith(
   rules: HbaRules,
   client: HbaClient,
-  answer: (question: HbaQuestion) => HbaAnswer,
+  response: (lookup: HbaLookup) => HbaLookupResult,
 ): HbaDecision {
   const asking = matchHba(rules, client);
   let step = asking.next();
-  while (!step.done) step = asking.next(answer(step.value));
+  while (!step.done) step = asking.next(response(step.value));
   return step.value;
 }

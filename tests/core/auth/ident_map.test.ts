@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { mayBe, parseIdentMaps } from "../../../core/auth/ident_map.ts";
+import { identMapAllows, parseIdentMaps } from "../../../core/auth/ident_map.ts";
 
 const read = (text: string) =>
   parseIdentMaps(text, {
@@ -39,16 +39,16 @@ test.each([
 ])("map %p lets system user %s log in as %s: %p", (map, systemUser, user, allowed) => {
   const maps = read(file);
   if (!maps.ok) throw new Error(maps.messages.map(({ message }) => message).join());
-  expect(mayBe(maps.lines, { map, systemUser, user })).toBe(allowed);
+  expect(identMapAllows(maps.lines, { map, systemUser, user })).toBe(allowed);
 });
 
 test("role membership is looked up", () => {
   const maps = read(file);
   if (!maps.ok) throw new Error("the file is right");
   const claim = { map: "group", systemUser: "ann", user: "bob" };
-  expect(mayBe(maps.lines, claim)).toBe(false);
-  expect(mayBe(maps.lines, claim, (role) => role === "staff")).toBe(true);
-  expect(mayBe(maps.lines, claim, (role) => role === "crm")).toBe(false);
+  expect(identMapAllows(maps.lines, claim)).toBe(false);
+  expect(identMapAllows(maps.lines, claim, (role) => role === "staff")).toBe(true);
+  expect(identMapAllows(maps.lines, claim, (role) => role === "crm")).toBe(false);
 });
 
 test.each([

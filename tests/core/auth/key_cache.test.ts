@@ -17,9 +17,9 @@ function counting(sizeMax?: number) {
   const cache = new ScramKeyCache({
     blindingKey,
     ...(sizeMax === undefined ? {} : { sizeMax }),
-    derive: async (asked) => {
-      done.push(new TextDecoder().decode(asked.password));
-      return deriveScramKeys(asked);
+    derive: async (requested) => {
+      done.push(new TextDecoder().decode(requested.password));
+      return deriveScramKeys(requested);
     },
   });
   return { cache, done };
@@ -66,9 +66,9 @@ describe("ScramKeyCache", () => {
     let failures = 1;
     const cache = new ScramKeyCache({
       blindingKey,
-      derive: async (asked) => {
+      derive: async (requested) => {
         if (failures-- > 0) throw new Error("no memory");
-        return deriveScramKeys(asked);
+        return deriveScramKeys(requested);
       },
     });
     await expect(cache.keysOf(work("a"))).rejects.toThrow("no memory");

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
-import { type LoginFacts, loginObstacle } from "../../../core/auth/login_obstacle.ts";
+import { findLoginBlocker, type LoginSetup } from "../../../core/auth/login_obstacle.ts";
 import { load } from "../config/files.ts";
 
 const hba = (...methods: readonly HbaMethod[]) => ({
@@ -8,7 +8,7 @@ const hba = (...methods: readonly HbaMethod[]) => ({
 });
 const pooled = "pool_mode = transaction";
 
-test.each<[string, Partial<LoginFacts>, boolean]>([
+test.each<[string, Partial<LoginSetup>, boolean]>([
   ["", {}, true],
   ["backend_port1 = 5433", {}, false],
   [pooled, {}, false],
@@ -20,12 +20,12 @@ test.each<[string, Partial<LoginFacts>, boolean]>([
   [pooled, hba("trust"), false],
   ["", hba("md5", "reject"), false],
   ["", { ...hba("reject"), hasPasswords: true }, false],
-])("with %j and %j a login is possible: %p", (settings, facts, isPossible) => {
-  const obstacle = loginObstacle(load(`backend_port0 = 5432 ${settings}`).config, {
+])("with %j and %j a login is possible: %p", (settings, info, isPossible) => {
+  const obstacle = findLoginBlocker(load(`backend_port0 = 5432 ${settings}`).config, {
     rules: undefined,
     hasPasswords: false,
     serverMethods: ["scram-sha-256"],
-    ...facts,
+    ...info,
   });
   expect(obstacle === undefined).toBe(isPossible);
 });

@@ -4,11 +4,11 @@ import { decodeBase64, encodeBase64, latin1 } from "../../../core/auth/bytes.ts"
 import {
   type Credential,
   commonNameMatches,
+  decryptStoredPassword,
   matchesClear,
   md5Hash,
   md5HashOf,
   md5Response,
-  openStoredPassword,
   parseConfiguredPassword,
   parseStoredPassword,
   pcpMd5,
@@ -41,9 +41,9 @@ describe("md5", () => {
     ["a fresh connection", "df809f14", "md590cd1407c4fc2aae6d1aef1711c58e51"],
     ["a pooled one", "29bc4b6a", "md56fc584a11ebd609551307b7d4953778e"],
   ];
-  test.each(captured)("a captured login is answered as psql did: %s", (_, salt, answer) => {
+  test.each(captured)("a captured login is answered as psql did: %s", (_, salt, response) => {
     const hash = md5Hash(encodeText("pw123"), "bs_aes");
-    expect(md5Response(hash, Uint8Array.fromHex(salt))).toBe(answer);
+    expect(md5Response(hash, Uint8Array.fromHex(salt))).toBe(response);
   });
 });
 
@@ -147,7 +147,7 @@ describe("openStoredPassword", () => {
     ],
   ];
   test.each(cases)("%s", (_, stored, key, expected) => {
-    expect(openStoredPassword(stored, key === undefined ? undefined : keyOf(key))).toEqual(
+    expect(decryptStoredPassword(stored, key === undefined ? undefined : keyOf(key))).toEqual(
       expected,
     );
   });

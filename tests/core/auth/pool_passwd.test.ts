@@ -41,7 +41,7 @@ describe("lookupPassword", () => {
   test("a SCRAM verifier as the server shows it, or with its colons escaped", () => {
     const verifier = `SCRAM-SHA-256$4096:c2FsdHNhbHQ=$${"A".repeat(43)}=:${"A".repeat(43)}=`;
     for (const text of [verifier, verifier.replaceAll(":", "\\:")]) {
-      expect(new PasswordEntries(encodeText(`u:${text}\n`)).remarks).toEqual([]);
+      expect(new PasswordEntries(encodeText(`u:${text}\n`)).warnings).toEqual([]);
       expect(lookupPassword(encodeText(`u:${text}\n`), "u")).toMatchObject({
         kind: "scram",
         verifier: { iterations: 4096 },
@@ -95,20 +95,20 @@ describe("PasswordEntries warns about", () => {
     ],
   ];
   test.each(cases)("%s", (_, file, message) => {
-    const { remarks } = new PasswordEntries(encodeText(file));
-    expect(remarks.map((remark) => [remark.line, remark.message])).toEqual(
+    const { warnings } = new PasswordEntries(encodeText(file));
+    expect(warnings.map((remark) => [remark.line, remark.message])).toEqual(
       message === undefined ? [] : [[1, message]],
     );
   });
 
   test("an entry that is never used, and few of many lines", () => {
     const file = `u:TEXTa\n${"u:TEXTb\n".repeat(1000)}`;
-    const { remarks } = new PasswordEntries(encodeText(file));
-    expect(remarks[0]).toMatchObject({
+    const { warnings } = new PasswordEntries(encodeText(file));
+    expect(warnings[0]).toMatchObject({
       line: 2,
       message: "duplicate user; the first entry is used",
     });
-    expect(remarks.length).toBe(20);
+    expect(warnings.length).toBe(20);
   });
 });
 

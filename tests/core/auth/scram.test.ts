@@ -5,7 +5,7 @@ import { saslprep } from "../../../core/auth/saslprep.ts";
 import {
   chooseMechanism,
   offeredMechanisms,
-  type ScramDialogue,
+  type ScramExchange,
   type ScramReply,
   saslMessageSizeMax,
   scramClient,
@@ -25,7 +25,7 @@ function verifierOf(password: Uint8Array, iterations = 2): ScramVerifier {
 }
 
 /** Advances a dialogue to its next message, doing its sums on the way. */
-function advance<R>(dialogue: ScramDialogue<R>, reply?: string): { text: string } | { result: R } {
+function advance<R>(dialogue: ScramExchange<R>, reply?: string): { text: string } | { result: R } {
   let step =
     reply === undefined ? dialogue.next() : dialogue.next({ kind: "scram_message", text: reply });
   while (!step.done && step.value.kind === "derive") {

@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { createHmac } from "node:crypto";
 import fc from "fast-check";
 import { loginToBackend } from "../../../core/auth/client.ts";
-import { type AuthDialogue, type BackendSecret, send } from "../../../core/auth/dialogue.ts";
+import { type AuthExchange, type BackendSecret, send } from "../../../core/auth/dialogue.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import { type Credential, md5Hash } from "../../../core/auth/password.ts";
 import {
@@ -20,7 +20,7 @@ import { frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys } from "./passwords.ts";
-import { against, meet, Side } from "./talk.ts";
+import { runAgainst, runExchange, Side } from "./talk.ts";
 
 const clear = (password: string | Uint8Array) =>
   ({
@@ -39,16 +39,16 @@ const loginOf = (changes: Partial<ClientLogin> = {}): ClientLogin => ({
 });
 
 /** The server's side up to and including AuthenticationOk. */
-function* letIn(dialogue: AuthDialogue<ClientProof>): AuthDialogue<ClientProof> {
+function* letIn(dialogue: AuthExchange<ClientProof>): AuthExchange<ClientProof> {
   const proof = yield* dialogue;
   yield* send(authenticationOk());
   return proof;
 }
 
-function logIn(dialogue: AuthDialogue<ClientProof>, secret: BackendSecret, user = "bob") {
+function logIn(dialogue: AuthExchange<ClientProof>, secret: BackendSecret, user = "bob") {
   const server = new Side(letIn(dialogue));
   const client = new Side(loginToBackend({ user, scramNonce: "Y2xpZW50bm9uY2U" }), secret);
-  meet(server, client);
+  runExchange(server, client);
   return { server, client };
 }
 
@@ -67,7 +67,7 @@ describe("our client and server", () => {
           clear(right),
         );
         expect(server.result).toMatchObject({ kind: "verified", password: right });
-        expect(client.result).toEqual({ demand: method as "password", relayed: [] });
+        expect(client.result).toEqual({ authMethod: method as "password", forwarded: [] });
       }),
       { numRuns: 40 },
     );
@@ -121,9 +121,9 @@ describe("captured logins", () => {
 
   test("md5: the request and the accepted response", () => {
     const login = loginOf({ user: "bs_aes", credential: clear("pw123") });
-    const answer =
+    const response =
       "70000000286d6435393063643134303763346663326161653664316165663137313163353865353100";
-    const side = against(authenticateMd5(login), frame(answer));
+    const side = runAgainst(authenticateMd5(login), frame(response));
     expect(side.outbox).toEqual([frame("520000000c00000005df809f14")]);
     expect(side.result).toMatchObject({ kind: "verified" });
   });
@@ -137,7 +137,7 @@ describe("captured logins", () => {
     });
     const clientFinal =
       "c=biws,r=vX8C043UnkrGq2YTDizFN76UCGDp2Mjt9I629UApzuodx8/C,p=fRndL2rZ4/oGkEQVookFR6qTU6pWuO/qpRTQtaJAokk=";
-    const side = against(
+    const side = runAgainst(
       authenticateScram(login),
       frame(
         "7000000036534352414d2d5348412d32353600000000206e2c2c6e3d2c723d76583843303433556e6b72477132595444697a464e373655",
@@ -155,7 +155,7 @@ describe("captured logins", () => {
 
 describe("messages and severities", () => {
   const md5Entry: Credential = { kind: "md5", hash: "0".repeat(32) };
-  type Row = [string, AuthDialogue<ClientProof>, string, string, string];
+  type Row = [string, AuthExchange<ClientProof>, string, string, string];
   const wrong = [password("wrong")];
   const tell = { unknownUsers: "tell" } as const;
   const undecryptable: Credential = { kind: "undecryptable" };
@@ -261,7 +261,7 @@ describe("messages and severities", () => {
     ],
   ];
   test.each(rows)("%s", (_, dialogue, code, message, detail) => {
-    const { error } = against(dialogue, ...wrong);
+    const { error } = runAgainst(dialogue, ...wrong);
     expect(`${error.severity} ${error.sqlstate}`).toBe(code);
     expect({ ...error, message: error.message }).toMatchObject({ message, detail });
   });
@@ -276,7 +276,7 @@ describe("messages and severities", () => {
   });
 
   test("a certificate of that name is enough for cert, whatever its case", () => {
-    const side = against(authenticateClient("cert", loginOf(), "BOB"));
+    const side = runAgainst(authenticateClient("cert", loginOf(), "BOB"));
     expect(side.result).toEqual({ kind: "trusted" });
     expect(side.outbox).toEqual([]);
   });
@@ -298,7 +298,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
         const messages: string[] = [];
         const server = new Side(letIn(authenticateClient(method, login, undefined)));
         const client = new Side(loginToBackend({ user: "bob", scramNonce: "abc" }), clear("wrong"));
-        meet(server, client, (from, bytes) => {
+        runExchange(server, client, (from, bytes) => {
           messages.push(`${from} ${bytes.length}`);
           return bytes;
         });
@@ -328,7 +328,7 @@ describe("an unknown user (CVE-2015-6817)", () => {
   });
   /** The salt that a login shows, in base64. */
   const saltOf = (changes: Partial<ClientLogin>): string => {
-    const { outbox } = against(authenticateScram(loginOf(changes)), clientFirst);
+    const { outbox } = runAgainst(authenticateScram(loginOf(changes)), clientFirst);
     return /,s=([^,]+)/.exec(decodeText(outbox[1] ?? new Uint8Array(0)))?.[1] ?? "";
   };
 
@@ -342,13 +342,13 @@ describe("an unknown user (CVE-2015-6817)", () => {
   });
 
   test("gets the same iteration count as others (CVE-2026-14672)", () => {
-    const told = (changes: Partial<ClientLogin>) => {
-      const { outbox } = against(authenticateScram(loginOf(changes)), clientFirst);
+    const received = (changes: Partial<ClientLogin>) => {
+      const { outbox } = runAgainst(authenticateScram(loginOf(changes)), clientFirst);
       return /,i=(\d+)/.exec(decodeText(outbox[1] ?? new Uint8Array(0)))?.[1];
     };
     const unknown = { credential: undefined };
-    expect(told(unknown)).toBe("4096");
-    expect(told({ ...unknown, iterationsOfOthers: 10_000 })).toBe("10000");
+    expect(received(unknown)).toBe("4096");
+    expect(received({ ...unknown, mockIterations: 10_000 })).toBe("10000");
   });
 
   /** The derivation that a login asks for. */
@@ -416,7 +416,7 @@ describe("unexpected messages", () => {
     mechanism: "SCRAM-SHA-256",
     response: encodeText("n,,n=,r=abc"),
   });
-  const states: [string, () => AuthDialogue<ClientProof>, Uint8Array[]][] = [
+  const states: [string, () => AuthExchange<ClientProof>, Uint8Array[]][] = [
     ["password", () => authenticateClear(loginOf()), []],
     ["md5", () => authenticateMd5(loginOf()), []],
     ["SCRAM, first message", () => authenticateScram(loginOf()), []],
@@ -426,11 +426,11 @@ describe("unexpected messages", () => {
     strangers.map(([title, message]) => [title, state, dialogue, [...before, message]] as const),
   );
   test.each(cases)("%s during %s is FATAL", (_, __, dialogue, messages) => {
-    const side = against(dialogue(), ...messages);
+    const side = runAgainst(dialogue(), ...messages);
     expect(side.error.severity).toBe("FATAL");
   });
 
-  const answers: [string, () => AuthDialogue<ClientProof>, Uint8Array[], RegExp][] = [
+  const responses: [string, () => AuthExchange<ClientProof>, Uint8Array[], RegExp][] = [
     [
       "an unknown mechanism",
       () => authenticateScram(loginOf()),
@@ -480,8 +480,8 @@ describe("unexpected messages", () => {
       /too long/,
     ],
   ];
-  test.each(answers)("%s is FATAL", (_, dialogue, messages, text) => {
-    const { error } = against(dialogue(), ...messages);
+  test.each(responses)("%s is FATAL", (_, dialogue, messages, text) => {
+    const { error } = runAgainst(dialogue(), ...messages);
     expect(error.severity).toBe("FATAL");
     expect(`${error.message} ${error.detail}`).toMatch(text);
   });
@@ -493,7 +493,7 @@ describe("unexpected messages", () => {
       response: undefined,
     });
     const late = encodeFrontend({ kind: "SASLResponse", data: encodeText("n,,n=,r=abc") });
-    const side = against(authenticateScram(loginOf()), empty, late);
+    const side = runAgainst(authenticateScram(loginOf()), empty, late);
     expect(side.outbox.map((bytes) => bytes.length)).toEqual([24, 9, expect.any(Number)]);
   });
 
@@ -506,7 +506,7 @@ describe("unexpected messages", () => {
           const messages = bodies.map((body) =>
             new ByteWriter().begin(0x70).bytes(body).end().take(),
           );
-          const { error } = against(dialogue(), ...messages);
+          const { error } = runAgainst(dialogue(), ...messages);
           expect(error instanceof ProtocolViolation || error instanceof AuthenticationFailed).toBe(
             true,
           );

@@ -2,7 +2,7 @@
  * Connects two authentication exchanges with each other, or one with a list of messages, without
  * sockets and clocks.
  */
-import type { AuthDialogue, AuthReply, BackendSecret } from "../../../core/auth/dialogue.ts";
+import type { AuthExchange, AuthReply, BackendSecret } from "../../../core/auth/dialogue.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
@@ -10,7 +10,7 @@ import { deriveScramKeys } from "./passwords.ts";
 
 /** Runs one dialogue as far as the received messages allow. */
 export class Side<Result> {
-  readonly #dialogue: AuthDialogue<Result>;
+  readonly #dialogue: AuthExchange<Result>;
   readonly #secret: BackendSecret | undefined;
   readonly #decoder = new FrameDecoder({ bodySizeMax: 100_000 });
   readonly #inbox: Frame[] = [];
@@ -22,7 +22,7 @@ export class Side<Result> {
   end: { readonly result: Result } | { readonly error: unknown } | undefined;
 
   /** `secret` answers the dialogue when it asks for the secret for a server. */
-  constructor(dialogue: AuthDialogue<Result>, secret?: BackendSecret) {
+  constructor(dialogue: AuthExchange<Result>, secret?: BackendSecret) {
     this.#dialogue = dialogue;
     this.#secret = secret;
   }
@@ -106,31 +106,34 @@ export class Side<Result> {
 
 /**
  * Passes messages between both until neither has more to send. A failed server sends its error to the
- * client, as a listener would. `heard` receives each message, for tests that read or change them.
+ * client, as a listener would. `observed` receives each message, for tests that read or change them.
  */
-export function meet<S, C>(
+export function runExchange<S, C>(
   server: Side<S>,
   client: Side<C>,
-  heard: (from: "server" | "client", bytes: Uint8Array) => Uint8Array = (_, bytes) => bytes,
+  observed: (from: "server" | "client", bytes: Uint8Array) => Uint8Array = (_, bytes) => bytes,
 ): void {
-  let told = false;
+  let received = false;
   for (;;) {
     const fromServer = server.run().take();
-    if (server.end !== undefined && "error" in server.end && !told) {
-      told = true;
+    if (server.end !== undefined && "error" in server.end && !received) {
+      received = true;
       if (server.end.error instanceof PgpoolError) {
         fromServer.push(toErrorResponse(server.end.error));
       }
     }
-    for (const bytes of fromServer) client.receive(heard("server", bytes));
+    for (const bytes of fromServer) client.receive(observed("server", bytes));
     const fromClient = client.run().take();
-    for (const bytes of fromClient) server.receive(heard("client", bytes));
+    for (const bytes of fromClient) server.receive(observed("client", bytes));
     if (fromServer.length + fromClient.length === 0) return;
   }
 }
 
 /** Runs a server's dialogue with a fixed list of client messages. */
-export function against<R>(dialogue: AuthDialogue<R>, ...messages: readonly Uint8Array[]): Side<R> {
+export function runAgainst<R>(
+  dialogue: AuthExchange<R>,
+  ...messages: readonly Uint8Array[]
+): Side<R> {
   const side = new Side(dialogue);
   for (const message of messages) side.receive(message);
   return side.run();

@@ -1,18 +1,18 @@
 import { describe, expect, test } from "bun:test";
 import {
-  formatPlaces,
-  isSameUse,
+  assignNodeIds,
+  formatMembersFile,
+  hasSameServers,
   type Member,
-  type Places,
-  parsePlaces,
-  placesAfter,
-  withoutLeft,
+  type MemberTable,
+  markGone,
+  parseMembersFile,
 } from "../../../core/base/members.ts";
 
 const member = (name: string, host = `h-${name}`): Member => ({ name, host, port: 5432 });
 
 /** The names by node id: `(a)` is leaving, `-a` is gone, `.` was never used. */
-const shown = (places: Places): string =>
+const shown = (places: MemberTable): string =>
   places
     .map((place) => {
       if (place === undefined) return ".";
@@ -22,15 +22,15 @@ const shown = (places: Places): string =>
     .join(" ");
 
 /** The places after the source has told of these names one after the other, and whoever left has left. */
-function after(...steps: readonly string[]): Places {
-  let places: Places = [];
+function after(...steps: readonly string[]): MemberTable {
+  let places: MemberTable = [];
   for (const [now, names] of steps.entries()) {
-    places = placesAfter(
+    places = assignNodeIds(
       places,
       names.split(" ").map((name) => member(name)),
       now,
     );
-    for (const id of places.keys()) places = withoutLeft(places, id);
+    for (const id of places.keys()) places = markGone(places, id);
   }
   return places;
 }
@@ -56,35 +56,39 @@ describe("a node id", () => {
   });
 
   test("is the one under which pgpool.conf names the address", () => {
-    const named: Places = [
+    const named: MemberTable = [
       undefined,
       { ...member("", "h-a"), state: "member", seenAt: 0 },
       { ...member("", "other"), state: "member", seenAt: 0 },
     ];
-    expect(shown(placesAfter(named, [member("b"), member("a")], 1))).toBe("b a ()");
+    expect(shown(assignNodeIds(named, [member("b"), member("a")], 1))).toBe("b a ()");
   });
 
   test("is not reused while the removed server still has work", () => {
-    const left = placesAfter(after("a b"), [member("b")], 5);
+    const left = assignNodeIds(after("a b"), [member("b")], 5);
     expect(shown(left)).toBe("(a) b");
-    expect(shown(placesAfter(left, [member("a"), member("b")], 6))).toBe("(a) b");
-    expect(shown(withoutLeft(left, 0))).toBe("-a b");
+    expect(shown(assignNodeIds(left, [member("a"), member("b")], 6))).toBe("(a) b");
+    expect(shown(markGone(left, 0))).toBe("-a b");
   });
 });
 
 test("an address change counts as a new use of the id, a later poll does not", () => {
   const places = after("a b");
-  expect(isSameUse(places, placesAfter(places, [member("a"), member("b")], 9))).toBe(true);
-  expect(isSameUse(places, placesAfter(places, [member("a", "new"), member("b")], 9))).toBe(false);
-  expect(isSameUse(places, after("a b c"))).toBe(false);
+  expect(hasSameServers(places, assignNodeIds(places, [member("a"), member("b")], 9))).toBe(true);
+  expect(hasSameServers(places, assignNodeIds(places, [member("a", "new"), member("b")], 9))).toBe(
+    false,
+  );
+  expect(hasSameServers(places, after("a b c"))).toBe(false);
 });
 
 describe("pgpool_members", () => {
   test("round-trips, omitting departing members", () => {
-    const places = [...placesAfter(after("a b", "b"), [member("c")], 7), undefined];
+    const places = [...assignNodeIds(after("a b", "b"), [member("c")], 7), undefined];
     expect(shown(places)).toBe("-a (b) c .");
-    const back = parsePlaces(formatPlaces({ sources: ["http://a:8008"], places }));
-    expect(shown(back.places)).toBe("-a -b c .");
+    const back = parseMembersFile(
+      formatMembersFile({ sources: ["http://a:8008"], entries: places }),
+    );
+    expect(shown(back.entries)).toBe("-a -b c .");
     expect(back.sources).toEqual(["http://a:8008"]);
   });
 
@@ -94,6 +98,6 @@ describe("pgpool_members", () => {
     "[1]",
     '{"sources":[],"servers":[{"name":"a","host":"","port":1,"gone":false,"seenAt":0}]}',
   ])("is rejected as a whole when it is %p", (text) => {
-    expect(() => parsePlaces(text)).toThrow();
+    expect(() => parseMembersFile(text)).toThrow();
   });
 });

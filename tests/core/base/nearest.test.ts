@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { nearest } from "../../../core/base/nearest.ts";
+import { closestMatch } from "../../../core/base/nearest.ts";
 
 const words = ["port", "ssl", "num_init_children", "max_pool", "stop", "check", "reload"];
 
@@ -14,9 +14,9 @@ test.each([
   ["x", undefined],
   ["", undefined],
 ])("%j probably means %p", (typed, meant) => {
-  expect(nearest(typed, words)).toBe(meant as never);
+  expect(closestMatch(typed, words)).toBe(meant as never);
 });
 
 test("ties go to the first candidate", () => {
-  expect(nearest("post", ["port", "pose"])).toBe("port");
+  expect(closestMatch("post", ["port", "pose"])).toBe("port");
 });

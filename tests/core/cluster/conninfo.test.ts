@@ -1,6 +1,10 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { formatConninfo, parseConninfo, redirected } from "../../../core/cluster/conninfo.ts";
+import {
+  formatConninfo,
+  parseConninfo,
+  withServerAddress,
+} from "../../../core/cluster/conninfo.ts";
 
 describe("a connection string", () => {
   const rows: readonly [string, { readonly [keyword: string]: string } | undefined][] = [
@@ -49,7 +53,7 @@ describe("a connection string", () => {
 
   test("keeps its other options when repointed", () => {
     const before = parseConninfo("user=r host=old hostaddr=10.0.0.1 port=1 application_name=s1");
-    const after = redirected(before ?? new Map(), "new", 2);
+    const after = withServerAddress(before ?? new Map(), "new", 2);
     expect(formatConninfo(after)).toBe("user=r host=new port=2 application_name=s1");
   });
 });

@@ -105,7 +105,7 @@ describe("parseDelays", () => {
   test.each(rows)("%p is %p, with %p", (output, delays, severities) => {
     const parsed = parseDelays(output, [one, two]);
     expect([...parsed.delays]).toEqual(delays.map(([id, delay]) => [nodeId(id), delay]));
-    expect(parsed.complaints.map(({ severity }) => `${severity}`)).toEqual([...severities]);
+    expect(parsed.warnings.map(({ severity }) => `${severity}`)).toEqual([...severities]);
   });
 
   test("no output yields a negative delay", () => {

@@ -1,24 +1,24 @@
 import { expect, test } from "bun:test";
-import { diagnose, type ServerFacts } from "../../../core/cluster/diagnosis.ts";
+import { diagnose, type ServerInfo } from "../../../core/cluster/diagnosis.ts";
 import { load } from "../config/files.ts";
 
-const server = (change: Partial<ServerFacts> = {}): ServerFacts => ({
+const server = (change: Partial<ServerInfo> = {}): ServerInfo => ({
   name: "backend 0 (a:5432)",
   version: 150_004,
   inRecovery: false,
   maxConnections: 400,
   reservedConnections: 3,
-  readsStatistics: true,
+  canReadStats: true,
   systemId: "1",
   startedAt: "1",
   clockAheadMs: 10,
   idleSessionTimeout: 0,
   walLevel: "replica",
-  receives: true,
+  isReceivingWal: true,
   delaySeconds: 0,
   ...change,
 });
-const standby = (change: Partial<ServerFacts> = {}) =>
+const standby = (change: Partial<ServerInfo> = {}) =>
   server({ name: "backend 1 (b:5432)", inRecovery: true, startedAt: "2", ...change });
 
 const healthy = `
@@ -27,11 +27,11 @@ const healthy = `
   health_check_period = 10 health_check_user = 'pgpool' delay_threshold_by_time = 10
   backend_weight0 = 1 backend_weight1 = 1
 `;
-const said = (conf: string, ...servers: readonly ServerFacts[]) =>
+const output = (conf: string, ...servers: readonly ServerInfo[]) =>
   diagnose(load(conf).config, servers).map(({ harm, message }) => `${harm}: ${message}`);
 
 test("a healthy setup has no findings", () => {
-  expect(said(healthy, server(), standby())).toEqual([]);
+  expect(output(healthy, server(), standby())).toEqual([]);
 });
 
 test.each([
@@ -39,20 +39,20 @@ test.each([
   "failover_method = command failover_command = 'x'",
   "failover_method = command backend_clustering_mode = native_replication",
 ])("%s without a watchdog gets a note about partitions", (setting) => {
-  expect(said(`${healthy} ${setting}`)).toEqual([
+  expect(output(`${healthy} ${setting}`)).toEqual([
     "note: several pgpools need the watchdog or etcd to be safe in a network partition",
   ]);
 });
 
 test("a reader endpoint that leads to the primary is not a split brain", () => {
-  expect(said(healthy, server(), server({ name: "reader", systemId: undefined }))).toEqual([]);
+  expect(output(healthy, server(), server({ name: "reader", systemId: undefined }))).toEqual([]);
 });
 
 test("findings are sorted by severity", () => {
-  const found = said(
+  const found = output(
     `${healthy} num_init_children = 500 health_check_period = 0`,
     server({ clockAheadMs: -9000, version: 150_002 }),
-    standby({ inRecovery: false, readsStatistics: false }),
+    standby({ inRecovery: false, canReadStats: false }),
   );
   expect(found).toEqual([
     "outage: backend 0 (a:5432) allows 397 connections, but pgpool accepts 500 clients",
@@ -69,29 +69,29 @@ test("detects who is responsible for promotion", () => {
   const alone = `${healthy} failover_method = command`;
   const advice =
     "failover: no standby is promoted when the primary fails: failover_command is empty";
-  expect(said(alone, server(), standby())).toEqual([advice]);
+  expect(output(alone, server(), standby())).toEqual([advice]);
   const patroni = `${alone} cluster_source = patroni patroni_endpoints = 'http://db1:8008'`;
-  expect(said(patroni, server(), standby())).toEqual([]);
+  expect(output(patroni, server(), standby())).toEqual([]);
 });
 
 test("a setup in which no node has read weight", () => {
   const without = `${healthy} backend_weight0 = 0 backend_weight1 = 0`;
   const advice = "load: reads are not load balanced: no backend_weight is set";
-  expect(said(without, server(), standby())).toEqual([advice]);
-  expect(said(`${without} load_balance_mode = off`, server(), standby())).toEqual([]);
+  expect(output(without, server(), standby())).toEqual([advice]);
+  expect(output(`${without} load_balance_mode = off`, server(), standby())).toEqual([]);
 });
 
 test("a disconnected or lagging standby is reported", () => {
-  expect(said(healthy, server({ receives: false }), standby({ receives: false }))).toEqual([
-    "failover: backend 1 (b:5432) is a standby that is not streaming WAL",
-  ]);
-  expect(said(healthy, server(), standby({ delaySeconds: 95.4 }))).toEqual([
+  expect(
+    output(healthy, server({ isReceivingWal: false }), standby({ isReceivingWal: false })),
+  ).toEqual(["failover: backend 1 (b:5432) is a standby that is not streaming WAL"]);
+  expect(output(healthy, server(), standby({ delaySeconds: 95.4 }))).toEqual([
     "load: backend 1 (b:5432) has a replay lag of 95 s",
   ]);
 });
 
 test("unrelated servers are detected", () => {
-  expect(said(healthy, server(), standby({ systemId: "2" }))).toEqual([
+  expect(output(healthy, server(), standby({ systemId: "2" }))).toEqual([
     "data: the servers have different system identifiers, so they are not one cluster",
   ]);
 });

@@ -42,10 +42,14 @@ test("a login that began before the move does not bring the old primary back", (
 });
 
 test("a probe is due after a DNS change or a demotion", () => {
-  const isDue = (letters: string, addresses: string) =>
+  const isPending = (letters: string, addresses: string) =>
     observe(letters, true).endpoint.mayHaveMoved([...addresses], true);
-  expect([isDue("A", "b"), isDue("Ab", "ab")]).toEqual([true, true]);
-  expect([isDue("A", "ba"), isDue("AB", "b"), isDue("a", "a")]).toEqual([false, false, false]);
+  expect([isPending("A", "b"), isPending("Ab", "ab")]).toEqual([true, true]);
+  expect([isPending("A", "ba"), isPending("AB", "b"), isPending("a", "a")]).toEqual([
+    false,
+    false,
+    false,
+  ]);
 });
 
 test("a flapping name does not reinstate an older timeline, but a lasting rollback does", () => {

@@ -8,7 +8,7 @@ import {
   withNode,
 } from "../../../core/base/state.ts";
 import {
-  carryOut,
+  executeTransition,
   type FailoverEffect,
   type FailoverRules,
 } from "../../../core/cluster/failover.ts";
@@ -69,7 +69,7 @@ function shown(state: ClusterState): string {
 }
 
 /** Every effect in a line; a changed state as it looks then. */
-function told(
+function received(
   request: FailoverRequest,
   before: ClusterState,
   rules: FailoverRules,
@@ -78,7 +78,7 @@ function told(
 ): readonly string[] {
   let state = before;
   const lines: string[] = [];
-  const steps = carryOut(request, state, rules);
+  const steps = executeTransition(request, state, rules);
   let step = steps.next();
   while (step.done !== true) {
     const effect: FailoverEffect = step.value;
@@ -144,7 +144,7 @@ const attach = (node: number): FailoverRequest => ({ kind: "attach", node: nodeI
 describe("transitions by event", () => {
   test("a standby failure keeps the primary and runs the command", () => {
     const rules = rulesOf({ failover_command: command });
-    expect(told(detach(1), cluster("Uuu"), rules)).toEqual([
+    expect(received(detach(1), cluster("Uuu"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h1(5001) ===",
       "> Udu failover",
       "> record",
@@ -158,7 +158,7 @@ describe("transitions by event", () => {
 
   test("after a primary failure the search follows the command, and standbys follow the new primary", () => {
     const rules = rulesOf({ failover_command: command, follow_primary_command: "f %d %m %P" });
-    expect(told(detach(0), cluster("Uuu"), rules, 1)).toEqual([
+    expect(received(detach(0), cluster("Uuu"), rules, 1)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
       "> duu failover",
       "> record",
@@ -179,7 +179,7 @@ describe("transitions by event", () => {
 
   test("without a successor no standby follows, and the cluster has no primary", () => {
     const rules = rulesOf({ follow_primary_command: "f %d" });
-    expect(told(detach(0), cluster("Uuu"), rules)).toEqual([
+    expect(received(detach(0), cluster("Uuu"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
       "> duu failover",
       "> record",
@@ -193,7 +193,7 @@ describe("transitions by event", () => {
 
   test("losing the last node leaves no live node", () => {
     const rules = rulesOf({ failover_command: command });
-    expect(told(detach(2), cluster("ddU"), rules)).toEqual([
+    expect(received(detach(2), cluster("ddU"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h2(5002) ===",
       "> ddd failover",
       "> record",
@@ -209,18 +209,18 @@ describe("transitions by event", () => {
 
   test("a manually detached primary is not reattached when it responds", () => {
     const request = { kind: "detach", nodes: [nodeId(0)], why: "", byOperator: true } as const;
-    expect(told(request, cluster("Uuu"), rulesOf(), 1)).toContain("> find for 0 for good");
+    expect(received(request, cluster("Uuu"), rulesOf(), 1)).toContain("> find for 0 for good");
   });
 
   test("a down node does not fail over again", () => {
-    expect(told(detach(1), cluster("Udu"), rulesOf())).toEqual([
+    expect(received(detach(1), cluster("Udu"), rulesOf())).toEqual([
       "failover: no backends are degenerated",
     ]);
   });
 
   test("attaching a standby runs its command before the primary search", () => {
     const rules = rulesOf({ failback_command: command });
-    expect(told(attach(1), cluster("Udu"), rules, 0)).toEqual([
+    expect(received(attach(1), cluster("Udu"), rules, 0)).toEqual([
       "=== Starting fail back. reconnect host h1(5001) ===",
       "> Uwu failback",
       "> record",
@@ -235,23 +235,23 @@ describe("transitions by event", () => {
 
   test("an attached former primary may be the new main node", () => {
     const rules = rulesOf({ failback_command: command });
-    expect(told(attach(0), cluster("dUu"), rules, 1)).toContain(
+    expect(received(attach(0), cluster("dUu"), rules, 1)).toContain(
       "> run d=0 h=h0 m=0 H=h0 M=1 P=1 N=h1",
     );
   });
 
   test("a failed search does not demote a working primary", () => {
-    expect(told(attach(1), cluster("Udu"), rulesOf())).toContain(
+    expect(received(attach(1), cluster("Udu"), rulesOf())).toContain(
       "failover: set new primary node: 0",
     );
   });
 
   test("standbys follow a primary that an operator attaches, but not one that is reattached automatically", () => {
     const rules = rulesOf({ follow_primary_command: "f %d" });
-    expect(told(attach(0), cluster("duu"), rules, 0)).toContain("> follow 1: f 1");
+    expect(received(attach(0), cluster("duu"), rules, 0)).toContain("> follow 1: f 1");
     const back = { ...attach(0), asBefore: true } as const;
-    expect(told(back, cluster("duu"), rules, 0)).not.toContain("> follow 1: f 1");
-    expect(told(back, cluster("duu"), rules, 2)).toContain("> follow 1: f 1");
+    expect(received(back, cluster("duu"), rules, 0)).not.toContain("> follow 1: f 1");
+    expect(received(back, cluster("duu"), rules, 2)).toContain("> follow 1: f 1");
   });
 
   test.each([
@@ -262,14 +262,14 @@ describe("transitions by event", () => {
     "a primary that an attached node replaces is detached, unless a flag keeps it: %j",
     (flags, change) => {
       const claims = withNode(cluster("Udu"), nodeId(0), { serverRole: "primary" }, 0);
-      expect(told(attach(1), claims, rulesOf(flags), 1)).toContain(change);
+      expect(received(attach(1), claims, rulesOf(flags), 1)).toContain(change);
     },
   );
 
   test("built-in promotion rejects an old primary while its successor is up", () => {
     const claims = withNode(cluster("dUu"), nodeId(0), { serverRole: "primary" }, 0);
     const rules = rulesOf({ failover_method: "promote" });
-    expect(told(attach(0), claims, rules, 1)).toEqual([
+    expect(received(attach(0), claims, rules, 1)).toEqual([
       "=== Starting fail back. reconnect host h0(5000) ===",
       "> wUu failback",
       "> record",
@@ -281,19 +281,19 @@ describe("transitions by event", () => {
       "failover: set new primary node: 1",
       "failover: set new main node: 1",
     ]);
-    const upstream = told(attach(0), claims, rulesOf(), 1);
+    const upstream = received(attach(0), claims, rulesOf(), 1);
     expect(upstream.at(-1)).toBe("=== Failback done. reconnect host h0(5000) ===");
-    expect(told(attach(0), cluster("dUu"), rules, 1)).toEqual(upstream);
+    expect(received(attach(0), cluster("dUu"), rules, 1)).toEqual(upstream);
   });
 
   test("a live node cannot be attached", () => {
-    expect(told(attach(2), cluster("Udu"), rulesOf())).toEqual([
+    expect(received(attach(2), cluster("Udu"), rulesOf())).toEqual([
       "invalid failback request, status: [up] of node id : 2 is invalid for failback",
     ]);
   });
 
   test("promotion changes the recorded primary and marks the others down", () => {
-    expect(told({ kind: "promote", node: nodeId(1) }, cluster("Uuu"), rulesOf())).toEqual([
+    expect(received({ kind: "promote", node: nodeId(1) }, cluster("Uuu"), rulesOf())).toEqual([
       "> uUu promote node operation",
       "starting follow degeneration. shutdown host h0(5000)",
       "starting follow degeneration. shutdown host h2(5002)",
@@ -308,7 +308,7 @@ describe("transitions by event", () => {
   });
 
   test("a node that is down is not promoted", () => {
-    expect(told({ kind: "promote", node: nodeId(1) }, cluster("Udu"), rulesOf())).toEqual([
+    expect(received({ kind: "promote", node: nodeId(1) }, cluster("Udu"), rulesOf())).toEqual([
       "failover: no backends are promoted",
     ]);
   });
@@ -316,14 +316,16 @@ describe("transitions by event", () => {
   test.each(["Uud", "duU"])(
     "a switchover to node 2 that has waited until %s does nothing",
     (text) => {
-      expect(told({ kind: "switchover", node: nodeId(2) }, cluster(text), rulesOf())).toEqual([]);
+      expect(received({ kind: "switchover", node: nodeId(2) }, cluster(text), rulesOf())).toEqual(
+        [],
+      );
     },
   );
 
   test("a switchover detaches the primary and passes the successor to the command", () => {
     const rules = rulesOf({ failover_command: command });
     const request = { kind: "switchover", node: nodeId(2) } as const;
-    expect(told(request, cluster("Uuu"), rules, 2)).toEqual([
+    expect(received(request, cluster("Uuu"), rules, 2)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
       "> duu failover",
       "> record",
@@ -339,7 +341,7 @@ describe("transitions by event", () => {
   test("quarantine runs nothing and writes nothing, and its end restores the primary", () => {
     const rules = rulesOf({ failover_command: command, failback_command: command });
     const request = { kind: "quarantine", nodes: [nodeId(0)], why: "" } as const;
-    expect(told(request, cluster("Uuu"), rules)).toEqual([
+    expect(received(request, cluster("Uuu"), rules)).toEqual([
       "=== Starting quarantine. shutdown host h0(5000) ===",
       "> quu failover",
       "> quu",
@@ -348,7 +350,7 @@ describe("transitions by event", () => {
       "=== Quarantine done. shutdown host h0(5000) ===",
     ]);
     const before = { ...cluster("quu"), quarantinedPrimary: nodeId(0) };
-    expect(told({ kind: "restore", node: nodeId(0) }, before, rules)).toEqual([
+    expect(received({ kind: "restore", node: nodeId(0) }, before, rules)).toEqual([
       "=== Starting fail back. reconnect host h0(5000) ===",
       "> wuu failback",
       "> Wuu",
@@ -360,10 +362,10 @@ describe("transitions by event", () => {
 
   test("in replication modes, a node in quarantine is not reattached automatically", () => {
     const before = cluster("uqu", "native_replication");
-    expect(told({ kind: "restore", node: nodeId(1) }, before, rulesOf({}))).toEqual([
+    expect(received({ kind: "restore", node: nodeId(1) }, before, rulesOf({}))).toEqual([
       "node 1 stays in quarantine: others may have been written to meanwhile: recover it, or attach it when it is known to be the same",
     ]);
-    expect(told({ kind: "attach", node: nodeId(1) }, before, rulesOf({}))).toContain(
+    expect(received({ kind: "attach", node: nodeId(1) }, before, rulesOf({}))).toContain(
       "> uwu failback",
     );
   });
@@ -371,12 +373,12 @@ describe("transitions by event", () => {
   test("a failed quarantined primary is passed to the command as the primary", () => {
     const rules = rulesOf({ failover_command: command });
     const before = { ...cluster("quu"), quarantinedPrimary: nodeId(0) };
-    expect(told(detach(0), before, rules)).toContain("> run d=0 h=h0 m=1 H=h1 M=1 P=0 N=h0");
+    expect(received(detach(0), before, rules)).toContain("> run d=0 h=h0 m=1 H=h1 M=1 P=0 N=h0");
   });
 
   test("raw mode uses the next node without a search", () => {
     const rules = rulesOf({ failover_command: command, follow_primary_command: "f" });
-    expect(told(detach(0), cluster("uuu", "raw"), rules)).toEqual([
+    expect(received(detach(0), cluster("uuu", "raw"), rules)).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
       "> duu failover",
       "> record",
@@ -391,7 +393,7 @@ describe("transitions by event", () => {
     "in %s the next node is the main node, and there is no primary to look for",
     (mode) => {
       const rules = rulesOf({ failover_command: command, follow_primary_command: "f" });
-      expect(told(detach(0), cluster("uuu", mode), rules)).toEqual([
+      expect(received(detach(0), cluster("uuu", mode), rules)).toEqual([
         "=== Starting degeneration. shutdown host h0(5000) ===",
         "> duu failover",
         "> record",
@@ -400,7 +402,11 @@ describe("transitions by event", () => {
         "failover: set new main node: 1",
         "=== Failover done. shutdown host h0(5000) ===",
       ]);
-      const back = told(attach(0), cluster("duu", mode), rulesOf({ failback_command: command }));
+      const back = received(
+        attach(0),
+        cluster("duu", mode),
+        rulesOf({ failback_command: command }),
+      );
       expect(back).toEqual([
         "=== Starting fail back. reconnect host h0(5000) ===",
         "> wuu failback",
@@ -415,7 +421,7 @@ describe("transitions by event", () => {
 
   test("mismatched nodes are skipped if already detached or not detachable", () => {
     const rules = rulesOf({ backend_flag1: "DISALLOW_TO_FAILOVER" });
-    const lines = told(detach(0, 1, 2), cluster("uud", "native_replication"), rules);
+    const lines = received(detach(0, 1, 2), cluster("uud", "native_replication"), rules);
     expect(lines.filter((line) => line.startsWith("==="))).toEqual([
       "=== Starting degeneration. shutdown host h0(5000) ===",
       "=== Failover done. shutdown host h0(5000) ===",
@@ -425,10 +431,10 @@ describe("transitions by event", () => {
 
   test("standbys follow a primary that is found where there was none, but not at the start", () => {
     const rules = rulesOf({ follow_primary_command: "f %d" });
-    expect(told(attach(0), cluster("duu"), rules, 0)).toContain("> follow 1: f 1");
-    const late = told({ kind: "find", lost: nodeId(0) }, cluster("duu"), rules, 1);
+    expect(received(attach(0), cluster("duu"), rules, 0)).toContain("> follow 1: f 1");
+    const late = received({ kind: "find", lost: nodeId(0) }, cluster("duu"), rules, 1);
     expect(late).toContain("> follow 2: f 2");
-    const first = told({ kind: "find", lost: undefined }, cluster("uuu"), rules, 0);
+    const first = received({ kind: "find", lost: undefined }, cluster("uuu"), rules, 0);
     expect(first).toEqual(["> find", "> Uuu"]);
   });
 });
@@ -442,7 +448,7 @@ describe("external promotion", () => {
   });
 
   test("no command is run, and a former primary that may still take writes is not used", () => {
-    expect(told(succeed(1, 0), cluster("Uuu"), rules)).toEqual([
+    expect(received(succeed(1, 0), cluster("Uuu"), rules)).toEqual([
       "node 1 was promoted by others",
       "> dUu, awaited",
       "> record",
@@ -453,31 +459,31 @@ describe("external promotion", () => {
   });
 
   test("a former primary that is a standby already stays in use", () => {
-    expect(told(succeed(1), cluster("Uuu"), rules)).toContain("> uUu");
+    expect(received(succeed(1), cluster("Uuu"), rules)).toContain("> uUu");
   });
 
   test("a node lost meanwhile does not become the primary", () => {
-    expect(told(succeed(1, 0), cluster("Udu"), rules)).toEqual([]);
+    expect(received(succeed(1, 0), cluster("Udu"), rules)).toEqual([]);
   });
 
   test("a non-detachable node stays attached", () => {
     const flags = rulesOf({ backend_flag0: "DISALLOW_TO_FAILOVER" });
-    expect(told(succeed(1, 0), cluster("Uuu"), flags)).toContain("> uUu");
+    expect(received(succeed(1, 0), cluster("Uuu"), flags)).toContain("> uUu");
   });
 
   test("writes wait while the old primary is a standby and there is no new one", () => {
-    const lines = told(succeed(), cluster("Uuu"), rules, 2);
+    const lines = received(succeed(), cluster("Uuu"), rules, 2);
     expect(lines.slice(1, 4)).toEqual(["> uuu", "> find", "> uuU"]);
   });
 
   test("no failover_command runs for a primary that was already replaced", () => {
-    const lines = told(detach(0), cluster("Uuu"), rules, undefined, 2);
+    const lines = received(detach(0), cluster("Uuu"), rules, undefined, 2);
     expect(lines).toContain("> duU failover, awaited");
     expect(lines.join()).not.toMatch(/> run|> follow|> find/);
   });
 
   test("the command is run for a standby that was lost with it", () => {
-    const lines = told(detach(0, 1), cluster("Uuu"), rules, undefined, 2);
+    const lines = received(detach(0, 1), cluster("Uuu"), rules, undefined, 2);
     expect(lines.filter((line) => line.startsWith("> run"))).toEqual([
       "> run d=1 h=h1 m=2 H=h2 M=0 P=0 N=h0",
     ]);
@@ -490,14 +496,14 @@ describe("external promotion", () => {
       why: "",
       byOperator: true,
     };
-    expect(told(order, cluster("Uuu"), rules, 1, 2).join()).toContain("> run");
+    expect(received(order, cluster("Uuu"), rules, 1, 2).join()).toContain("> run");
   });
 
   test("without local promotion, a lost primary returns as a standby", () => {
-    expect(told(detach(0), cluster("Uuu"), rulesOf(), 1)).toContain("> duu failover, awaited");
-    expect(told(detach(0), cluster("Uuu"), rules, 1).join()).not.toContain("awaited");
+    expect(received(detach(0), cluster("Uuu"), rulesOf(), 1)).toContain("> duu failover, awaited");
+    expect(received(detach(0), cluster("Uuu"), rules, 1).join()).not.toContain("awaited");
     const logical = cluster("Uuu", "logical_replication");
-    expect(told(detach(0), logical, rulesOf(), 1).join()).not.toContain("awaited");
+    expect(received(detach(0), logical, rulesOf(), 1).join()).not.toContain("awaited");
   });
 });
 

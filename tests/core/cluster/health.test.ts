@@ -4,21 +4,21 @@ import { type NodeStatus, nodeId } from "../../../core/base/state.ts";
 import {
   type HealthEffect,
   type HealthEvent,
-  type HealthFacts,
+  type HealthInput,
   type HealthState,
-  healthAtStart,
-  hurried,
-  refuted,
+  initialHealth,
+  markUnreachable,
+  scheduleNow,
   stepHealth,
   wakeAt,
 } from "../../../core/cluster/health.ts";
 
-type Settings = Partial<HealthFacts["settings"]> &
-  Partial<Pick<HealthFacts, "status" | "allowToFailover" | "streamsAgain" | "mayRestore">>;
+type Settings = Partial<HealthInput["settings"]> &
+  Partial<Pick<HealthInput, "status" | "allowToFailover" | "streamsAgain" | "mayRestore">>;
 
 /** One machine with a clock of its own. */
 class Bench {
-  state: HealthState = healthAtStart;
+  state: HealthState = initialHealth;
   now = 1_000_000;
   status: NodeStatus = "up";
   settings: Settings;
@@ -56,7 +56,7 @@ class Bench {
     return this.step({ kind: "tick" });
   }
 
-  answer(afterMs = 5): readonly HealthEffect[] {
+  response(afterMs = 5): readonly HealthEffect[] {
     this.now += afterMs;
     return this.step({ kind: "answered" });
   }
@@ -85,7 +85,7 @@ describe("the health check of a node", () => {
     }
     bench.tick();
     expect(messages(lack("no such name"))).toHaveLength(1); // another reason is told as well
-    expect(bench.state.answers).toBeUndefined();
+    expect(bench.state.isReachable).toBeUndefined();
     bench.tick();
     expect(kinds(bench.fail())).toBe("log detach"); // what the server itself says counts at once
   });
@@ -93,19 +93,19 @@ describe("the health check of a node", () => {
   test("reports a server that just refused a connection as down", () => {
     const bench = new Bench({ health_check_max_retries: 3 });
     bench.tick();
-    bench.answer();
-    expect(bench.state.answers).toBe(true);
-    expect(refuted(bench.state).answers).toBe(false); // a client was refused
+    bench.response();
+    expect(bench.state.isReachable).toBe(true);
+    expect(markUnreachable(bench.state).isReachable).toBe(false); // a client was refused
     bench.tick();
     bench.fail();
-    expect(bench.state.answers).toBe(false); // although it is tried again
+    expect(bench.state.isReachable).toBe(false); // although it is tried again
   });
 
   test("runs immediately, then one period after each response", () => {
     const bench = new Bench();
     expect(bench.tick()).toEqual([{ kind: "try", timeoutMs: 20_000 }]);
     expect(wakeAt(bench.state)).toBeUndefined();
-    expect(bench.answer(40)).toEqual([]);
+    expect(bench.response(40)).toEqual([]);
     expect(wakeAt(bench.state)).toBe(bench.now + 10_000);
     expect(bench.step({ kind: "tick" })).toEqual([]); // not yet
     expect(kinds(bench.tick())).toBe("try");
@@ -130,9 +130,9 @@ describe("the health check of a node", () => {
     bench.tick();
     bench.fail();
     bench.tick();
-    expect(messages(bench.answer())).toEqual(["health check retrying on DB node: 1 succeeded"]);
+    expect(messages(bench.response())).toEqual(["health check retrying on DB node: 1 succeeded"]);
     expect(bench.state.stats).toMatchObject({ total: 1, success: 1, fail: 0, retry: 1 });
-    expect(bench.state.answers).toBe(true);
+    expect(bench.state.isReachable).toBe(true);
   });
 
   test("distinguishes timeouts, which affect sessions differently", () => {
@@ -157,11 +157,11 @@ describe("the health check of a node", () => {
     const bench = new Bench({ status: "down", health_check_max_retries: 2 });
     expect(bench.tick().map(({ kind }) => kind)).toEqual(["try"]);
     expect(bench.fail()).toEqual([]);
-    expect(bench.state.answers).toBe(false);
+    expect(bench.state.isReachable).toBe(false);
     bench.tick();
-    expect(bench.answer()).toEqual([]);
+    expect(bench.response()).toEqual([]);
     expect(bench.state.stats).toMatchObject({ total: 2, skip: 2, success: 0, fail: 0, retry: 0 });
-    expect(bench.state.answers).toBe(true);
+    expect(bench.state.isReachable).toBe(true);
   });
 
   test("a probe has a timeout even if checks have none", () => {
@@ -192,7 +192,7 @@ describe("the health check of a node", () => {
     bench.tick();
     expect(bench.fail()).toEqual([]);
     bench.tick();
-    expect(bench.answer()).toEqual([{ kind: "attach", restore: true }]);
+    expect(bench.response()).toEqual([{ kind: "attach", restore: true }]);
   });
 
   test("without health checks a quarantine is checked silently, and that detaches no node", () => {
@@ -214,12 +214,12 @@ describe("the health check of a node", () => {
   test("a node that streams again is checked once, attached, and then left alone for a while", () => {
     const bench = new Bench({ status: "down", streamsAgain: true });
     expect(kinds(bench.tick())).toBe("try");
-    const asked = bench.answer();
-    expect(messages(asked)).toEqual(["request auto failback, node id:1"]);
-    expect(asked.at(-1)).toEqual({ kind: "attach", restore: false });
+    const requested = bench.response();
+    expect(messages(requested)).toEqual(["request auto failback, node id:1"]);
+    expect(requested.at(-1)).toEqual({ kind: "attach", restore: false });
     expect(bench.state.stats).toMatchObject({ total: 1, skip: 1, success: 0 });
     bench.tick();
-    expect(bench.answer()).toEqual([]); // 10 seconds later: the interval is a minute
+    expect(bench.response()).toEqual([]); // 10 seconds later: the interval is a minute
     bench.now += 60_000;
     expect(kinds(bench.tick())).toBe("try");
   });
@@ -231,10 +231,10 @@ describe("the health check of a node", () => {
     bench.status = "down";
     bench.settings = { ...bench.settings, streamsAgain: true };
     bench.tick();
-    bench.answer();
+    bench.response();
     expect(wakeAt(bench.state)).toBe(bench.now);
     bench.tick();
-    expect(messages(bench.answer())).toEqual(["request auto failback, node id:1"]);
+    expect(messages(bench.response())).toEqual(["request auto failback, node id:1"]);
     expect(wakeAt(bench.state)).toBe(bench.now + 10_000);
   });
 
@@ -249,21 +249,21 @@ describe("the health check of a node", () => {
     const bench = new Bench({ health_check_period: 0 });
     expect(bench.tick()).toEqual([]);
     expect(wakeAt(bench.state)).toBe(bench.now + 30_000);
-    expect(bench.state).toMatchObject({ answers: undefined, stats: { total: 0 } });
+    expect(bench.state).toMatchObject({ isReachable: undefined, stats: { total: 0 } });
     bench.settings = { health_check_period: 5 };
-    bench.state = hurried(bench.state);
+    bench.state = scheduleNow(bench.state);
     expect(kinds(bench.step({ kind: "tick" }))).toBe("try");
-    expect(hurried(bench.state)).toBe(bench.state); // a try under way is not repeated
+    expect(scheduleNow(bench.state)).toBe(bench.state); // a try under way is not repeated
   });
 
   test("durations cover a round with its retries", () => {
     const bench = new Bench({ health_check_max_retries: 1, health_check_retry_delay: 2 });
     bench.tick();
-    bench.answer(10);
+    bench.response(10);
     bench.tick();
     bench.fail(100);
     bench.tick();
-    bench.answer(100);
+    bench.response(100);
     expect(bench.state.stats).toMatchObject({
       minDurationMs: 10,
       maxDurationMs: 2200,
@@ -291,10 +291,10 @@ describe("the health check of a node", () => {
             streamsAgain: streams,
           };
           const trying = bench.state.phase.name === "trying";
-          if (what === "hurry") bench.state = hurried(bench.state);
+          if (what === "hurry") bench.state = scheduleNow(bench.state);
           let effects: readonly HealthEffect[] = [];
           if (what === "tick" || what === "hurry") effects = bench.tick();
-          else if (what === "answer") effects = bench.answer();
+          else if (what === "answer") effects = bench.response();
           else effects = bench.fail(5, what === "late");
           const tries = effects.filter(({ kind }) => kind === "try").length;
           expect(tries).toBeLessThanOrEqual(trying ? 0 : 1);

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { BackendUnavailable } from "../../../core/base/errors.ts";
-import { lackOf } from "../../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../../core/cluster/lack.ts";
 
 const failed = (code: string, syscall?: string) =>
   Object.assign(new Error(code), { code, syscall });
@@ -21,7 +21,7 @@ describe("local resource exhaustion is not a server failure", () => {
       /pgpool has no file descriptors/,
     ],
   ];
-  test.each(rows)("%s", (_, error, words) => expect(lackOf(error)).toMatch(words));
+  test.each(rows)("%s", (_, error, words) => expect(resourceErrorOf(error)).toMatch(words));
 
   const others: readonly [string, unknown][] = [
     ["nobody listens", failed("ECONNREFUSED", "connect")],
@@ -33,12 +33,12 @@ describe("local resource exhaustion is not a server failure", () => {
     ["no error at all", undefined],
   ];
   test.each(others)("%s indicates a server problem", (_, error) => {
-    expect(lackOf(error)).toBeUndefined();
+    expect(resourceErrorOf(error)).toBeUndefined();
   });
 
   test("cyclic error causes terminate", () => {
     const one = new Error("one");
     one.cause = one;
-    expect(lackOf(one)).toBeUndefined();
+    expect(resourceErrorOf(one)).toBeUndefined();
   });
 });

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import { lsnOf } from "../../../core/cluster/lsn.ts";
+import { parseLsn } from "../../../core/cluster/lsn.ts";
 
 describe("LSNs", () => {
   const positions: readonly [string | undefined, bigint | undefined][] = [
@@ -16,6 +16,6 @@ describe("LSNs", () => {
     ["/1", undefined],
   ];
   test.each(positions)("the position %p is %p bytes", (text, bytes) => {
-    expect(lsnOf(text)).toBe(bytes);
+    expect(parseLsn(text)).toBe(bytes);
   });
 });

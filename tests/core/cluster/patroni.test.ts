@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { readPatroni } from "../../../core/cluster/patroni.ts";
+import { parsePatroniCluster } from "../../../core/cluster/patroni.ts";
 
 test("members, the leader, delays and the maintenance mode are read", () => {
   const text = JSON.stringify({
@@ -19,7 +19,7 @@ test("members, the leader, delays and the maintenance mode are read", () => {
     pause: true,
     scheduled_switchover: { at: "2030-01-01T00:00:00+00:00" },
   });
-  expect(readPatroni(text)).toEqual({
+  expect(parsePatroniCluster(text)).toEqual({
     members: [
       { name: "a", host: "10.0.0.1", port: 5432 },
       { name: "b", host: "10.0.0.2", port: 5433 },
@@ -41,7 +41,7 @@ test.each([
     /port/,
   ],
 ])("%s is rejected with its reason", (_, text, reason) => {
-  expect(() => readPatroni(text)).toThrow(reason);
+  expect(() => parsePatroniCluster(text)).toThrow(reason);
 });
 
 test.each([
@@ -56,6 +56,6 @@ test.each([
     { name: "a", role: "leader", timeline: 3, tags: { noloadbalance: true } },
     { name: "b", role: "replica", ...fields },
   ];
-  const { exclusions } = readPatroni(JSON.stringify({ members }));
+  const { exclusions } = parsePatroniCluster(JSON.stringify({ members }));
   expect([...(exclusions?.keys() ?? [])]).toEqual(isExcluded ? ["b"] : []);
 });

@@ -1,10 +1,10 @@
 import { describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import { judgePrimary, type RoleAnswer } from "../../../core/cluster/primary.ts";
+import { type RoleReport, selectPrimary } from "../../../core/cluster/primary.ts";
 
 /** `p` a primary, `p3` one on timeline 3, `s` a standby, `s2` one that streams from node 2, `-` no answer. */
-function answersOf(text: string): readonly RoleAnswer[] {
-  return text.split(" ").flatMap((word, id): RoleAnswer[] => {
+function responsesOf(text: string): readonly RoleReport[] {
+  return text.split(" ").flatMap((word, id): RoleReport[] => {
     if (word === "-") return [];
     const number = word.length > 1 ? Number(word[1]) : undefined;
     const node = nodeId(id);
@@ -21,10 +21,10 @@ function answersOf(text: string): readonly RoleAnswer[] {
 type Options = { readonly always?: number; readonly detach?: boolean; readonly present?: number };
 
 function judged(text: string, { always, detach = false, present }: Options) {
-  const { primary, invalid } = judgePrimary(answersOf(text), {
+  const { primary, invalid } = selectPrimary(responsesOf(text), {
     alwaysPrimary: always === undefined ? undefined : nodeId(always),
     detachFalsePrimary: detach,
-    present: present === undefined ? undefined : nodeId(present),
+    current: present === undefined ? undefined : nodeId(present),
   });
   return [primary as number | undefined, [...invalid] as number[]] as const;
 }

@@ -1,12 +1,12 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
-import { lsnText } from "../../../core/cluster/lsn.ts";
+import { formatLsn } from "../../../core/cluster/lsn.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type {
   DetachedStandby,
   OldPrimary,
-  PromotionFacts,
+  PromotionInput,
   StandbyReport,
 } from "../../../core/cluster/promotion_facts.ts";
 import { parseSyncNames, withFormerStandbys } from "../../../core/cluster/synchronous.ts";
@@ -29,13 +29,13 @@ const memoryWith = (syncNames: string, states: readonly [string, string][] = [])
   syncStates: new Map(states),
 });
 
-const facts: PromotionFacts = {
+const info: PromotionInput = {
   lost: nodeId(0),
   lostName: "s0",
   mayReturn: true,
   oldPrimary: { kind: "refused" },
   fence: "none",
-  memory: memoryWith(""),
+  primaryInfo: memoryWith(""),
   standbys: [standby(1), standby(2)],
   detached: [],
   primaries: [],
@@ -46,8 +46,8 @@ const facts: PromotionFacts = {
 };
 
 /** `promote 1`, `return`, or why not. */
-function decided(changes: Partial<PromotionFacts>): string {
-  const decision = decidePromotion({ ...facts, ...changes });
+function decided(changes: Partial<PromotionInput>): string {
+  const decision = decidePromotion({ ...info, ...changes });
   switch (decision.kind) {
     case "promote":
       return `${decision.isContested ? "defer, then" : "promote"} ${decision.node}`;
@@ -62,17 +62,17 @@ function decided(changes: Partial<PromotionFacts>): string {
   }
 }
 
-const silent = { kind: "unclear", why: "time", lives: false } as const;
+const silent = { kind: "unclear", why: "time", isAlive: false } as const;
 const one = [standby(1)];
 const two = [standby(2)];
 
 describe("candidate selection", () => {
-  const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
+  const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
     ["the lowest id among equals", {}, "promote 1"],
     ["the one that has most", { standbys: [standby(1), standby(2, { lsn: 1001n })] }, "promote 2"],
     [
       "the newer timeline before an equally long one",
-      { memory: undefined, standbys: [standby(1, { timeline: 2 }), standby(2)] },
+      { primaryInfo: undefined, standbys: [standby(1, { timeline: 2 }), standby(2)] },
       "promote 2",
     ],
     [
@@ -87,7 +87,10 @@ describe("candidate selection", () => {
     ],
     [
       "nobody when the primary was never asked, and an older timeline has more WAL",
-      { memory: undefined, standbys: [standby(1, { lsn: 9000n }), standby(2, { timeline: 4 })] },
+      {
+        primaryInfo: undefined,
+        standbys: [standby(1, { lsn: 9000n }), standby(2, { timeline: 4 })],
+      },
       "node 1 has more WAL than node 2, on an older timeline",
     ],
     ["nobody when nobody answers", { standbys: [] }, /no standby answers/],
@@ -124,24 +127,24 @@ describe("candidate selection", () => {
 });
 
 describe("a candidate that stops responding after the promote request", () => {
-  const told = (found: OldPrimary) => ({ told: { node: nodeId(2), found } });
-  const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
-    ["is waited for", { ...told(silent), standbys: one }, /what became of node 2/],
-    ["is waited for when it is a primary", told({ kind: "primary" }), /what became of node 2/],
+  const received = (found: OldPrimary) => ({ pendingPromotion: { node: nodeId(2), found } });
+  const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
+    ["is waited for", { ...received(silent), standbys: one }, /what became of node 2/],
+    ["is waited for when it is a primary", received({ kind: "primary" }), /what became of node 2/],
     [
       "is nobody's rival when nobody listens there",
-      { ...told({ kind: "refused" }), standbys: one },
+      { ...received({ kind: "refused" }), standbys: one },
       "promote 1",
     ],
-    ["is told again, though another would do", told({ kind: "standby" }), "promote 2"],
+    ["is told again, though another would do", received({ kind: "standby" }), "promote 2"],
     [
       "is told again when it has begun its new timeline",
-      { ...told({ kind: "standby" }), standbys: [standby(1), standby(2, { timeline: 4 })] },
+      { ...received({ kind: "standby" }), standbys: [standby(1), standby(2, { timeline: 4 })] },
       "promote 2",
     ],
     [
       "is waited for when it does not say how far it is",
-      { ...told({ kind: "standby" }), standbys: one },
+      { ...received({ kind: "standby" }), standbys: one },
       /node 2 was told/,
     ],
   ];
@@ -152,7 +155,7 @@ describe("a candidate that stops responding after the promote request", () => {
 });
 
 describe("the old primary", () => {
-  const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
+  const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
     ["gone: nobody listens", { oldPrimary: { kind: "refused" } }, "promote 1"],
     ["gone: it is a standby now", { oldPrimary: { kind: "standby" } }, "promote 1"],
     ["not certainly gone", { oldPrimary: silent }, /not certain.*time$/],
@@ -166,12 +169,17 @@ describe("the old primary", () => {
     ],
     [
       "not shot when nobody can take its place",
-      { oldPrimary: silent, fence: "possible", memory: memoryWith("ANY 1 (s1,s2)"), standbys: one },
+      {
+        oldPrimary: silent,
+        fence: "possible",
+        primaryInfo: memoryWith("ANY 1 (s1,s2)"),
+        standbys: one,
+      },
       /may hold acknowledged commits/,
     ],
     [
       "not shot when it turned only us away",
-      { oldPrimary: { ...silent, lives: true }, fence: "possible" },
+      { oldPrimary: { ...silent, isAlive: true }, fence: "possible" },
       /not certain/,
     ],
     ["not shot when it serves", { oldPrimary: { kind: "primary" }, fence: "possible" }, "return"],
@@ -195,41 +203,45 @@ describe("the old primary", () => {
 
 describe("an acknowledged commit", () => {
   const lacks = /may hold acknowledged commits/;
-  const rows: readonly [string, Partial<PromotionFacts>, string | RegExp][] = [
-    ["was promised by nobody", { memory: memoryWith(""), standbys: one }, "promote 1"],
-    ["is on both", { memory: memoryWith("ANY 2 (s1, s2)"), standbys: two }, "promote 2"],
+  const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
+    ["was promised by nobody", { primaryInfo: memoryWith(""), standbys: one }, "promote 1"],
+    ["is on both", { primaryInfo: memoryWith("ANY 2 (s1, s2)"), standbys: two }, "promote 2"],
     [
       "may be on the one that is silent",
-      { memory: memoryWith("ANY 1 (s1, s2)"), standbys: one },
+      { primaryInfo: memoryWith("ANY 1 (s1, s2)"), standbys: one },
       lacks,
     ],
     [
       "is on the sync one",
-      { memory: memoryWith("s1, s2", [["s1", "sync"]]), standbys: one },
+      { primaryInfo: memoryWith("s1, s2", [["s1", "sync"]]), standbys: one },
       "promote 1",
     ],
     [
       "is not on the potential one",
-      { memory: memoryWith("s1, s2", [["s2", "potential"]]), standbys: two },
+      { primaryInfo: memoryWith("s1, s2", [["s2", "potential"]]), standbys: two },
       lacks,
     ],
-    ["is on one of all that answer", { memory: memoryWith("ANY 1 (s1, s2)") }, "promote 1"],
-    ["is not on the lost one alone", { memory: memoryWith("ANY 1 (S0, s1, s2)") }, "promote 1"],
+    ["is on one of all that answer", { primaryInfo: memoryWith("ANY 1 (s1, s2)") }, "promote 1"],
+    [
+      "is not on the lost one alone",
+      { primaryInfo: memoryWith("ANY 1 (S0, s1, s2)") },
+      "promote 1",
+    ],
     [
       "may be on another one of the lost one's name",
-      { memory: memoryWith("ANY 1 (s0, s1, s2)", [["s0", "quorum"]]) },
+      { primaryInfo: memoryWith("ANY 1 (s0, s1, s2)", [["s0", "quorum"]]) },
       lacks,
     ],
     [
       "may be on the silent one, named beside the lost one",
-      { memory: memoryWith("ANY 1 (s0, s1, s2)"), standbys: two },
+      { primaryInfo: memoryWith("ANY 1 (s0, s1, s2)"), standbys: two },
       lacks,
     ],
-    ["may be on a stranger", { memory: memoryWith("ANY 1 (s1, backup)") }, lacks],
+    ["may be on a stranger", { primaryInfo: memoryWith("ANY 1 (s1, backup)") }, lacks],
     [
       "may be on any that was seen",
       {
-        memory: memoryWith("*", [
+        primaryInfo: memoryWith("*", [
           ["s1", "quorum"],
           ["s9", "quorum"],
         ]),
@@ -239,7 +251,7 @@ describe("an acknowledged commit", () => {
     [
       "is on all that were seen",
       {
-        memory: memoryWith("*", [
+        primaryInfo: memoryWith("*", [
           ["s1", "quorum"],
           ["s2", "quorum"],
         ]),
@@ -248,18 +260,18 @@ describe("an acknowledged commit", () => {
     ],
     [
       "goes by names in any case",
-      { memory: memoryWith("FIRST 1 (S1)", [["s1", "sync"]]), standbys: one },
+      { primaryInfo: memoryWith("FIRST 1 (S1)", [["s1", "sync"]]), standbys: one },
       "promote 1",
     ],
     [
       "cannot be told of a rule that is not understood",
-      { memory: memoryWith("ANY x (s1)") },
+      { primaryInfo: memoryWith("ANY x (s1)") },
       /not understood/,
     ],
     [
       "cannot be told of a standby without a name",
       {
-        memory: memoryWith("ANY 1 (s1)"),
+        primaryInfo: memoryWith("ANY 1 (s1)"),
         others: [
           { node: nodeId(1), applicationName: "s1" },
           { node: nodeId(2), applicationName: "" },
@@ -267,10 +279,10 @@ describe("an acknowledged commit", () => {
       },
       "the primary was synchronous, and backend_application_name2 is not set",
     ],
-    ["was never asked, and all answer", { memory: undefined }, "promote 1"],
+    ["was never asked, and all answer", { primaryInfo: undefined }, "promote 1"],
     [
       "was never asked, and one is silent",
-      { memory: undefined, standbys: one },
+      { primaryInfo: undefined, standbys: one },
       /node 2 does not answer/,
     ],
   ];
@@ -285,12 +297,15 @@ describe("an acknowledged commit", () => {
     ["ANY 2 (*)", "quorum", [1], /"twin" does not answer/],
     ["ANY 2 (*)", "quorum", [1, 2], /promote 1/],
     ["twin", "sync", [1, 2, 3], /promote 1/],
-  ])("may be on any of three standbys with one name: %s, %s, %j respond", (rule, state, nodes, expected) => {
-    const others = [1, 2, 3].map((node) => ({ node: nodeId(node), applicationName: "twin" }));
-    const memory = memoryWith(rule, [["twin", state]]);
-    const standbys = nodes.map((node) => standby(node));
-    expect(decided({ memory, others, standbys })).toMatch(expected);
-  });
+  ])(
+    "may be on any of three standbys with one name: %s, %s, %j respond",
+    (rule, state, nodes, expected) => {
+      const others = [1, 2, 3].map((node) => ({ node: nodeId(node), applicationName: "twin" }));
+      const memory = memoryWith(rule, [["twin", state]]);
+      const standbys = nodes.map((node) => standby(node));
+      expect(decided({ primaryInfo: memory, others, standbys })).toMatch(expected);
+    },
+  );
 
   test("is never lost by a promotion, whichever standbys are unreachable or received it", () => {
     const nodes = [1, 2, 3, 4];
@@ -309,8 +324,8 @@ describe("an acknowledged commit", () => {
           if (by.length >= count) acknowledged = i + 1;
         }
         const decision = decidePromotion({
-          ...facts,
-          memory: memoryWith(`ANY ${count} (s1, s2, s3, s4)`),
+          ...info,
+          primaryInfo: memoryWith(`ANY ${count} (s1, s2, s3, s4)`),
           standbys: answering.map((node) => standby(node, { lsn: BigInt(has.get(node) ?? 0) })),
           others: nodes.map((node) => ({ node: nodeId(node), applicationName: `s${node}` })),
         });
@@ -325,8 +340,8 @@ describe("an acknowledged commit", () => {
 describe("a standby that has left before the primary", () => {
   type States = [string, string][];
   /** The primary has answered with these states, at the positions 1000, 2000 and so on. */
-  const after = (rule: string, ...answers: States[]) =>
-    answers.reduce<PromotionFacts["memory"]>(
+  const after = (rule: string, ...responses: States[]) =>
+    responses.reduce<PromotionInput["primaryInfo"]>(
       (before, states, at) =>
         withFormerStandbys(memoryWith(rule, states), 1000n * BigInt(at + 1), before, ["s1", "S2"]),
       undefined,
@@ -362,10 +377,10 @@ describe("a standby that has left before the primary", () => {
         [],
       ],
     ],
-  ])("as %s may hold commits until another one has caught up", (_, rule, answers) => {
-    const memory = after(rule, ...answers);
-    const left = answers.length === 1 ? 1000n : 2000n;
-    const at = (lsn: bigint) => decided({ memory, standbys: [standby(1, { lsn })] });
+  ])("as %s may hold commits until another one has caught up", (_, rule, responses) => {
+    const memory = after(rule, ...responses);
+    const left = responses.length === 1 ? 1000n : 2000n;
+    const at = (lsn: bigint) => decided({ primaryInfo: memory, standbys: [standby(1, { lsn })] });
     expect(at(left - 1n)).toMatch(/"s2" does not answer/);
     expect(at(left)).toBe("promote 1");
   });
@@ -373,35 +388,37 @@ describe("a standby that has left before the primary", () => {
   test("counts even when the rule no longer names it", () => {
     const before = after("s2", [["s2", "sync"]]);
     const memory = withFormerStandbys(memoryWith("s1", [["s1", "sync"]]), 2000n, before, []);
-    expect(decided({ memory, standbys: one })).toMatch(/"s2" does not answer/);
+    expect(decided({ primaryInfo: memory, standbys: one })).toMatch(/"s2" does not answer/);
   });
 
   test("does not block promotion if the synchronous standby stayed", () => {
     const sync: States = [["s1", "sync"]];
     const standbys = [standby(1, { lsn: 10n })];
-    for (const answers of [[sync], [[...sync, ["s2", "potential"]], sync]] as States[][])
-      expect(decided({ memory: after("s1, s2", ...answers), standbys })).toBe("promote 1");
+    for (const responses of [[sync], [[...sync, ["s2", "potential"]], sync]] as States[][])
+      expect(decided({ primaryInfo: after("s1, s2", ...responses), standbys })).toBe("promote 1");
   });
 
   test("does not block promotion while it replays after a restart, when another one has caught up", () => {
     const standbys = [standby(1, { lsn: 2000n }), standby(2, { isEndUnknown: true })];
-    expect(decided({ memory: after("ANY 1 (s1, s2)", both, first), standbys })).toBe("promote 1");
+    expect(decided({ primaryInfo: after("ANY 1 (s1, s2)", both, first), standbys })).toBe(
+      "promote 1",
+    );
   });
 
   test("counts again when it has returned with more WAL than it could use", () => {
     const standbys = [standby(1, { lsn: 2000n }), standby(2, { hasTarget: true, lsn: 2001n })];
     const memory = after("ANY 1 (s1, s2)", both, first);
-    expect(decided({ memory, standbys })).toMatch(/"s2" has a recovery target/);
+    expect(decided({ primaryInfo: memory, standbys })).toMatch(/"s2" has a recovery target/);
   });
 
   test("does not block promotion if it responds", () => {
-    expect(decided({ memory: after("ANY 1 (*)", both, []) })).toBe("promote 1");
+    expect(decided({ primaryInfo: after("ANY 1 (*)", both, []) })).toBe("promote 1");
   });
 
   test("a base backup connection acknowledges nothing", () => {
     const copying: States = [...both, ["pg_basebackup", "async"]];
-    expect(decided({ memory: after("ANY 1 (*)", copying, copying) })).toBe("promote 1");
-    expect(decided({ memory: after("ANY 1 (*)", copying, both) })).toBe("promote 1");
+    expect(decided({ primaryInfo: after("ANY 1 (*)", copying, copying) })).toBe("promote 1");
+    expect(decided({ primaryInfo: after("ANY 1 (*)", copying, both) })).toBe("promote 1");
   });
 });
 
@@ -411,24 +428,28 @@ describe("a standby whose WAL does not count", () => {
   const restarted = standby(2, { isEndUnknown: true, lsn: 10n });
 
   test("one with a recovery target is not promoted", () => {
-    expect(decided({ memory, standbys: [limited(1000n), standby(2)] })).toBe("promote 2");
+    expect(decided({ primaryInfo: memory, standbys: [limited(1000n), standby(2)] })).toBe(
+      "promote 2",
+    );
     expect(decided({ standbys: [limited(1000n)] })).toBe("node 1 has a recovery target");
-    expect(decided({ memory, standbys: [limited(1001n), standby(2)] })).toMatch(
+    expect(decided({ primaryInfo: memory, standbys: [limited(1001n), standby(2)] })).toMatch(
       /"s1" has a recovery target/,
     );
   });
 
   test("they count too when the primary was never queried", () => {
     const beside = (other: StandbyReport) =>
-      decided({ memory: undefined, standbys: [other, standby(3 - other.node)] });
+      decided({ primaryInfo: undefined, standbys: [other, standby(3 - other.node)] });
     expect(beside(limited(1000n))).toBe("promote 2");
     expect(beside(limited(1001n))).toMatch(/node 1 has a recovery target, and/);
     expect(beside(restarted)).toMatch(/node 2 still replays/);
   });
 
   test("one that replays after its start may have more than the others", () => {
-    expect(decided({ memory, standbys: [standby(1), restarted] })).toMatch(/"s2" still replays/);
-    expect(decided({ memory: memoryWith("s2"), standbys: [restarted] })).toBe("promote 2");
+    expect(decided({ primaryInfo: memory, standbys: [standby(1), restarted] })).toMatch(
+      /"s2" still replays/,
+    );
+    expect(decided({ primaryInfo: memoryWith("s2"), standbys: [restarted] })).toBe("promote 2");
     expect(decided({ standbys: [standby(1), restarted] })).toBe("promote 1");
   });
 });
@@ -451,7 +472,7 @@ describe("synchronous_standby_names", () => {
   test.each(rows)("%p", (text, rule) => expect(parseSyncNames(text)).toEqual(rule));
 
   test("LSNs use PostgreSQL's format", () => {
-    expect(lsnText(0x1_0410_d420n)).toBe("1/410D420");
+    expect(formatLsn(0x1_0410_d420n)).toBe("1/410D420");
   });
 });
 

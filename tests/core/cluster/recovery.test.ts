@@ -2,13 +2,13 @@
 import { describe, expect, test } from "bun:test";
 import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import {
-  bytesLacking,
   callSql,
-  type History,
+  missingWalBytes,
   planRecovery,
   programSql,
   remoteStartCommand,
   stageCommand,
+  type WalHistory,
 } from "../../../core/cluster/recovery.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { clusterOf } from "../../proxy/routing/rules.ts";
@@ -40,14 +40,14 @@ describe("a node may be recovered", () => {
     ],
   ];
   test.each(refusals)("not one %s", (_, state, node, why) => {
-    let told = "";
+    let received = "";
     try {
       planRecovery(state, nodeId(node));
     } catch (error) {
       const { message, detail } = error as { message: string; detail?: string };
-      told = detail ?? message;
+      received = detail ?? message;
     }
-    expect(told).toBe(why);
+    expect(received).toBe(why);
   });
 
   test("from the primary, or from the main node while writes are held back", () => {
@@ -112,7 +112,7 @@ describe("a copy that has become an independent server", () => {
   const source = { inRecovery: false, system: "7", timeline: "00000002", lsn: 1000n, branches: "" };
   const branches = (position: string) =>
     `1\t0/100\tno recovery target specified\n\n2\t${position}\tno recovery target specified\n`;
-  const rows: readonly [string, Partial<History>, bigint | undefined][] = [
+  const rows: readonly [string, Partial<WalHistory>, bigint | undefined][] = [
     ["branched off behind it", { branches: branches("0/3E8") }, 0n],
     ["branched off later", { branches: branches("0/FFFFFF") }, 0n],
     ["branched off too early, and has written since", { branches: branches("0/3E0") }, 8n],
@@ -124,10 +124,10 @@ describe("a copy that has become an independent server", () => {
   ];
   test.each(rows)("%s", (_, changes, lacking) => {
     const copy = { ...source, timeline: "00000003", lsn: 99_999n, ...changes };
-    expect(bytesLacking(source, copy)).toBe(lacking);
+    expect(missingWalBytes(source, copy)).toBe(lacking);
   });
 
   test("cannot be checked without information from the source", () => {
-    expect(bytesLacking({ ...source, lsn: undefined }, source)).toBeUndefined();
+    expect(missingWalBytes({ ...source, lsn: undefined }, source)).toBeUndefined();
   });
 });

@@ -10,13 +10,13 @@ import {
 } from "../../../core/base/state.ts";
 import type { Lineage } from "../../../core/cluster/primary.ts";
 import {
-  askedNodes,
-  decideReturns,
   type LostNodes,
+  nodesToProbe,
+  nodesToReattach,
   noneLost,
-  noteChange,
-  type ReturnFacts,
-  type ServerAnswer,
+  type ProbedRole,
+  type ReattachInput,
+  updateLostNodes,
 } from "../../../core/cluster/returns.ts";
 
 /** `u` up, `w` waiting, `d` down, `r` down by order, `a` down and awaited; and the primary: "uu 0". */
@@ -54,7 +54,7 @@ function after(steps: readonly string[], mode: ClusteringMode = "streaming_repli
       before?.nodes[id]?.status === node.status ? (before.nodes[id] ?? node) : node,
     );
     state = { ...next, nodes };
-    if (before !== undefined) lost = noteChange(lost, before, state);
+    if (before !== undefined) lost = updateLostNodes(lost, before, state);
     before = state;
   }
   return { lost, state };
@@ -63,31 +63,31 @@ function after(steps: readonly string[], mode: ClusteringMode = "streaming_repli
 /** Who is attached when the nodes say this: `p`, `s`, `t` (there), `-`. */
 function returned(
   steps: readonly string[],
-  said: string,
-  changes: Partial<ReturnFacts> & { readonly mode?: ClusteringMode } = {},
+  output: string,
+  changes: Partial<ReattachInput> & { readonly mode?: ClusteringMode } = {},
 ): string {
   const { mode, ...others } = changes;
-  const words: { readonly [letter: string]: ServerAnswer } = {
+  const words: { readonly [letter: string]: ProbedRole } = {
     p: "primary",
     s: "standby",
     f: "streaming",
     t: "there",
   };
-  const answers = new Map(
-    [...said].flatMap((letter, id) => {
-      const answer = words[letter];
-      return answer === undefined ? [] : [[nodeId(id), answer] as const];
+  const responses = new Map(
+    [...output].flatMap((letter, id) => {
+      const response = words[letter];
+      return response === undefined ? [] : [[nodeId(id), response] as const];
     }),
   );
   const lineages = new Map<NodeId, Lineage>();
-  const facts = {
+  const info = {
     ...after(steps, mode),
-    answers,
+    roles: responses,
     lineages,
     promoter: "nobody",
-    isLate: false,
+    waitExpired: false,
   } as const;
-  return decideReturns({ ...facts, ...others }).join();
+  return nodesToReattach({ ...info, ...others }).join();
 }
 
 /** By node id. */
@@ -168,32 +168,32 @@ describe("a server that was down", () => {
     ],
     ["took the place of another", ["uu", "du", "dd"], "tt", "1", { mode: "raw" }],
   ];
-  test.each(rows)("%s", (_, steps, said, expected, changes = {}) => {
-    expect(returned(steps, said, changes)).toBe(expected);
+  test.each(rows)("%s", (_, steps, output, expected, changes = {}) => {
+    expect(returned(steps, output, changes)).toBe(expected);
   });
 
   test("is no longer polled when it has left the cluster permanently", () => {
     const { lost, state } = after(["u 0", "d"]);
-    expect(askedNodes(lost, state)).toEqual([nodeId(0)]);
+    expect(nodesToProbe(lost, state)).toEqual([nodeId(0)]);
     const left = withNode(state, nodeId(0), { status: "unused", port: 0 }, 2000);
-    expect(askedNodes(lost, left)).toEqual([]);
+    expect(nodesToProbe(lost, left)).toEqual([]);
   });
 
   test("long before the others needs a manual attach", () => {
     const first = clusterOf("uu 0", "streaming_replication", 0);
     const second = withNode(first, nodeId(1), { status: "down" }, 1000);
     const third = withPrimary(withNode(second, nodeId(0), { status: "down" }, 600_000), undefined);
-    const lost = noteChange(noteChange(noneLost, first, second), second, third);
+    const lost = updateLostNodes(updateLostNodes(noneLost, first, second), second, third);
     expect([...lost.awaited]).toEqual([nodeId(0)]);
   });
 });
 
 test("in logical replication the subscribers return after the publisher, although all take writes", () => {
   const back = (steps: readonly string[], answering: readonly number[]) =>
-    decideReturns({
+    nodesToReattach({
       ...after(steps, "logical_replication"),
-      answers: new Map(answering.map((id) => [nodeId(id), "primary"])),
-      ...{ lineages: new Map(), promoter: "nobody", isLate: true },
+      roles: new Map(answering.map((id) => [nodeId(id), "primary"])),
+      ...{ lineages: new Map(), promoter: "nobody", waitExpired: true },
     }).join();
   expect(back(["uu 1", "dd"], [0, 1])).toBe("1,0");
   expect(back(["uu 1", "dd"], [0])).toBe("");
@@ -206,7 +206,7 @@ test("a former primary's address returns when it leads to the promoted server", 
   const state = withNode(unknown, nodeId(1), { serverRole: "standby" }, 0);
   const on = (...timelines: number[]) =>
     new Map(timelines.map((timeline, id) => [nodeId(id), { systemIdentifier: "1", timeline }]));
-  expect(askedNodes(lost, state)).toEqual([nodeId(0)]);
+  expect(nodesToProbe(lost, state)).toEqual([nodeId(0)]);
   expect(returned(steps, "p-", { state, lineages: on(2, 2) })).toBe("0");
   expect(returned(steps, "p-", { state, lineages: on(1, 2) })).toBe("");
   expect(returned(steps, "p-", { state: unknown, lineages: on(2, 2) })).toBe("");

@@ -1,13 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId, withNode, withPrimary } from "../../../core/base/state.ts";
-import { complaint, type HealthQuestion } from "../../../core/cluster/serving.ts";
+import { type HealthProbe, unhealthyReason } from "../../../core/cluster/serving.ts";
 import { cluster } from "../admin/views.ts";
 
-const ask = (
-  question: HealthQuestion,
-  state = cluster,
-  phase: "serving" | "stopping" = "serving",
-) => complaint(question, { phase, cluster: state });
+const ask = (lookup: HealthProbe, state = cluster, phase: "serving" | "stopping" = "serving") =>
+  unhealthyReason(lookup, { phase, cluster: state });
 
 test("without a primary, reads are available and writes are not", () => {
   const down = withNode(withPrimary(cluster, undefined), nodeId(0), { status: "down" }, 0);

@@ -1,22 +1,22 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import type { Lineage, RoleAnswer } from "../../../core/cluster/primary.ts";
-import { deposedNodes, successionOf } from "../../../core/cluster/succession.ts";
+import type { Lineage, RoleReport } from "../../../core/cluster/primary.ts";
+import { detectPrimaryChange, stalePrimaries } from "../../../core/cluster/succession.ts";
 import { clusterOf, configOf } from "../../proxy/routing/rules.ts";
 
 const lineage = (timeline: number, systemIdentifier = "1"): Lineage => ({
   systemIdentifier,
   timeline,
 });
-const primary = (id: number, of?: Lineage): RoleAnswer => ({
+const primary = (id: number, of?: Lineage): RoleReport => ({
   node: nodeId(id),
   inRecovery: false,
   lineage: of,
 });
-const standby = (id: number): RoleAnswer => ({ node: nodeId(id), inRecovery: true });
+const standby = (id: number): RoleReport => ({ node: nodeId(id), inRecovery: true });
 
 /** Node 0 is the present primary, last seen on timeline 1. */
-const rows: readonly [string, number | undefined, readonly RoleAnswer[], object | undefined][] = [
+const rows: readonly [string, number | undefined, readonly RoleReport[], object | undefined][] = [
   ["it is the primary still", 0, [primary(0, lineage(1)), standby(1)], undefined],
   [
     "it is a standby, and another the primary",
@@ -48,11 +48,11 @@ const rows: readonly [string, number | undefined, readonly RoleAnswer[], object 
   ["the other does not say when it was promoted", 1, [primary(1)], undefined],
 ];
 
-test.each(rows)("the current primary: %s", (_, found, answers, expected) => {
-  const succession = successionOf({
-    present: nodeId(0),
+test.each(rows)("the current primary: %s", (_, found, responses, expected) => {
+  const succession = detectPrimaryChange({
+    current: nodeId(0),
     found: found === undefined ? undefined : nodeId(found),
-    answers,
+    reports: responses,
     lineages: new Map([[nodeId(0), lineage(1)]]),
   });
   expect(succession as object | undefined).toEqual(expected);
@@ -60,8 +60,8 @@ test.each(rows)("the current primary: %s", (_, found, answers, expected) => {
 
 test("one that an operator has named ahead of its promotion keeps its role", () => {
   const present = nodeId(0);
-  const facts = { present, found: undefined, answers: [standby(0)], lineages: new Map() };
-  expect(successionOf(facts)).toBeUndefined();
+  const info = { current: present, found: undefined, reports: [standby(0)], lineages: new Map() };
+  expect(detectPrimaryChange(info)).toBeUndefined();
 });
 
 test.each([
@@ -71,6 +71,6 @@ test.each([
 ])("a new primary with %s, on a later timeline: %p, deposes %j", (flag, isSuperseded, expected) => {
   const { backends } = configOf({ backend_flag1: flag }).config;
   const before = clusterOf([{ serverRole: "primary", isSuperseded }, {}]);
-  const deposed = deposedNodes(before, { ...before, primary: nodeId(1) }, backends);
+  const deposed = stalePrimaries(before, { ...before, primary: nodeId(1) }, backends);
   expect(deposed.map(({ id }): number => id)).toEqual(expected);
 });

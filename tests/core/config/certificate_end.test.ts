@@ -1,11 +1,11 @@
 import { expect, test } from "bun:test";
-import { remarksOnEnd } from "../../../core/config/certificate_end.ts";
+import { expiryWarnings } from "../../../core/config/certificate_end.ts";
 
 const day = 86_400_000;
-const told = (lifeDays: number, leftDays: number) => {
+const received = (lifeDays: number, leftDays: number) => {
   const [from, to] = [0, lifeDays * day];
   const one = { parameter: "ssl_cert", file: "server.crt", subject: "CN=a\nO=b", from, to };
-  return remarksOnEnd([one], to - leftDays * day).map(({ message }) => message);
+  return expiryWarnings([one], to - leftDays * day).map(({ message }) => message);
 };
 
 test.each([
@@ -17,5 +17,5 @@ test.each([
   [6, 1.5, "expires in 1 day"],
 ])("of %p days %p are left: %p", (life, left, words) => {
   const expected = words === undefined ? [] : [`a certificate in ssl_cert "server.crt" ${words}`];
-  expect(told(life, left)).toEqual(expected);
+  expect(received(life, left)).toEqual(expected);
 });

@@ -7,7 +7,7 @@ const parse = (text: string) => parseConfFile(FILE, () => text);
 const read = (text: string) =>
   parse(text).settings.map(({ name, value }): [string, string] => [name, value]);
 const causes = (text: string) =>
-  parse(text).mistakes.map(({ detail = "" }) => detail.replace(/^parse error at /, ""));
+  parse(text).configErrors.map(({ detail = "" }) => detail.replace(/^parse error at /, ""));
 
 describe("a line is a setting", () => {
   const cases: [string, string, [string, string][]][] = [
@@ -120,7 +120,7 @@ describe("an invalid line is rejected with the reason", () => {
   });
 
   test("with its location", () => {
-    const [error] = parse("\nport = 1;").mistakes;
+    const [error] = parse("\nport = 1;").configErrors;
     expect(error).toMatchObject({ file: FILE, line: 2, severity: "FATAL" });
     expect(error?.message).toBe('syntax error in configuration file "/etc/p.conf"');
   });
@@ -128,11 +128,11 @@ describe("an invalid line is rejected with the reason", () => {
 
 describe("include", () => {
   const files = (texts: Record<string, string>) => (path: string) => texts[path];
-  const told = (mistakes: readonly ConfigFileError[]) =>
-    mistakes.map(({ file, line, message }) => `${file}:${line} ${message}`);
+  const received = (configErrors: readonly ConfigFileError[]) =>
+    configErrors.map(({ file, line, message }) => `${file}:${line} ${message}`);
 
   test("inlines another file, relative to the including file", () => {
-    const { settings, mistakes } = parseConfFile(
+    const { settings, configErrors } = parseConfFile(
       "/etc/a.conf",
       files({
         "/etc/a.conf": "x = 1 include 'sub/b.conf' z = 3",
@@ -140,7 +140,7 @@ describe("include", () => {
         "/etc/sub/c": "w = 4",
       }),
     );
-    expect(mistakes).toEqual([]);
+    expect(configErrors).toEqual([]);
     expect(settings.map(({ name, file, line }) => `${name} ${file}:${line}`)).toEqual([
       "x /etc/a.conf:1",
       "y /etc/sub/b.conf:2",
@@ -151,13 +151,15 @@ describe("include", () => {
 
   test("of a missing file is an error at that line", () => {
     const readFile = files({ "/etc/a.conf": "\ninclude 'zz'\nx = 1" });
-    const { settings, mistakes } = parseConfFile("/etc/a.conf", readFile);
+    const { settings, configErrors } = parseConfFile("/etc/a.conf", readFile);
     expect(settings).toHaveLength(1);
-    expect(told(mistakes)).toEqual(['/etc/a.conf:2 could not open configuration file: "/etc/zz"']);
+    expect(received(configErrors)).toEqual([
+      '/etc/a.conf:2 could not open configuration file: "/etc/zz"',
+    ]);
   });
 
   test("recursion has a depth limit", () => {
-    expect(told(parseConfFile("/etc/a.conf", () => "include 'a.conf'").mistakes)).toEqual([
+    expect(received(parseConfFile("/etc/a.conf", () => "include 'a.conf'").configErrors)).toEqual([
       '/etc/a.conf:1 could not open configuration file "a.conf": maximum nesting depth exceeded',
     ]);
   });
@@ -190,10 +192,10 @@ test("arbitrary input yields settings and errors, never an exception", () => {
   );
   fc.assert(
     fc.property(text, (any) => {
-      const { settings, mistakes } = parse(any);
+      const { settings, configErrors } = parse(any);
       const lines = any.split(/\r\n?|\n/).length;
       for (const { name, line } of settings) expect(name !== "" && line <= lines).toBe(true);
-      expect(mistakes.length).toBeLessThanOrEqual(lines);
+      expect(configErrors.length).toBeLessThanOrEqual(lines);
     }),
   );
 });

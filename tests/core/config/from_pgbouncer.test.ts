@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { parseConfiguredPassword } from "../../../core/auth/password.ts";
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
-import { authQuestionOf } from "../../../core/config/auth_query.ts";
+import { authQuerySpecOf } from "../../../core/config/auth_query.ts";
 import { fromPgbouncer, parseIni, passwordFileOf } from "../../../core/config/from_pgbouncer.ts";
 import { DEFAULT_AUTH_QUERY } from "../../../core/config/parameters/params_session.ts";
 import { load } from "./files.ts";
@@ -12,7 +12,7 @@ const imported = (text: string, others: Record<string, string> = {}) =>
 const withSettings = (text: string) => imported(`[databases]\napp =\n[pgbouncer]\n${text}`);
 
 test("the converted configuration is valid and equivalent", () => {
-  const { conf, remarks } = imported(`
+  const { conf, warnings } = imported(`
 ;; comment
 [databases]
 app = host=db0 port=6000 pool_mode=session
@@ -52,7 +52,7 @@ server_round_robin = 1
   });
   expect([...config.poolModes.database]).toEqual([["app", "session"]]);
   expect([...config.poolModes.user]).toEqual([["ann", "statement"]]);
-  expect(remarks).toEqual([
+  expect(warnings).toEqual([
     'database report: clients must ask for "app", the name that it has at the server',
     "server_round_robin = 1 has no counterpart",
   ]);
@@ -67,12 +67,12 @@ test.each([
   ["pam", 1],
   ["ldap", 1],
 ])("auth_type = %s leaves %p manual steps", (type, count) => {
-  const { remarks } = imported(`[databases]\n* = host=db0\n[pgbouncer]\nauth_type = ${type}`);
-  expect(remarks.filter((remark) => remark.includes("pool_hba.conf"))).toHaveLength(count);
+  const { warnings } = imported(`[databases]\n* = host=db0\n[pgbouncer]\nauth_type = ${type}`);
+  expect(warnings.filter((remark) => remark.includes("pool_hba.conf"))).toHaveLength(count);
 });
 
 test("auth queries are imported with their databases", () => {
-  const { conf, remarks } = imported(`
+  const { conf, warnings } = imported(`
 [databases]
 app = host=db0 auth_user=looker auth_query='SELECT a, b FROM f($1)'
 * = host=db0 auth_dbname=accounts
@@ -80,23 +80,23 @@ app = host=db0 auth_user=looker auth_query='SELECT a, b FROM f($1)'
 auth_user = checker
 `);
   const { config, messages } = load(conf);
-  expect([remarks, messages]).toEqual([[], []]);
-  expect(authQuestionOf(config, "app")).toEqual({
+  expect([warnings, messages]).toEqual([[], []]);
+  expect(authQuerySpecOf(config, "app")).toEqual({
     user: "looker",
     sql: "SELECT a, b FROM f($1)",
     database: "accounts",
   });
-  expect(authQuestionOf(config, "other")).toEqual({
+  expect(authQuerySpecOf(config, "other")).toEqual({
     user: "checker",
     sql: DEFAULT_AUTH_QUERY,
     database: "accounts",
   });
   const plain = load(imported("[databases]\n* = host=db0\n[pgbouncer]\nauth_user = a").conf);
-  expect(authQuestionOf(plain.config, "app")?.database).toBe("app");
+  expect(authQuerySpecOf(plain.config, "app")?.database).toBe("app");
 });
 
 test("no setting of a database, a user or a peer is dropped silently", () => {
-  const { remarks } = imported(`
+  const { warnings } = imported(`
 [databases]
 app = host=db0 user=ann connect_query='SELECT 1' max_db_connections=5 timezone=UTC
 [users]
@@ -104,7 +104,7 @@ ann = pool_mode=session max_user_connections=3
 [peers]
 1 = host=/tmp/one
 `);
-  expect(remarks.map((remark) => remark.replace(" has no counterpart", ""))).toEqual([
+  expect(warnings.map((remark) => remark.replace(" has no counterpart", ""))).toEqual([
     ...["database app: user", "database app: connect_query"],
     ...["database app: max_db_connections", "database app: timezone"],
     ...["user ann: max_user_connections", "[peers]"],
@@ -115,7 +115,7 @@ test.each([
   ["local3", "LOCAL3", 0],
   ["daemon", "LOCAL0", 1],
 ])("syslog with the facility %s is read as %s", (given, facility, remarkCount) => {
-  const { conf, remarks } = imported(
+  const { conf, warnings } = imported(
     `[databases]\n* = host=db0\n[pgbouncer]\nsyslog = 1\nsyslog_facility = ${given}`,
   );
   const { config } = load(conf);
@@ -123,12 +123,12 @@ test.each([
     log_destination: ["stderr", "syslog"],
     syslog_facility: facility,
   });
-  expect(remarks).toHaveLength(remarkCount);
+  expect(warnings).toHaveLength(remarkCount);
 });
 
 test("a database on another server and an invalid line are reported", () => {
-  const { remarks } = imported("[databases]\na = host=one\nb = host=two\n");
-  expect(remarks).toEqual([
+  const { warnings } = imported("[databases]\na = host=one\nb = host=two\n");
+  expect(warnings).toEqual([
     "database b: it is at two:5432, not at one:5432: it needs a pgpool of its own",
   ]);
   expect(() => imported("[databases]\nnonsense\n")).toThrow("line 2 is no section and no setting");
@@ -200,7 +200,7 @@ auth_user = checker
   const { config } = load(conf);
   expect(config).toMatchObject({ pool_mode: "transaction", auth_user: "looker" });
   expect([...config.poolModes.database]).toEqual([["app", "session"]]);
-  expect(authQuestionOf(config, "app")?.user).toBe("checker");
+  expect(authQuerySpecOf(config, "app")?.user).toBe("checker");
 });
 
 test("an included file is read in place of its line", () => {
@@ -214,7 +214,7 @@ test("passwords are the same in pool_passwd", () => {
   const verifier = `SCRAM-SHA-256$4096:${btoa("salt")}$${btoa("a".repeat(32))}:${btoa("b".repeat(32))}`;
   const userlist = `"ann" "old"\n"ann" "se:c""r\\et"\n"bob" "${verifier}"\n; "eve" "x"\n"zoë" "süß€"\n`;
   const entries = new PasswordEntries(passwordFileOf(userlist));
-  expect([entries.size, entries.remarks]).toEqual([3, []]);
+  expect([entries.size, entries.warnings]).toEqual([3, []]);
   expect(entries.find("ann")).toEqual(parseConfiguredPassword('TEXTse:c"r\\et'));
   expect(entries.find("bob")).toEqual(parseConfiguredPassword(verifier));
   expect(entries.find("zoë")).toEqual(parseConfiguredPassword("TEXTsüß€"));

@@ -13,8 +13,8 @@ describe("parameters", () => {
   test("each one of Pgpool-II 4.1 to 4.8 is known", () => {
     const unknown = knownNames.filter((name) => {
       try {
-        const said = load(`${name} = 1`).messages.map((line) => line.message);
-        return said.some((text) => text.startsWith("unrecognized"));
+        const output = load(`${name} = 1`).messages.map((line) => line.message);
+        return output.some((text) => text.startsWith("unrecognized"));
       } catch {
         return false; // known, since 1 was judged as its value
       }
@@ -96,11 +96,11 @@ describe("a file", () => {
   });
 
   test("is read completely despite errors", () => {
-    const { config, mistakes } = examineConfig(
+    const { config, configErrors } = examineConfig(
       source("port = abc\nssl = maybe\nmax_pool = 7;\nmax_pool = 5\nuse_watchdog = on"),
     );
     expect(config.max_pool).toBe(5);
-    expect(mistakes.map(({ message }) => message)).toEqual([
+    expect(configErrors.map(({ message }) => message)).toEqual([
       'invalid value for parameter "port": "abc"',
       'invalid value for parameter "ssl": "maybe"',
       'syntax error in configuration file "/etc/pgpool.conf"',
@@ -109,10 +109,10 @@ describe("a file", () => {
   });
 
   test("with an invalid port reports it as invalid, not missing", () => {
-    const { mistakes, messages } = examineConfig(
+    const { configErrors, messages } = examineConfig(
       source("backend_hostname0 = 'a'\nbackend_port0 = lots\nbackend_hostname1 = 'b'"),
     );
-    expect([...mistakes, ...messages].map(({ message }) => message)).toEqual([
+    expect([...configErrors, ...messages].map(({ message }) => message)).toEqual([
       'invalid value for parameter "backend_port0": "lots"',
       "backend 1 is not used: backend_port1 is not set",
     ]);
@@ -124,8 +124,8 @@ describe("a file", () => {
   });
 
   test("with a value that holds an invisible character is warned of", () => {
-    const [said] = load("backend_hostname0 = 'db1\u00a0'").messages;
-    expect(said).toMatchObject({
+    const [output] = load("backend_hostname0 = 'db1\u00a0'").messages;
+    expect(output).toMatchObject({
       severity: "WARNING",
       message: 'the value of parameter "backend_hostname0" holds an invisible character',
       detail: "U+00A0 stands in it, at place 4.",

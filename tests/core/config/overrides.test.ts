@@ -25,8 +25,8 @@ test("a host gets port 5432 unless one is set", () => {
 });
 
 test("an error names the variable or option", () => {
-  const { mistakes } = examineConfig(source("", { PGPOOL_PARAMS_PROT: "1" }, "port=x"));
-  expect(mistakes.map((error) => toMessage("ERROR", error))).toMatchObject([
+  const { configErrors } = examineConfig(source("", { PGPOOL_PARAMS_PROT: "1" }, "port=x"));
+  expect(configErrors.map((error) => toMessage("ERROR", error))).toMatchObject([
     { context: "environment variable PGPOOL_PARAMS_PROT", hint: 'Perhaps "port" is meant.' },
     { context: "command-line option -c port" },
   ]);

@@ -1,13 +1,13 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { formatWithUnit, parseInteger } from "../../../core/config/number.ts";
-import type { NumberRow, Unit } from "../../../core/config/parameters/param.ts";
-import { rowOf } from "../../../core/config/parameters/params.ts";
+import type { NumberParam, Unit } from "../../../core/config/parameters/param.ts";
+import { findParam } from "../../../core/config/parameters/params.ts";
 import { formatValue, parseValue } from "../../../core/config/value.ts";
 import { errorOf } from "./files.ts";
 
 function row(name: string) {
-  const found = rowOf(name);
+  const found = findParam(name);
   if (found === undefined) throw new Error(`no row ${name}`);
   return found;
 }
@@ -232,7 +232,7 @@ test("a number printed with its unit is read back as the same number", () => {
   const unit = fc.constantFrom<Unit>("B", "kB", "ms", "s", "min");
   fc.assert(
     fc.property(unit, fc.integer({ min: 0, max: 2 ** 31 - 1 }), (unit, number) => {
-      const row: NumberRow = {
+      const row: NumberParam = {
         type: "int",
         initial: 0,
         min: 0,

@@ -1,10 +1,10 @@
 import { expect, test } from "bun:test";
 import { connectionParams } from "../../../core/config/parameters/params_session.ts";
 import { formatValue, parseValue } from "../../../core/config/value.ts";
-import { limitsOf, reloadedFor, workerCountOf } from "../../../core/config/workers.ts";
+import { limitsOf, reloadForWorkers, workerCountOf } from "../../../core/config/workers.ts";
 import { load } from "./files.ts";
 
-const machine = { cores: 4, hasDescriptors: true };
+const machine = { cores: 4, canPassDescriptors: true };
 const countWith = (text: string, here = machine) => {
   const server = "backend_hostname0 = 'h' backend_port0 = 5432";
   return workerCountOf(load(`${server} ${text}`).config, here);
@@ -43,11 +43,11 @@ const rows: readonly [string, number, string | undefined][] = [
   ],
 ];
 test.each(rows)("%s: %d", (text, count, why) => {
-  expect(countWith(text)).toEqual({ count, why });
+  expect(countWith(text)).toEqual({ count, reason: why });
 });
 
 test("one process is used without descriptor passing", () => {
-  const here = { ...machine, hasDescriptors: false };
+  const here = { ...machine, canPassDescriptors: false };
   expect(countWith("workers = 2", here).count).toBe(1);
 });
 
@@ -83,7 +83,7 @@ test.each([
 
 test("a reload does not enable single-process features with several workers", () => {
   const { config: before } = load("disable_load_balance_on_write = always");
-  const reload = (text: string) => reloadedFor(2, load(text).config, before);
+  const reload = (text: string) => reloadForWorkers(2, load(text).config, before);
   const refused = reload(
     "disable_load_balance_on_write = dml_adaptive_global log_connections = on",
   );
@@ -91,9 +91,9 @@ test("a reload does not enable single-process features with several workers", ()
     disable_load_balance_on_write: "always",
     log_connections: true,
   });
-  expect(refused.remark).toContain("dml_adaptive_global takes a restart, as 2 workers");
-  expect(reload("disable_load_balance_on_write = off").remark).toBeUndefined();
-  expect(reload("pool_mode = transaction default_pool_size = 1").remark).toContain(
+  expect(refused.warning).toContain("dml_adaptive_global takes a restart, as 2 workers");
+  expect(reload("disable_load_balance_on_write = off").warning).toBeUndefined();
+  expect(reload("pool_mode = transaction default_pool_size = 1").warning).toContain(
     "default_pool_size = 1 takes a restart",
   );
 });

@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import type { LogFields, LogSeverity, LogSource } from "../../../core/base/ports.ts";
 import { formatTimeMs } from "../../../core/base/time.ts";
-import { createLog, isLogged, isToldToClient, type LogSettings } from "../../../core/log/log.ts";
+import { createLog, isLogged, isSentToClient, type LogSettings } from "../../../core/log/log.ts";
 import { sessionId } from "../../../core/log/log_prefix.ts";
 
 const AT = new Date(2026, 10, 22, 17, 25, 17, 180).getTime();
@@ -151,13 +151,13 @@ describe("levels", () => {
   });
 
   test("of clients put LOG below INFO, and INFO always goes", () => {
-    const told = (min: LogSettings["log_min_messages"]) =>
+    const received = (min: LogSettings["log_min_messages"]) =>
       (["DEBUG1", "LOG", "INFO", "NOTICE", "FRONTEND_ERROR", "ERROR"] as const).filter((severity) =>
-        isToldToClient(severity, min),
+        isSentToClient(severity, min),
       );
-    expect(told("notice")).toEqual(["INFO", "NOTICE", "FRONTEND_ERROR", "ERROR"]);
-    expect(told("log")).toEqual(["LOG", "INFO", "NOTICE", "FRONTEND_ERROR", "ERROR"]);
-    expect(told("panic")).toEqual(["INFO", "FRONTEND_ERROR"]);
+    expect(received("notice")).toEqual(["INFO", "NOTICE", "FRONTEND_ERROR", "ERROR"]);
+    expect(received("log")).toEqual(["LOG", "INFO", "NOTICE", "FRONTEND_ERROR", "ERROR"]);
+    expect(received("panic")).toEqual(["INFO", "FRONTEND_ERROR"]);
   });
 
   test("below the setting write nothing", () => {
@@ -189,18 +189,18 @@ test("a time has its milliseconds in three digits, before 1970 too", () => {
 
 test("a source's own settings apply while it has any", () => {
   let out = "";
-  const world = {
+  const deps = {
     settings: () => usual,
     write: (lines: string) => (out += lines),
     clock: () => AT,
   };
   let own: LogSettings | undefined;
   const owner = {
-    get ownLogSettings() {
+    get sessionLogSettings() {
       return own;
     },
   };
-  const log = createLog(world, child).as({ ...child, pid: 7 }, owner);
+  const log = createLog(deps, child).as({ ...child, pid: 7 }, owner);
   own = { ...usual, log_min_messages: "debug1", log_line_prefix: "%p " };
   log.write("DEBUG1", "heard");
   own = { ...usual, log_min_messages: "fatal" };

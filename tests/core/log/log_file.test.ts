@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import {
   lastRotationTime,
-  rotationDue,
+  rotationReason,
   rotationTime,
   strftime,
 } from "../../../core/log/log_file.ts";
@@ -93,11 +93,11 @@ describe("rotation by age", () => {
 test("a file rotates at its size or age limit", () => {
   const rules = { log_rotation_age: 60, log_rotation_size: 1 };
   const file = { rotateAt: at(18), sizeBytes: 1023 };
-  expect(rotationDue(file, rules, at(17, 59))).toBeUndefined();
-  expect(rotationDue({ ...file, sizeBytes: 1024 }, rules, at(17, 59))).toBe("size");
-  expect(rotationDue(file, rules, at(18))).toBe("age");
+  expect(rotationReason(file, rules, at(17, 59))).toBeUndefined();
+  expect(rotationReason({ ...file, sizeBytes: 1024 }, rules, at(17, 59))).toBe("size");
+  expect(rotationReason(file, rules, at(18))).toBe("age");
   expect(
-    rotationDue({ ...file, sizeBytes: 1e9 }, { ...rules, log_rotation_size: 0 }, 0),
+    rotationReason({ ...file, sizeBytes: 1e9 }, { ...rules, log_rotation_size: 0 }, 0),
   ).toBeUndefined();
 });
 

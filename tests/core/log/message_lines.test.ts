@@ -61,20 +61,20 @@ test("CopyData is logged as a count, and invalid messages are not logged", () =>
 
 test("terse counts repeated messages and logs the count on a change or at the end", () => {
   const lines = new BackendMessageLines();
-  const say = (node: number, ...types: number[]) =>
+  const send = (node: number, ...types: number[]) =>
     types.flatMap((type) => lines.terse(node, type));
   const { RowDescription, DataRow, CommandComplete, Authentication } = BACKEND;
-  expect(say(0, RowDescription, DataRow, DataRow, DataRow)).toEqual([
+  expect(send(0, RowDescription, DataRow, DataRow, DataRow)).toEqual([
     "RowDescription message from backend 0",
     "DataRow message from backend 0",
   ]);
-  expect(say(1, DataRow)).toEqual(["DataRow message from backend 1"]);
-  expect(say(0, CommandComplete)).toEqual([
+  expect(send(1, DataRow)).toEqual(["DataRow message from backend 1"]);
+  expect(send(0, CommandComplete)).toEqual([
     "last DataRow message from backend 0 repeated 2 times",
     "CommandComplete message from backend 0",
   ]);
-  say(1, DataRow);
-  expect(lines.rest()).toEqual(["last DataRow message from backend 1 repeated 1 times"]);
-  expect(lines.rest()).toEqual([]);
+  send(1, DataRow);
+  expect(lines.flush()).toEqual(["last DataRow message from backend 1 repeated 1 times"]);
+  expect(lines.flush()).toEqual([]);
   expect(lines.verbose(2, Authentication)).toBe("AuthenticationRequest message from backend 2");
 });

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { quotesOnly, redactAnswer, redactPasswords } from "../../../core/log/redact.ts";
+import { redactPasswords, redactQuoted, redactServerMessage } from "../../../core/log/redact.ts";
 
 const verifier = "SCRAM-SHA-256$4096:c2FsdA==$c3RvcmVk:c2VydmVy";
 const hash = "md5d41d8cd98f00b204e9800998ecf8427e";
@@ -74,12 +74,16 @@ describe("redactPasswords", () => {
 
 test("passwords quoted in server messages are redacted, other text is not", () => {
   const near = (word: string) => `syntax error at or near "${word}"`;
-  expect(redactAnswer(near("secret"), "ALTER ROLE ann PASSWORD secret")).toBe(near("*****"));
-  expect(redactAnswer(near('"secret"'), 'ALTER ROLE ann PASSWORD "secret"')).toBe(near("*****"));
+  expect(redactServerMessage(near("secret"), "ALTER ROLE ann PASSWORD secret")).toBe(near("*****"));
+  expect(redactServerMessage(near('"secret"'), 'ALTER ROLE ann PASSWORD "secret"')).toBe(
+    near("*****"),
+  );
   const missing = 'role "ann" does not exist';
-  expect(redactAnswer(missing, "ALTER ROLE ann PASSWORD 'secret'")).toBe(missing);
-  expect(redactAnswer(near("secret"), "SELEC secret")).toBe(near("secret"));
+  expect(redactServerMessage(missing, "ALTER ROLE ann PASSWORD 'secret'")).toBe(missing);
+  expect(redactServerMessage(near("secret"), "SELEC secret")).toBe(near("secret"));
   const number = `invalid input syntax for type integer: "${verifier}"`;
-  expect(redactAnswer(number, "SELECT rolpassword::int FROM pg_authid")).not.toContain("c3Rv");
-  expect(quotesOnly(near("secret"), "SELECT 1")).toBe(near("*****"));
+  expect(redactServerMessage(number, "SELECT rolpassword::int FROM pg_authid")).not.toContain(
+    "c3Rv",
+  );
+  expect(redactQuoted(near("secret"), "SELECT 1")).toBe(near("*****"));
 });

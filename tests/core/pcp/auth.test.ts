@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { pcpMd5 } from "../../../core/auth/password.ts";
-import { pcpPassEntry, pcpResponse, provesPassword } from "../../../core/pcp/auth.ts";
+import { pcpPassEntry, pcpResponse, verifyPcpResponse } from "../../../core/pcp/auth.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 import { text } from "./messages.ts";
 import { login } from "./vectors.ts";
@@ -30,7 +30,7 @@ describe("pcp.conf", () => {
     ["nothing", "", false],
   ];
   test.each(cases)("%s", (_, file, letsIn) => {
-    expect(provesPassword(encodeText(file), { user, response, salt })).toBe(letsIn);
+    expect(verifyPcpResponse(encodeText(file), { user, response, salt })).toBe(letsIn);
   });
 
   test("only the response to this salt is accepted", () => {
@@ -38,7 +38,7 @@ describe("pcp.conf", () => {
     fc.assert(
       fc.property(fc.uint8Array({ minLength: 4, maxLength: 4 }), (other) => {
         fc.pre(!other.every((byte, at) => byte === salt[at]));
-        expect(provesPassword(file, { user, response, salt: other })).toBe(false);
+        expect(verifyPcpResponse(file, { user, response, salt: other })).toBe(false);
       }),
     );
   });
@@ -46,8 +46,8 @@ describe("pcp.conf", () => {
   test("an unknown user or missing hash always fails", () => {
     for (const empty of ["", "0".repeat(31), "0".repeat(32)]) {
       const guess = { user: "ghost", response: pcpResponse(empty, "ghost", salt), salt };
-      expect(provesPassword(encodeText("ghost:\n"), guess)).toBe(false);
-      expect(provesPassword(encodeText(""), guess)).toBe(false);
+      expect(verifyPcpResponse(encodeText("ghost:\n"), guess)).toBe(false);
+      expect(verifyPcpResponse(encodeText(""), guess)).toBe(false);
     }
   });
 
@@ -57,14 +57,14 @@ describe("pcp.conf", () => {
       fc.property(name, text, (who, password) => {
         const stored = pcpMd5(encodeText(password));
         const claim = { user: who, response: pcpResponse(stored, who, salt), salt };
-        expect(provesPassword(encodeText(`${who}:${stored}\n`), claim)).toBe(true);
+        expect(verifyPcpResponse(encodeText(`${who}:${stored}\n`), claim)).toBe(true);
       }),
     );
   });
 });
 
 describe(".pcppass", () => {
-  const question = { host: "localhost", port: 9898, user: "ann" };
+  const lookup = { host: "localhost", port: 9898, user: "ann" };
   const cases: [string, string, string | undefined][] = [
     ["all fields", "localhost:9898:ann:secret", "secret"],
     ["stars", "*:*:*:secret", "secret"],
@@ -79,7 +79,7 @@ describe(".pcppass", () => {
     ["a comment", "#localhost:9898:ann:secret", undefined],
   ];
   test.each(cases)("%s", (_, file, password) => {
-    const found = pcpPassEntry(encodeText(file), question);
+    const found = pcpPassEntry(encodeText(file), lookup);
     expect(found && decodeText(found.password)).toBe(password);
   });
 
@@ -90,8 +90,8 @@ describe(".pcppass", () => {
     ["nothing else", "*:*:*:sec\\:r\\\\et", undefined],
   ];
   test.each(odd)("%s gives a warning", (_, file, remark) => {
-    const found = pcpPassEntry(encodeText(file), question);
-    if (remark === undefined) expect(found).toMatchObject({ remark: undefined });
-    else expect(found?.remark).toMatch(remark);
+    const found = pcpPassEntry(encodeText(file), lookup);
+    if (remark === undefined) expect(found).toMatchObject({ warning: undefined });
+    else expect(found?.warning).toMatch(remark);
   });
 });

@@ -1,14 +1,14 @@
 import { expect, test } from "bun:test";
-import { remarksOnPcpConf } from "../../../core/pcp/conf_remarks.ts";
+import { pcpConfWarnings } from "../../../core/pcp/conf_remarks.ts";
 
 const hash = "5ebe2294ecd0e0f08eab7690d2a6ee69";
-const remarks = (text: string) =>
-  remarksOnPcpConf("p", Buffer.from(text)).map(
+const warnings = (text: string) =>
+  pcpConfWarnings("p", Buffer.from(text)).map(
     ({ message, context = "" }) => `${context.split(" ", 2)[1]} ${message}`,
   );
 
 test("valid pcp.conf lines give no warning", () => {
-  expect(remarks(`\ufeff# admins\r\nadmin:${hash}\r\n\r\nother:${hash}`)).toEqual([]);
+  expect(warnings(`\ufeff# admins\r\nadmin:${hash}\r\n\r\nother:${hash}`)).toEqual([]);
 });
 
 test("invalid lines are reported but never quoted", () => {
@@ -20,7 +20,7 @@ test("invalid lines are reported but never quoted", () => {
     `:${hash}`,
   ];
   const no = "invalid password hash in pcp.conf";
-  expect(remarks(lines.join("\n"))).toEqual([
+  expect(warnings(lines.join("\n"))).toEqual([
     `1 ${no}`,
     "2 the hash in pcp.conf has the pool_passwd format",
     `3 ${no}`,

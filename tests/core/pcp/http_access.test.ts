@@ -1,11 +1,12 @@
 import { expect, test } from "bun:test";
-import { visitorOf } from "../../../core/pcp/http_access.ts";
+import { authenticateHttp } from "../../../core/pcp/http_access.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 
 /** The password is `secret`. */
 const users = encodeText("admin:5ebe2294ecd0e0f08eab7690d2a6ee69\n");
 const tokens = encodeText("# of the monitoring\n0123456789abcdef\r\nshort\n\n");
-const visitor = (authorization: string | null) => visitorOf(authorization, { users, tokens });
+const visitor = (authorization: string | null) =>
+  authenticateHttp(authorization, { users, tokens });
 const basic = (text: string) => `Basic ${encodeText(text).toBase64()}`;
 
 test("accepts only a pcp.conf user with the correct password", () => {

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { frameOf, replyCutter } from "../../../core/pcp/frame.ts";
+import { frameOf, replySplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeNodeRecord,
   decodeProcessRecord,
@@ -30,7 +30,7 @@ const node: NodeRecord = {
 };
 
 test("node records from a 4.3.5 server", () => {
-  const cutter = replyCutter();
+  const cutter = replySplitter();
   cutter.push(Uint8Array.fromHex(nodeFrames));
   const reader = new ReplyReader();
   for (let piece = cutter.next(); piece !== undefined; piece = cutter.next()) {

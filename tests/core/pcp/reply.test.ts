@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { frameOf, type PcpFrame, replyCutter } from "../../../core/pcp/frame.ts";
+import { frameOf, type PcpFrame, replySplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeReport,
   encodeArray,
@@ -13,7 +13,7 @@ import { text } from "./messages.ts";
 import { refusals } from "./vectors.ts";
 
 function framesOf(bytes: Uint8Array): PcpFrame[] {
-  const cutter = replyCutter();
+  const cutter = replySplitter();
   cutter.push(bytes);
   const frames: PcpFrame[] = [];
   for (let piece = cutter.next(); piece !== undefined; piece = cutter.next()) {

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { frameOf, PcpError, REQUEST_LENGTH_MAX, requestCutter } from "../../../core/pcp/frame.ts";
+import { frameOf, PcpError, REQUEST_LENGTH_MAX, requestSplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeRequest,
   encodeRequest,
@@ -39,7 +39,7 @@ test("a promotion in the form of 4.2 is a plain one", () => {
 });
 
 test("an unknown message type closes the connection", () => {
-  const refused = () => decodeRequest({ letter: "K", body: new Uint8Array(0) });
+  const refused = () => decodeRequest({ typeCode: "K", body: new Uint8Array(0) });
   expect(refused).toThrow(PcpError);
   expect(refused).toThrow(
     expect.objectContaining({
@@ -54,7 +54,7 @@ describe("an invalid length", () => {
   test.each([-1, 0, 1, 3, REQUEST_LENGTH_MAX + 1, 10_000_000, 0x7fff_ffff, -0x8000_0000])(
     "%d is rejected before anything is allocated",
     (length) => {
-      const cutter = requestCutter();
+      const cutter = requestSplitter();
       const header = new Uint8Array(5);
       header[0] = 0x4c;
       new DataView(header.buffer).setInt32(1, length);
@@ -70,7 +70,7 @@ describe("an invalid length", () => {
     },
   );
   test.each([4, REQUEST_LENGTH_MAX])("%d is awaited", (length) => {
-    const cutter = requestCutter();
+    const cutter = requestSplitter();
     const frame = new Uint8Array(1 + length);
     new DataView(frame.buffer).setInt32(1, length);
     cutter.push(frame.subarray(0, 5));

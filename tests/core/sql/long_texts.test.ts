@@ -81,9 +81,6 @@ test.each([
   ["dashes in a comment", `SET a = 1 /*${row("-")}*/ ${row("-")}`, true],
   ["signs and comments in a string", `SET a = '${row("+/*")}'`, true],
   ["signs in a block", `DO $$${row("+")}$$`, true],
-])(
-  "a run of %s is parsed unless lexing would be quadratic",
-  (_name, sql, isParsed) => {
-    expect(parser.facts(sql).isAnalysed).toBe(isParsed);
-  },
-);
+])("a run of %s is parsed unless lexing would be quadratic", (_name, sql, isParsed) => {
+  expect(parser.analysis(sql).isAnalysed).toBe(isParsed);
+});

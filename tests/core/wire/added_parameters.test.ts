@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { bindWithValues, describedWithout } from "../../../core/wire/added_parameters.ts";
+import { bindWithValues, hideAddedParameters } from "../../../core/wire/added_parameters.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 
 const bind = {
@@ -37,5 +37,5 @@ test("a Bind with too few or too many parameters is left for the server to refus
 
 test("the client sees its own parameters alone", () => {
   const description = { kind: "ParameterDescription", parameterTypes: [23, 25, 1184] } as const;
-  expect(describedWithout(description, 3).parameterTypes).toEqual([23, 25]);
+  expect(hideAddedParameters(description, 3).parameterTypes).toEqual([23, 25]);
 });

@@ -1,12 +1,12 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { StreamCutter } from "../../../core/wire/cutter.ts";
+import { MessageSplitter } from "../../../core/wire/cutter.ts";
 
 test("memory is allocated for what has arrived, not for what was announced", () => {
   const chunkSizes = fc.array(fc.integer({ min: 1, max: 30_000 }), { maxLength: 20, size: "max" });
   fc.assert(
     fc.property(chunkSizes, (sizes) => {
-      const cutter = new StreamCutter(5, () => 2 ** 31);
+      const cutter = new MessageSplitter(5, () => 2 ** 31);
       let arrived = 0;
       for (const size of sizes) {
         cutter.push(new Uint8Array(size));
@@ -20,7 +20,7 @@ test("memory is allocated for what has arrived, not for what was announced", () 
 });
 
 test("complete messages are not copied, and returned ones are not retained", () => {
-  const cutter = new StreamCutter(1, (bytes, at) => bytes[at] ?? 0);
+  const cutter = new MessageSplitter(1, (bytes, at) => bytes[at] ?? 0);
   cutter.push(Uint8Array.of(2, 0, 3, 0, 0));
   expect(cutter.next()).toEqual(Uint8Array.of(2, 0));
   expect(cutter.next()).toEqual(Uint8Array.of(3, 0, 0));
@@ -34,7 +34,7 @@ test("complete messages are not copied, and returned ones are not retained", () 
 });
 
 test("chunks pushed before earlier ones are used up keep their order", () => {
-  const cutter = new StreamCutter(1, () => 1);
+  const cutter = new MessageSplitter(1, () => 1);
   for (let i = 0; i < 5; i++) cutter.push(Uint8Array.of(i * 2, i * 2 + 1));
   const pieces: (number | undefined)[] = [];
   for (let i = 0; i < 3; i++) pieces.push(cutter.next()?.[0]);

@@ -2,10 +2,10 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
 import {
-  asShown,
   characterCount,
   encodingOf,
   escapeFor,
+  forDisplay,
   isLongerThan,
 } from "../../../core/wire/encodings.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
@@ -43,7 +43,7 @@ test("a constant with escaped bytes ends at the same place in each encoding", ()
 });
 
 test("UTF-8 is shown as such when the client has declared another encoding", () => {
-  expect(asShown(escapeFor("größe \udce9", "LATIN1"))).toBe("größe \ufffd");
+  expect(forDisplay(escapeFor("größe \udce9", "LATIN1"))).toBe("größe \ufffd");
 });
 
 test.each(["EUC_JP", "LATIN1", "SJIS"])("a text is no longer in %s than in UTF-8", (encoding) => {

@@ -10,7 +10,7 @@ import {
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { ByteWriter, type Frame, frameOf } from "../../../core/wire/frame.ts";
 import type {
-  AuthenticationAnswer,
+  AuthenticationResponse,
   FrontendMessage,
   FrontendPhase,
   StartupRequest,
@@ -63,7 +63,7 @@ export const queryMessage: fc.Arbitrary<FrontendMessage> = fc.oneof(
 );
 
 /** An answer to an authentication request, and the phase in which it is valid. */
-export const answer: fc.Arbitrary<readonly [FrontendPhase, AuthenticationAnswer]> = fc.oneof(
+export const response: fc.Arbitrary<readonly [FrontendPhase, AuthenticationResponse]> = fc.oneof(
   fc.tuple(is("password"), fc.record({ kind: is("PasswordMessage"), password: text() })),
   fc.tuple(
     is("sasl_initial"),

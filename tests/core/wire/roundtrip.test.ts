@@ -4,7 +4,7 @@ import { type BackendMessage, decodeBackend, encodeBackend } from "../../../core
 import { AUTHENTICATION, BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { decodeStartup, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
-import { answer, backendMessage, queryMessage, startupRequest } from "./messages.ts";
+import { backendMessage, queryMessage, response, startupRequest } from "./messages.ts";
 
 describe("messages round-trip", () => {
   test("from a client, once logged in", () => {
@@ -17,7 +17,7 @@ describe("messages round-trip", () => {
 
   test("from a client, in response to an authentication request", () => {
     fc.assert(
-      fc.property(answer, ([phase, message]) => {
+      fc.property(response, ([phase, message]) => {
         expect(decodeFrontend(frameOf(encodeFrontend(message)), phase)).toEqual(message);
       }),
     );
@@ -59,7 +59,7 @@ test("the generators cover every documented message", () => {
     [...Object.keys(otherBackend), ...Object.keys(AUTHENTICATION)].sort(),
   );
   expect(kinds(sample(queryMessage))).toEqual(Object.keys(otherFrontend).sort());
-  expect(kinds(sample(answer).map(([, message]) => message))).toEqual([
+  expect(kinds(sample(response).map(([, message]) => message))).toEqual([
     "GSSResponse",
     "PasswordMessage",
     "SASLInitialResponse",

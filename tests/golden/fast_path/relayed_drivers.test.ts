@@ -9,8 +9,8 @@ import { IN_TRANSACTION } from "../../../proxy/session/protocol/due_response.ts"
 import { readyWith } from "../../../proxy/session/protocol/messages.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
-import { concat, Stage } from "../stage.ts";
-import { anyEvent, type Event, type PlayOptions, play, type Step } from "./relay_play.ts";
+import { concat, Fixture } from "../stage.ts";
+import { anyEvent, type Event, type RunOptions, runScenario, type Step } from "./relay_play.ts";
 
 const [read, write, nextval] = [
   "SELECT n FROM t",
@@ -43,7 +43,7 @@ const drivers = {
     /^(SELECT|INSERT|SET)/.test(sql) ? [parse("", sql), ...run("", sql, value)] : [query(sql)],
 };
 type Driver = keyof typeof drivers;
-type SetUp = PlayOptions & { readonly driver: Driver };
+type SetUp = RunOptions & { readonly driver: Driver };
 
 const bindOf = (name: string, sql: string, value: number) =>
   bind("", name, sql.includes("$1") ? [String(value)] : []);
@@ -73,7 +73,7 @@ const learned = (setUp: SetUp): Step[] => [
   ...[1, 2, 3, 4].flatMap(() => stepsOf(setUp, transactions)),
 ];
 
-const clusters: PlayOptions[] = [
+const clusters: RunOptions[] = [
   { nodes: 1 },
   { nodes: 2 },
   { nodes: 2, settings: { disable_load_balance_on_write: "off" } },
@@ -87,9 +87,9 @@ const setUps = (Object.keys(drivers) as Driver[]).flatMap((driver) =>
 function expectSame(given: SetUp, later: readonly Step[]) {
   const setUp = { ...given, slowClientReads: true, mindsQueries: true };
   const steps = [...learned(setUp), ...later];
-  const { told, stepsInTransactions: splitSteps } = play(setUp, steps, "relayed");
+  const { received, stepsInTransactions: splitSteps } = runScenario(setUp, steps, "relayed");
   // The relay's late BEGIN holds without a Sync, also when the primary is lost before the statement behind it is answered.
-  expect(told).toEqual(play({ ...setUp, splitSteps }, steps, "single").told);
+  expect(received).toEqual(runScenario({ ...setUp, splitSteps }, steps, "single").received);
 }
 
 test.each(setUps)("each request uses the fast path: %j", (setUp) => {
@@ -101,9 +101,9 @@ test.each(setUps)("each request uses the fast path: %j", (setUp) => {
       first === setLocal ? setUp.nodes === 1 : begin !== serializable || isQuery,
     ),
   );
-  const relayedOf = (...more: Step[]) =>
-    play(setUp, [...learned(setUp), ...steps, ...more], "relayed").relayed;
-  expect(relayedOf(...steps) - relayedOf()).toBe(steps.length);
+  const fastPathCountOf = (...more: Step[]) =>
+    runScenario(setUp, [...learned(setUp), ...steps, ...more], "relayed").relayed;
+  expect(fastPathCountOf(...steps) - fastPathCountOf()).toBe(steps.length);
   expectSame(setUp, steps);
 });
 
@@ -122,8 +122,11 @@ test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
   (setUp) => {
     const [first] = chunksOf(setUp, ["BEGIN", write]);
     const steps: Step[] = [...learned(setUp), [first as Uint8Array, "a lost primary"]];
-    for (const way of ["relayed", "whole", "single"] as const)
-      expect([way, play(setUp, steps, way).told.said["client"]?.at(-1)]).toEqual([way, "E"]);
+    for (const variant of ["relayed", "whole", "single"] as const)
+      expect([
+        variant,
+        runScenario(setUp, steps, variant).received.output["client"]?.at(-1),
+      ]).toEqual([variant, "E"]);
   },
 );
 
@@ -131,18 +134,18 @@ test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
 test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
   "a Query with BEGIN is answered while the statement after it runs: %j",
   (setUp) => {
-    const stage = new Stage(setUp);
+    const fixture = new Fixture(setUp);
     for (const [chunk] of learned(setUp)) {
-      stage.say(chunk);
-      stage.settle();
+      fixture.send(chunk);
+      fixture.settle();
     }
-    const before = stage.seen.length;
-    stage.say(chunksOf(setUp, ["BEGIN", write])[0] as Uint8Array);
+    const before = fixture.seen.length;
+    fixture.send(chunksOf(setUp, ["BEGIN", write])[0] as Uint8Array);
     const isLate = setUp.shares === true && setUp.nodes > 1;
-    if (!isLate) for (const node of stage.nodes) stage.hear(node, 1);
+    if (!isLate) for (const node of fixture.nodes) fixture.receive(node, 1);
     const begun = concat([commandComplete("BEGIN"), readyWith(IN_TRANSACTION)]);
-    expect(stage.seen.subarray(before)).toEqual(begun);
-    expect(stage.session.relayed?.bypassesSession).toBe(true);
+    expect(fixture.seen.subarray(before)).toEqual(begun);
+    expect(fixture.session.fastPath?.bypassesSession).toBe(true);
   },
 );
 
@@ -162,8 +165,8 @@ test(
             sqls,
             each.map(([value]) => value),
           ).map((chunk, at): Step => {
-            const [, answer, before, after] = each[at] as (typeof each)[number];
-            return [chunk, [answer, before], after];
+            const [, response, before, after] = each[at] as (typeof each)[number];
+            return [chunk, [response, before], after];
           }),
         );
         expectSame(setUp, steps);

@@ -4,11 +4,11 @@
  */
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { CommonRequests } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import { concat } from "../stage.ts";
-import { anyEvent, play, type Step } from "./relay_play.ts";
+import { anyEvent, runScenario, type Step } from "./relay_play.ts";
 
 /** More texts than a session keeps Parse messages. Blanks make them differ. */
 const texts = ["BEGIN", "COMMIT"].concat(
@@ -43,10 +43,10 @@ const setUps = protocols.flatMap((protocol) =>
 );
 
 test.each(setUps)("all statements use the fast path: %j", ({ protocol, shares }) => {
-  const relayedOf = (steps: readonly Step[]) =>
-    play({ nodes: 1, shares }, steps, "relayed").relayed;
-  const before = relayedOf(learned(protocol));
-  expect(relayedOf([...learned(protocol), ...round(protocol)]) - before).toBe(
+  const fastPathCountOf = (steps: readonly Step[]) =>
+    runScenario({ nodes: 1, shares }, steps, "relayed").relayed;
+  const before = fastPathCountOf(learned(protocol));
+  expect(fastPathCountOf([...learned(protocol), ...round(protocol)]) - before).toBe(
     round(protocol).length,
   );
 });
@@ -54,26 +54,27 @@ test.each(setUps)("all statements use the fast path: %j", ({ protocol, shares })
 test.each(["simple", "extended"] as const)(
   "%s: a read that other clients have sent uses the fast path the first time, also after a change of the cluster",
   (protocol) => {
-    const cluster = { nodes: 2, commonRequests: new CommonRequests() };
+    const cluster = { nodes: 2, commonRequests: new SharedFastPathCache() };
     const reads = work.filter((at) => texts[at]?.startsWith("SELECT"));
     const steps = reads.map((at): Step => [requestOf(protocol, at)]);
-    play(cluster, [...steps, ...steps], "relayed");
+    runScenario(cluster, [...steps, ...steps], "relayed");
     const first: Step[] = [[query("SELECT 5")], [query("SELECT 5")], [query("SELECT 5")]];
-    const relayedOf = (...more: Step[]) => play(cluster, [...first, ...more], "relayed").relayed;
-    relayedOf();
-    const before = relayedOf();
-    expect(relayedOf(...steps) - before).toBe(steps.length);
+    const fastPathCountOf = (...more: Step[]) =>
+      runScenario(cluster, [...first, ...more], "relayed").relayed;
+    fastPathCountOf();
+    const before = fastPathCountOf();
+    expect(fastPathCountOf(...steps) - before).toBe(steps.length);
     const check: Step = [query("SELECT 5"), "nothing", "a check of the servers"];
     // The session follows the cluster with the first of the reads.
-    expect(relayedOf(...steps, check, ...steps) - before).toBe(2 * steps.length);
+    expect(fastPathCountOf(...steps, check, ...steps) - before).toBe(2 * steps.length);
   },
 );
 
 test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
   "the routes survive %j",
   (others) => {
-    const relayedOf = (...more: Step[]) =>
-      play(
+    const fastPathCountOf = (...more: Step[]) =>
+      runScenario(
         { nodes: 1 },
         [
           ...learned("simple"),
@@ -83,7 +84,7 @@ test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
         ],
         "relayed",
       ).relayed;
-    expect(relayedOf(...round("simple")) - relayedOf()).toBe(round("simple").length);
+    expect(fastPathCountOf(...round("simple")) - fastPathCountOf()).toBe(round("simple").length);
   },
 );
 
@@ -112,13 +113,13 @@ test(
               ...events,
             ],
           );
-          const toldBy = (way: "relayed" | "single") =>
-            play(
+          const receivedFrom = (variant: "relayed" | "single") =>
+            runScenario(
               { nodes, shares, slowClientReads: nodes > 1 },
               [...learned(protocol), ...later],
-              way,
-            ).told;
-          expect(toldBy("relayed")).toEqual(toldBy("single"));
+              variant,
+            ).received;
+          expect(receivedFrom("relayed")).toEqual(receivedFrom("single"));
         },
       ),
       { seed, numRuns: Math.ceil(numRuns / 6) },

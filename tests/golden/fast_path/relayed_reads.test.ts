@@ -2,11 +2,17 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
-import { CommonRequests } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_play.ts";
 import { bind, execute, parse, query, sync } from "../model/model_scripts.ts";
-import { concat, Stage } from "../stage.ts";
-import { allEvents, anyEvent, type Event, play as playRequests, type Way } from "./relay_play.ts";
+import { concat, Fixture } from "../stage.ts";
+import {
+  allEvents,
+  anyEvent,
+  type Event,
+  runScenario as playRequests,
+  type Variant,
+} from "./relay_play.ts";
 
 const reads = {
   simple: (value: number) => query(`SELECT ${value}`),
@@ -35,7 +41,7 @@ type Played = {
   readonly steps: readonly Step[];
 };
 
-function play({ nodes, shares, protocol, steps }: Played, relays: boolean) {
+function runScenario({ nodes, shares, protocol, steps }: Played, relays: boolean) {
   const requests = steps.map(([value, ...events]) => [readOf(protocol, value), ...events] as const);
   return playRequests({ nodes, shares }, requests, relays ? "relayed" : "whole");
 }
@@ -57,10 +63,10 @@ const setUps = protocols.flatMap((protocol) =>
 test.each(setUps)("each event during a fast-path read: %j", (setUp) => {
   for (const event of allEvents) {
     for (const step of [[7, event, "nothing"] as const, [7, "nothing", event] as const]) {
-      const played = { ...setUp, steps: [...calm(6), step, ...calm(3)] };
-      const { told, relayed } = play(played, true);
+      const scenario = { ...setUp, steps: [...calm(6), step, ...calm(3)] };
+      const { received, relayed } = runScenario(scenario, true);
       expect(relayed, event).toBeGreaterThan(0);
-      expect(told, event).toEqual(play(played, false).told);
+      expect(received, event).toEqual(runScenario(scenario, false).received);
     }
   }
 });
@@ -69,9 +75,9 @@ test.each(setUps.filter(({ shares }) => shares))(
   "each event while a client's first fast-path read waits for a connection: %j",
   ({ protocol, ...cluster }) => {
     const read = (value: number) => readOf(protocol, value);
-    const commonRequests = new CommonRequests();
+    const commonRequests = new SharedFastPathCache();
     playRequests({ ...cluster, commonRequests }, [[read(1)], [read(2)]], "relayed");
-    const playAll = (event: Event, way: Way) =>
+    const playAll = (event: Event, variant: Variant) =>
       playRequests(
         { ...cluster, commonRequests },
         [
@@ -80,11 +86,11 @@ test.each(setUps.filter(({ shares }) => shares))(
           [read(20)],
           [read(300)],
         ],
-        way,
+        variant,
       );
     expect(playAll("nothing", "relayed").relayed).toBe(3);
     for (const event of allEvents)
-      expect(playAll(event, "relayed").told, event).toEqual(playAll(event, "single").told);
+      expect(playAll(event, "relayed").received, event).toEqual(playAll(event, "single").received);
   },
 );
 
@@ -95,8 +101,8 @@ const mixedSetUps = setUps
   .map((setUp) => ({ ...setUp, protocol: "mixed" as Protocol }));
 
 test.each(mixedSetUps)("alternating reads use the fast path: %j", (setUp) => {
-  const before = play({ ...setUp, steps: eachKind }, true).relayed;
-  expect(play({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(
+  const before = runScenario({ ...setUp, steps: eachKind }, true).relayed;
+  expect(runScenario({ ...setUp, steps: [...eachKind, ...eachKind] }, true).relayed).toBe(
     before + eachKind.length,
   );
 });
@@ -110,8 +116,8 @@ test("a statement that a shared connection lacked is checked again before it use
     [0, "nothing", "nothing"],
     [2, "nothing", "nothing"],
   ];
-  const played = { protocol: "mixed" as Protocol, nodes: 2, shares: true, steps };
-  expect(play(played, true).told).toEqual(play(played, false).told);
+  const scenario = { protocol: "mixed" as Protocol, nodes: 2, shares: true, steps };
+  expect(runScenario(scenario, true).received).toEqual(runScenario(scenario, false).received);
 });
 
 test(
@@ -126,8 +132,8 @@ test(
     fc.assert(
       fc.property(setUp, steps, (setUp, others) => {
         const first = setUp.protocol === "mixed" ? eachKind : calm(5);
-        const played = { ...setUp, steps: [...first, ...others] };
-        expect(play(played, true).told).toEqual(play(played, false).told);
+        const scenario = { ...setUp, steps: [...first, ...others] };
+        expect(runScenario(scenario, true).received).toEqual(runScenario(scenario, false).received);
       }),
       { seed, numRuns },
     );
@@ -136,10 +142,12 @@ test(
 );
 
 test("a driver's first Parse of a read leaves the routes of other reads cached", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   for (const bytes of [reads.simple(1), reads.simple(2), reads.extended(3)]) {
-    stage.say(bytes);
-    stage.settle();
+    fixture.send(bytes);
+    fixture.settle();
   }
-  expect(stage.router.plain.groundsOf(stage.router.facts("SELECT 1"), nodeId(1))).toBeDefined();
+  expect(
+    fixture.router.stateless.dependenciesOf(fixture.router.analysis("SELECT 1"), nodeId(1)),
+  ).toBeDefined();
 });

@@ -7,8 +7,8 @@ import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_play.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
-import { allEvents, anyEvent, type PlayOptions, play, type Step } from "./relay_play.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { allEvents, anyEvent, type RunOptions, runScenario, type Step } from "./relay_play.ts";
 
 /** A write that commits at once, and a transaction that reads before and after its write. */
 const texts = [
@@ -26,7 +26,7 @@ const protocols = {
     concat([bind("", nameOf(sql), valuesOf(sql, value)), execute(""), sync]),
 };
 type Protocol = keyof typeof protocols;
-type SetUp = PlayOptions & { readonly protocol: Protocol };
+type SetUp = RunOptions & { readonly protocol: Protocol };
 
 const prepare: Step[] = [...new Set(texts)].map((sql) => [
   concat([parse(nameOf(sql), sql), describeOf("S", nameOf(sql)), sync]),
@@ -39,7 +39,7 @@ const learned = (protocol: Protocol): Step[] => [
   ...Array.from({ length: 5 }, (_, at) => round(protocol, at + 1)).flat(),
 ];
 
-const clusters: PlayOptions[] = [
+const clusters: RunOptions[] = [
   { nodes: 1 },
   { nodes: 2, settings: { load_balance_mode: "off" } },
   { nodes: 2, slowClientReads: true },
@@ -52,15 +52,15 @@ const setUps: SetUp[] = clusters.flatMap((cluster) =>
 );
 
 function expectSame(setUp: SetUp, steps: readonly Step[], what?: string) {
-  const { told } = play(setUp, steps, "single");
-  expect(play(setUp, steps, "whole").told, what).toEqual(told);
-  expect(play(setUp, steps, "relayed").told, what).toEqual(told);
+  const { received } = runScenario(setUp, steps, "single");
+  expect(runScenario(setUp, steps, "whole").received, what).toEqual(received);
+  expect(runScenario(setUp, steps, "relayed").received, what).toEqual(received);
 }
 
 test.each(setUps)("a whole transaction uses the fast path: %j", (setUp) => {
   const first = learned(setUp.protocol);
-  const before = play(setUp, first, "relayed").relayed;
-  const after = play(setUp, [...first, ...round(setUp.protocol)], "relayed").relayed;
+  const before = runScenario(setUp, first, "relayed").relayed;
+  const after = runScenario(setUp, [...first, ...round(setUp.protocol)], "relayed").relayed;
   expect(after - before).toBe(texts.length);
 });
 
@@ -77,10 +77,10 @@ test.each(setUps.filter(({ settings }) => settings === undefined))(
     // The set-ups take turns in the statements, as all pairs would take a minute.
     let at = setUps.indexOf(setUp);
     for (const event of allEvents) {
-      for (const isBeforeAnswer of [true, false]) {
+      for (const isBeforeResponse of [true, false]) {
         at = (at + 1) % steps.length;
         const [request] = steps[at] as Step;
-        const step: Step = isBeforeAnswer ? [request, event] : [request, "nothing", event];
+        const step: Step = isBeforeResponse ? [request, event] : [request, "nothing", event];
         expectSame(setUp, [...first, ...steps.with(at, step)], `${event}, ${texts[at]}`);
       }
     }
@@ -124,33 +124,33 @@ test("a cached write waits for the next primary, also after a read on a standby"
 test.each(["BEGIN", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"])(
   "after %s no read goes to a standby that lacks the transaction",
   (begin) => {
-    const stage = new Stage({ nodes: 3 });
-    const say = (sql: string) => {
-      stage.say(query(sql));
-      stage.settle();
+    const fixture = new Fixture({ nodes: 3 });
+    const send = (sql: string) => {
+      fixture.send(query(sql));
+      fixture.settle();
     };
-    say(begin);
-    const standby = stage.nodes[stage.router.loadBalanceNode as number] as StageNode;
-    stage.setStatus(standby.id, "down");
-    stage.session.retire(standby.link, true);
+    send(begin);
+    const standby = fixture.nodes[fixture.router.loadBalanceNode as number] as FixtureNode;
+    fixture.setStatus(standby.id, "down");
+    fixture.session.retire(standby.link, true);
     for (const value of [1, 2]) {
-      say(`SELECT ${value}`);
+      send(`SELECT ${value}`);
       const why = value === 2 && begin !== "BEGIN" ? "one_snapshot" : "not_begun";
-      expect(stage.statements.at(-1)).toBe(`node 0:  SELECT ${value} (${why})`);
+      expect(fixture.statements.at(-1)).toBe(`node 0:  SELECT ${value} (${why})`);
     }
   },
 );
 
 test("pg_terminate_backend() goes to the server of that process, which may lack the transaction", () => {
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes: 2,
     settings: { load_balance_mode: "off" },
     nodeOfPid: () => nodeId(1),
   });
-  stage.say(query("BEGIN"));
-  stage.settle();
-  stage.say(query("SELECT pg_terminate_backend(4711)"));
-  expect(stage.statements.at(-1)).toMatch(/^node 1: .*\(backend_pid\)$/);
+  fixture.send(query("BEGIN"));
+  fixture.settle();
+  fixture.send(query("SELECT pg_terminate_backend(4711)"));
+  expect(fixture.statements.at(-1)).toMatch(/^node 1: .*\(backend_pid\)$/);
 });
 
 test(

@@ -3,9 +3,9 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { messageOf } from "../conversation.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
 
-const farewell = encodeBackend({
+const shutdownError = encodeBackend({
   kind: "ErrorResponse",
   fields: [
     { code: "S", value: "FATAL" },
@@ -16,8 +16,8 @@ const farewell = encodeBackend({
 });
 
 /** The types of all messages that the client has been sent since `from`. */
-function told(stage: Stage, from: number): string {
-  const bytes = Buffer.from(stage.seen.subarray(from));
+function received(fixture: Fixture, from: number): string {
+  const bytes = Buffer.from(fixture.seen.subarray(from));
   let types = "";
   for (let at = 0; at < bytes.length; at += 1 + bytes.readInt32BE(at + 1)) {
     types += String.fromCharCode(bytes[at] as number);
@@ -26,49 +26,49 @@ function told(stage: Stage, from: number): string {
 }
 
 /** The standby says why it closes the connection, behind what it has begun to say, and is down. */
-function shutDown(stage: Stage, begun: Uint8Array = new Uint8Array(0)): void {
-  const standby = stage.nodes[1] as StageNode;
-  standby.put(concat([begun, farewell]));
-  stage.arrive(standby);
+function shutDown(fixture: Fixture, begun: Uint8Array = new Uint8Array(0)): void {
+  const standby = fixture.nodes[1] as FixtureNode;
+  standby.put(concat([begun, shutdownError]));
+  fixture.arrive(standby);
   standby.gone = true;
-  stage.session.nodeLost(standby.link, "closed");
-  stage.session.verdict(standby.link, false);
-  stage.settle();
+  fixture.session.nodeLost(standby.link, "closed");
+  fixture.session.onShutdownChecked(standby.link, false);
+  fixture.settle();
 }
 
 test.each(["before", "after"])(
   "after a partial message each request gets a response if the rest arrives %s the loss",
   (when) => {
-    const stage = new Stage({ nodes: 2, wholeSizeMax: 24 });
-    stage.say(concat([messageOf('P "s" SELECT $1'), messageOf("S")]));
-    stage.settle();
-    const from = stage.seen.length;
+    const fixture = new Fixture({ nodes: 2, wholeSizeMax: 24 });
+    fixture.send(concat([messageOf('P "s" SELECT $1'), messageOf("S")]));
+    fixture.settle();
+    const from = fixture.seen.length;
     const bind = messageOf(`B "" "s" ${"1".repeat(100)}`);
-    stage.say(messageOf("Q SELECT 1"));
-    stage.say(bind.subarray(0, 50));
+    fixture.send(messageOf("Q SELECT 1"));
+    fixture.send(bind.subarray(0, 50));
     const rest = concat([bind.subarray(50), messageOf('E ""'), messageOf("S")]);
-    if (when === "before") stage.say(rest);
-    shutDown(stage);
-    if (when === "after") stage.say(rest);
-    stage.settle();
-    expect(told(stage, from)).toBe("EZEZ");
-    stage.say(messageOf("Q SELECT 2"));
-    stage.settle();
-    expect(told(stage, from)).toBe("EZEZTDCZ");
+    if (when === "before") fixture.send(rest);
+    shutDown(fixture);
+    if (when === "after") fixture.send(rest);
+    fixture.settle();
+    expect(received(fixture, from)).toBe("EZEZ");
+    fixture.send(messageOf("Q SELECT 2"));
+    fixture.settle();
+    expect(received(fixture, from)).toBe("EZEZTDCZ");
   },
 );
 
 test("terminating a PID is not retried on another node", () => {
-  const asked: number[] = [];
-  const stage = new Stage({
+  const requested: number[] = [];
+  const fixture = new Fixture({
     nodes: 2,
     nodeOfPid: () => nodeId(1),
-    onNode: (node) => asked.push(node),
+    onNode: (node) => requested.push(node),
   });
-  stage.say(messageOf("Q SELECT pg_terminate_backend(77)"));
-  shutDown(stage);
-  expect(asked).toEqual([1]);
-  expect(told(stage, 0)).toBe("EZ");
+  fixture.send(messageOf("Q SELECT pg_terminate_backend(77)"));
+  shutDown(fixture);
+  expect(requested).toEqual([1]);
+  expect(received(fixture, 0)).toBe("EZ");
 });
 
 const begun = concat([
@@ -79,14 +79,17 @@ const begun = concat([
 test.each([
   ["Q", () => [messageOf("Q SELECT 1")], begun],
   ["P B D E S", () => ['P "" SELECT 1', 'B "" ""', "D P", 'E ""', "S"].map(messageOf), begun],
-])("%s: a request whose response arrives with the shutdown error is retried on another node", (_, said, part) => {
-  const stage = new Stage({ nodes: 2 });
-  stage.say(concat(said()));
-  const isSimple = said().length === 1;
-  const parsed = concat([
-    encodeBackend({ kind: "ParseComplete" }),
-    encodeBackend({ kind: "BindComplete" }),
-  ]);
-  shutDown(stage, isSimple ? part : concat([parsed, part]));
-  expect(told(stage, 0)).toBe(isSimple ? "TDCZ" : "12TDCZ");
-});
+])(
+  "%s: a request whose response arrives with the shutdown error is retried on another node",
+  (_, output, part) => {
+    const fixture = new Fixture({ nodes: 2 });
+    fixture.send(concat(output()));
+    const isSimple = output().length === 1;
+    const parsed = concat([
+      encodeBackend({ kind: "ParseComplete" }),
+      encodeBackend({ kind: "BindComplete" }),
+    ]);
+    shutDown(fixture, isSimple ? part : concat([parsed, part]));
+    expect(received(fixture, 0)).toBe(isSimple ? "TDCZ" : "12TDCZ");
+  },
+);

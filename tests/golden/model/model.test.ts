@@ -7,7 +7,7 @@ import fc from "fast-check";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "../../proxy/cache/cache_params.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
-import { chance, check, checkInTurn, numRuns, seed, timeoutMs } from "./model_play.ts";
+import { check, checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model_play.ts";
 import {
   bind,
   block,
@@ -47,7 +47,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             // Ends that leave nobody waiting for data.
             fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
             fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
-            fc.array(chance, { minLength: 1, maxLength: 4 }),
+            fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check({ nodes }, script, moves, draws),
           ),
           { seed, numRuns, includeErrorInReport: true },
@@ -80,7 +80,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             "cache",
           ),
           fc.array(turn, { minLength: 2, maxLength: 6 }),
-          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           (cluster, settings, turns, draws) => {
             const more = settings === "cache" ? { cache: freshCache() } : { settings };
             checkInTurn({ ...cluster, ...more }, [...turns, shown], draws);
@@ -100,7 +100,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
           fc.constantFrom(2, 3),
           fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
           fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
-          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           fc.boolean(),
           (nodes, script, moves, draws, waits) => {
             const cluster = { nodes, shares: true };
@@ -130,7 +130,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
           fc.boolean(),
           fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
           fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
-          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           (nodes, shares, script, moves, draws) => {
             const cache = freshCache(params);
             check({ nodes, shares, cache, readConsistency }, script, moves, draws);
@@ -154,7 +154,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             minLength: 12,
             maxLength: 30,
           }),
-          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           (nodes, shares, turns, draws) => {
             const cache = freshCache();
             checkInTurn({ nodes, shares, cache }, [...turns, [copyDone, sync]], draws);
@@ -185,11 +185,11 @@ describe("a cluster responds like a single PostgreSQL", () => {
           fc.array(fc.tuple(turn, fc.integer({ min: 1, max: 5 }), fc.option(turn)), {
             maxLength: 10,
           }),
-          fc.array(chance, { minLength: 1, maxLength: 4 }),
+          fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           (nodes, turns, draws) => {
-            const repeated = turns.flatMap(([said, times, behind]) => [
-              ...Array<Script>(times).fill(said),
-              ...(behind === null ? [] : [[...said, ...behind]]), // at once
+            const repeated = turns.flatMap(([output, times, behind]) => [
+              ...Array<Script>(times).fill(output),
+              ...(behind === null ? [] : [[...output, ...behind]]), // at once
             ]);
             const cache = hasCache ? freshCache(params) : undefined;
             checkInTurn({ nodes, cache, readConsistency }, [...repeated, [copyDone, sync]], draws);

@@ -38,8 +38,8 @@ test("a shared statement is prepared again after a Parse of the same SQL was ref
 });
 
 test("in native replication a Describe finds no statement whose Parse was refused in the segment before", () => {
-  const said = 'P s SELECT n FROM missing | B "" s | E "" | S | D S s | S';
-  check({ nodes: 2, mode: "native_replication" }, said.split(" | ").map(messageOf), [], [0]);
+  const output = 'P s SELECT n FROM missing | B "" s | E "" | S | D S s | S';
+  check({ nodes: 2, mode: "native_replication" }, output.split(" | ").map(messageOf), [], [0]);
 });
 
 test("the standby runs a DISCARD ALL in the segment that ends a transaction which it lacks", () => {
@@ -81,7 +81,7 @@ test("in native replication a changed parameter comes before the ReadyForQuery o
 });
 
 test("a shared statement keeps its name when an error discards its Close in the segment before a Parse", () => {
-  const said =
+  const output =
     'P s UPDATE busy SET n = 1 | B "" s | E "" | C S s | S | P s INSERT INTO t VALUES (1) | S';
-  for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf([said]), [0]);
+  for (const nodes of [1, 2]) checkInTurn({ nodes, shares: true }, turnsOf([output]), [0]);
 });

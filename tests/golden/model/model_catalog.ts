@@ -1,5 +1,5 @@
 /** The model server's responses to internal queries. */
-import { accessAnswers } from "../../../proxy/cache/catalog_access.ts";
+import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
 
 const column =
   /\(WITH RECURSIVE calls .*? LIMIT 1\)\)\)|COALESCE\(\(SELECT CASE WHEN pg_catalog\.count.*?ELSE 'p' END\)|\(SELECT pg_catalog\.json_agg\(.*?"char"\[\]\)\)|CASE WHEN .*? END|'='|pg_catalog\.concat\(pg_catalog\.current_setting.*?read_only'\)\)|\(SELECT pg_catalog\.concat\(pg_catalog\.pg_client_encoding|pg_catalog\.json_build_object\('odd'|pg_catalog\.pg_last_wal_replay_lsn|string_agg\(a\.pid.*?int4\[\]/gs;
@@ -11,7 +11,7 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
   const columns = sql.match(column) ?? [];
   return columns.map((column) => {
     if (column.includes(" calls ")) return column.includes("'nextval' UNION") ? "v" : "e";
-    if (column.includes("has_function_privilege('public'")) return accessAnswers.all;
+    if (column.includes("has_function_privilege('public'")) return accessCodes.all;
     if (column.includes("currtid2")) return ""; // no table has changed since the snapshot
     if (column.includes("json_agg")) return "[]"; // the columns of a table: it has none
     if (column.includes("current_setting")) return settings.get("transaction_isolation") ?? "";

@@ -1,7 +1,7 @@
 /** Fault injection for the model tests: servers run, fail and are replaced. */
 import fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import type { Stage, StageNode } from "../stage.ts";
+import type { Fixture, FixtureNode } from "../stage.ts";
 
 export type Move =
   | { readonly kind: "client"; readonly bytes: number }
@@ -78,55 +78,55 @@ const goodbyeMessage = encodeBackend({
 });
 
 /** Servers that come and go under a session, as its client and the control plane would tell it. */
-export class Fate {
-  readonly stage: Stage;
+export class FaultInjector {
+  readonly fixture: Fixture;
   readonly happened: string[];
   /** The server that said goodbye was still there: the session had been meant. */
   wasMeant = false;
 
-  constructor(stage: Stage, happened: string[]) {
-    this.stage = stage;
+  constructor(fixture: Fixture, happened: string[]) {
+    this.fixture = fixture;
     this.happened = happened;
   }
 
   move(move: Exclude<Move, { kind: "client" }>): void {
-    const { stage } = this;
-    const node = "id" in move ? stage.nodes[move.id] : undefined;
+    const { fixture } = this;
+    const node = "id" in move ? fixture.nodes[move.id] : undefined;
     switch (move.kind) {
       case "tasks":
-        stage.runTasks();
+        fixture.runTasks();
         return;
       case "slow":
-        if (node === undefined) stage.clientFull(move.full);
-        else if (!node.gone) stage.nodeFull(node, move.full);
+        if (node === undefined) fixture.clientFull(move.full);
+        else if (!node.gone) fixture.nodeFull(node, move.full);
         return;
       case "verdict":
         this.#judge(move.alive);
         return;
       case "notice":
-        if (!this.#settled) stage.failOver();
+        if (!this.#settled) fixture.failOver();
         return;
       case "renew":
         this.#renew(move.id);
         return;
       case "attach":
-        if (node?.gone && this.#settled) stage.setStatus(move.id, "up");
+        if (node?.gone && this.#settled) fixture.setStatus(move.id, "up");
         return;
     }
     if (node === undefined || node.gone) return;
     switch (move.kind) {
       case "node":
         node.work(move.messages);
-        if (!node.sink.paused) stage.arrive(node, move.bytes);
+        if (!node.sink.paused) fixture.arrive(node, move.bytes);
         return;
       case "lose":
         this.#lose(node, move.goodbye, move.bytes);
         return;
       case "detach":
         this.happened.push(`node ${move.id} is detached`);
-        stage.setStatus(move.id, "down");
-        if (stage.state.primary === move.id) stage.failOver();
-        stage.session.retire(node.link);
+        fixture.setStatus(move.id, "down");
+        if (fixture.state.primary === move.id) fixture.failOver();
+        fixture.session.retire(node.link);
         return;
       case "promote":
         if (!this.#settled && this.#isUp(node)) this.#promote(node);
@@ -135,56 +135,56 @@ export class Fate {
 
   /** There is a live node that takes writes, as far as the control plane knows. */
   get #settled(): boolean {
-    const { primary, ongoing } = this.stage.state;
-    return ongoing === undefined && this.stage.nodes[primary ?? 9]?.gone === false;
+    const { primary, ongoing } = this.fixture.state;
+    return ongoing === undefined && this.fixture.nodes[primary ?? 9]?.gone === false;
   }
 
-  #isUp = ({ id }: StageNode): boolean => this.stage.state.nodes[id]?.status === "up";
+  #isUp = ({ id }: FixtureNode): boolean => this.fixture.state.nodes[id]?.status === "up";
 
-  #lose(node: StageNode, goodbye: boolean, bytes: number): void {
+  #lose(node: FixtureNode, goodbye: boolean, bytes: number): void {
     this.happened.push(`node ${node.id} is lost${goodbye ? " with a goodbye" : ""}`);
     if (goodbye) node.put(goodbyeMessage);
-    if (!node.sink.paused) this.stage.arrive(node, bytes);
+    if (!node.sink.paused) this.fixture.arrive(node, bytes);
     node.gone = true;
-    this.stage.session.nodeLost(node.link, "lost");
+    this.fixture.session.nodeLost(node.link, "lost");
   }
 
   #judge(alive: boolean): void {
-    const link = this.stage.judging.shift();
+    const link = this.fixture.judging.shift();
     if (link === undefined) return;
     this.happened.push(`it was ${alive ? "" : "not "}meant`);
     if (alive) this.wasMeant = true;
-    this.stage.session.verdict(link, alive);
+    this.fixture.session.onShutdownChecked(link, alive);
   }
 
-  #promote(node: StageNode): void {
+  #promote(node: FixtureNode): void {
     this.happened.push(`node ${node.id} is promoted`);
-    this.stage.promote(node);
+    this.fixture.promote(node);
   }
 
   #renew(id: number): void {
-    const { stage } = this;
-    const { session, needsPrimary, nodes } = stage;
+    const { fixture } = this;
+    const { session, needsPrimary, nodes } = fixture;
     if (nodes[id]?.gone !== true || !needsPrimary || !session.primaryLink.lost) return;
-    if (!session.leftNothing || stage.ended !== undefined) return;
+    if (!session.hasNoState || fixture.ended !== undefined) return;
     this.happened.push(`node ${id} is there on a new connection`);
-    stage.renew(id);
+    fixture.renew(id);
   }
 
   /** In the end all is well. False when there is no node that the session could write to. */
   conclude(): boolean {
-    const { stage } = this;
+    const { fixture } = this;
     for (let round = 0; round < 10; round++) {
-      for (const node of stage.nodes) if (!node.gone) stage.nodeFull(node, false);
-      stage.clientFull(false);
-      stage.settle();
-      if (stage.judging.length > 0) this.#judge(false);
-      else if (stage.ended !== undefined || !stage.session.primaryLink.lost) return true;
+      for (const node of fixture.nodes) if (!node.gone) fixture.nodeFull(node, false);
+      fixture.clientFull(false);
+      fixture.settle();
+      if (fixture.judging.length > 0) this.#judge(false);
+      else if (fixture.ended !== undefined || !fixture.session.primaryLink.lost) return true;
       else {
-        const next = stage.nodes.find((node) => !node.gone && this.#isUp(node));
-        if (this.#settled) stage.session.nodesChanged();
+        const next = fixture.nodes.find((node) => !node.gone && this.#isUp(node));
+        if (this.#settled) fixture.session.nodesChanged();
         else if (next !== undefined) this.#promote(next);
-        else if (stage.needsPrimary && !stage.session.leftNothing) return false;
+        else if (fixture.needsPrimary && !fixture.session.hasNoState) return false;
         else this.#renew(0);
       }
     }

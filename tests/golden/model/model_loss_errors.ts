@@ -5,20 +5,20 @@
 import fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
-import type { Stage } from "../stage.ts";
-import { alone, isSame, type Report, traceOf } from "./model_play.ts";
-import { asides } from "./model_postgres.ts";
+import type { Fixture } from "../stage.ts";
+import { isSame, type Report, runDirect, traceOf } from "./model_play.ts";
+import { asyncMessages } from "./model_postgres.ts";
 import type { Script } from "./model_scripts.ts";
 
-const isAnswer = (raw: Uint8Array) => !asides.has(decodeBackend(frameOf(raw)).kind);
+const isAnswer = (raw: Uint8Array) => !asyncMessages.has(decodeBackend(frameOf(raw)).kind);
 
 /** The messages that the client has received, without notices and the like. */
-export const answersOf = ({ seen }: Stage): Uint8Array[] =>
+export const responsesOf = ({ seen }: Fixture): Uint8Array[] =>
   [...new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(seen)]
     .map(({ raw }) => raw)
     .filter(isAnswer);
 
-export function tellsOfLoss(raw: Uint8Array): boolean {
+export function reportsLoss(raw: Uint8Array): boolean {
   const message = decodeBackend(frameOf(raw));
   if (message.kind !== "ErrorResponse") return false;
   return errorField(message, "M")?.startsWith("unable to read data from DB node") === true;
@@ -26,29 +26,29 @@ export function tellsOfLoss(raw: Uint8Array): boolean {
 
 /** Returns what that server holds in the end. `isReplicated`: pgpool replicates to the nodes. */
 export function likeOneServer(
-  told: readonly Uint8Array[],
+  received: readonly Uint8Array[],
   script: Script,
   report: Report,
   isReplicated = false,
 ) {
-  const lines = traceOf(told);
+  const lines = traceOf(received);
   const losses = new Map<number, Uint8Array>();
   for (;;) {
-    const { said, store, hasRefusedBehindParse } = alone(script, losses, isReplicated);
+    const { output, store, hasRefusedBehindParse } = runDirect(script, losses, isReplicated);
     fc.pre(!(isReplicated && hasRefusedBehindParse));
-    const expected = traceOf(said.filter(isAnswer));
+    const expected = traceOf(output.filter(isAnswer));
     const length = Math.max(lines.length, expected.length);
     const wrong = Array.from({ length }, (_, i) => i).find(
       (i) => !isSame(expected[i] ?? "", lines[i] ?? ""),
     );
     if (wrong === undefined) return store;
-    const raw = told[wrong];
-    if (raw !== undefined && tellsOfLoss(raw) && !losses.has(wrong)) {
+    const raw = received[wrong];
+    if (raw !== undefined && reportsLoss(raw) && !losses.has(wrong)) {
       losses.set(wrong, raw);
       continue;
     }
-    report.note("expected", expected);
-    report.note("told", lines);
+    report.record("expected", expected);
+    report.record("told", lines);
     return report.fail(`message ${wrong}: expected ${expected[wrong]}, got ${lines[wrong]}`);
   }
 }

@@ -4,8 +4,8 @@
  */
 import fc from "fast-check";
 import { messagesIn } from "../../../proxy/session/forwarding/unbegun.ts";
-import type { Stage } from "../stage.ts";
-import { Fate } from "./model_fate.ts";
+import type { Fixture } from "../stage.ts";
+import { FaultInjector } from "./model_fate.ts";
 import { Report, traceOf } from "./model_play.ts";
 
 export type Loss = {
@@ -24,29 +24,29 @@ export const anyLoss = (node: fc.Arbitrary<number>): fc.Arbitrary<Loss> =>
   });
 
 /** Returns false when all was answered before the last of these steps. */
-function advance(stage: Stage, steps: number, turns: readonly number[]): boolean {
+function advance(fixture: Fixture, steps: number, turns: readonly number[]): boolean {
   for (let step = 0; step < steps; step++) {
-    const working = stage.nodes.filter(({ idle }) => !idle);
-    if (working.length === 0 && !stage.session.busy) return false;
+    const working = fixture.nodes.filter(({ idle }) => !idle);
+    if (working.length === 0 && !fixture.session.busy) return false;
     const node = working[(turns[step] ?? 0) % (working.length + 1)];
-    if (node === undefined) stage.runTasks();
-    else stage.hear(node, 1);
+    if (node === undefined) fixture.runTasks();
+    else fixture.receive(node, 1);
   }
   return true;
 }
 
 /** `begin` makes a stage whose client has sent its requests. Each stage is yielded when all is over. */
-export function* lostAtEachStep(begin: () => Stage, { node, goodbye, turns }: Loss) {
+export function* lostAtEachStep(begin: () => Fixture, { node, goodbye, turns }: Loss) {
   for (let steps = 0; ; steps++) {
-    const stage = begin();
-    if (!advance(stage, steps, turns)) return;
+    const fixture = begin();
+    if (!advance(fixture, steps, turns)) return;
     const happened = [`${steps} steps`];
-    const fate = new Fate(stage, happened);
-    fate.move({ kind: "lose", id: node, goodbye, bytes: 10_000 });
-    fate.conclude();
+    const faults = new FaultInjector(fixture, happened);
+    faults.move({ kind: "lose", id: node, goodbye, bytes: 10_000 });
+    faults.conclude();
     const report = new Report();
-    report.note("what happened", happened);
-    report.note("the client was told", traceOf(messagesIn(stage.seen)));
-    yield { stage, report };
+    report.record("what happened", happened);
+    report.record("the client was told", traceOf(messagesIn(fixture.seen)));
+    yield { fixture, report };
   }
 }

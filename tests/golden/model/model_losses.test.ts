@@ -8,9 +8,9 @@ import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { type Frame, FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
-import { anyMove, Fate, type Move } from "./model_fate.ts";
-import { alone, numRuns, Report, seed, timeoutMs, traceOf } from "./model_play.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { anyMove, FaultInjector, type Move } from "./model_fate.ts";
+import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_play.ts";
 import { copyDone, query, type Script, steady, sync } from "./model_scripts.ts";
 
 const conclusions = (lines: readonly string[]) =>
@@ -25,7 +25,7 @@ function checkLosses(
 ) {
   const happened: string[] = [];
   const decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes: 3,
     shares,
     settings: { statement_level_load_balance: "on" },
@@ -34,44 +34,44 @@ function checkLosses(
       for (const frame of decoder.push(bytes.slice())) happened.push(traceBackend(frame));
     },
   });
-  const standbys = stage.nodes.slice(1);
+  const standbys = fixture.nodes.slice(1);
   const rounds = Math.max(1, Math.ceil(moves.length / (losses.length + 1)));
   const stream = concat(script);
   let at = 0;
   for (const [index, move] of moves.entries()) {
-    const node = stage.nodes[move % 4];
+    const node = fixture.nodes[move % 4];
     if (node === undefined) {
-      stage.say(stream.slice(at, at + move));
+      fixture.send(stream.slice(at, at + move));
       at += move;
     } else if (!node.gone) {
       node.work(1 + (move % 3));
-      stage.arrive(node, 1 + (move >> 2));
+      fixture.arrive(node, 1 + (move >> 2));
     }
     const lost = standbys[losses[Math.floor(index / rounds)] ?? 9];
     if (index % rounds === rounds - 1 && lost !== undefined && !lost.gone) {
       lost.gone = true;
       happened.push(`node ${lost.id} is lost`);
-      stage.session.nodeLost(lost.link, "lost");
+      fixture.session.nodeLost(lost.link, "lost");
     }
   }
-  stage.say(stream.slice(at));
-  stage.settle();
+  fixture.send(stream.slice(at));
+  fixture.settle();
   // Half a row cannot be followed by anything: then the session has ended instead.
-  if (stage.ended !== undefined) return;
+  if (fixture.ended !== undefined) return;
   const report = new Report();
-  report.note(
+  report.record(
     "the client said",
     script.map((raw) => traceFrontend(frameOf(raw))),
   );
-  report.note("what happened", happened);
+  report.record("what happened", happened);
   if (decoder.buffered > 0) report.fail(`${decoder.buffered} bytes of a message`);
-  const due = conclusions(traceOf(alone(script).said));
-  if (conclusions(happened) !== due) report.fail(`not ${due} but ${conclusions(happened)}`);
-  if (stage.session.busy) report.fail("answers are due");
-  const told = happened.length;
-  stage.say(query("ROLLBACK"));
-  stage.settle();
-  if (happened.at(-1) !== "B\t5\tReadyForQuery\t I" || happened.length === told) {
+  const pending = conclusions(traceOf(runDirect(script).output));
+  if (conclusions(happened) !== pending) report.fail(`not ${pending} but ${conclusions(happened)}`);
+  if (fixture.session.busy) report.fail("answers are due");
+  const received = happened.length;
+  fixture.send(query("ROLLBACK"));
+  fixture.settle();
+  if (happened.at(-1) !== "B\t5\tReadyForQuery\t I" || happened.length === received) {
     report.fail("the session is of no further use");
   }
 }
@@ -111,10 +111,10 @@ class Ledger {
   #heard = { began: false, ended: false, error: false };
 
   note(frame: Frame): void {
-    const told = decodeBackend(frame);
-    switch (told.kind) {
+    const received = decodeBackend(frame);
+    switch (received.kind) {
       case "CommandComplete":
-        this.#done(told.tag);
+        this.#done(received.tag);
         break;
       case "FunctionCallResponse":
         this.#pending++;
@@ -126,13 +126,14 @@ class Ledger {
         this.#pending = 0;
         this.#copiesOut = false;
         this.#heard.error = true;
-        if (errorField(told, "C") === "25P02" && this.#status === "I" && !this.#heard.began)
+        if (errorField(received, "C") === "25P02" && this.#status === "I" && !this.#heard.began)
           this.contradictions.push("a transaction has failed, but none is open");
-        this.#mayLackBegin ||= this.sendsBegin && errorField(told, "C") === "57P01";
-        if (errorField(told, "H")?.startsWith("It may have been executed")) this.isUncertain = true;
+        this.#mayLackBegin ||= this.sendsBegin && errorField(received, "C") === "57P01";
+        if (errorField(received, "H")?.startsWith("It may have been executed"))
+          this.isUncertain = true;
         break;
       case "ReadyForQuery":
-        this.#ready(told.status);
+        this.#ready(received.status);
         break;
       default:
     }
@@ -176,9 +177,9 @@ function distinct(script: Script): Script {
       ? sql
       : sql.replace("INSERT INTO t VALUES (1)", () => `INSERT INTO t VALUES (${serial++})`);
   return script.map((raw) => {
-    const said = decodeFrontend(frameOf(raw));
-    return said.kind === "Query" || said.kind === "Parse"
-      ? encodeFrontend({ ...said, sql: renamed(said.sql) })
+    const output = decodeFrontend(frameOf(raw));
+    return output.kind === "Query" || output.kind === "Parse"
+      ? encodeFrontend({ ...output, sql: renamed(output.sql) })
       : raw;
   });
 }
@@ -186,23 +187,23 @@ function distinct(script: Script): Script {
 function checkWrites(
   nodes: number,
   shares: boolean,
-  anew: boolean,
-  said: Script,
+  again: boolean,
+  output: Script,
   moves: readonly Move[],
 ) {
-  const script = distinct(said);
+  const script = distinct(output);
   const happened: string[] = [];
   const decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
-  const ledger = new Ledger();
-  ledger.sendsBegin = script.some((raw) => sqlOf(raw).startsWith("BEGIN"));
-  const inputs = new WeakMap<StageNode, FrameDecoder>();
-  const stage = new Stage({
+  const leakCheck = new Ledger();
+  leakCheck.sendsBegin = script.some((raw) => sqlOf(raw).startsWith("BEGIN"));
+  const inputs = new WeakMap<FixtureNode, FrameDecoder>();
+  const fixture = new Fixture({
     nodes,
     shares,
-    settings: { statement_level_load_balance: anew ? "on" : "off" },
+    settings: { statement_level_load_balance: again ? "on" : "off" },
     random: () => (happened.length * 0.37) % 1,
     onNode: (id, bytes) => {
-      const node = stage.nodes[id] as StageNode;
+      const node = fixture.nodes[id] as FixtureNode;
       const input = inputs.get(node) ?? new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
       inputs.set(node, input);
       for (const frame of input.push(bytes.slice()))
@@ -211,39 +212,39 @@ function checkWrites(
     onClient: (bytes) => {
       for (const frame of decoder.push(bytes.slice())) {
         happened.push(traceBackend(frame));
-        ledger.note(frame);
+        leakCheck.note(frame);
       }
     },
   });
-  const fate = new Fate(stage, happened);
+  const faults = new FaultInjector(fixture, happened);
   const report = new Report();
-  report.note(
+  report.record(
     "the client said",
     script.map((raw) => traceFrontend(frameOf(raw))),
   );
-  report.note("what happened", happened);
+  report.record("what happened", happened);
   const stream = concat(script);
   let at = 0;
   for (const move of moves) {
-    if (stage.ended !== undefined) break;
-    if (move.kind !== "client") fate.move(move);
-    else if (!stage.client.paused) {
-      stage.say(stream.slice(at, at + move.bytes));
+    if (fixture.ended !== undefined) break;
+    if (move.kind !== "client") faults.move(move);
+    else if (!fixture.client.paused) {
+      fixture.send(stream.slice(at, at + move.bytes));
       at += move.bytes;
     }
   }
-  if (stage.ended === undefined) stage.say(stream.slice(at));
-  if (!fate.conclude()) return;
+  if (fixture.ended === undefined) fixture.send(stream.slice(at));
+  if (!faults.conclude()) return;
   const sqls = script.map(sqlOf);
-  checkData(stage, ledger, script, report);
-  const { ended, session } = stage;
+  checkData(fixture, leakCheck, script, report);
+  const { ended, session } = fixture;
   if (ended !== undefined) {
     const listened = sqls.some((sql) => sql.startsWith("LISTEN"));
     // A shared connection was lost before it could tell the settings that this has left.
     const hasSet = shares && sqls.some((sql) => sql === "DISCARD ALL" || sql.startsWith("SET "));
     // Only the primary has what a query string has set.
     const hasSetAlone = sqls.some((sql) => /^SET .*;/.test(sql));
-    if (decoder.buffered === 0 && !fate.wasMeant && !listened && !hasSet && !hasSetAlone)
+    if (decoder.buffered === 0 && !faults.wasMeant && !listened && !hasSet && !hasSetAlone)
       report.fail(JSON.stringify(ended));
     if (decoder.buffered === 0 && !happened.some((line) => line.includes('"FATAL"'))) {
       report.fail("the session ended without a word");
@@ -251,42 +252,48 @@ function checkWrites(
     return;
   }
   if (decoder.buffered > 0) report.fail(`${decoder.buffered} bytes of a message`);
-  const due = script.filter((raw) => "QFS".includes(String.fromCharCode(raw[0] ?? 0))).length;
-  const told = conclusions(happened);
+  const pending = script.filter((raw) => "QFS".includes(String.fromCharCode(raw[0] ?? 0))).length;
+  const received = conclusions(happened);
   // A COPY that is bound once more swallows a Sync, if it comes so far.
   const mayCopyAgain = script.some((raw) => raw[0] === 0x50 && sqlOf(raw).startsWith("COPY"));
-  if (told > due || (told < due && !mayCopyAgain)) report.fail(`not ${due} but ${told}`);
+  if (received > pending || (received < pending && !mayCopyAgain))
+    report.fail(`not ${pending} but ${received}`);
   if (session.busy) report.fail("answers are due");
-  const sinks = [stage.client, ...stage.nodes.filter(({ gone }) => !gone).map(({ sink }) => sink)];
+  const sinks = [
+    fixture.client,
+    ...fixture.nodes.filter(({ gone }) => !gone).map(({ sink }) => sink),
+  ];
   if (sinks.some(({ paused }) => paused)) report.fail("somebody is still paused");
   const before = happened.length;
-  stage.say(query("ROLLBACK"));
-  if (!fate.conclude()) return;
+  fixture.send(query("ROLLBACK"));
+  if (!faults.conclude()) return;
   if (happened.at(-1) !== "B\t5\tReadyForQuery\t I" || happened.length === before) {
     report.fail("the session is of no further use");
   }
 }
 
 const sqlOf = (raw: Uint8Array): string => {
-  const said = decodeFrontend(frameOf(raw));
-  return said.kind === "Query" || said.kind === "Parse" ? said.sql : "";
+  const output = decodeFrontend(frameOf(raw));
+  return output.kind === "Query" || output.kind === "Parse" ? output.sql : "";
 };
 
 /** What the client was told is what is there, and nothing was done twice. */
-function checkData(stage: Stage, ledger: Ledger, script: Script, report: Report): void {
-  const { store } = stage;
-  if (ledger.contradictions.length > 0) report.fail(ledger.contradictions.join(", "));
-  if (ledger.committed > store.rows) {
-    report.fail(`${ledger.committed} rows are committed, it was told, but there are ${store.rows}`);
+function checkData(fixture: Fixture, leakCheck: Ledger, script: Script, report: Report): void {
+  const { store } = fixture;
+  if (leakCheck.contradictions.length > 0) report.fail(leakCheck.contradictions.join(", "));
+  if (leakCheck.committed > store.rows) {
+    report.fail(
+      `${leakCheck.committed} rows are committed, it was told, but there are ${store.rows}`,
+    );
   }
   const sqls = script.map(sqlOf);
-  const mayKnow = !ledger.isUncertain && stage.ended === undefined;
+  const mayKnow = !leakCheck.isUncertain && fixture.ended === undefined;
   if (
     mayKnow &&
     !sqls.some((sql) => /SAVEPOINT|ROLLBACK TO/.test(sql)) &&
-    ledger.committed < store.rows
+    leakCheck.committed < store.rows
   ) {
-    report.fail(`it was told of ${ledger.committed} rows, but there are ${store.rows}`);
+    report.fail(`it was told of ${leakCheck.committed} rows, but there are ${store.rows}`);
   }
   const executions = script.filter((raw) => raw[0] === 0x45).length;
   for (const raw of script) {
@@ -294,7 +301,7 @@ function checkData(stage: Stage, ledger: Ledger, script: Script, report: Report)
     const times = insert === undefined ? 0 : (store.executed.get(insert) ?? 0);
     if (times > (raw[0] === 0x51 ? 1 : executions)) report.fail(`${times} times ${insert}`);
   }
-  const misuse = stage.nodes.flatMap((node) => node.server.sql.misuse);
+  const misuse = fixture.nodes.flatMap((node) => node.server.sql.misuse);
   const onStandby = misuse.filter((what) => what.includes("on a standby"));
   if (onStandby.length > 0) report.fail(onStandby.join(", "));
 }

@@ -2,7 +2,7 @@
 import { test } from "bun:test";
 import fc from "fast-check";
 import { messageOf } from "../conversation.ts";
-import { concat, Stage } from "../stage.ts";
+import { concat, Fixture } from "../stage.ts";
 import { anyLoss, lostAtEachStep } from "./model_loss_steps.ts";
 import { numRuns, seed, timeoutMs } from "./model_play.ts";
 
@@ -54,14 +54,14 @@ const beforeStandbyAnswers: Case = {
 
 function check({ nodes, shares, script, loss }: Case): void {
   const begin = () => {
-    const stage = new Stage({ nodes, shares });
-    stage.say(bytesOf(`P "begin" BEGIN | S | Q ${read}`));
-    stage.settle();
-    stage.say(bytesOf(script));
-    return stage;
+    const fixture = new Fixture({ nodes, shares });
+    fixture.send(bytesOf(`P "begin" BEGIN | S | Q ${read}`));
+    fixture.settle();
+    fixture.send(bytesOf(script));
+    return fixture;
   };
-  for (const { stage, report } of lostAtEachStep(begin, loss)) {
-    const { rows } = stage.store;
+  for (const { fixture, report } of lostAtEachStep(begin, loss)) {
+    const { rows } = fixture.store;
     const isWhole = rows === 2 && !script.includes("ROLLBACK");
     if (rows > 0 && !isWhole) report.fail(`${rows} rows are committed`);
   }

@@ -6,8 +6,8 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
-import { Stage } from "../stage.ts";
-import { chance, check, numRuns, seed, timeoutMs } from "./model_play.ts";
+import { Fixture } from "../stage.ts";
+import { check, numRuns, randomFraction, seed, timeoutMs } from "./model_play.ts";
 import { block, copyDone, sync } from "./model_scripts.ts";
 
 /** pgpool does not learn the name that a text prepares when it has not analysed that text. */
@@ -22,7 +22,7 @@ test(
         fc.constantFrom(16, 24, 32, 48),
         fc.array(known, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
         fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
-        fc.array(chance, { minLength: 1, maxLength: 4 }),
+        fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         (nodes, wholeSizeMax, script, moves, draws) =>
           check({ nodes, wholeSizeMax }, script, moves, draws),
       ),
@@ -69,18 +69,18 @@ describe("only the current chunk of a multi-megabyte message is buffered", () =>
     ["a parameter in a Bind", [parse("SELECT $1"), bind, execute, syncMessage]],
   ])("%s", (_, messages) => {
     let received = 0;
-    const stage = new Stage({ nodes: 2, onNode: (_node, bytes) => (received += bytes.length) });
-    const said = Buffer.concat(messages);
+    const fixture = new Fixture({ nodes: 2, onNode: (_node, bytes) => (received += bytes.length) });
+    const output = Buffer.concat(messages);
     const pieceSize = 64 * 1024;
     let given = 0;
-    for (let at = 0; at < said.length; at += pieceSize) {
-      const piece = said.subarray(at, at + pieceSize);
-      stage.say(piece);
+    for (let at = 0; at < output.length; at += pieceSize) {
+      const piece = output.subarray(at, at + pieceSize);
+      fixture.send(piece);
       given += piece.length;
       expect(given - received).toBeLessThanOrEqual(pieceSize);
     }
-    stage.settle();
-    expect(Buffer.from(stage.seen).includes(digits)).toBe(true);
-    expect(Buffer.from(stage.seen.slice(-6)).toString("latin1")).toBe("Z\0\0\0\x05I");
+    fixture.settle();
+    expect(Buffer.from(fixture.seen).includes(digits)).toBe(true);
+    expect(Buffer.from(fixture.seen.slice(-6)).toString("latin1")).toBe("Z\0\0\0\x05I");
   });
 });

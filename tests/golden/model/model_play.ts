@@ -6,10 +6,10 @@
 import fc from "fast-check";
 import { replicates } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
-import { KeptStatements } from "../../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
-import { sharingOn } from "../lending.ts";
-import { concat, Stage, type StageOptions } from "../stage.ts";
+import { enablePooling } from "../lending.ts";
+import { concat, Fixture, type FixtureOptions } from "../stage.ts";
 import { type Losses, ModelPostgres } from "./model_postgres.ts";
 import { message, type Script } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
@@ -22,17 +22,17 @@ export const numRuns = Number(FC_RUNS ?? 300);
 export const timeoutMs = Math.max(60_000, numRuns * 60);
 
 /** What one server alone answers. */
-export function alone(script: Script, losses: Losses = new Map(), mindsQueries = false) {
+export function runDirect(script: Script, losses: Losses = new Map(), mindsQueries = false) {
   const store = new ModelStore(mindsQueries);
   const server = new ModelPostgres({ store, losses });
-  const said: Uint8Array[] = [];
+  const output: Uint8Array[] = [];
   for (const each of script) {
     server.feed(each);
-    said.push(...server.run());
+    output.push(...server.run());
   }
   fc.pre(!server.isInexact);
   const { misuse, hasRefusedBehindParse } = server.sql;
-  return { said, misuse, store, hasRefusedBehindParse };
+  return { output, misuse, store, hasRefusedBehindParse };
 }
 
 export const traceOf = (frames: readonly Uint8Array[]) =>
@@ -43,16 +43,16 @@ export class Report {
   readonly #parts: { readonly title: string; readonly lines: readonly string[] }[] = [];
 
   /** `lines` may grow until `fail`. */
-  note(title: string, lines: readonly string[]): void {
+  record(title: string, lines: readonly string[]): void {
     this.#parts.push({ title, lines });
   }
 
   fail(why: string): never {
-    const told = this.#parts.flatMap(({ title, lines }) => [
+    const received = this.#parts.flatMap(({ title, lines }) => [
       `${title}:`,
       ...lines.map((line) => `    ${line.replaceAll("\t", " ")}`),
     ]);
-    throw new Error([why, ...told].join("\n"));
+    throw new Error([why, ...received].join("\n"));
   }
 }
 
@@ -60,31 +60,31 @@ export class Report {
  * Chances for who moves next and by how much, then in turn until nothing moves. Whoever is full says
  * so to each write; who is paused is not read from.
  */
-function play(stage: Stage, script: Script, moves: readonly number[]): void {
+function runScenario(fixture: Fixture, script: Script, moves: readonly number[]): void {
   const stream = concat(script);
-  const { nodes, client } = stage;
+  const { nodes, client } = fixture;
   let at = 0;
-  const clientSays = (size: number) => {
+  const clientSends = (size: number) => {
     const chunk = stream.slice(at, at + size);
     at += chunk.length;
-    if (chunk.length > 0) stage.say(chunk);
+    if (chunk.length > 0) fixture.send(chunk);
   };
   for (const move of moves) {
     const actor = move % (2 + 3 * nodes.length);
     const much = 1 + Math.floor(move / (2 + 3 * nodes.length));
     const node = nodes[Math.floor((actor - 2) / 3)];
-    if (move % 5 === 0) stage.session.adjustIdleTimers(move % 2 === 0);
-    if (actor === 0) clientSays(much);
-    else if (actor === 1) stage.clientFull(!client.full);
+    if (move % 5 === 0) fixture.session.adjustIdleTimers(move % 2 === 0);
+    if (actor === 0) clientSends(much);
+    else if (actor === 1) fixture.clientFull(!client.full);
     else if (node === undefined) throw new Error(`nobody is actor ${actor}`);
-    else if (actor % 3 === 0) stage.nodeFull(node, !node.sink.full);
+    else if (actor % 3 === 0) fixture.nodeFull(node, !node.sink.full);
     else if (actor % 3 === 1) node.work(1 + (much % 3));
-    else if (!node.sink.paused) stage.arrive(node, much);
+    else if (!node.sink.paused) fixture.arrive(node, much);
   }
-  clientSays(Number.POSITIVE_INFINITY);
-  stage.clientFull(false);
-  for (const node of nodes) stage.nodeFull(node, false);
-  stage.settle();
+  clientSends(Number.POSITIVE_INFINITY);
+  fixture.clientFull(false);
+  for (const node of nodes) fixture.nodeFull(node, false);
+  fixture.settle();
 }
 
 function framesIn(stream: Uint8Array): string[] {
@@ -102,7 +102,7 @@ export function check(
   moves: readonly number[],
   draws: readonly number[],
 ): void {
-  checkPlayed(cluster, script, (stage) => play(stage, script, moves), draws);
+  checkScenario(cluster, script, (fixture) => runScenario(fixture, script, moves), draws);
 }
 
 /** The same of a client that waits for its answers after each turn: only so can one come from memory. */
@@ -111,24 +111,24 @@ export function checkInTurn(
   turns: readonly Script[],
   draws: readonly number[],
 ): void {
-  const playInTurn = (stage: Stage) => {
+  const playInTurn = (fixture: Fixture) => {
     for (const turn of turns) {
-      stage.say(concat(turn));
-      stage.settle();
+      fixture.send(concat(turn));
+      fixture.settle();
     }
   };
-  checkPlayed(cluster, turns.flat(), playInTurn, draws);
+  checkScenario(cluster, turns.flat(), playInTurn, draws);
 }
 
 type Cluster = Pick<
-  StageOptions,
+  FixtureOptions,
   "nodes" | "mode" | "cache" | "readConsistency" | "wholeSizeMax" | "shares" | "settings"
 >;
 
-function checkPlayed(
+function checkScenario(
   cluster: Cluster,
   script: Script,
-  act: (stage: Stage) => void,
+  act: (fixture: Fixture) => void,
   draws: readonly number[],
 ): void {
   const happened: string[] = [];
@@ -139,58 +139,58 @@ function checkPlayed(
     decoders.set(who, decoder);
     for (const frame of decoder.push(bytes.slice())) happened.push(`${who} ${trace(frame)}`);
   };
-  const kept = Array.from({ length: cluster.nodes }, () => new KeptStatements());
-  const stage = new Stage({
+  const kept = Array.from({ length: cluster.nodes }, () => new StatementCache());
+  const fixture = new Fixture({
     ...cluster,
-    statements: cluster.shares ? sharingOn(kept) : undefined,
+    statements: cluster.shares ? enablePooling(kept) : undefined,
     random: () => draws[drawn++ % draws.length] ?? 0.5,
     onNode: (id, bytes) => log(`  to ${id}`, bytes, traceFrontend),
     onClient: (bytes) => log("to client", bytes, traceBackend),
   });
-  act(stage);
-  const told = framesIn(stage.seen);
-  const standard = alone(script, undefined, stage.stores[0]?.mindsQueries);
+  act(fixture);
+  const received = framesIn(fixture.seen);
+  const standard = runDirect(script, undefined, fixture.stores[0]?.mindsQueries);
   const { mode = "streaming_replication" } = cluster;
   fc.pre(!(replicates({ mode }) && standard.hasRefusedBehindParse));
-  const expected = traceOf(standard.said);
+  const expected = traceOf(standard.output);
   const report = new Report();
-  report.note(
+  report.record(
     "the client said",
     script.map((raw) => traceFrontend(frameOf(raw))),
   );
-  report.note("what happened", happened);
-  report.note("expected", expected);
-  const misuse = stage.nodes
+  report.record("what happened", happened);
+  report.record("expected", expected);
+  const misuse = fixture.nodes
     .flatMap((node) => node.server.sql.misuse)
     .filter((what) => !standard.misuse.includes(what));
   if (misuse.length > 0) report.fail(misuse.join(", "));
-  if (stage.dropped.length > 0) report.fail(`dropped ${stage.dropped.join(", ")}`);
-  const wrong = expected.findIndex((line, index) => !isSame(line, told[index] ?? ""));
-  if (wrong >= 0) report.fail(`expected ${expected[wrong]}, got ${told[wrong]}`);
-  if (told.length > expected.length) report.fail(`too much: ${told[expected.length]}`);
-  if (stage.session.busy) report.fail("answers are due");
-  const paused = [stage.client, ...stage.nodes.map((node) => node.sink)].filter(
+  if (fixture.dropped.length > 0) report.fail(`dropped ${fixture.dropped.join(", ")}`);
+  const wrong = expected.findIndex((line, index) => !isSame(line, received[index] ?? ""));
+  if (wrong >= 0) report.fail(`expected ${expected[wrong]}, got ${received[wrong]}`);
+  if (received.length > expected.length) report.fail(`too much: ${received[expected.length]}`);
+  if (fixture.session.busy) report.fail("answers are due");
+  const paused = [fixture.client, ...fixture.nodes.map((node) => node.sink)].filter(
     (sink) => sink.paused,
   );
   if (paused.length > 0) report.fail(`${paused.length} still paused`);
-  const [first] = stage.stores;
-  for (const store of stage.stores) {
+  const [first] = fixture.stores;
+  for (const store of fixture.stores) {
     if (!Bun.deepEquals(store, first))
-      report.fail(`the nodes differ: ${JSON.stringify(stage.stores)}`);
+      report.fail(`the nodes differ: ${JSON.stringify(fixture.stores)}`);
   }
-  stage.say(terminate);
-  stage.settle();
-  if (stage.ended?.kind !== "terminate") report.fail("Terminate did not end the session");
+  fixture.send(terminate);
+  fixture.settle();
+  if (fixture.ended?.kind !== "terminate") report.fail("Terminate did not end the session");
 }
 
 /**
  * A message in a failed transaction may be wrong for another reason too. Which of the two the client
  * is told may differ where a statement or portal has to be sought on another node.
  */
-export function isSame(expected: string, told: string): boolean {
+export function isSame(expected: string, received: string): boolean {
   const isError = (line: string) => line.includes("ErrorResponse");
-  const aborted = expected.includes('"25P02"') || told.includes('"25P02"');
-  return expected === told || (aborted && isError(expected) && isError(told));
+  const aborted = expected.includes('"25P02"') || received.includes('"25P02"');
+  return expected === received || (aborted && isError(expected) && isError(received));
 }
 
-export const chance = fc.double({ min: 0, max: 1, maxExcluded: true, noNaN: true });
+export const randomFraction = fc.double({ min: 0, max: 1, maxExcluded: true, noNaN: true });

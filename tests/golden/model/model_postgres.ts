@@ -39,11 +39,11 @@ type Dialogue = Generator<undefined, void, FrontendMessage>;
 export type Losses = ReadonlyMap<number, Uint8Array>;
 
 class Lost extends ModelError {
-  readonly told: Uint8Array;
+  readonly received: Uint8Array;
 
-  constructor(told: Uint8Array) {
+  constructor(received: Uint8Array) {
     super("57P01", "lost");
-    this.told = told;
+    this.received = received;
   }
 }
 
@@ -104,7 +104,7 @@ export class ModelPostgres {
   }
 
   /** The errors of `failAfter` that have not come yet will not come. */
-  forgetLosses(): void {
+  clearLosses(): void {
     this.#losses.clear();
   }
 
@@ -112,7 +112,7 @@ export class ModelPostgres {
    * This error comes behind the answer to a later Parse, Bind or Execute, as that of a cancel request does while the
    * server logs the duration. `after` such answers come before that one.
    */
-  failBehind(after: number, error: Uint8Array): void {
+  failAfterResponse(after: number, error: Uint8Array): void {
     this.#late = { after, error };
   }
 
@@ -131,8 +131,8 @@ export class ModelPostgres {
     return this.#said.splice(0);
   }
 
-  #say(...[message]: Parameters<typeof encodeBackend>): void {
-    if (!asides.has(message.kind)) {
+  #send(...[message]: Parameters<typeof encodeBackend>): void {
+    if (!asyncMessages.has(message.kind)) {
       const lost = this.#losses.get(this.#count);
       this.#losses.delete(this.#count);
       const isDeallocate =
@@ -186,7 +186,7 @@ export class ModelPostgres {
       // The whole text goes through the grammar before any of it runs.
       const texts = sql.split(";").map((text) => text.trim());
       const plans = texts.filter((text) => text !== "").map((text) => () => planOf(text));
-      if (plans.length === 0) this.#say({ kind: "EmptyQueryResponse" });
+      if (plans.length === 0) this.#send({ kind: "EmptyQueryResponse" });
       for (const plan of plans) yield* this.#simple(plan);
       this.sql.endImplicit();
     } catch (error) {
@@ -212,21 +212,21 @@ export class ModelPostgres {
       return;
     }
     if (plan.kind === "copy_out") {
-      this.#say({ kind: "CopyOutResponse", format: 0, columnFormats: [0] });
+      this.#send({ kind: "CopyOutResponse", format: 0, columnFormats: [0] });
       for (const row of rows) {
-        this.#say({ kind: "CopyData", data: encodeText(`${row.join("\t")}\n`) });
+        this.#send({ kind: "CopyData", data: encodeText(`${row.join("\t")}\n`) });
       }
-      this.#say({ kind: "CopyDone" });
-      this.#say({ kind: "CommandComplete", tag: `COPY ${rows.length}` });
+      this.#send({ kind: "CopyDone" });
+      this.#send({ kind: "CommandComplete", tag: `COPY ${rows.length}` });
       return;
     }
-    for (const row of rows) this.#say({ kind: "DataRow", values: row.map(encodeText) });
-    this.#say({ kind: "CommandComplete", tag: result.tag || `SELECT ${rows.length}` });
+    for (const row of rows) this.#send({ kind: "DataRow", values: row.map(encodeText) });
+    this.#send({ kind: "CommandComplete", tag: result.tag || `SELECT ${rows.length}` });
   }
 
   /** Reads until the client is done; Flush and Sync mean nothing here. */
   *#copyIn(): Dialogue {
-    this.#say({ kind: "CopyInResponse", format: 0, columnFormats: [0] });
+    this.#send({ kind: "CopyInResponse", format: 0, columnFormats: [0] });
     this.#copied = true;
     let rows = 0;
     for (;;) {
@@ -240,7 +240,7 @@ export class ModelPostgres {
           break;
         case "CopyDone":
           this.sql.copied(rows);
-          this.#say({ kind: "CommandComplete", tag: `COPY ${rows}` });
+          this.#send({ kind: "CommandComplete", tag: `COPY ${rows}` });
           return;
         case "CopyFail":
           throw new ModelError("57014", `COPY from stdin failed: ${message.reason}`);
@@ -274,7 +274,7 @@ export class ModelPostgres {
           break;
         case "Close":
           (message.target === "S" ? this.sql.statements : this.sql.portals).delete(message.name);
-          this.#say({ kind: "CloseComplete" });
+          this.#send({ kind: "CloseComplete" });
           break;
         default:
           throw new Error(`${message.kind} has no business here`);
@@ -294,7 +294,7 @@ export class ModelPostgres {
     if (plan.kind !== "empty") this.sql.refuseWhenFailed(plan);
     this.sql.looks(plan, "parse");
     if (this.sql.statements.has(name)) throw duplicateStatement(name);
-    this.#say({ kind: "ParseComplete" }); // or is lost, and has made nothing
+    this.#send({ kind: "ParseComplete" }); // or is lost, and has made nothing
     this.sql.statements.set(name, this.sql.withColumns(plan));
   }
 
@@ -315,7 +315,7 @@ export class ModelPostgres {
     else if (sql.portals.has(name)) throw duplicateCursor(name);
     sql.looks(plan, "parse");
     const values = parameters.map((value) => (value === null ? "" : decodeText(value)));
-    this.#say({ kind: "BindComplete" });
+    this.#send({ kind: "BindComplete" });
     sql.portals.set(name, newPortal(name, sql.withColumns(plan), values, sql.depth));
   }
 
@@ -327,13 +327,13 @@ export class ModelPostgres {
       if (plan === undefined) throw unknownStatement(name);
       if (plan.returnsRows) sql.refuseWhenFailed(plan);
       const parameterTypes = Array.from({ length: plan.parameterCount }, () => 25);
-      this.#say({ kind: "ParameterDescription", parameterTypes });
+      this.#send({ kind: "ParameterDescription", parameterTypes });
     } else {
       plan = this.#portal(name).plan;
       if (plan.returnsRows) sql.refuseWhenFailed(plan);
     }
     if (plan.returnsRows) this.#describeRows();
-    else this.#say({ kind: "NoData" });
+    else this.#send({ kind: "NoData" });
   }
 
   *#execute({ portal: name, rowsMax }: Of<"Execute">): Dialogue {
@@ -341,7 +341,7 @@ export class ModelPostgres {
     const portal = this.#portal(name);
     const { plan } = portal;
     if (plan.kind === "empty") {
-      this.#say({ kind: "EmptyQueryResponse" });
+      this.#send({ kind: "EmptyQueryResponse" });
       return;
     }
     sql.refuseWhenFailed(plan);
@@ -363,8 +363,8 @@ export class ModelPostgres {
     portal.rows = result.rows.slice(rows.length);
     if (rows.length < rowsMax) yield* this.#deliver(plan, result, rows);
     else {
-      for (const row of rows) this.#say({ kind: "DataRow", values: row.map(encodeText) });
-      this.#say({ kind: "PortalSuspended" });
+      for (const row of rows) this.#send({ kind: "DataRow", values: row.map(encodeText) });
+      this.#send({ kind: "PortalSuspended" });
     }
   }
 
@@ -385,7 +385,7 @@ export class ModelPostgres {
       sql.refuseWhenFailed(insert);
       if (!isNow) sql.run(insert, []);
       sql.endImplicit();
-      this.#say({ kind: "FunctionCallResponse", value: isNow ? binaryTime : encodeText("1") });
+      this.#send({ kind: "FunctionCallResponse", value: isNow ? binaryTime : encodeText("1") });
     } catch (error) {
       this.#fail(error);
     }
@@ -395,12 +395,12 @@ export class ModelPostgres {
   #describeRows(): void {
     const { typeId } = this;
     const field = { name: "v", tableId: 0, columnNumber: 0, typeId, typeSize: -1 };
-    this.#say({ kind: "RowDescription", fields: [{ ...field, typeModifier: -1, format: 0 }] });
+    this.#send({ kind: "RowDescription", fields: [{ ...field, typeModifier: -1, format: 0 }] });
   }
 
   #warnings(): void {
     for (const { code, message } of this.sql.warnings.splice(0)) {
-      this.#say({ kind: "NoticeResponse", fields: fieldsOf("WARNING", code, message) });
+      this.#send({ kind: "NoticeResponse", fields: fieldsOf("WARNING", code, message) });
     }
   }
 
@@ -411,32 +411,32 @@ export class ModelPostgres {
     const { code, message } = error;
     if (error instanceof Lost) {
       this.#count++;
-      this.#said.push(error.told);
-    } else this.#say({ kind: "ErrorResponse", fields: fieldsOf("ERROR", code, message) });
+      this.#said.push(error.received);
+    } else this.#send({ kind: "ErrorResponse", fields: fieldsOf("ERROR", code, message) });
   }
 
   #ready(): void {
     for (const [name, value] of this.sql.reported()) {
       if (this.#told.get(name) === value) continue;
       this.#told.set(name, value);
-      this.#say({ kind: "ParameterStatus", name, value });
+      this.#send({ kind: "ParameterStatus", name, value });
     }
     if (this.sql.status === "I") {
       for (const channel of this.sql.notifications.splice(0)) {
-        this.#say({ kind: "NotificationResponse", processId: 1, channel, payload: "" });
+        this.#send({ kind: "NotificationResponse", processId: 1, channel, payload: "" });
       }
     }
     try {
-      this.#say({ kind: "ReadyForQuery", status: this.sql.status });
+      this.#send({ kind: "ReadyForQuery", status: this.sql.status });
     } catch (error) {
       this.#fail(error);
-      this.#say({ kind: "ReadyForQuery", status: this.sql.status });
+      this.#send({ kind: "ReadyForQuery", status: this.sql.status });
     }
   }
 }
 
 /** What answers nothing: a client can count on none of it while servers are lost. */
-export const asides: ReadonlySet<string> = new Set([
+export const asyncMessages: ReadonlySet<string> = new Set([
   "NoticeResponse",
   "NotificationResponse",
   "ParameterStatus",

@@ -9,8 +9,8 @@ import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import type { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
-import { chance, check, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { check, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
 import {
   bind,
   block,
@@ -169,13 +169,13 @@ describe("replicated servers respond like a single one", () => {
       ["statements that are sent together", mostlyBatched],
     ])(
       `%s with ${cluster.nodes} nodes in ${cluster.mode}`,
-      (_, said) => {
+      (_, output) => {
         fc.assert(
           fc.property(
             // Ends that leave nobody waiting for data.
-            fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+            fc.array(output, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
             fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
-            fc.array(chance, { minLength: 1, maxLength: 4 }),
+            fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check(cluster, script, moves, draws),
           ),
           { seed, numRuns, includeErrorInReport: true },
@@ -188,66 +188,66 @@ describe("replicated servers respond like a single one", () => {
 
 test("a batched write is sent to a node as one batch and stops at a rejected row", () => {
   const syncs = [0, 0];
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes: 2,
     mode: "native_replication",
     onNode: (node, bytes) => {
-      const asked = new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(bytes.slice());
-      for (const { type } of asked)
+      const requested = new FrameDecoder({ bodySizeMax: 0x3fff_ffff }).push(bytes.slice());
+      for (const { type } of requested)
         if (type === FRONTEND.Sync) syncs[node] = (syncs[node] ?? 0) + 1;
     },
   });
   const row = (value: string) => [bind("", "many", [value]), describeOf("P", ""), execute("")];
   const rows = (values: readonly string[]) => concat([...values.flatMap(row), sync]);
-  stage.say(concat([parse("many", "INSERT INTO t VALUES ($1)"), sync]));
-  stage.settle();
+  fixture.send(concat([parse("many", "INSERT INTO t VALUES ($1)"), sync]));
+  fixture.settle();
   const before = syncs[1] ?? 0;
-  stage.say(rows(Array.from({ length: 50 }, String)));
-  stage.settle();
-  expect(stage.stores.map((store) => store.rows)).toEqual([50, 50]);
-  stage.say(rows(["1", "bad", "2"]));
-  stage.settle();
-  expect(stage.stores.map((store) => store.rows)).toEqual([50, 50]);
+  fixture.send(rows(Array.from({ length: 50 }, String)));
+  fixture.settle();
+  expect(fixture.stores.map((store) => store.rows)).toEqual([50, 50]);
+  fixture.send(rows(["1", "bad", "2"]));
+  fixture.settle();
+  expect(fixture.stores.map((store) => store.rows)).toEqual([50, 50]);
   expect(syncs[1]).toBe(before + 4); // of the rows and of COMMIT or ROLLBACK, twice
 });
 
 /** The client says all of it at once, nodes move in turn, and then it is gone. */
 function leave(script: Script, moves: readonly number[], draws: readonly number[]): void {
   let drawn = 0;
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes: 3,
     mode: "native_replication",
     random: () => draws[drawn++ % draws.length] ?? 0.5,
   });
-  stage.say(concat(script));
+  fixture.send(concat(script));
   for (const move of moves) {
-    const node = stage.nodes[move % 3];
-    if (node !== undefined) stage.hear(node, 1 + Math.floor(move / 3));
+    const node = fixture.nodes[move % 3];
+    if (node !== undefined) fixture.receive(node, 1 + Math.floor(move / 3));
   }
-  stage.session.end({ kind: "broken", why: "the client closed the connection" });
-  stage.settle();
-  expect(stage.ended?.kind).toBe("broken");
-  const [first, ...others] = stage.stores.map(({ rows, sequence }) => ({ rows, sequence }));
+  fixture.session.end({ kind: "broken", reason: "the client closed the connection" });
+  fixture.settle();
+  expect(fixture.ended?.kind).toBe("broken");
+  const [first, ...others] = fixture.stores.map(({ rows, sequence }) => ({ rows, sequence }));
   for (const other of others) expect(other).toEqual(first as typeof other);
 }
 
 /** Of three nodes: the main one has run what is said when the client leaves, and then `happens`. */
-function leaveBehindMain(sql: string, happens: (stage: Stage) => void): Stage {
-  const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
-  stage.say(query(sql));
-  const [main] = stage.nodes;
-  if (main !== undefined) for (let i = 0; i < 12; i++) stage.hear(main, 1);
-  stage.session.end({ kind: "broken", why: "the client closed the connection" });
-  happens(stage);
-  stage.settle();
-  return stage;
+function leaveBehindMain(sql: string, happens: (fixture: Fixture) => void): Fixture {
+  const fixture = new Fixture({ nodes: 3, mode: "native_replication", random: () => 0.5 });
+  fixture.send(query(sql));
+  const [main] = fixture.nodes;
+  if (main !== undefined) for (let i = 0; i < 12; i++) fixture.receive(main, 1);
+  fixture.session.end({ kind: "broken", reason: "the client closed the connection" });
+  happens(fixture);
+  fixture.settle();
+  return fixture;
 }
 
 test("a session without a client ends when its nodes disagree", () => {
-  const { ended } = leaveBehindMain("INSERT INTO t VALUES (1)", (stage) => {
-    const other = stage.nodes[1];
+  const { ended } = leaveBehindMain("INSERT INTO t VALUES (1)", (fixture) => {
+    const other = fixture.nodes[1];
     if (other === undefined) throw new Error("no node 1");
-    stage.session.fromNode(
+    fixture.session.fromNode(
       other.link,
       concat([
         encodeBackend({ kind: "ReadyForQuery", status: "T" }),
@@ -260,151 +260,160 @@ test("a session without a client ends when its nodes disagree", () => {
 });
 
 test("a Parse cannot reuse the name of a PREPARE whose only node is lost", () => {
-  const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
-  stage.say(query("PREPARE r AS SELECT 1"));
-  stage.settle();
-  const holder = stage.nodes[2] as StageNode;
-  expect(stage.router.statements.known("r")?.nodes).toEqual([nodeId(2)]);
-  stage.setStatus(holder.id, "down");
-  stage.session.nodeLost(holder.link, "detached");
-  stage.say(concat([parse("r", "INSERT INTO t VALUES (1)"), sync]));
-  stage.settle();
-  expect(Buffer.from(stage.seen).toString()).toContain('prepared statement "r" already exists');
+  const fixture = new Fixture({ nodes: 3, mode: "native_replication", random: () => 0.5 });
+  fixture.send(query("PREPARE r AS SELECT 1"));
+  fixture.settle();
+  const holder = fixture.nodes[2] as FixtureNode;
+  expect(fixture.router.statements.infoOf("r")?.nodes).toEqual([nodeId(2)]);
+  fixture.setStatus(holder.id, "down");
+  fixture.session.nodeLost(holder.link, "detached");
+  fixture.send(concat([parse("r", "INSERT INTO t VALUES (1)"), sync]));
+  fixture.settle();
+  expect(Buffer.from(fixture.seen).toString()).toContain('prepared statement "r" already exists');
 });
 
 test.each(["EXECUTE r", "DEALLOCATE r"])(
   "a write after %s in one query string runs on every node, also where only one knows the statement",
   (first) => {
-    const stage = new Stage({ nodes: 2, mode: "native_replication" });
-    stage.say(concat([parse("r", "SELECT 1"), sync, query(`${first}; INSERT INTO t VALUES (1)`)]));
-    stage.settle();
-    expect([stage.ended, stage.stores.map(({ rows }) => rows)]).toEqual([undefined, [1, 1]]);
+    const fixture = new Fixture({ nodes: 2, mode: "native_replication" });
+    fixture.send(
+      concat([parse("r", "SELECT 1"), sync, query(`${first}; INSERT INTO t VALUES (1)`)]),
+    );
+    fixture.settle();
+    expect([fixture.ended, fixture.stores.map(({ rows }) => rows)]).toEqual([undefined, [1, 1]]);
   },
 );
 
 test("EXECUTE of a write runs on every node, even if only some have the statement", () => {
-  const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
-  stage.say(query("PREPARE r AS INSERT INTO t VALUES (1)"));
-  stage.settle();
-  for (const id of [1, 2]) stage.router.statements.bySql("r")?.removeNode(nodeId(id));
-  stage.say(query("EXECUTE r"));
-  stage.settle();
-  expect(stage.stores.map(({ rows }) => rows)).toEqual([1, 1, 1]);
+  const fixture = new Fixture({ nodes: 3, mode: "native_replication", random: () => 0.5 });
+  fixture.send(query("PREPARE r AS INSERT INTO t VALUES (1)"));
+  fixture.settle();
+  for (const id of [1, 2]) fixture.router.statements.bySql("r")?.removeNode(nodeId(id));
+  fixture.send(query("EXECUTE r"));
+  fixture.settle();
+  expect(fixture.stores.map(({ rows }) => rows)).toEqual([1, 1, 1]);
 });
 
 test.each([
   ["simple", query("INSERT INTO t VALUES (1)")],
   ["extended", concat([parse("", "INSERT INTO t VALUES (1)"), ...runs("")])],
-])("a statement whose lookup failed is not run, and the client gets the reason: %s", (_, messages) => {
-  const stage = new Stage({ nodes: 3, mode: "native_replication", random: () => 0.5 });
-  const [main] = stage.nodes;
-  if (main === undefined) throw new Error("no node 0");
-  stage.say(messages);
-  main.put(
-    concat([
-      errorResponse({ severity: "ERROR", code: "57014", message: "canceling statement" }),
-      encodeBackend({ kind: "ReadyForQuery", status: "I" }),
-    ]),
-  );
-  stage.arrive(main);
-  for (const { id } of stage.nodes.slice(1)) expect(stage.nodes[id]?.idle).toBe(true);
-  const seen = Buffer.from(stage.seen).toString("latin1");
-  expect(seen).toContain("C57014");
-  expect(seen.slice(-6).at(0)).toBe("Z");
-  expect(stage.session.inTransaction).toBe(false);
-});
+])(
+  "a statement whose lookup failed is not run, and the client gets the reason: %s",
+  (_, messages) => {
+    const fixture = new Fixture({ nodes: 3, mode: "native_replication", random: () => 0.5 });
+    const [main] = fixture.nodes;
+    if (main === undefined) throw new Error("no node 0");
+    fixture.send(messages);
+    main.put(
+      concat([
+        errorResponse({ severity: "ERROR", code: "57014", message: "canceling statement" }),
+        encodeBackend({ kind: "ReadyForQuery", status: "I" }),
+      ]),
+    );
+    fixture.arrive(main);
+    for (const { id } of fixture.nodes.slice(1)) expect(fixture.nodes[id]?.idle).toBe(true);
+    const seen = Buffer.from(fixture.seen).toString("latin1");
+    expect(seen).toContain("C57014");
+    expect(seen.slice(-6).at(0)).toBe("Z");
+    expect(fixture.session.inTransaction).toBe(false);
+  },
+);
 
 test("a statement that failed on the main node is not awaited on nodes where it blocks", async () => {
-  const stage = new Stage({ nodes: 2, mode: "native_replication", random: () => 0.5 });
-  const [main, other] = stage.nodes;
+  const fixture = new Fixture({ nodes: 2, mode: "native_replication", random: () => 0.5 });
+  const [main, other] = fixture.nodes;
   if (main === undefined || other === undefined) throw new Error("no nodes");
   for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
-    stage.say(query(sql));
-    stage.settle();
+    fixture.send(query(sql));
+    fixture.settle();
   }
-  const answer = (node: StageNode, code: string) => {
+  const response = (node: FixtureNode, code: string) => {
     node.put(
       concat([
         errorResponse({ severity: "ERROR", code, message: "no" }),
         encodeBackend({ kind: "ReadyForQuery", status: "E" }),
       ]),
     );
-    stage.arrive(node);
+    fixture.arrive(node);
   };
-  const before = stage.seen.length;
-  stage.say(query("INSERT INTO t VALUES (2)"));
-  answer(main, "23505");
-  const cancels = () => stage.noted.filter((each) => each === "node 1 is to cancel").length;
+  const before = fixture.seen.length;
+  fixture.send(query("INSERT INTO t VALUES (2)"));
+  response(main, "23505");
+  const cancels = () => fixture.noted.filter((each) => each === "node 1 is to cancel").length;
   const seen = [1, 2].map(() => {
-    stage.session.tick?.();
+    fixture.session.tick?.();
     return cancels();
   });
   expect(seen).toEqual([0, 1]);
-  expect(stage.seen.length).toBe(before);
-  answer(other, "57014");
+  expect(fixture.seen.length).toBe(before);
+  response(other, "57014");
   await Promise.resolve(); // the server has been told to cancel
-  const told = Buffer.from(stage.seen.slice(before)).toString("latin1");
-  expect([told.includes("C23505"), told.at(-6), told.at(-1)]).toEqual([true, "Z", "E"]);
+  const received = Buffer.from(fixture.seen.slice(before)).toString("latin1");
+  expect([received.includes("C23505"), received.at(-6), received.at(-1)]).toEqual([true, "Z", "E"]);
 });
 
 /** Node 1 has been told to commit a row, ahead of all. `id`: the node of `link`. */
-function committing(nodes: number, id: number, end = "COMMIT"): { stage: Stage; link: NodeLink } {
-  const stage = new Stage({ nodes, mode: "native_replication", random: () => 0.5 });
-  stage.router.catalog.noteDeferredKeys(false, 0, false);
+function committing(
+  nodes: number,
+  id: number,
+  end = "COMMIT",
+): { fixture: Fixture; link: NodeLink } {
+  const fixture = new Fixture({ nodes, mode: "native_replication", random: () => 0.5 });
+  fixture.router.catalog.recordDeferredKeys(false, 0, false);
   for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
-    stage.say(query(sql));
-    stage.settle();
+    fixture.send(query(sql));
+    fixture.settle();
   }
-  stage.say(query(end));
-  const link = stage.nodes[id]?.link;
+  fixture.send(query(end));
+  const link = fixture.nodes[id]?.link;
   if (link === undefined) throw new Error(`no node ${id}`);
-  return { stage, link };
+  return { fixture, link };
 }
 
 test("a node that disconnects while committing first may be ahead of the others", () => {
-  const { stage, link: ahead } = committing(2, 1);
-  stage.session.nodeLost(ahead, "the connection ended");
-  stage.session.verdict(ahead, true);
-  expect(stage.ended?.kind).toBe("broken");
+  const { fixture, link: ahead } = committing(2, 1);
+  fixture.session.nodeLost(ahead, "the connection ended");
+  fixture.session.onShutdownChecked(ahead, true);
+  expect(fixture.ended?.kind).toBe("broken");
   const warning = "node 1 may have committed what other nodes lack: the connection ended";
-  expect(stage.noted).toContain(warning);
+  expect(fixture.noted).toContain(warning);
 });
 
 test("a node that disconnects while another commits first may miss the commit", () => {
-  const { stage, link: main } = committing(3, 0);
-  stage.session.nodeLost(main, "the connection ended");
-  stage.session.verdict(main, true);
-  stage.settle();
-  expect(stage.ended?.kind).toBe("broken");
-  expect(stage.stores.slice(1).map(({ rows }) => rows)).toEqual([1, 1]);
+  const { fixture, link: main } = committing(3, 0);
+  fixture.session.nodeLost(main, "the connection ended");
+  fixture.session.onShutdownChecked(main, true);
+  fixture.settle();
+  expect(fixture.ended?.kind).toBe("broken");
+  expect(fixture.stores.slice(1).map(({ rows }) => rows)).toEqual([1, 1]);
   const warning = "node 0 may lack what other nodes have committed: the connection ended";
-  expect(stage.noted).toContain(warning);
+  expect(fixture.noted).toContain(warning);
 });
 
 test("a node whose connection ends in a ROLLBACK lacks nothing", () => {
-  const { stage, link } = committing(2, 1, "ROLLBACK");
-  stage.session.nodeLost(link, "the connection ended");
-  stage.session.verdict(link, true);
-  stage.settle();
-  expect([stage.ended?.kind, stage.noted]).toEqual(["broken", ["node 1 is lost"]]);
+  const { fixture, link } = committing(2, 1, "ROLLBACK");
+  fixture.session.nodeLost(link, "the connection ended");
+  fixture.session.onShutdownChecked(link, true);
+  fixture.settle();
+  expect([fixture.ended?.kind, fixture.noted]).toEqual(["broken", ["node 1 is lost"]]);
 });
 
 test("a node that sends a shutdown error after its COMMIT has committed", () => {
-  const { stage, link: ahead } = committing(2, 1);
-  const farewell = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
+  const { fixture, link: ahead } = committing(2, 1);
+  const shutdownError = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
   const completed = encodeBackend({ kind: "CommandComplete", tag: "COMMIT" });
-  stage.session.fromNode(ahead, concat([completed, farewell]));
-  stage.session.nodeLost(ahead, "the connection ended");
-  stage.session.verdict(ahead, true);
+  fixture.session.fromNode(ahead, concat([completed, shutdownError]));
+  fixture.session.nodeLost(ahead, "the connection ended");
+  fixture.session.onShutdownChecked(ahead, true);
   const warning = "node 1 may have committed what other nodes lack: the connection ended";
-  expect(stage.noted).toContain(warning);
+  expect(fixture.noted).toContain(warning);
 });
 
 test("a session without a client ends when it has lost its nodes", () => {
-  const { ended } = leaveBehindMain("INSERT INTO t VALUES (1)", (stage) => {
-    for (const node of stage.nodes) {
-      stage.setStatus(node.id, "down");
-      stage.session.nodeLost(node.link, "detached");
+  const { ended } = leaveBehindMain("INSERT INTO t VALUES (1)", (fixture) => {
+    for (const node of fixture.nodes) {
+      fixture.setStatus(node.id, "down");
+      fixture.session.nodeLost(node.link, "detached");
     }
   });
   expect(ended?.kind).toBe("broken");
@@ -415,12 +424,12 @@ test.each([
   ["statements that are sent together", mostlyBatched],
 ])(
   "a client that leaves in the middle of %s leaves the nodes consistent",
-  (_, said) => {
+  (_, output) => {
     fc.assert(
       fc.property(
-        fc.array(said, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
+        fc.array(output, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
         fc.array(fc.nat(20), { maxLength: 30, size: "max" }),
-        fc.array(chance, { minLength: 1, maxLength: 4 }),
+        fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         leave,
       ),
       { seed, numRuns, includeErrorInReport: true },

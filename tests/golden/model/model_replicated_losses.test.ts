@@ -8,9 +8,9 @@ import type { ClusteringMode } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceFrontend } from "../../core/wire/trace.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
-import { answersOf, likeOneServer } from "./model_loss_errors.ts";
-import { chance, Report, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { likeOneServer, responsesOf } from "./model_loss_errors.ts";
+import { Report, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
 import {
   bind,
   closeOf,
@@ -60,16 +60,16 @@ const anyMove: fc.Arbitrary<Move> = fc.oneof(
   { weight: 2, arbitrary: fc.record({ kind: fc.constant("detach"), id }) },
 );
 
-function lose(stage: Stage, node: StageNode, bytes: number): void {
-  if (stage.nodes.filter(({ gone }) => !gone).length === 1) return;
-  stage.arrive(node, bytes);
+function lose(fixture: Fixture, node: FixtureNode, bytes: number): void {
+  if (fixture.nodes.filter(({ gone }) => !gone).length === 1) return;
+  fixture.arrive(node, bytes);
   node.gone = true;
-  stage.session.nodeLost(node.link, "lost");
+  fixture.session.nodeLost(node.link, "lost");
 }
 
-function detach(stage: Stage, node: StageNode): void {
-  stage.setStatus(node.id, "down");
-  stage.session.nodeLost(node.link, "detached");
+function detach(fixture: Fixture, node: FixtureNode): void {
+  fixture.setStatus(node.id, "down");
+  fixture.session.nodeLost(node.link, "detached");
 }
 
 function check(
@@ -80,7 +80,7 @@ function check(
 ): void {
   const happened: string[] = [];
   let drawn = 0;
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes,
     mode,
     random: () => draws[drawn++ % draws.length] ?? 0.5,
@@ -91,34 +91,34 @@ function check(
     onClient: (bytes) => happened.push(`client is sent ${bytes.length} bytes`),
   });
   const report = new Report();
-  report.note(
+  report.record(
     "the client said",
     script.map((raw) => traceFrontend(frameOf(raw))),
   );
-  report.note("what happened", happened);
+  report.record("what happened", happened);
   const stream = concat(script);
   let at = 0;
   for (const move of moves) {
     if (move.kind === "client") {
-      stage.say(stream.slice(at, at + move.bytes));
+      fixture.send(stream.slice(at, at + move.bytes));
       at += move.bytes;
       continue;
     }
-    const node = stage.nodes[move.id] as StageNode;
+    const node = fixture.nodes[move.id] as FixtureNode;
     if (move.kind === "detach" ? !node.gone : node.gone) continue;
     if (move.kind !== "node") happened.push(`${move.kind} ${move.id}`);
-    if (move.kind === "node") stage.hear(node, move.messages);
+    if (move.kind === "node") fixture.receive(node, move.messages);
     else if (move.kind === "work") node.work();
-    else if (move.kind === "lose") lose(stage, node, move.bytes);
-    else detach(stage, node);
+    else if (move.kind === "lose") lose(fixture, node, move.bytes);
+    else detach(fixture, node);
   }
-  for (const node of stage.nodes) if (node.gone) detach(stage, node);
-  stage.say(stream.slice(at));
-  stage.settle();
-  if (stage.ended !== undefined) report.fail(`it has ended: ${JSON.stringify(stage.ended)}`);
-  if (stage.session.busy) report.fail("answers are due");
-  const { rows } = likeOneServer(answersOf(stage), script, report, true);
-  const survivors = stage.nodes.filter(({ gone }) => !gone).map(({ id }) => stage.stores[id]);
+  for (const node of fixture.nodes) if (node.gone) detach(fixture, node);
+  fixture.send(stream.slice(at));
+  fixture.settle();
+  if (fixture.ended !== undefined) report.fail(`it has ended: ${JSON.stringify(fixture.ended)}`);
+  if (fixture.session.busy) report.fail("answers are due");
+  const { rows } = likeOneServer(responsesOf(fixture), script, report, true);
+  const survivors = fixture.nodes.filter(({ gone }) => !gone).map(({ id }) => fixture.stores[id]);
   const held = survivors.map((store) => ({ rows: store?.rows, sequence: store?.sequence }));
   const isTrue = script.some(endsWithin) || held[0]?.rows === rows;
   if (!isTrue || held.some((each) => !Bun.deepEquals(each, held[0]))) {
@@ -128,8 +128,8 @@ function check(
 
 /** Work before an end within a pipeline lasts a little longer where something fails between them. */
 function endsWithin(raw: Uint8Array): boolean {
-  const said = decodeFrontend(frameOf(raw));
-  return said.kind === "Parse" && /^(?:BEGIN|COMMIT|ROLLBACK|DISCARD)/.test(said.sql);
+  const output = decodeFrontend(frameOf(raw));
+  return output.kind === "Parse" && /^(?:BEGIN|COMMIT|ROLLBACK|DISCARD)/.test(output.sql);
 }
 
 const all: Move = { kind: "client", bytes: 1000 };
@@ -278,12 +278,12 @@ describe.each([
   ])("and %s after it", (_, work) => {
     const first = [query(read), query(insert), ...begin];
     const script = [...first, ...ended, ...work, sync, query("COMMIT")];
-    const hear = (id: number): Move => ({ kind: "node", id, messages: 99 });
+    const receive = (id: number): Move => ({ kind: "node", id, messages: 99 });
     const before: readonly Move[] = [
       { kind: "client", bytes: concat(first).length },
-      ...Array.from({ length: 12 }, () => [0, 1, 2].map(hear)).flat(),
+      ...Array.from({ length: 12 }, () => [0, 1, 2].map(receive)).flat(),
       all,
-      ...[0, 1, 2, 1, 2].map(hear),
+      ...[0, 1, 2, 1, 2].map(receive),
     ];
     for (let bytes = 0; bytes < 140; bytes += 5) {
       // Only the main node has something to say.
@@ -299,12 +299,12 @@ test.each([
   ["statements that are sent together", "snapshot_isolation", mostlyBatched],
 ] as const)(
   "under any node loss, responses match a single server: %s in %s",
-  (_, mode, said) => {
+  (_, mode, output) => {
     fc.assert(
       fc.property(
-        fc.array(said, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+        fc.array(output, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
         fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
-        fc.array(chance, { minLength: 1, maxLength: 4 }),
+        fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         (script, moves, draws) => check(script, moves, draws, mode),
       ),
       { seed, numRuns, includeErrorInReport: true },

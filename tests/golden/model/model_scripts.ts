@@ -349,11 +349,11 @@ export const reading = fc
     fc.boolean(),
     fc.nat(1),
   )
-  .map(([sql, way, described, value]): Script => {
+  .map(([sql, variant, described, value]): Script => {
     const hasParameter = sql.includes("$1");
-    if (way === "simple" && !hasParameter) return [query(sql)];
+    if (variant === "simple" && !hasParameter) return [query(sql)];
     return [
-      ...(way === "bound" ? [] : [parse("", sql)]),
+      ...(variant === "bound" ? [] : [parse("", sql)]),
       bind("", "", hasParameter ? [String(value)] : []),
       ...(described ? [describeOf("P", "")] : []),
       execute(""),

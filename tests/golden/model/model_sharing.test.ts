@@ -13,7 +13,7 @@ import { memoryEngine } from "../../proxy/memory_engine.ts";
 import { configOf } from "../../proxy/routing/rules.ts";
 import { greeting, SharedServer } from "../shared_server.ts";
 import { concat, parser } from "../stage.ts";
-import { alone, isSame, numRuns, Report, seed, timeoutMs, traceOf } from "./model_play.ts";
+import { isSame, numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_play.ts";
 import { block, copyDone, message, query, reading, type Script, sync } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
 
@@ -64,9 +64,9 @@ test("switching a connection to other settings adds no round trip", async () => 
       const texts = [`SET application_name = '${name}'`, ...Array(reads).fill("SELECT 1")];
       return { turns: texts.map((sql) => [query(sql)]), waits: true };
     });
-    const play = new Play(1, 1, 7, false);
-    await play.check(talks);
-    return play.requestsToServers;
+    const runScenario = new Play(1, 1, 7, false);
+    await runScenario.check(talks);
+    return runScenario.requestsToServers;
   };
   expect((await requestsFor(30)) - (await requestsFor(10))).toBe(2 * 20);
 });
@@ -98,7 +98,7 @@ class Wire extends MemoryConn {
 type Player = {
   readonly wire: Wire;
   readonly store: ModelStore;
-  readonly told: string[];
+  readonly received: string[];
   /** What it has yet to send, each with the number of answers that it waits for before. */
   readonly turns: { readonly after: number; readonly messages: Script }[];
 };
@@ -127,7 +127,7 @@ class Play {
       random: () => this.#draw(1000) / 1000,
       connect: (target) => this.#connect(target.kind === "tcp" ? target.port - 5432 : 0),
     });
-    this.#report.note("what happened", this.#happened);
+    this.#report.record("what happened", this.#happened);
   }
 
   async check(talks: readonly Talk[]): Promise<void> {
@@ -152,14 +152,14 @@ class Play {
   }
 
   async #enter(): Promise<void> {
-    const told: string[] = [];
+    const received: string[] = [];
     const note = this.#tracer(`to client ${this.#players.length}`, traceBackend);
-    const wire = new Wire((bytes) => told.push(...note(bytes)));
-    this.#players.push({ wire, store: new ModelStore(), told, turns: [] });
+    const wire = new Wire((bytes) => received.push(...note(bytes)));
+    this.#players.push({ wire, store: new ModelStore(), received, turns: [] });
     this.#engine.accept(wire);
     wire.write([startup]);
     await this.#play();
-    if (!told.splice(0).at(-1)?.includes("ReadyForQuery")) this.#report.fail("no log-in");
+    if (!received.splice(0).at(-1)?.includes("ReadyForQuery")) this.#report.fail("no log-in");
     this.#happened.length = 0;
   }
 
@@ -169,22 +169,22 @@ class Play {
     const own = this.#players[at]?.turns ?? [];
     // The last turn leaves nobody waiting for data.
     for (const messages of [...turns, [copyDone, sync]]) {
-      own.push({ after: waits ? alone(script).said.length : 0, messages });
+      own.push({ after: waits ? runDirect(script).output.length : 0, messages });
       script.push(...messages);
     }
-    const expected = traceOf(alone(script).said);
+    const expected = traceOf(runDirect(script).output);
     own.push({ after: expected.length, messages: [message({ kind: "Terminate" })] });
-    const said = script.map((raw) => traceFrontend(frameOf(raw)));
-    this.#report.note(`client ${at} said`, said);
+    const output = script.map((raw) => traceFrontend(frameOf(raw)));
+    this.#report.record(`client ${at} said`, output);
     return expected;
   }
 
   #compare(at: number, expected: readonly string[]): void {
-    const { told = [], wire } = this.#players[at] ?? {};
+    const { received = [], wire } = this.#players[at] ?? {};
     const fail = (why: string) => this.#report.fail(`client ${at}: ${why}`);
-    const wrong = expected.findIndex((line, index) => !isSame(line, told[index] ?? ""));
-    if (wrong >= 0) fail(`answer ${wrong}: expected ${expected[wrong]}, got ${told[wrong]}`);
-    if (told.length > expected.length) fail(`too much: ${told[expected.length]}`);
+    const wrong = expected.findIndex((line, index) => !isSame(line, received[index] ?? ""));
+    if (wrong >= 0) fail(`answer ${wrong}: expected ${expected[wrong]}, got ${received[wrong]}`);
+    if (received.length > expected.length) fail(`too much: ${received[expected.length]}`);
     if (wire?.closed !== true) fail("Terminate did not end the session");
   }
 
@@ -227,9 +227,9 @@ class Play {
     for (const { wire } of [...this.#players, ...this.#servers]) {
       if (wire.canDeliver) moves.push(() => wire.deliver(1 + this.#draw(4 << this.#draw(10))));
     }
-    for (const { wire, told, turns } of this.#players) {
+    for (const { wire, received, turns } of this.#players) {
       const [next] = turns;
-      if (next !== undefined && told.length >= next.after)
+      if (next !== undefined && received.length >= next.after)
         moves.push(() => wire.write(turns.shift()?.messages ?? []));
     }
     for (const { wire, server } of this.#servers) {

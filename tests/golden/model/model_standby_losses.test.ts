@@ -3,8 +3,8 @@ import { test } from "bun:test";
 import fc from "fast-check";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { messageOf } from "../conversation.ts";
-import { concat, Stage } from "../stage.ts";
-import { answersOf, likeOneServer, tellsOfLoss } from "./model_loss_errors.ts";
+import { concat, Fixture } from "../stage.ts";
+import { likeOneServer, reportsLoss, responsesOf } from "./model_loss_errors.ts";
 import { anyLoss, type Loss, lostAtEachStep } from "./model_loss_steps.ts";
 import { numRuns, seed, timeoutMs, traceOf } from "./model_play.ts";
 import { mixed, mixedWithNames, query, type Script, transactions } from "./model_scripts.ts";
@@ -13,22 +13,22 @@ import { mixed, mixedWithNames, query, type Script, transactions } from "./model
 const ending = ["COMMIT", "SHOW statement_timeout", "SHOW application_name"].map(query);
 
 /** The session reads on the last node, which is the one that is lost. */
-function check(shares: boolean, said: Script, loss: Loss): void {
-  const script = [...said, ...ending];
+function check(shares: boolean, output: Script, loss: Loss): void {
+  const script = [...output, ...ending];
   const begin = () => {
-    const stage = new Stage({ nodes: loss.node + 1, shares });
-    stage.say(concat(script));
-    return stage;
+    const fixture = new Fixture({ nodes: loss.node + 1, shares });
+    fixture.send(concat(script));
+    return fixture;
   };
-  for (const { stage, report } of lostAtEachStep(begin, loss)) {
+  for (const { fixture, report } of lostAtEachStep(begin, loss)) {
     // A Sync may report the loss although its segment has failed already.
-    const told = answersOf(stage).filter(
-      (raw, at, all) => !tellsOfLoss(raw) || all[at - 1]?.[0] !== BACKEND.ErrorResponse,
+    const received = responsesOf(fixture).filter(
+      (raw, at, all) => !reportsLoss(raw) || all[at - 1]?.[0] !== BACKEND.ErrorResponse,
     );
     // A portal is gone with its standby.
-    if (traceOf(told).some((line) => line.includes('"34000"'))) continue;
-    const { rows } = likeOneServer(told, script, report);
-    if (rows !== stage.store.rows) report.fail(`${stage.store.rows} rows, and not ${rows}`);
+    if (traceOf(received).some((line) => line.includes('"34000"'))) continue;
+    const { rows } = likeOneServer(received, script, report);
+    if (rows !== fixture.store.rows) report.fail(`${fixture.store.rows} rows, and not ${rows}`);
   }
 }
 

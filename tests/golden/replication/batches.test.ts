@@ -9,8 +9,8 @@ import {
   mayFollow,
   mayFollowLeading,
 } from "../../../proxy/session/replication/extended/batch_rules.ts";
-import { Cluster, cancelled, insert, left, read, run } from "../replicating_pair.ts";
-import type { StageNode } from "../stage.ts";
+import { Cluster, cancelled, clientClosed, insert, read, run } from "../replicating_pair.ts";
+import type { FixtureNode } from "../stage.ts";
 
 test.each([
   [insert(1), "UPDATE t SET n = 1", false],
@@ -31,7 +31,7 @@ test.each([
   ["SET TRANSACTION READ WRITE", insert(1), false],
 ])("after %s, %s is sent immediately: %p", (first, next, follows) => {
   const { router, group } = new Cluster().requests;
-  const textOf = (sql: string) => ({ sql, facts: router.facts(sql) });
+  const textOf = (sql: string) => ({ sql, analysis: router.analysis(sql) });
   const [a, b] = [textOf(first), textOf(next)];
   const isLed = areLeading([a], group) && mayFollowLeading(a, b, group);
   expect(isLed || mayFollow(a, b, group.members.slice(1), group)).toBe(follows);
@@ -43,9 +43,9 @@ describe("a cancel request ends one message on one node", () => {
   test.each([0, 1, 2])("message %d of a BEGIN where the write runs first: nothing runs", (at) => {
     const cluster = new Cluster();
     cluster.main.server.failAfter(at, cancelled);
-    const told = cluster.answer(`${run("BEGIN")} | ${writes}`);
-    expect(told).toBe(`${"12".slice(0, at)}Ei`);
-    expect(cluster.stage.stores.map(({ executed }) => executed.size)).toEqual([1, 1]);
+    const received = cluster.respond(`${run("BEGIN")} | ${writes}`);
+    expect(received).toBe(`${"12".slice(0, at)}Ei`);
+    expect(cluster.fixture.stores.map(({ executed }) => executed.size)).toEqual([1, 1]);
     expect(cluster.other.server.sql.status).toBe("I");
   });
 
@@ -59,10 +59,10 @@ describe("a cancel request ends one message on one node", () => {
       [writes, "12C2Ci", 2],
       [`${run(read)} | S`, "12DCi", 0],
     ] as const;
-    for (const [id, [work, answer, rows]] of works.entries()) {
+    for (const [id, [work, response, rows]] of works.entries()) {
       const cluster = new Cluster();
-      cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
-      expect(cluster.answer(`${begin} | ${work}`)).toBe(`${before}Ei${answer}`);
+      cluster.fixture.nodes[id]?.server.failAfter(at, cancelled);
+      expect(cluster.respond(`${begin} | ${work}`)).toBe(`${before}Ei${response}`);
       expect([cluster.statuses, cluster.rows]).toEqual(["II", [rows, rows]]);
     }
   });
@@ -70,18 +70,18 @@ describe("a cancel request ends one message on one node", () => {
   test.each([0, 1, 2, 3])("message %d of a BEGIN on another node: it begins again", (at) => {
     const cluster = new Cluster();
     cluster.other.server.failAfter(at, cancelled);
-    expect(cluster.answer(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C2Ct");
-    expect(cluster.answer("Q ROLLBACK")).toBe("Ci");
+    expect(cluster.respond(`${run("BEGIN", "b")} | ${writes}`)).toBe("12C12C2Ct");
+    expect(cluster.respond("Q ROLLBACK")).toBe("Ci");
     expect(cluster.rows).toEqual([0, 0]);
-    expect(cluster.answer(`B "" b | E "" | B "" w | E "" | S | Q COMMIT`)).toBe("2C2CtCi");
+    expect(cluster.respond(`B "" b | E "" | B "" w | E "" | S | Q COMMIT`)).toBe("2C2CtCi");
     expect(cluster.rows).toEqual([1, 1]);
   });
 
   test("a BEGIN by itself on another node: no write of the failed transaction persists there", () => {
     const cluster = new Cluster();
     cluster.other.server.failAfter(0, cancelled);
-    expect(cluster.answer(`${run("BEGIN")} | S`)).toMatch(/Ee$/);
-    expect(cluster.answer(`Q ${insert(1)} | Q COMMIT`)).toBe("EeCi");
+    expect(cluster.respond(`${run("BEGIN")} | S`)).toMatch(/Ee$/);
+    expect(cluster.respond(`Q ${insert(1)} | Q COMMIT`)).toBe("EeCi");
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
   });
 
@@ -93,19 +93,19 @@ describe("a cancel request ends one message on one node", () => {
     ["Q SHOW statement_timeout; SAVEPOINT a", 1],
   ])("%s on node %d: no ROLLBACK TO returns to different savepoints", (line, id) => {
     const cluster = new Cluster();
-    cluster.answer(`Q BEGIN | Q SAVEPOINT a | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(2)}`);
-    cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
-    expect(cluster.answer(line)).toEndWith("Ee");
-    expect(cluster.answer("Q ROLLBACK TO a | Q COMMIT")).toBe("EeCi");
+    cluster.respond(`Q BEGIN | Q SAVEPOINT a | Q ${insert(1)} | Q SAVEPOINT a | Q ${insert(2)}`);
+    cluster.fixture.nodes[id]?.server.failAfter(0, cancelled);
+    expect(cluster.respond(line)).toEndWith("Ee");
+    expect(cluster.respond("Q ROLLBACK TO a | Q COMMIT")).toBe("EeCi");
     expect([cluster.statuses, cluster.rows]).toEqual(["II", [0, 0]]);
   });
 
   test("a write after a SAVEPOINT of its query string, on another node: the savepoint lasts", () => {
     const cluster = new Cluster();
-    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
+    cluster.respond(`Q BEGIN | Q ${insert(1)}`);
     cluster.other.server.failAfter(1, cancelled);
-    expect(cluster.answer(`Q SAVEPOINT a; ${insert(2)}`)).toBe("CEe");
-    expect(cluster.answer("Q ROLLBACK TO a | Q COMMIT")).toBe("CtCi");
+    expect(cluster.respond(`Q SAVEPOINT a; ${insert(2)}`)).toBe("CEe");
+    expect(cluster.respond("Q ROLLBACK TO a | Q COMMIT")).toBe("CtCi");
     expect(cluster.rows).toEqual([1, 1]);
   });
 
@@ -113,19 +113,19 @@ describe("a cancel request ends one message on one node", () => {
     const cluster = new Cluster();
     // The error and ReadyForQuery of the first one, and two answers to Close, come before the second.
     for (const at of [0, 4]) cluster.other.server.failAfter(at, cancelled);
-    cluster.answer(`Q BEGIN | ${writes}`);
-    expect([cluster.stage.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
+    cluster.respond(`Q BEGIN | ${writes}`);
+    expect([cluster.fixture.ended?.kind, cluster.rows]).toEqual(["broken", [0, 0]]);
   });
 
   test.each([0, 1, 2, 3, 4])("message %d of two writes: the transaction fails on all", (at) => {
     for (const id of [0, 1]) {
       const cluster = new Cluster();
       // The other node has answered the BEGIN with a ReadyForQuery.
-      cluster.stage.nodes[id]?.server.failAfter(3 + id + at, cancelled);
+      cluster.fixture.nodes[id]?.server.failAfter(3 + id + at, cancelled);
       const before = "12C2".slice(0, id === 0 ? at : undefined);
-      expect(cluster.answer(`Q BEGIN | ${writes}`)).toBe(`Ct${before}Ee`);
+      expect(cluster.respond(`Q BEGIN | ${writes}`)).toBe(`Ct${before}Ee`);
       expect(cluster.statuses).toBe("EE");
-      expect(cluster.answer("Q COMMIT")).toBe("Ci");
+      expect(cluster.respond("Q COMMIT")).toBe("Ci");
       expect(cluster.rows).toEqual([0, 0]);
     }
   });
@@ -136,13 +136,13 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("a BEGIN in
     "%s is cancelled as the client leaves: the write after it is not committed",
     (begin) => {
       const cluster = new Cluster(mode);
-      const { stage } = cluster;
-      for (const { server } of stage.nodes) server.failAfter(0, cancelled);
-      cluster.say(`${begin} | ${run(insert(1))} | S`);
-      stage.session.end(left);
-      expect(stage.noted).toContain("node 0 is to cancel");
-      stage.settle();
-      expect([stage.ended, cluster.rows]).toEqual([left, [0, 0]]);
+      const { fixture } = cluster;
+      for (const { server } of fixture.nodes) server.failAfter(0, cancelled);
+      cluster.send(`${begin} | ${run(insert(1))} | S`);
+      fixture.session.end(clientClosed);
+      expect(fixture.noted).toContain("node 0 is to cancel");
+      fixture.settle();
+      expect([fixture.ended, cluster.rows]).toEqual([clientClosed, [0, 0]]);
     },
   );
 
@@ -151,18 +151,18 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("a BEGIN in
     [`${run("BEGIN")} | S`, "Ei"],
     [`${run("BEGIN")} | ${set}`, "Ei"],
     [`${run("BEGIN")} | S | ${set}`, "Ei12Ci"],
-  ])("%s is cancelled on the main node only: the others roll back", (line, answer) => {
+  ])("%s is cancelled on the main node only: the others roll back", (line, response) => {
     const cluster = new Cluster(mode);
     cluster.main.server.failAfter(0, cancelled);
-    expect([cluster.answer(line), cluster.statuses]).toEqual([answer, "II"]);
+    expect([cluster.respond(line), cluster.statuses]).toEqual([response, "II"]);
   });
 });
 
 test("the other nodes run the writes before a deadlock, and none after it", () => {
   const cluster = new Cluster();
   const line = `${run(insert(1))} | ${run("UPDATE busy SET n = 1")} | ${run(insert(2))} | S`;
-  expect(cluster.answer(line)).toBe("12C12Ei");
-  for (const { executed } of cluster.stage.stores) {
+  expect(cluster.respond(line)).toBe("12C12Ei");
+  for (const { executed } of cluster.fixture.stores) {
     expect([...executed.keys()]).toEqual([insert(0), insert(1)]);
   }
   expect(cluster.rows).toEqual([0, 0]);
@@ -170,29 +170,29 @@ test("the other nodes run the writes before a deadlock, and none after it", () =
 
 test("nodes that fail at different executions have not changed different numbers of rows", () => {
   const cluster = new Cluster();
-  cluster.answer("Q BEGIN");
+  cluster.respond("Q BEGIN");
   const duplicate = errorResponse({ severity: "ERROR", code: "23505", message: "duplicate" });
   cluster.other.server.failAfter(2, duplicate);
   const rows = `P w INSERT INTO t VALUES ($1) | B "" w 1 | E "" | B "" w bad | E "" | S`;
-  expect(cluster.answer(rows)).toMatch(/^12C2?Ee$/);
-  expect(Buffer.from(cluster.stage.seen).toString()).not.toContain("23505");
-  expect(cluster.stage.noted).toEqual([]);
+  expect(cluster.respond(rows)).toMatch(/^12C2?Ee$/);
+  expect(Buffer.from(cluster.fixture.seen).toString()).not.toContain("23505");
+  expect(cluster.fixture.noted).toEqual([]);
 });
 
 test("a Bind after a discarded Parse of the segment before runs the older statement on all nodes", () => {
   const cluster = new Cluster();
-  cluster.answer(`P "" ${insert(1)} | S`);
+  cluster.respond(`P "" ${insert(1)} | S`);
   const failing = `${run("SELECT 1/0", "r")} | ${run(read)} | S`;
-  expect(cluster.answer(`${failing} | B "" "" | E "" | S`)).toBe("12Ei2Ci");
+  expect(cluster.respond(`${failing} | B "" "" | E "" | S`)).toBe("12Ei2Ci");
   expect(cluster.rows).toEqual([1, 1]);
 });
 
 test("of many reads with a Sync each, only some are sent before the first is answered", () => {
   const cluster = new Cluster();
-  cluster.answer(`P r ${read} | S`);
-  cluster.say(Array.from({ length: 1000 }, () => `B "" r | E "" | S`).join(" | "));
+  cluster.respond(`P r ${read} | S`);
+  cluster.send(Array.from({ length: 1000 }, () => `B "" r | E "" | S`).join(" | "));
   expect(cluster.other.server.pending / 3).toBeWithin(100, 300);
-  expect(cluster.answer()).toBe("2DCi".repeat(1000));
+  expect(cluster.respond()).toBe("2DCi".repeat(1000));
 });
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("a portal in %s", (mode) => {
@@ -203,17 +203,17 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("a portal i
     ["w", "r"],
   ])("of %s keeps its name when %s is bound to it", (first, second) => {
     const cluster = new Cluster(mode);
-    cluster.answer(`${prepared} | B p ${first} | S | Q SAVEPOINT a`);
-    expect(cluster.answer(`B p ${second} | E p | S`)).toBe("Ee");
-    expect(Buffer.from(cluster.stage.seen).toString()).toContain("42P03");
-    expect(cluster.answer("Q ROLLBACK TO a | E p | S | Q COMMIT")).toMatch(/^CtD?CtCi$/);
+    cluster.respond(`${prepared} | B p ${first} | S | Q SAVEPOINT a`);
+    expect(cluster.respond(`B p ${second} | E p | S`)).toBe("Ee");
+    expect(Buffer.from(cluster.fixture.seen).toString()).toContain("42P03");
+    expect(cluster.respond("Q ROLLBACK TO a | E p | S | Q COMMIT")).toMatch(/^CtD?CtCi$/);
     expect(cluster.rows).toEqual(first === "w" ? [1, 1] : [0, 0]);
   });
 
   test("gives its name to a write for all nodes when a rollback has closed it", () => {
     const cluster = new Cluster(mode);
-    cluster.answer(`${prepared} | Q SAVEPOINT a | B p r | S | Q ROLLBACK TO a`);
-    expect(cluster.answer("B p w | E p | S | Q COMMIT")).toBe("2CtCi");
+    cluster.respond(`${prepared} | Q SAVEPOINT a | B p r | S | Q ROLLBACK TO a`);
+    expect(cluster.respond("B p w | E p | S | Q COMMIT")).toBe("2CtCi");
     expect(cluster.rows).toEqual([1, 1]);
   });
 });
@@ -227,42 +227,46 @@ describe("in snapshot isolation", () => {
     ["write", insert(1), [0, 1]],
   ])("others may commit when the nodes have their snapshots, while the %s runs", (_, sql, ids) => {
     const cluster = new Cluster("snapshot_isolation");
-    const { stage, requests } = cluster;
-    cluster.say(`${run(sql)} | S`);
+    const { fixture, requests } = cluster;
+    cluster.send(`${run(sql)} | S`);
     const commit = requests.replication.enter("commit");
     for (const id of ids) {
       expect(commit.state).toBe("waiting");
-      stage.hear(stage.nodes[id] as StageNode, OWN_MESSAGES);
+      fixture.receive(fixture.nodes[id] as FixtureNode, OWN_MESSAGES);
     }
     expect(commit.state).toBe("inside");
-    expect(stage.nodes[ids[0] ?? 0]?.server.pending).toBeGreaterThan(0);
+    expect(fixture.nodes[ids[0] ?? 0]?.server.pending).toBeGreaterThan(0);
     requests.replication.leave(commit);
-    expect(cluster.answer()).toMatch(/^12D?Ci$/);
+    expect(cluster.respond()).toMatch(/^12D?Ci$/);
   });
 
   describe.each(["Q BEGIN", run("BEGIN"), `${run("BEGIN")} | S`])("after %s", (begin) => {
     test.each([
       ["read", read, 1],
       ["write", insert(1), 0],
-    ])("the snapshot lock is held until all nodes have their snapshots, before the %s runs", (_, sql, id) => {
-      for (const isFirstLast of [true, false]) {
-        const cluster = new Cluster("snapshot_isolation");
-        const { stage, requests } = cluster;
-        const [first, second] = [id, 1 - id].map((each) => stage.nodes[each] as StageNode);
-        cluster.say(`${begin} | ${run(sql)} | S`);
-        const commit = requests.replication.enter("commit");
-        /** Parse, Bind, Execute and Sync of the statement remain. */
-        const hearFirst = () => stage.hear(first as StageNode, (first?.server.pending ?? 0) - 4);
-        const steps = [hearFirst, () => stage.hear(second as StageNode)];
-        for (const step of isFirstLast ? steps.reverse() : steps) {
-          expect(commit.state).toBe("waiting");
-          step();
+    ])(
+      "the snapshot lock is held until all nodes have their snapshots, before the %s runs",
+      (_, sql, id) => {
+        for (const isFirstLast of [true, false]) {
+          const cluster = new Cluster("snapshot_isolation");
+          const { fixture, requests } = cluster;
+          const [first, second] = [id, 1 - id].map((each) => fixture.nodes[each] as FixtureNode);
+          cluster.send(`${begin} | ${run(sql)} | S`);
+          const commit = requests.replication.enter("commit");
+          /** Parse, Bind, Execute and Sync of the statement remain. */
+          const receiveFirst = () =>
+            fixture.receive(first as FixtureNode, (first?.server.pending ?? 0) - 4);
+          const steps = [receiveFirst, () => fixture.receive(second as FixtureNode)];
+          for (const step of isFirstLast ? steps.reverse() : steps) {
+            expect(commit.state).toBe("waiting");
+            step();
+          }
+          expect([commit.state, first?.server.pending]).toEqual(["inside", 4]);
+          requests.replication.leave(commit);
+          expect(cluster.respond()).toMatch(/Ct?12D?Ct$/);
         }
-        expect([commit.state, first?.server.pending]).toEqual(["inside", 4]);
-        requests.replication.leave(commit);
-        expect(cluster.answer()).toMatch(/Ct?12D?Ct$/);
-      }
-    });
+      },
+    );
 
     test.each([
       ["a write", `${run(insert(1))} | S`],
@@ -271,11 +275,11 @@ describe("in snapshot isolation", () => {
     ])("%s waits while another session commits", (_, work) => {
       const cluster = new Cluster("snapshot_isolation");
       const { replication } = cluster.requests;
-      cluster.answer("Q INSERT INTO t VALUES (CURRENT_TIMESTAMP)");
+      cluster.respond("Q INSERT INTO t VALUES (CURRENT_TIMESTAMP)");
       const commit = replication.enter("commit");
-      expect(cluster.answer(`${begin} | ${work}`)).toMatch(/^((12)?Ct?)?$/);
+      expect(cluster.respond(`${begin} | ${work}`)).toMatch(/^((12)?Ct?)?$/);
       replication.leave(commit);
-      expect(cluster.answer()).toMatch(/^[^E]*1[^E]*t$/);
+      expect(cluster.respond()).toMatch(/^[^E]*1[^E]*t$/);
     });
 
     test.each([
@@ -285,11 +289,11 @@ describe("in snapshot isolation", () => {
       // It ends the BEGIN, or the query for the snapshot behind it.
       for (const at of [0, 7]) {
         const cluster = new Cluster("snapshot_isolation");
-        cluster.stage.nodes[id]?.server.failAfter(at, cancelled);
-        expect(cluster.answer(`${begin} | ${run(sql)} | S`)).toEndWith(end);
-        expect(Buffer.from(cluster.stage.seen).toString()).toContain("57014");
+        cluster.fixture.nodes[id]?.server.failAfter(at, cancelled);
+        expect(cluster.respond(`${begin} | ${run(sql)} | S`)).toEndWith(end);
+        expect(Buffer.from(cluster.fixture.seen).toString()).toContain("57014");
         expect(cluster.statuses).toBe("EE");
-        expect(cluster.answer(`Q COMMIT | Q ${insert(1)}`)).toBe("CiCi");
+        expect(cluster.respond(`Q COMMIT | Q ${insert(1)}`)).toBe("CiCi");
         expect(cluster.rows).toEqual([1, 1]);
         expect(cluster.requests.replication.enter("commit").state).toBe("inside");
       }
@@ -297,13 +301,13 @@ describe("in snapshot isolation", () => {
 
     test("nothing runs for a client that disconnects while waiting for the snapshot lock", () => {
       const cluster = new Cluster("snapshot_isolation");
-      const { stage, requests } = cluster;
+      const { fixture, requests } = cluster;
       const commit = requests.replication.enter("commit");
-      cluster.answer(`${begin} | ${run(insert(1))} | S`);
-      stage.session.end(left);
-      expect(stage.ended).toEqual(left);
+      cluster.respond(`${begin} | ${run(insert(1))} | S`);
+      fixture.session.end(clientClosed);
+      expect(fixture.ended).toEqual(clientClosed);
       requests.replication.leave(commit);
-      expect(stage.nodes.map(({ idle }) => idle)).toEqual([true, true]);
+      expect(fixture.nodes.map(({ idle }) => idle)).toEqual([true, true]);
     });
   });
 
@@ -313,10 +317,10 @@ describe("in snapshot isolation", () => {
       "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
       "SELECT generate_series(1, 1)",
     ];
-    cluster.answer(`Q ${call}`);
-    const { nodes, statements } = cluster.stage;
+    cluster.respond(`Q ${call}`);
+    const { nodes, statements } = cluster.fixture;
     for (const { server } of nodes) server.failAfter(0, cancelled);
-    expect(cluster.answer(`Q ${begin} | ${run(read)} | ${run(call)} | S`)).toBe("Ei12DC12DCi");
+    expect(cluster.respond(`Q ${begin} | ${run(read)} | ${run(call)} | S`)).toBe("Ei12DC12DCi");
     for (const { id } of nodes)
       expect(statements).toContain(`node ${id}: Execute ${call} (replicated)`);
   });
@@ -325,20 +329,20 @@ describe("in snapshot isolation", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;
     const commit = replication.enter("commit");
-    expect(cluster.answer(`Q ${read}`)).toBe("");
+    expect(cluster.respond(`Q ${read}`)).toBe("");
     replication.leave(commit);
-    expect(cluster.answer()).toBe("TDCi");
+    expect(cluster.respond()).toBe("TDCi");
   });
 
   test("a slow reader does not block commits", () => {
     const cluster = new Cluster("snapshot_isolation");
-    const { stage, main } = cluster;
-    stage.clientFull(true);
-    cluster.say(`${run(insert(1))} | S`);
+    const { fixture, main } = cluster;
+    fixture.clientFull(true);
+    cluster.send(`${run(insert(1))} | S`);
     const commit = cluster.requests.replication.enter("commit");
-    stage.hear(main);
+    fixture.receive(main);
     expect(main.sink.paused).toBe(true);
-    stage.settle();
+    fixture.settle();
     expect(commit.state).toBe("inside");
   });
 
@@ -347,95 +351,97 @@ describe("in snapshot isolation", () => {
     ["a commit", "snapshot", `Q BEGIN | Q ${insert(1)}`, "Q COMMIT", "Ci"],
   ] as const)(
     "a client that does not read gets no snapshot lock for %s",
-    (_, use, first, second, answers) => {
+    (_, use, first, second, responses) => {
       const cluster = new Cluster("snapshot_isolation");
-      const { stage, requests } = cluster;
-      cluster.answer(first);
-      stage.clientFull(true);
-      cluster.answer(`Q SHOW pool_version | ${second}`);
+      const { fixture, requests } = cluster;
+      cluster.respond(first);
+      fixture.clientFull(true);
+      cluster.respond(`Q SHOW pool_version | ${second}`);
       const turn = requests.replication.enter(use);
       expect(turn.state).toBe("inside");
       requests.replication.leave(turn);
-      stage.clientFull(false);
-      expect(cluster.answer()).toBe(answers);
+      fixture.clientFull(false);
+      expect(cluster.respond()).toBe(responses);
     },
   );
 
   test("the snapshot lock is released even if a notice filled the client's socket during the wait", () => {
     const cluster = new Cluster("snapshot_isolation");
-    const { stage, requests } = cluster;
+    const { fixture, requests } = cluster;
     const commit = requests.replication.enter("commit");
-    cluster.say(`Q ${read}`);
-    stage.clientFull(true);
-    stage.session.aside(noticeResponse({ severity: "NOTICE", code: "00000", message: "news" }));
+    cluster.send(`Q ${read}`);
+    fixture.clientFull(true);
+    fixture.session.sendAsync(
+      noticeResponse({ severity: "NOTICE", code: "00000", message: "news" }),
+    );
     requests.replication.leave(commit);
-    stage.settle();
+    fixture.settle();
     expect(requests.replication.enter("commit").state).toBe("inside");
   });
 
   test("a commit releases the snapshot lock even if its responses fill the client's socket", () => {
     const cluster = new Cluster("snapshot_isolation");
-    const { stage, requests, main, other } = cluster;
-    cluster.answer(`Q BEGIN | Q ${insert(1)}`);
-    cluster.say(`${run("COMMIT")} | S`);
-    stage.clientFull(true);
-    stage.hear(other);
-    stage.hear(main, 1);
-    stage.settle();
+    const { fixture, requests, main, other } = cluster;
+    cluster.respond(`Q BEGIN | Q ${insert(1)}`);
+    cluster.send(`${run("COMMIT")} | S`);
+    fixture.clientFull(true);
+    fixture.receive(other);
+    fixture.receive(main, 1);
+    fixture.settle();
     expect(requests.replication.enter("snapshot").state).toBe("inside");
   });
 
   test("a statement after a SET of its segment is not parsed before its snapshots", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;
-    cluster.answer(`${run("SET statement_timeout = '7'")} | H`);
+    cluster.respond(`${run("SET statement_timeout = '7'")} | H`);
     const commit = replication.enter("commit");
-    expect(cluster.answer(`P "" ${insert(1)} | H`)).toBe("");
+    expect(cluster.respond(`P "" ${insert(1)} | H`)).toBe("");
     replication.leave(commit);
-    expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12Ci");
+    expect(cluster.respond(`B "" "" | E "" | S`)).toBe("12Ci");
   });
 
   test("a write that is parsed together with a SET waits for the snapshot lock", () => {
     const cluster = new Cluster("snapshot_isolation");
     const { replication } = cluster.requests;
     const commit = replication.enter("commit");
-    expect(cluster.answer(`${run("SET statement_timeout = '7'")} | P "" ${insert(1)} | H`)).toBe(
+    expect(cluster.respond(`${run("SET statement_timeout = '7'")} | P "" ${insert(1)} | H`)).toBe(
       "",
     );
     replication.leave(commit);
-    expect(cluster.answer(`B "" "" | E "" | S`)).toBe("12C12Ci");
+    expect(cluster.respond(`B "" "" | E "" | S`)).toBe("12C12Ci");
   });
 
   test("a transaction that reads and then writes takes all its snapshots under one lock", () => {
     const cluster = new Cluster("snapshot_isolation");
-    cluster.answer(`${run(read)} | H`);
+    cluster.respond(`${run(read)} | H`);
     expect(cluster.statuses).toBe("TT");
     const { replication } = cluster.requests;
     replication.enter("commit");
-    expect(cluster.answer(`${run(insert(1))} | S`)).toBe("12Ci");
+    expect(cluster.respond(`${run(insert(1))} | S`)).toBe("12Ci");
   });
 
   test.each(["COMMIT", "ROLLBACK"])(
     "the transaction after %s AND CHAIN acquires the snapshot lock again",
     (end) => {
       const cluster = new Cluster("snapshot_isolation");
-      cluster.answer(`Q BEGIN | Q ${read} | Q ${end} AND CHAIN`);
+      cluster.respond(`Q BEGIN | Q ${read} | Q ${end} AND CHAIN`);
       const { replication } = cluster.requests;
       const commit = replication.enter("commit");
-      expect(cluster.answer(`Q ${insert(1)}`)).toBe("");
+      expect(cluster.respond(`Q ${insert(1)}`)).toBe("");
       replication.leave(commit);
-      expect(cluster.answer()).toBe("Ct");
+      expect(cluster.respond()).toBe("Ct");
     },
   );
 
   test("a session ends with no pending response, though nothing has followed its snapshot", () => {
     const cluster = new Cluster("snapshot_isolation");
-    cluster.answer("Q BEGIN");
-    cluster.say(`P "" ${read} | X`);
-    expect(cluster.stage.ended).toBeUndefined();
-    cluster.answer();
-    expect(cluster.stage.ended?.kind).toBe("terminate");
-    expect(cluster.stage.nodes.map(({ link }) => link.busy)).toEqual([false, false]);
+    cluster.respond("Q BEGIN");
+    cluster.send(`P "" ${read} | X`);
+    expect(cluster.fixture.ended).toBeUndefined();
+    cluster.respond();
+    expect(cluster.fixture.ended?.kind).toBe("terminate");
+    expect(cluster.fixture.nodes.map(({ link }) => link.busy)).toEqual([false, false]);
   });
 });
 
@@ -458,22 +464,24 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
       for (const id of [0, 1]) {
         for (let at = 0; at < ownAnswers; at++) {
           const cluster = new Cluster(mode);
-          const { stage } = cluster;
-          if (begin !== "") cluster.answer(begin);
-          stage.nodes[id]?.server.failAfter(at, cancelled);
-          const told = cluster.answer(work);
-          const place = `answer ${at} of node ${id}: ${told}`;
-          const text = Buffer.from(stage.seen).toString();
-          const hasFailed = told.includes("E");
+          const { fixture } = cluster;
+          if (begin !== "") cluster.respond(begin);
+          fixture.nodes[id]?.server.failAfter(at, cancelled);
+          const received = cluster.respond(work);
+          const place = `answer ${at} of node ${id}: ${received}`;
+          const text = Buffer.from(fixture.seen).toString();
+          const hasFailed = received.includes("E");
           const status = begin === "" ? "i" : hasFailed ? "e" : "t";
-          expect(stage.ended, place).toBeUndefined();
-          expect(told, place).toMatch(new RegExp(`^[12TDC]*${hasFailed ? "E" : "C"}${status}$`));
+          expect(fixture.ended, place).toBeUndefined();
+          expect(received, place).toMatch(
+            new RegExp(`^[12TDC]*${hasFailed ? "E" : "C"}${status}$`),
+          );
           expect(text.includes("57014"), place).toBe(hasFailed);
           expect(cluster.statuses, place).toBe(status.toUpperCase().repeat(2));
           if (!hasFailed) continue;
-          if (begin !== "") expect(cluster.answer("Q COMMIT"), place).toBe("Ci");
+          if (begin !== "") expect(cluster.respond("Q COMMIT"), place).toBe("Ci");
           expect(cluster.rows, place).toEqual([0, 0]);
-          expect(cluster.answer(work), place).toEndWith("Ci");
+          expect(cluster.respond(work), place).toEndWith("Ci");
           expect(cluster.rows, place).toEqual([rows, rows]);
           expect(cluster.requests.replication.enter("commit").state, place).toBe("inside");
         }
@@ -491,27 +499,27 @@ describe.each(["native_replication", "snapshot_isolation"] as const)(
 
       test.each([0, 1])("a query string that commits, on node %d: no node runs it", (id) => {
         const cluster = new Cluster(mode);
-        cluster.answer("Q BEGIN");
-        cluster.stage.nodes[id]?.server.failAfter(2, cancelled);
-        expect(cluster.answer(`Q ${insert(1)}; COMMIT`)).toBe("Ee");
+        cluster.respond("Q BEGIN");
+        cluster.fixture.nodes[id]?.server.failAfter(2, cancelled);
+        expect(cluster.respond(`Q ${insert(1)}; COMMIT`)).toBe("Ee");
         expect([cluster.statuses, cluster.rows]).toEqual(["EE", [0, 0]]);
       });
     }
 
     test.each([0, 1])("a write whose client leaves, on node %d: no node commits it", (id) => {
       const cluster = new Cluster(mode);
-      cluster.stage.nodes[id]?.server.failAfter(0, cancelled);
-      cluster.say(`Q ${insert(1)}`);
-      cluster.stage.session.end(left);
-      cluster.stage.settle();
-      expect([cluster.stage.ended, cluster.rows]).toEqual([left, [0, 0]]);
+      cluster.fixture.nodes[id]?.server.failAfter(0, cancelled);
+      cluster.send(`Q ${insert(1)}`);
+      cluster.fixture.session.end(clientClosed);
+      cluster.fixture.settle();
+      expect([cluster.fixture.ended, cluster.rows]).toEqual([clientClosed, [0, 0]]);
     });
   },
 );
 
 test("in native replication a serializable transaction that has written reads without the other node", () => {
   const cluster = new Cluster();
-  cluster.answer(`Q BEGIN ISOLATION LEVEL SERIALIZABLE | ${run(insert(1))} | S`);
-  cluster.say(`${run(read)} | S`);
+  cluster.respond(`Q BEGIN ISOLATION LEVEL SERIALIZABLE | ${run(insert(1))} | S`);
+  cluster.send(`${run(read)} | S`);
   expect([cluster.main.idle, cluster.other.idle]).toEqual([false, true]);
 });

@@ -8,8 +8,8 @@ const write = `Q BEGIN | Q ${insert(1)}`;
 describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
   function firstToCommit(line: string): string {
     const cluster = new Cluster(mode);
-    expect(cluster.answer(line)).not.toContain("E");
-    cluster.say("Q COMMIT");
+    expect(cluster.respond(line)).not.toContain("E");
+    cluster.send("Q COMMIT");
     return cluster.main.idle ? "other" : "main";
   }
 

@@ -4,10 +4,10 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../../core/base/state.ts";
-import { KeptStatements } from "../../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "../conversation.ts";
-import { sharingOn } from "../lending.ts";
-import { concat, Stage } from "../stage.ts";
+import { enablePooling } from "../lending.ts";
+import { concat, Fixture } from "../stage.ts";
 
 /** Without a name. */
 const run = (sql: string) => `P "" ${sql} | B "" "" | D P "" | E ""`;
@@ -22,21 +22,21 @@ type Talk = {
   readonly driver: string;
   /** Said once, before anything is counted. */
   readonly first?: readonly string[];
-  readonly said: readonly string[];
+  readonly output: readonly string[];
 };
 
 const talks: readonly Talk[] = [
   {
     driver: "libpq and node-postgres without parameters",
-    said: statements.map((sql) => `Q ${sql}`),
+    output: statements.map((sql) => `Q ${sql}`),
   },
   {
     driver: "libpq, node-postgres and psycopg 3 with parameters",
-    said: statements.map((sql) => `${run(sql)} | S`),
+    output: statements.map((sql) => `${run(sql)} | S`),
   },
   {
     driver: "pipelines of libpq and psycopg 3",
-    said: [
+    output: [
       `${run(write)} | ${run(write)} | S`,
       `${run(read)} | ${run(read)} | S`,
       `${run("BEGIN")} | ${run(write)} | ${run(read)} | ${run("COMMIT")} | S`,
@@ -46,7 +46,7 @@ const talks: readonly Talk[] = [
   {
     driver: "pgjdbc",
     first: [`P "S_1" BEGIN | B "" "S_1" | E "" | S`, "Q ROLLBACK"],
-    said: [
+    output: [
       `${run(read)} | S`,
       `${run(write)} | S`,
       `${end("BEGIN")} | ${run(read)} | S`,
@@ -60,12 +60,12 @@ const talks: readonly Talk[] = [
   },
   {
     driver: "postgres.js and asyncpg, what is new",
-    said: [`P "r" ${read} | D S "r" | H`, `B "" "r" | E "" | S`, `C S "r" | S`],
+    output: [`P "r" ${read} | D S "r" | H`, `B "" "r" | E "" | S`, `C S "r" | S`],
   },
   {
     driver: "postgres.js, asyncpg, psycopg 3 and pgx, what is prepared",
     first: [`P "r" ${read} | D S "r" | S`, `P "w" ${write} | D S "w" | S`],
-    said: [
+    output: [
       `B "" "r" | E "" | S`,
       `B "" "w" | E "" | S`,
       "Q BEGIN",
@@ -82,7 +82,7 @@ const talks: readonly Talk[] = [
   },
   {
     driver: "Npgsql",
-    said: [
+    output: [
       `Q BEGIN | ${run(read)} | S`,
       `${run(write)} | S`,
       "Q COMMIT",
@@ -96,7 +96,7 @@ const talks: readonly Talk[] = [
 const boundEnds: Talk = {
   driver: "libpq with a prepared BEGIN and COMMIT",
   first: [`P "b" BEGIN | S`, `P "r" ${read} | S`, `P "w" ${write} | S`, `P "c" COMMIT | S`],
-  said: [..."brcbwcbrwc"].map((name) => `${bound(name)} | S`),
+  output: [..."brcbwcbrwc"].map((name) => `${bound(name)} | S`),
 };
 
 type Cluster = {
@@ -108,16 +108,19 @@ type Cluster = {
 };
 
 /** Each line with the number of its exchanges, once the catalogs have been asked. */
-function count(cluster: Cluster, { first = [], said }: Talk): readonly string[] {
-  const kept = [new KeptStatements(), new KeptStatements()];
-  const stage = new Stage({ ...cluster, statements: cluster.shares ? sharingOn(kept) : undefined });
-  const say = (line: string) => {
-    if (cluster.isAlwaysNew) stage.session.requests.forgetRequests?.();
-    stage.say(concat(line.split(" | ").map(messageOf)));
-    return stage.countExchanges();
+function count(cluster: Cluster, { first = [], output }: Talk): readonly string[] {
+  const kept = [new StatementCache(), new StatementCache()];
+  const fixture = new Fixture({
+    ...cluster,
+    statements: cluster.shares ? enablePooling(kept) : undefined,
+  });
+  const send = (line: string) => {
+    if (cluster.isAlwaysNew) fixture.session.requests.clearRequestCache?.();
+    fixture.send(concat(line.split(" | ").map(messageOf)));
+    return fixture.countRoundTrips();
   };
-  for (const line of [...first, ...said, ...said]) say(line);
-  return said.map((line) => `${say(line)}: ${line}`);
+  for (const line of [...first, ...output, ...output]) send(line);
+  return output.map((line) => `${send(line)}: ${line}`);
 }
 
 const drivers = talks.map((talk) => [talk.driver, talk] as const);
@@ -133,7 +136,7 @@ describe.each([
     const isKept = (line: string) =>
       shares && nodes > 1 && ["Q BEGIN", `${run("BEGIN")} | S`, `${bound("b")} | S`].includes(line);
     const isClose = (line: string) => shares && line.startsWith("C S");
-    const directly = talk.said.map((line) => `${isKept(line) || isClose(line) ? 0 : 1}: ${line}`);
+    const directly = talk.output.map((line) => `${isKept(line) || isClose(line) ? 0 : 1}: ${line}`);
     const cluster = { mode: "streaming_replication", nodes, shares } as const;
     expect(count(cluster, talk)).toEqual(directly);
     expect(count({ ...cluster, isAlwaysNew: true }, talk)).toEqual(directly);
@@ -191,7 +194,7 @@ describe.each([
 ] as const)("in %s", (mode, byDriver) => {
   test.each(drivers)("%s", (_, talk) => {
     const exchanges = byDriver[talks.indexOf(talk)] ?? [];
-    const expected = talk.said.map((line, i) => `${exchanges[i]}: ${line}`);
+    const expected = talk.output.map((line, i) => `${exchanges[i]}: ${line}`);
     expect(count({ mode, nodes: 2 }, talk)).toEqual(expected);
   });
 });
@@ -228,7 +231,7 @@ describe.each([
     ["postgres.js, a prepared query and a simple one", 7, `${bound("w")} | S | Q ${write}`],
     ["postgres.js, a reserved connection", 7, twice(`Q BEGIN | ${bound("w")} | S | Q COMMIT`)],
   ])("%s", (driver, exchanges, line) => {
-    const counted = count({ mode, nodes: 2 }, { driver, first, said: [line] });
+    const counted = count({ mode, nodes: 2 }, { driver, first, output: [line] });
     expect(counted).toEqual([`${exchanges + waits}: ${line}`]);
   });
 });

@@ -5,30 +5,30 @@
 import { expect, test } from "bun:test";
 import { commandComplete, encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
 import { queryMessage } from "../../../proxy/session/protocol/messages.ts";
-import { timeQuestion } from "../../../proxy/session/replication/time_question.ts";
-import { concat, Stage, type StageNode } from "../stage.ts";
+import { timestampRequest } from "../../../proxy/session/replication/time_question.ts";
+import { concat, Fixture, type FixtureNode } from "../stage.ts";
 
-const told = encodeBackend({ kind: "FunctionCallResponse", value: new Uint8Array(8) });
+const received = encodeBackend({ kind: "FunctionCallResponse", value: new Uint8Array(8) });
 const time = "CAST('2000-01-01 00:00:00.000000+00'::pg_catalog.text AS pg_catalog.timestamptz)";
 
 /** The texts that node 1 gets. All statements succeed. */
 function textsForOther(texts: readonly string[]): string[] {
-  const due: [node: number, bytes: Uint8Array][] = [];
-  const onNode = (node: number, bytes: Uint8Array) => void due.push([node, bytes]);
-  const stage = new Stage({ nodes: 2, mode: "native_replication", onNode });
-  stage.router.catalog.noteDeferredKeys(false, 0, false);
+  const pending: [node: number, bytes: Uint8Array][] = [];
+  const onNode = (node: number, bytes: Uint8Array) => void pending.push([node, bytes]);
+  const fixture = new Fixture({ nodes: 2, mode: "native_replication", onNode });
+  fixture.router.catalog.recordDeferredKeys(false, 0, false);
   const got: string[] = [];
   for (const sql of texts) {
-    stage.say(queryMessage(sql));
-    for (let next = due.shift(); next !== undefined; next = due.shift()) {
+    fixture.send(queryMessage(sql));
+    for (let next = pending.shift(); next !== undefined; next = pending.shift()) {
       const [node, bytes] = next;
-      const isAsked = bytes[0] === timeQuestion[0];
-      const query = bytes.subarray(isAsked ? timeQuestion.length : 0);
+      const isAsked = bytes[0] === timestampRequest[0];
+      const query = bytes.subarray(isAsked ? timestampRequest.length : 0);
       if (node === 1) got.push(Buffer.from(query.subarray(5, -1)).toString());
       const tag = commandComplete(sql.startsWith("UPDATE") ? "UPDATE 1" : sql);
-      const answer = [tag, readyForQuery(sql === "COMMIT" ? "I" : "T")];
-      if (isAsked) answer.unshift(told, readyForQuery("T"));
-      stage.session.fromNode((stage.nodes[node] as StageNode).link, concat(answer));
+      const response = [tag, readyForQuery(sql === "COMMIT" ? "I" : "T")];
+      if (isAsked) response.unshift(received, readyForQuery("T"));
+      fixture.session.fromNode((fixture.nodes[node] as FixtureNode).link, concat(response));
     }
   }
   return got;

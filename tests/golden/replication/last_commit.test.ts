@@ -7,7 +7,7 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { parseOf } from "../../../proxy/session/protocol/own_messages.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
 import { messageOf } from "../conversation.ts";
-import { Cluster, cancelled, insert, left, read, run } from "../replicating_pair.ts";
+import { Cluster, cancelled, clientClosed, insert, read, run } from "../replicating_pair.ts";
 import { concat } from "../stage.ts";
 
 const write = `${run(insert(1))} | S`;
@@ -18,11 +18,12 @@ const COMMIT_MESSAGES = 8;
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
 
 /** The other node has committed the first segment, and the main node has not looked at its COMMIT. */
-function committing(said: string | Uint8Array, settings: Settings = onMain): Cluster {
+function committing(output: string | Uint8Array, settings: Settings = onMain): Cluster {
   const cluster = new Cluster("native_replication", settings);
-  const { stage, main, other } = cluster;
-  stage.say(typeof said === "string" ? bytesOf(said) : said);
-  while (cluster.rows[1] === 0 && !(main.idle && other.idle)) stage.hear(main.idle ? other : main);
+  const { fixture, main, other } = cluster;
+  fixture.send(typeof output === "string" ? bytesOf(output) : output);
+  while (cluster.rows[1] === 0 && !(main.idle && other.idle))
+    fixture.receive(main.idle ? other : main);
   return cluster;
 }
 
@@ -35,11 +36,11 @@ test.each([
   [`${write} | Q SELECT nextval('s')`, 8, "12CiTDCi", 1],
   [`${write} | ${run("SELECT nextval('s')")} | S`, 8, "12Ci12DCi", 1],
   [`Q BEGIN | ${write} | ${run("COMMIT")} | ${reading}`, 4, "Ct12Ct12C12DCi", 1],
-])("%s takes %d round trips", (line, exchanges, answer, rows) => {
+])("%s takes %d round trips", (line, exchanges, response, rows) => {
   const cluster = new Cluster("native_replication", onMain);
-  cluster.say(line);
-  expect(cluster.stage.countExchanges()).toBe(exchanges);
-  expect([cluster.answer(), cluster.rows]).toEqual([answer, [rows, rows]]);
+  cluster.send(line);
+  expect(cluster.fixture.countRoundTrips()).toBe(exchanges);
+  expect([cluster.respond(), cluster.rows]).toEqual([response, [rows, rows]]);
 });
 
 test.each([
@@ -60,9 +61,9 @@ test.each([
     `${run(insert(1))} | ${run("ALTER TABLE t ALTER n TYPE int")} | S | ${write}`,
   ],
 ])("%s waits for the commit", (_, line) => {
-  const { stage, main, other } = committing(line, {});
+  const { fixture, main, other } = committing(line, {});
   expect([main.server.pending, other.server.pending]).toEqual([COMMIT_MESSAGES, 0]);
-  expect(Buffer.from(stage.seen).toString()).toEndWith("\0");
+  expect(Buffer.from(fixture.seen).toString()).toEndWith("\0");
 });
 
 test.each([
@@ -80,15 +81,15 @@ test("a ROLLBACK that only the main node runs is repeated before the next write 
   const cluster = new Cluster();
   // The seven answers to the BEGIN, and two to the write, come first. Then an error, ReadyForQuery and two Closes.
   cluster.main.server.failAfter(13, cancelled);
-  const told = cluster.answer(`${run("UPDATE busy SET n = 1")} | S | ${write}`);
-  expect([told, cluster.rows]).toEqual(["12EEi12Ci", [1, 1]]);
+  const received = cluster.respond(`${run("UPDATE busy SET n = 1")} | S | ${write}`);
+  expect([received, cluster.rows]).toEqual(["12EEi12Ci", [1, 1]]);
 });
 
 describe.each([
   ["Q COMMIT", 0, "Ci"],
   [`${run("COMMIT")} | S`, 2, "12Ci"],
   [run("COMMIT"), 2, "12C"],
-])("the client's %s", (commit, at, answer) => {
+])("the client's %s", (commit, at, response) => {
   const before = `Q BEGIN | Q ${insert(1)} | ${commit}`;
 
   test.each([write, `${run("BEGIN")} | ${write} | Q COMMIT`, `${run("SELECT nextval('s')")} | S`])(
@@ -97,21 +98,25 @@ describe.each([
       const cluster = committing(`${before} | ${next}`);
       cluster.main.server.sql.abort();
       cluster.main.server.failAfter(at, cancelled);
-      expect([cluster.answer(), cluster.rows]).toEqual([`CtCt${"12".slice(0, at)}NE`, [0, 1]]);
-      expect(cluster.stage.ended?.kind).toBe("broken");
+      expect([cluster.respond(), cluster.rows]).toEqual([`CtCt${"12".slice(0, at)}NE`, [0, 1]]);
+      expect(cluster.fixture.ended?.kind).toBe("broken");
     },
   );
 
   test("has a late error on the main node, which undoes nothing", () => {
     const cluster = committing(`${before} | ${write}`);
     cluster.main.server.failAfter(at + 1, cancelled);
-    expect([cluster.answer(), cluster.rows]).toEqual([`CtCt${answer}12Ci`, [2, 2]]);
+    expect([cluster.respond(), cluster.rows]).toEqual([`CtCt${response}12Ci`, [2, 2]]);
   });
 
   test("is completed when the client leaves, and the write after it does not persist", () => {
     const cluster = committing(`${before} | ${write}`);
-    cluster.stage.session.end(left);
-    expect([cluster.answer(), cluster.stage.ended, cluster.rows]).toEqual(["CtCt", left, [1, 1]]);
+    cluster.fixture.session.end(clientClosed);
+    expect([cluster.respond(), cluster.fixture.ended, cluster.rows]).toEqual([
+      "CtCt",
+      clientClosed,
+      [1, 1],
+    ]);
   });
 });
 
@@ -119,49 +124,49 @@ test.each(["H", "S"])(
   "%s among the data of COPY is no request: the client gets its response when the main node is lost in the commit",
   (ignored) => {
     const cluster = committing(`Q COPY t FROM STDIN | ${ignored} | d 1 | c`);
-    cluster.stage.setStatus(0, "down");
-    cluster.stage.session.nodeLost(cluster.main.link, "detached");
-    expect(cluster.answer()).toBe("GCi");
+    cluster.fixture.setStatus(0, "down");
+    cluster.fixture.session.nodeLost(cluster.main.link, "detached");
+    expect(cluster.respond()).toBe("GCi");
   },
 );
 
 test("a COMMIT that is parsed before the next write has its name on all nodes", () => {
   const cluster = new Cluster();
-  cluster.answer(`Q BEGIN | ${run("COMMIT", "c")} | ${write}`);
-  expect(cluster.answer(`Q DEALLOCATE c | P c ${insert(1)} | S`)).toBe("Ci1i");
+  cluster.respond(`Q BEGIN | ${run("COMMIT", "c")} | ${write}`);
+  expect(cluster.respond(`Q DEALLOCATE c | P c ${insert(1)} | S`)).toBe("Ci1i");
 });
 
 test("the client gets the commit response while the next write runs, which it can cancel from then on", () => {
   const cluster = committing(`${write} | ${write}`);
-  const { stage, main } = cluster;
+  const { fixture, main } = cluster;
   expect(main.link.isCancellable).toBe(false);
-  stage.hear(main, COMMIT_MESSAGES);
-  expect(Buffer.from(stage.seen).toString()).toEndWith("INSERT 0 1\0Z\0\0\0\x05I");
+  fixture.receive(main, COMMIT_MESSAGES);
+  expect(Buffer.from(fixture.seen).toString()).toEndWith("INSERT 0 1\0Z\0\0\0\x05I");
   expect(main.link.isCancellable).toBe(true);
   main.server.failAfter(9, cancelled);
-  expect([cluster.answer(), cluster.statuses, cluster.rows]).toEqual(["12Ci12Ei", "II", [1, 1]]);
+  expect([cluster.respond(), cluster.statuses, cluster.rows]).toEqual(["12Ci12Ei", "II", [1, 1]]);
 });
 
 test("metadata cached by other sessions before the commit is invalidated after it", () => {
   const cluster = committing(`${run("ALTER TABLE t ALTER n TYPE int")} | ${write}`);
-  const { catalog } = cluster.stage.router;
+  const { catalog } = cluster.fixture.router;
   const { generation } = catalog;
-  expect(cluster.answer()).toBe("12C12Ci");
+  expect(cluster.respond()).toBe("12C12Ci");
   expect(catalog.generation).toBeGreaterThan(generation);
   expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
 });
 
 test("a notification of the commit comes before its ReadyForQuery", () => {
   const cluster = new Cluster();
-  cluster.answer("Q LISTEN a");
-  expect(cluster.answer(`${run("NOTIFY a")} | ${write} | ${write}`)).toBe("12C12CAi12Ci");
+  cluster.respond("Q LISTEN a");
+  expect(cluster.respond(`${run("NOTIFY a")} | ${write} | ${write}`)).toBe("12C12CAi12Ci");
 });
 
 test("when the other node refuses the commit, the next write runs after the rollback", () => {
   const cluster = new Cluster();
   // The answers to the BEGIN and the write come first, and three to the COMMIT.
   cluster.other.server.failAfter(14, cancelled);
-  expect([cluster.answer(`${write} | ${write}`), cluster.rows]).toEqual(["12CEi12Ci", [1, 1]]);
+  expect([cluster.respond(`${write} | ${write}`), cluster.rows]).toEqual(["12CEi12Ci", [1, 1]]);
 });
 
 test.each([write, reading, `${run("BEGIN")} | S | ${write}`])(
@@ -170,8 +175,8 @@ test.each([write, reading, `${run("BEGIN")} | S | ${write}`])(
     for (const at of [2, 3]) {
       const cluster = committing(`${write} | ${next}`);
       cluster.main.server.failAfter(at, cancelled);
-      expect([cluster.answer(), cluster.rows]).toEqual(["12CNE", [0, 1]]);
-      expect(cluster.stage.ended?.kind).toBe("broken");
+      expect([cluster.respond(), cluster.rows]).toEqual(["12CNE", [0, 1]]);
+      expect(cluster.fixture.ended?.kind).toBe("broken");
     }
   },
 );
@@ -182,12 +187,12 @@ test.each([
   [`${run("DISCARD ALL")} | S`, false],
 ])("a client leaves: the commit is completed, and %s does not persist", (next, isSent) => {
   const cluster = committing(`${write} | ${next}`);
-  const { stage, main } = cluster;
-  stage.session.end(left);
-  expect([stage.ended, stage.noted]).toEqual([undefined, []]);
-  stage.hear(main, COMMIT_MESSAGES);
-  expect(stage.noted).toEqual(isSent ? ["node 0 is to cancel"] : []);
-  expect([cluster.answer(), stage.ended, cluster.rows]).toEqual(["12C", left, [1, 1]]);
+  const { fixture, main } = cluster;
+  fixture.session.end(clientClosed);
+  expect([fixture.ended, fixture.noted]).toEqual([undefined, []]);
+  fixture.receive(main, COMMIT_MESSAGES);
+  expect(fixture.noted).toEqual(isSent ? ["node 0 is to cancel"] : []);
+  expect([cluster.respond(), fixture.ended, cluster.rows]).toEqual(["12C", clientClosed, [1, 1]]);
 });
 
 describe.each([
@@ -200,16 +205,16 @@ describe.each([
 
   test("after the ReadyForQuery of the commit", () => {
     const cluster = committing(concat([bytesOf(write), segment]));
-    expect(cluster.stage.ended).toBeUndefined();
-    expect([cluster.answer(), cluster.rows]).toEqual(["12CiE", [1, 1]]);
-    expect(Buffer.from(cluster.stage.seen).toString()).toContain("08P01");
-    expect(cluster.stage.ended?.kind).toBe("broken");
+    expect(cluster.fixture.ended).toBeUndefined();
+    expect([cluster.respond(), cluster.rows]).toEqual(["12CiE", [1, 1]]);
+    expect(Buffer.from(cluster.fixture.seen).toString()).toContain("08P01");
+    expect(cluster.fixture.ended?.kind).toBe("broken");
   });
 
   test("after the responses to reads that were sent ahead", () => {
     const cluster = new Cluster();
-    cluster.stage.say(concat([bytesOf(`${reading} | ${reading}`), segment]));
-    expect([cluster.answer(), cluster.stage.ended?.kind]).toEqual(["12DCi12DCiE", "broken"]);
+    cluster.fixture.send(concat([bytesOf(`${reading} | ${reading}`), segment]));
+    expect([cluster.respond(), cluster.fixture.ended?.kind]).toEqual(["12DCi12DCiE", "broken"]);
   });
 });
 
@@ -220,11 +225,11 @@ test.each([
   "the connection to the running node %d ends: the next write does not persist",
   (id, noted, rows) => {
     const cluster = committing(`${write} | ${write}`);
-    const { stage } = cluster;
+    const { fixture } = cluster;
     const { link } = id === 0 ? cluster.main : cluster.other;
-    stage.session.nodeLost(link, "gone");
-    stage.session.verdict(link, true);
-    stage.settle();
-    expect([stage.noted, stage.ended?.kind, cluster.rows]).toEqual([noted, "broken", rows]);
+    fixture.session.nodeLost(link, "gone");
+    fixture.session.onShutdownChecked(link, true);
+    fixture.settle();
+    expect([fixture.noted, fixture.ended?.kind, cluster.rows]).toEqual([noted, "broken", rows]);
   },
 );

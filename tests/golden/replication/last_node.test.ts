@@ -1,15 +1,15 @@
 /** In replication modes, the last node runs alone what several nodes would run. */
 import { expect, test } from "bun:test";
 import { query } from "../model/model_scripts.ts";
-import { concat, Stage } from "../stage.ts";
+import { concat, Fixture } from "../stage.ts";
 
 test.each(["COMMIT; BEGIN", "COMMIT AND CHAIN"])(
   "the isolation level can be set after a query string with a read and %s",
   (end) => {
-    const stage = new Stage({ nodes: 1, mode: "native_replication" });
+    const fixture = new Fixture({ nodes: 1, mode: "native_replication" });
     const texts = ["BEGIN", `SELECT n FROM t; ${end}`, "BEGIN ISOLATION LEVEL SERIALIZABLE"];
-    stage.say(concat([...texts, "INSERT INTO t VALUES (1)", "COMMIT"].map(query)));
-    stage.settle();
-    expect(stage.store.rows).toBe(1);
+    fixture.send(concat([...texts, "INSERT INTO t VALUES (1)", "COMMIT"].map(query)));
+    fixture.settle();
+    expect(fixture.store.rows).toBe(1);
   },
 );

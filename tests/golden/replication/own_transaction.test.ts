@@ -17,44 +17,44 @@ test.each([
   ["a write with a Sync", `${run(insert(1))} | S`, {}, 1],
 ])("a read after %s: %s with %j on node %d", (_, before, settings, node) => {
   const cluster = new Cluster("native_replication", settings);
-  cluster.answer(`${before} | ${run(read)} | S`);
-  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+  cluster.respond(`${before} | ${run(read)} | S`);
+  expect(cluster.fixture.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
 });
 
 test.each(["Q BEGIN", "S"])(
   "EXECUTE of a read after %s and a write runs on the main node",
   (before) => {
     const cluster = new Cluster();
-    cluster.answer(
+    cluster.respond(
       `Q PREPARE r AS ${read} | ${before} | ${run(insert(1))} | ${run("EXECUTE r")} | S`,
     );
-    expect(cluster.stage.statements.at(-1)).toStartWith("node 0: Execute EXECUTE r");
+    expect(cluster.fixture.statements.at(-1)).toStartWith("node 0: Execute EXECUTE r");
   },
 );
 
 test("lock_timeout on another node fails the transaction on all, and the session continues", () => {
   const cluster = new Cluster();
-  cluster.answer("Q BEGIN");
+  cluster.respond("Q BEGIN");
   const timeout = errorResponse({ severity: "ERROR", code: "55P03", message: "lock timeout" });
   cluster.other.server.failAfter(0, timeout);
-  expect([cluster.answer(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
+  expect([cluster.respond(`Q ${alter}`), cluster.statuses]).toEqual(["Ee", "EE"]);
 });
 
 test("lock_timeout in different statements of a query string is not a row count mismatch", () => {
   const cluster = new Cluster("native_replication", { failover_if_affected_tuples_mismatch: "on" });
-  cluster.answer("Q BEGIN");
+  cluster.respond("Q BEGIN");
   cluster.main.server.failAfter(1, lockTimeout);
   cluster.other.server.failAfter(0, lockTimeout);
-  const told = cluster.answer(`Q ${insert(1)}; ${insert(2)}`);
-  expect([told, cluster.statuses, cluster.stage.noted]).toEqual(["CEe", "EE", []]);
+  const received = cluster.respond(`Q ${insert(1)}; ${insert(2)}`);
+  expect([received, cluster.statuses, cluster.fixture.noted]).toEqual(["CEe", "EE", []]);
 });
 
 test("a failed query string whose savepoint keeps rows on one node only is a row count mismatch", () => {
   const cluster = new Cluster();
-  cluster.answer("Q BEGIN");
+  cluster.respond("Q BEGIN");
   cluster.other.server.failAfter(0, lockTimeout);
-  cluster.answer(`Q ${insert(1)}; SAVEPOINT a; SELECT 1/0`);
-  expect(Buffer.from(cluster.stage.seen).includes("XX001")).toBe(true);
+  cluster.respond(`Q ${insert(1)}; SAVEPOINT a; SELECT 1/0`);
+  expect(Buffer.from(cluster.fixture.seen).includes("XX001")).toBe(true);
 });
 
 test.each([
@@ -62,17 +62,17 @@ test.each([
   ["Q BEGIN", 'B "" s | E "" | S | Q ROLLBACK'],
 ])("a Parse can be repeated after lock_timeout on the main node: %s, %s", (before, rest) => {
   const cluster = new Cluster();
-  cluster.answer(before);
+  cluster.respond(before);
   cluster.main.server.failAfter(0, lockTimeout);
-  expect(cluster.answer(`P s ${insert(1)} | ${rest}`)).toStartWith("E");
-  expect([cluster.answer(`${run(insert(2), "s")} | S`), cluster.rows]).toEqual(["12Ci", [1, 1]]);
+  expect(cluster.respond(`P s ${insert(1)} | ${rest}`)).toStartWith("E");
+  expect([cluster.respond(`${run(insert(2), "s")} | S`), cluster.rows]).toEqual(["12Ci", [1, 1]]);
 });
 
 test("COMMIT AND CHAIN makes DDL visible to all sessions", () => {
   const cluster = new Cluster();
-  const { catalog } = cluster.stage.router;
+  const { catalog } = cluster.fixture.router;
   const { generation } = catalog;
-  cluster.answer(`Q BEGIN | Q ${alter} | Q COMMIT AND CHAIN`);
+  cluster.respond(`Q BEGIN | Q ${alter} | Q COMMIT AND CHAIN`);
   expect(catalog.generation).toBeGreaterThan(generation);
 });
 
@@ -80,11 +80,11 @@ test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
   "DDL is private to the session until %s commits it",
   (end) => {
     const cluster = new Cluster();
-    const { catalog } = cluster.stage.router;
-    cluster.answer(`${run(alter)} | ${run(read)} | ${run(insert(1))} | H`);
+    const { catalog } = cluster.fixture.router;
+    cluster.respond(`${run(alter)} | ${run(read)} | ${run(insert(1))} | H`);
     const { generation } = catalog;
     expect(catalog.mayHaveChanged(generation)).toBe(true);
-    cluster.answer(end);
+    cluster.respond(end);
     expect(catalog.generation).toBeGreaterThan(generation);
     expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
   },
@@ -95,9 +95,9 @@ test.each([
   ["SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false],
 ])("after %s, cached metadata survives the transaction: %p", (set, outlasts) => {
   const cluster = new Cluster();
-  const { router } = cluster.stage;
-  cluster.answer(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
-  const known = router.texts.basisOf(router.facts(insert(1)));
+  const { router } = cluster.fixture;
+  cluster.respond(`Q ${alter} | ${run(set)} | ${run(insert(1))} | S | Q SELECT 1`);
+  const known = router.rewriter.dependenciesOf(router.analysis(insert(1)));
   expect(known.map((columns) => columns !== undefined)).toEqual([outlasts]);
 });
 
@@ -110,9 +110,9 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (m
     [`P c COMMIT | ${write} | B p c | B p c | E p`, "112C2Ei"],
     [`P c COMMIT | B p c | E p | ${write} | E p`, "12NC12CEi"],
     [`P c COMMIT | B p c | ${run("ROLLBACK")} | ${write} | E p`, "1212NC12CEi"],
-  ])("a portal that does not exist commits nothing: %s", (line, answer) => {
+  ])("a portal that does not exist commits nothing: %s", (line, response) => {
     const cluster = new Cluster(mode);
-    expect([cluster.answer(`${line} | S`), cluster.rows]).toEqual([answer, [0, 0]]);
+    expect([cluster.respond(`${line} | S`), cluster.rows]).toEqual([response, [0, 0]]);
   });
 });
 
@@ -123,10 +123,10 @@ test.each([
   ["snapshot_isolation", "REPEATABLE READ", 1],
 ] as const)("in %s a read after SET TRANSACTION with %s runs on node %d", (mode, level, node) => {
   const cluster = new Cluster(mode);
-  cluster.answer(`${run(`SET TRANSACTION ISOLATION LEVEL ${level}`)} | ${run(read)} | S`);
-  expect(cluster.stage.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
-  cluster.answer(`${run(read)} | S`);
-  expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+  cluster.respond(`${run(`SET TRANSACTION ISOLATION LEVEL ${level}`)} | ${run(read)} | S`);
+  expect(cluster.fixture.statements.at(-1)).toStartWith(`node ${node}: Execute ${read}`);
+  cluster.respond(`${run(read)} | S`);
+  expect(cluster.fixture.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
 });
 
 test.each([read, "SELECT pg_catalog.upper(f())"])(
@@ -135,9 +135,9 @@ test.each([read, "SELECT pg_catalog.upper(f())"])(
     const cluster = new Cluster("native_replication", {
       read_only_function_list: "f,pg_catalog.upper,upper",
     });
-    cluster.stage.router.session.defaultIsolation = "repeatable_read";
-    cluster.answer(`${run(first)} | H`);
-    cluster.answer(`${run(read)} | S`);
-    expect(cluster.stage.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
+    cluster.fixture.router.session.defaultIsolation = "repeatable_read";
+    cluster.respond(`${run(first)} | H`);
+    cluster.respond(`${run(read)} | S`);
+    expect(cluster.fixture.statements.at(-1)).toStartWith(`node 1: Execute ${read}`);
   },
 );

@@ -4,9 +4,9 @@ import { Cluster } from "../replicating_pair.ts";
 
 test("the session may have temporary tables after its first write", () => {
   const cluster = new Cluster();
-  const { catalog } = cluster.stage.router;
+  const { catalog } = cluster.fixture.router;
   catalog.temporariesPossible = false;
-  for (const sql of ["BEGIN", "UPDATE t SET n = 1", "COMMIT"]) cluster.answer(`Q ${sql}`);
+  for (const sql of ["BEGIN", "UPDATE t SET n = 1", "COMMIT"]) cluster.respond(`Q ${sql}`);
   expect(catalog.temporariesPossible).toBe(true);
 });
 
@@ -14,7 +14,7 @@ test.each(["SHOW pool_version", "BEGIN", "COMMIT", "DISCARD ALL", "CREATE DATABA
   "COMMIT closes a portal of %s that was bound before the BEGIN",
   (sql) => {
     const cluster = new Cluster();
-    for (const line of [`P s ${sql} | B p s | H`, "Q BEGIN", "Q COMMIT"]) cluster.answer(line);
-    expect([cluster.answer("E p | S"), cluster.rows]).toEqual(["Ei", [0, 0]]);
+    for (const line of [`P s ${sql} | B p s | H`, "Q BEGIN", "Q COMMIT"]) cluster.respond(line);
+    expect([cluster.respond("E p | S"), cluster.rows]).toEqual(["Ei", [0, 0]]);
   },
 );

@@ -18,7 +18,7 @@ import {
   type Script,
   sync,
 } from "../model/model_scripts.ts";
-import { Stage, type StageNode } from "../stage.ts";
+import { Fixture, type FixtureNode } from "../stage.ts";
 
 const observer: Observer = { fromClient() {}, fromNode() {}, toNode() {} };
 const texts = [
@@ -78,63 +78,63 @@ const errorOf = (code: string) =>
     ),
   });
 
-function sayAll(stage: Stage, script: Script): void {
+function sendAll(fixture: Fixture, script: Script): void {
   for (const message of script) {
-    stage.say(message);
-    stage.settle();
+    fixture.send(message);
+    fixture.settle();
   }
 }
 
 /** What was said to whom, in order, and what the log and the counters have learned. */
-function toldIn(nodes: number, byScripts: boolean, played: Played): string[] {
-  const { script, moves, event, error, onWrite = "transaction" } = played;
-  const told: [whom: string, text: string][] = [];
+function receivedIn(nodes: number, byScripts: boolean, scenario: Played): string[] {
+  const { script, moves, event, error, onWrite = "transaction" } = scenario;
+  const received: [whom: string, text: string][] = [];
   const note = (whom: string, bytes: Uint8Array) => {
-    const last = told.at(-1);
+    const last = received.at(-1);
     const text = Buffer.from(bytes).toString("latin1");
     if (last?.[0] === whom) last[1] += text;
-    else told.push([whom, text]);
+    else received.push([whom, text]);
   };
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes,
     mode: "native_replication",
     settings: { disable_load_balance_on_write: onWrite },
     onNode: (node, bytes) => note(`node ${node}`, bytes),
     onClient: (bytes) => note("client", bytes),
   });
-  if (byScripts) stage.session.observer = observer;
-  if (played.isWarm === true) sayAll(stage, warmUp);
+  if (byScripts) fixture.session.observer = observer;
+  if (scenario.isWarm === true) sendAll(fixture, warmUp);
   script.forEach((message, index) => {
-    if (stage.ended !== undefined) return;
+    if (fixture.ended !== undefined) return;
     if (error?.at === index)
-      stage.nodes[error.node]?.server.failAfter(error.after, errorOf(error.code));
-    stage.say(message);
+      fixture.nodes[error.node]?.server.failAfter(error.after, errorOf(error.code));
+    fixture.send(message);
     for (const [id, size] of moves) {
-      const node = stage.nodes[id % nodes];
-      if (node !== undefined) stage.hear(node, 1, size);
+      const node = fixture.nodes[id % nodes];
+      if (node !== undefined) fixture.receive(node, 1, size);
     }
     const [at, kind] = event;
-    if (at === index) happens(stage, kind);
-    stage.settle();
+    if (at === index) happens(fixture, kind);
+    fixture.settle();
   });
-  const said = told.map(([whom, text]) => `${whom}: ${text}`);
-  return [...said, ...stage.noted, ...stage.statements];
+  const output = received.map(([whom, text]) => `${whom}: ${text}`);
+  return [...output, ...fixture.noted, ...fixture.statements];
 }
 
-function happens(stage: Stage, kind: Played["event"][1]): void {
-  const last = stage.nodes.at(-1);
-  const { observer } = stage.session;
-  if (kind === "reloaded") stage.session.observer = observer;
-  if (kind === "tick") stage.session.tick();
-  if (kind === "left") stage.session.end({ kind: "broken", why: "the client has gone" });
-  const [main] = stage.nodes;
+function happens(fixture: Fixture, kind: Played["event"][1]): void {
+  const last = fixture.nodes.at(-1);
+  const { observer } = fixture.session;
+  if (kind === "reloaded") fixture.session.observer = observer;
+  if (kind === "tick") fixture.session.tick();
+  if (kind === "left") fixture.session.end({ kind: "broken", reason: "the client has gone" });
+  const [main] = fixture.nodes;
   if (kind === "retired" && main !== undefined && main !== last) {
-    stage.setStatus(main.id, "down");
-    stage.session.retire(main.link);
+    fixture.setStatus(main.id, "down");
+    fixture.session.retire(main.link);
   }
   if (kind !== "lost" || last === undefined) return;
-  stage.setStatus(last.id, "down");
-  stage.session.nodeLost(last.link, "detached");
+  fixture.setStatus(last.id, "down");
+  fixture.session.nodeLost(last.link, "detached");
 }
 
 const cases: readonly (readonly [title: string, script: Script])[] = [
@@ -158,8 +158,8 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
 describe("the fast path matches the general path", () => {
   test.each(cases)("%s", (_, script) => {
     for (let at = 0; at < script.length; at++) {
-      const played: Played = { script, moves: [], event: [at, "reloaded"] };
-      expect(toldIn(2, false, played)).toEqual(toldIn(2, true, played));
+      const scenario: Played = { script, moves: [], event: [at, "reloaded"] };
+      expect(receivedIn(2, false, scenario)).toEqual(receivedIn(2, true, scenario));
     }
   });
 
@@ -167,8 +167,8 @@ describe("the fast path matches the general path", () => {
     const texts = ["BEGIN", "UPDATE t SET n = 1", "SELECT n FROM t", "COMMIT", "SELECT n FROM t"];
     const script = [...texts, ...texts, ...texts].map(query);
     for (let at = 0; at < script.length; at++) {
-      const played: Played = { script, moves: [], event: [at, kind] };
-      expect(toldIn(3, false, played)).toEqual(toldIn(3, true, played));
+      const scenario: Played = { script, moves: [], event: [at, kind] };
+      expect(receivedIn(3, false, scenario)).toEqual(receivedIn(3, true, scenario));
     }
   });
 
@@ -199,8 +199,8 @@ describe("the fast path matches the general path", () => {
               }),
               event: fc.tuple(fc.nat(16), fc.constantFrom(...events, "none" as const)),
             }),
-            (played) => {
-              expect(toldIn(nodes, false, played)).toEqual(toldIn(nodes, true, played));
+            (scenario) => {
+              expect(receivedIn(nodes, false, scenario)).toEqual(receivedIn(nodes, true, scenario));
             },
           ),
           { seed, numRuns },
@@ -224,55 +224,55 @@ describe("cached statements", () => {
   const script = [...usual(3), ...usual(1)];
   const places = usual(0).map((_, at) => at);
 
-  function expectSame(nodes: number, played: Omit<Played, "isWarm">): void {
-    const warm = { ...played, isWarm: true };
-    expect(toldIn(nodes, false, warm)).toEqual(toldIn(nodes, true, warm));
+  function expectSame(nodes: number, scenario: Omit<Played, "isWarm">): void {
+    const warm = { ...scenario, isWarm: true };
+    expect(receivedIn(nodes, false, warm)).toEqual(receivedIn(nodes, true, warm));
   }
 
-  function warmStage(nodes: number): Stage {
-    const stage = new Stage({ nodes, mode: "native_replication" });
-    sayAll(stage, warmUp);
-    return stage;
+  function warmFixture(nodes: number): Fixture {
+    const fixture = new Fixture({ nodes, mode: "native_replication" });
+    sendAll(fixture, warmUp);
+    return fixture;
   }
 
   /** The texts whose facts the session looks up while it runs this script. */
-  function lookedUp(stage: Stage, script: Script): string[] {
-    const facts = spyOn(stage.router, "facts");
-    sayAll(stage, script);
-    const texts = facts.mock.calls.map(([sql]) => sql);
-    facts.mockRestore();
+  function lookedUp(fixture: Fixture, script: Script): string[] {
+    const info = spyOn(fixture.router, "analysis");
+    sendAll(fixture, script);
+    const texts = info.mock.calls.map(([sql]) => sql);
+    info.mockRestore();
     return texts;
   }
 
   test.each([2, 3])("are not looked up, with %d nodes", (nodes) => {
-    expect(lookedUp(warmStage(nodes), script)).toEqual([]);
+    expect(lookedUp(warmFixture(nodes), script)).toEqual([]);
   });
 
   test("are looked up in a short session", () => {
-    const stage = new Stage({ nodes: 2, mode: "native_replication" });
-    sayAll(stage, [...usual(0), ...usual(1)]);
-    expect(lookedUp(stage, usual(2))).toEqual(usualTexts(2));
+    const fixture = new Fixture({ nodes: 2, mode: "native_replication" });
+    sendAll(fixture, [...usual(0), ...usual(1)]);
+    expect(lookedUp(fixture, usual(2))).toEqual(usualTexts(2));
   });
 
   test("are looked up after a reload, and then cached again", () => {
-    const stage = warmStage(2);
-    happens(stage, "reloaded");
-    expect(lookedUp(stage, usual(0))).toEqual(usualTexts(0));
-    sayAll(stage, usual(1));
-    expect(lookedUp(stage, script)).toEqual([]);
+    const fixture = warmFixture(2);
+    happens(fixture, "reloaded");
+    expect(lookedUp(fixture, usual(0))).toEqual(usualTexts(0));
+    sendAll(fixture, usual(1));
+    expect(lookedUp(fixture, script)).toEqual([]);
   });
 
   test("after a second, only one that depends on the catalogs is looked up", () => {
-    const stage = warmStage(2);
-    happens(stage, "tick");
-    expect(lookedUp(stage, script)).toEqual([INSERT]);
+    const fixture = warmFixture(2);
+    happens(fixture, "tick");
+    expect(lookedUp(fixture, script)).toEqual([INSERT]);
   });
 
   test("the other nodes get the main node's timestamp, as before caching", () => {
-    const stage = warmStage(3);
-    sayAll(stage, script);
+    const fixture = warmFixture(3);
+    sendAll(fixture, script);
     const timed = `INSERT INTO t VALUES (CAST('${MODEL_TIME}'::pg_catalog.text AS pg_catalog.timestamptz))`;
-    const executed = stage.stores.map((store) => [...store.executed]);
+    const executed = fixture.stores.map((store) => [...store.executed]);
     expect(executed).toEqual([[[INSERT, 10]], [[timed, 10]], [[timed, 10]]]);
   });
 
@@ -280,17 +280,17 @@ describe("cached statements", () => {
     "one that fails after %d seconds is cancelled on the other node as on the general path",
     (seconds) => {
       const notedIn = (byScripts: boolean) => {
-        const stage = warmStage(2);
-        if (byScripts) stage.session.observer = observer;
-        sayAll(stage, usual(0).slice(0, 1));
-        stage.say(query("UPDATE t SET n = 1"));
-        for (let second = 0; second < seconds; second++) happens(stage, "tick");
-        const main = stage.nodes[0] as StageNode;
+        const fixture = warmFixture(2);
+        if (byScripts) fixture.session.observer = observer;
+        sendAll(fixture, usual(0).slice(0, 1));
+        fixture.send(query("UPDATE t SET n = 1"));
+        for (let second = 0; second < seconds; second++) happens(fixture, "tick");
+        const main = fixture.nodes[0] as FixtureNode;
         main.server.failAfter(0, errorOf(DUPLICATE));
-        stage.hear(main);
+        fixture.receive(main);
         return Array.from({ length: 15 }, () => {
-          happens(stage, "tick");
-          return [...stage.noted];
+          happens(fixture, "tick");
+          return [...fixture.noted];
         });
       };
       const noted = notedIn(false);

@@ -13,8 +13,8 @@ describe.each(["native_replication", "snapshot_isolation"] as const)("%s", (mode
     ["the segment of the SET", `Q ${read}`, `${run(set)} | H | ${run(failing)} | S`, /^[^S]*Ee$/],
   ])("a read fails on another node than the main one, in %s", (_, before, line, expected) => {
     const cluster = new Cluster(mode, { disable_load_balance_on_write: "off" });
-    for (const each of ["Q BEGIN", `Q ${insert(1)}`, before]) cluster.answer(each);
-    expect(cluster.answer(line)).toMatch(expected);
-    expect(cluster.answer("Q ROLLBACK")).toBe("Ci");
+    for (const each of ["Q BEGIN", `Q ${insert(1)}`, before]) cluster.respond(each);
+    expect(cluster.respond(line)).toMatch(expected);
+    expect(cluster.respond("Q ROLLBACK")).toBe("Ci");
   });
 });

@@ -1,7 +1,7 @@
 /** In replication modes, one node stops in a query string that commits by itself. */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { WHOLE_SIZE_MAX } from "../../../proxy/session/protocol/messages.ts";
+import { BUFFERED_SIZE_MAX } from "../../../proxy/session/protocol/messages.ts";
 import { endOfStatements } from "../../../proxy/session/replication/stopped_queries.ts";
 import { Cluster, insert, run } from "../replicating_pair.ts";
 
@@ -24,37 +24,37 @@ describe.each([
     [`${block}; BEGIN`, 4, "CCCCEe", 1],
   ])(
     "the main node stops %s after %d statements, and so does the other one",
-    (sql, at, answer, rows) => {
+    (sql, at, response, rows) => {
       const cluster = new Cluster(mode);
       cluster.main.server.failAfter(at + 1, errorOf(code));
-      const told = cluster.answer(`Q ${whole}; ${sql}`);
-      expect([told, cluster.rows]).toEqual([`C${answer}`, [rows, rows]]);
-      expect(cluster.statuses).toBe(answer.slice(-1).toUpperCase().repeat(2));
-      expect(Buffer.from(cluster.stage.seen).toString()).toContain(code);
+      const received = cluster.respond(`Q ${whole}; ${sql}`);
+      expect([received, cluster.rows]).toEqual([`C${response}`, [rows, rows]]);
+      expect(cluster.statuses).toBe(response.slice(-1).toUpperCase().repeat(2));
+      expect(Buffer.from(cluster.fixture.seen).toString()).toContain(code);
     },
   );
 
   test("the main node stops after a new savepoint: a rollback to it keeps the same rows on all nodes", () => {
     const cluster = new Cluster(mode);
-    for (const sql of ["BEGIN", "SAVEPOINT a", write]) cluster.answer(`Q ${sql}`);
+    for (const sql of ["BEGIN", "SAVEPOINT a", write]) cluster.respond(`Q ${sql}`);
     cluster.main.server.failAfter(2, errorOf(code));
-    expect(cluster.answer(`Q RELEASE a; SAVEPOINT a; ${write}`)).toBe("CCEe");
-    for (const sql of ["ROLLBACK TO a", "COMMIT"]) cluster.answer(`Q ${sql}`);
+    expect(cluster.respond(`Q RELEASE a; SAVEPOINT a; ${write}`)).toBe("CCEe");
+    for (const sql of ["ROLLBACK TO a", "COMMIT"]) cluster.respond(`Q ${sql}`);
     expect(cluster.rows).toEqual([1, 1]);
   });
 
   test("another node stops before a COMMIT that the main node has run: the difference is reported", () => {
     const cluster = new Cluster(mode);
     cluster.other.server.failAfter(2, errorOf(code));
-    cluster.answer(`Q ${whole}; ${block}; BEGIN`);
-    expect(cluster.stage.noted).toContain("failed to read kind from backend");
-    expect(cluster.stage.ended?.kind).toBe("broken");
+    cluster.respond(`Q ${whole}; ${block}; BEGIN`);
+    expect(cluster.fixture.noted).toContain("failed to read kind from backend");
+    expect(cluster.fixture.ended?.kind).toBe("broken");
   });
 
   test("another node stops after the last COMMIT: the transaction fails on all", () => {
     const cluster = new Cluster(mode);
     cluster.other.server.failAfter(5, errorOf(code));
-    expect(cluster.answer(`Q ${whole}; ${block}; BEGIN; ${write}`)).toBe("CCCCCEe");
+    expect(cluster.respond(`Q ${whole}; ${block}; BEGIN; ${write}`)).toBe("CCCCCEe");
     expect([cluster.rows, cluster.statuses]).toEqual([[1, 1], "EE"]);
   });
 });
@@ -64,11 +64,11 @@ test.each([
   [4, "CCCCEe", 1],
 ])(
   "both nodes stop after %d statements of a query string that is too long to be parsed",
-  (at, answer, rows) => {
+  (at, response, rows) => {
     const cluster = new Cluster();
     cluster.main.server.failAfter(at, errorOf("55P03"));
-    const told = cluster.answer(`Q ${block};${" ".repeat(WHOLE_SIZE_MAX)}${block}`);
-    expect([told, cluster.rows]).toEqual([answer, [rows, rows]]);
+    const received = cluster.respond(`Q ${block};${" ".repeat(BUFFERED_SIZE_MAX)}${block}`);
+    expect([received, cluster.rows]).toEqual([response, [rows, rows]]);
   },
 );
 
@@ -105,10 +105,10 @@ describe.each([
   function stopped(sql: string, code: string) {
     const cluster = new Cluster();
     cluster.main.server.failAfter(0, errorOf(code));
-    const answer = cluster.answer(lineOf(sql));
-    const { noted, ended } = cluster.stage;
+    const response = cluster.respond(lineOf(sql));
+    const { noted, ended } = cluster.fixture;
     const warns = noted.some((line) => line.startsWith("the nodes may differ"));
-    return { answer, hasOtherRun: cluster.rows[1] !== 0, warns, ended };
+    return { response, hasOtherRun: cluster.rows[1] !== 0, warns, ended };
   }
 
   test.each([
@@ -117,8 +117,8 @@ describe.each([
     [index, "57014", true],
     ["DO 'COMMIT'", "57014", true],
   ])("the main node stops %s with %s, and no other node runs it", (sql, code, warns) => {
-    const answer = expect.stringMatching(/Ei$/);
-    expect(stopped(sql, code)).toEqual({ answer, hasOtherRun: false, warns, ended: undefined });
+    const response = expect.stringMatching(/Ei$/);
+    expect(stopped(sql, code)).toEqual({ response, hasOtherRun: false, warns, ended: undefined });
   });
 
   test("after lock_timeout the others run code that may have committed, and the difference is reported", () => {

@@ -3,7 +3,7 @@ import { createInterface } from "node:readline";
 import pg from "pg";
 import postgres from "postgres";
 
-const say = (driver: string, value: unknown) =>
+const send = (driver: string, value: unknown) =>
   process.stdout.write(`${driver}: ${JSON.stringify(value)}\n`);
 
 // A connection with which a pool replaces its first one would not have these settings.
@@ -26,14 +26,14 @@ const write: pg.QueryConfig = {
 
 for await (const _ of createInterface({ input: process.stdin })) {
   for (let n = 0; n < 3; n++) {
-    for (const query of [read, write]) say("node-postgres", (await pool.query(query)).rows);
-    say("postgres.js", (await sql`SELECT ${n}::int`.describe()).types);
-    say("postgres.js", sql.parameters);
+    for (const query of [read, write]) send("node-postgres", (await pool.query(query)).rows);
+    send("postgres.js", (await sql`SELECT ${n}::int`.describe()).types);
+    send("postgres.js", sql.parameters);
     const pipeline = sql.begin((tx) => [
       tx`SELECT *, ${["glad"]}::mood[] FROM place`,
       tx`INSERT INTO visits VALUES (${n}, ${"glad"}) RETURNING *`,
     ]);
-    say("postgres.js", await pipeline);
+    send("postgres.js", await pipeline);
   }
   process.stdout.write("idle\n");
 }

@@ -11,7 +11,7 @@ async function work(port: number, id: number): Promise<readonly string[]> {
     application_name: `node_postgres ${id}`,
   });
   const transcript = new Transcript();
-  const say = (step: string, value: unknown) => transcript.say(`client ${id} ${step}`, value);
+  const send = (step: string, value: unknown) => transcript.record(`client ${id} ${step}`, value);
   // The names are the same in all clients, and the texts are not.
   const sum = {
     name: "sum",
@@ -24,17 +24,17 @@ async function work(port: number, id: number): Promise<readonly string[]> {
     for (let round = 0; round < 6; round++) {
       await client.query("BEGIN");
       const values = [id, round, `${id} was here`];
-      say("inserted", (await client.query({ ...insert, values })).rows);
-      say("own write", (await client.query({ ...sum, values: [id] })).rows);
+      send("inserted", (await client.query({ ...insert, values })).rows);
+      send("own write", (await client.query({ ...sum, values: [id] })).rows);
       await client.query(round % 3 === 0 ? "ROLLBACK" : "COMMIT");
-      say("afterwards", (await client.query({ ...sum, values: [id] })).rows);
-      say("unnamed", (await client.query("SELECT $1::text || $2::int AS t", ["x", round])).rows);
+      send("afterwards", (await client.query({ ...sum, values: [id] })).rows);
+      send("unnamed", (await client.query("SELECT $1::text || $2::int AS t", ["x", round])).rows);
     }
     await transcript.fails(`client ${id} again`, () =>
       client.query({ ...insert, values: [id, 1, "again"] }),
     );
-    say("tenant", (await client.query("SELECT current_setting('app.tenant')")).rows);
-    say("name", (await client.query("SHOW application_name")).rows);
+    send("tenant", (await client.query("SELECT current_setting('app.tenant')")).rows);
+    send("name", (await client.query("SHOW application_name")).rows);
   } finally {
     await client.end();
   }

@@ -11,7 +11,7 @@ async function work(port: number, id: number): Promise<readonly string[]> {
     connection: { application_name: `postgres_js ${id}` },
   });
   const transcript = new Transcript();
-  const say = (step: string, value: unknown) => transcript.say(`client ${id} ${step}`, value);
+  const send = (step: string, value: unknown) => transcript.record(`client ${id} ${step}`, value);
   const sum = () => sql`SELECT sum(n)::int AS sum FROM visits WHERE client = ${id}`;
   try {
     await sql.unsafe(`SET app.tenant = '${id}'`);
@@ -20,21 +20,21 @@ async function work(port: number, id: number): Promise<readonly string[]> {
         await tx`INSERT INTO visits ${tx({ client: id, n: round, note: `${id} was here` })}`;
         const inner = tx.savepoint((inside) => inside`INSERT INTO visits VALUES (${id}, ${round})`);
         await transcript.fails(`client ${id} savepoint`, () => inner);
-        say("own write", await tx`SELECT count(*)::int FROM visits WHERE client = ${id}`);
+        send("own write", await tx`SELECT count(*)::int FROM visits WHERE client = ${id}`);
         if (round % 3 === 0) throw new Error("changed my mind");
         return "committed";
       });
-      say("transaction", await committed.catch(({ message }) => message));
+      send("transaction", await committed.catch(({ message }) => message));
       // Sent at once, without waiting for answers.
       const pipeline = [1, 2, 3].map((n) => sql`SELECT ${n}::int * ${round}::int AS product`);
-      say("pipeline", await Promise.all([...pipeline, sum()]));
+      send("pipeline", await Promise.all([...pipeline, sum()]));
     }
     const seen: unknown[] = [];
     await sql`SELECT g FROM generate_series(1, 50) g`.cursor(20, (rows) => {
       seen.push(rows.length);
     });
-    say("cursor", seen);
-    say("tenant", await sql`SELECT current_setting('app.tenant')`);
+    send("cursor", seen);
+    send("tenant", await sql`SELECT current_setting('app.tenant')`);
   } finally {
     await sql.end({ timeout: 10 });
   }

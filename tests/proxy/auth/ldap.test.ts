@@ -1,7 +1,7 @@
 import { expect, jest, test } from "bun:test";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
-import { askLdap } from "../../../proxy/auth/ldap.ts";
+import { authenticateLdap } from "../../../proxy/auth/ldap.ts";
 
 test("a server that agrees to StartTLS and then hangs counts as one that does not answer", async () => {
   const server = createServer().listen(0, "127.0.0.1");
@@ -14,7 +14,7 @@ test("a server that agrees to StartTLS and then hangs counts as one that does no
   ] as const);
   jest.useFakeTimers();
   try {
-    const asked = askLdap({ options, user: "ann", password: "secret", ca: undefined });
+    const requested = authenticateLdap({ options, user: "ann", password: "secret", ca: undefined });
     const [socket] = (await once(server, "connection")) as [Socket];
     const [request] = (await once(socket, "data")) as [Buffer];
     // An ExtendedResponse of RFC 4511 with the id of the request, which says "success".
@@ -23,7 +23,7 @@ test("a server that agrees to StartTLS and then hangs counts as one that does no
     const closed = once(socket, "close");
     jest.advanceTimersByTime(10_000);
     jest.useRealTimers();
-    expect(await asked.catch(String)).toMatch(/no LDAP server answers: .*StartTLS timed out/);
+    expect(await requested.catch(String)).toMatch(/no LDAP server answers: .*StartTLS timed out/);
     await closed;
   } finally {
     jest.useRealTimers();
@@ -33,6 +33,6 @@ test("a server that agrees to StartTLS and then hangs counts as one that does no
 
 test("no server is asked when the URL cannot be read", async () => {
   const options = new Map([["ldapurl", "ldap://h:x/dc=x"]] as const);
-  const asked = askLdap({ options, user: "ann", password: "secret", ca: undefined });
-  expect(await asked.catch(String)).toBe('Error: could not parse LDAP URL "ldap://h:x/dc=x"');
+  const requested = authenticateLdap({ options, user: "ann", password: "secret", ca: undefined });
+  expect(await requested.catch(String)).toBe('Error: could not parse LDAP URL "ldap://h:x/dc=x"');
 });

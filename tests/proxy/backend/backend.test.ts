@@ -7,17 +7,17 @@ import {
   errorResponse,
   noticeResponse,
 } from "../../../core/wire/backend.ts";
-import { takesConnections } from "../../../proxy/backend/backend_login.ts";
+import { acceptsConnections } from "../../../proxy/backend/backend_login.ts";
 import { queryRows } from "../../../proxy/backend/backend_query.ts";
-import { letIn, open, ServerConn, says, saysAndLeaves, worldOf } from "../server_conn.ts";
+import { acceptLogin, depsOf, open, receive, receiveAndClose, ServerConn } from "../server_conn.ts";
 
 describe("a backend", () => {
   test("that disconnects right after login is marked closed", async () => {
-    expect((await open(new ServerConn([saysAndLeaves(letIn)]))).closed).toBe(true);
+    expect((await open(new ServerConn([receiveAndClose(acceptLogin)]))).closed).toBe(true);
   });
 
   test("that disconnects before a session acquires it is marked closed", async () => {
-    const conn = new ServerConn([says(letIn)]);
+    const conn = new ServerConn([receive(acceptLogin)]);
     const backend = await open(conn);
     expect(backend.closed).toBe(false);
     conn.handler.onClose();
@@ -25,23 +25,23 @@ describe("a backend", () => {
   });
 
   test("that has disconnected fails internal queries", async () => {
-    const conn = new ServerConn([says(letIn)]);
+    const conn = new ServerConn([receive(acceptLogin)]);
     const backend = await open(conn);
     conn.handler.onClose();
     await expect(queryRows(backend, "SELECT 1")).rejects.toThrow("connection closed");
   }, 2000);
 
   test("that pgpool closes leaves no internal query pending", async () => {
-    const backend = await open(new ServerConn([says(letIn)]));
-    const answer = queryRows(backend, "SELECT 1");
+    const backend = await open(new ServerConn([receive(acceptLogin)]));
+    const response = queryRows(backend, "SELECT 1");
     backend.close();
-    await expect(answer).rejects.toThrow("connection closed");
+    await expect(response).rejects.toThrow("connection closed");
   }, 2000);
 
   test("has a pending cancel until the server has processed it", async () => {
-    const backend = await open(new ServerConn([says(letIn)]));
+    const backend = await open(new ServerConn([receive(acceptLogin)]));
     const request = new ServerConn([]);
-    const cancelled = backend.cancel(worldOf(request), 1000);
+    const cancelled = backend.cancel(depsOf(request), 1000);
     expect(backend.mayBeCancelled).toBe(true);
     await Promise.resolve(); // connected: the request is sent
     expect(backend.mayBeCancelled).toBe(true);
@@ -51,8 +51,8 @@ describe("a backend", () => {
   });
 
   test("has a pending cancel forever if its outcome is unknown", async () => {
-    const backend = await open(new ServerConn([says(letIn)]));
-    const cancelled = backend.cancel(worldOf(new ServerConn([])), 1);
+    const backend = await open(new ServerConn([receive(acceptLogin)]));
+    const cancelled = backend.cancel(depsOf(new ServerConn([])), 1);
     await expect(cancelled).rejects.toThrow("has not closed the connection within 1 ms");
     expect(backend.mayBeCancelled).toBe(true);
   });
@@ -86,7 +86,7 @@ describe("takesConnections", () => {
   ];
   test.each(rows)("a server that %s", async (_, bytes, expected) => {
     const address = { id: nodeId(0), hostname: "", port: 5432, connectTimeoutMs: 1000 };
-    const world = worldOf(new ServerConn([says(bytes)]));
-    expect(await takesConnections(world, address, new Uint8Array(8), 1000)).toBe(expected);
+    const deps = depsOf(new ServerConn([receive(bytes)]));
+    expect(await acceptsConnections(deps, address, new Uint8Array(8), 1000)).toBe(expected);
   });
 });

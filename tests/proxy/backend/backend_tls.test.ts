@@ -9,15 +9,15 @@ import { createServer as createTlsServer } from "node:tls";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { openBackend, takesConnections } from "../../../proxy/backend/backend_login.ts";
+import { acceptsConnections, openBackend } from "../../../proxy/backend/backend_login.ts";
 import type { BackendTls } from "../../../proxy/backend/backend_tls.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
 import { nodeTransport } from "../../../proxy/transport/node.ts";
-import { makeCertificates } from "../../runtime/certificates.ts";
+import { createCertificates } from "../../runtime/certificates.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "backend-tls-"));
 afterAll(() => rmSync(directory, { recursive: true }));
-const { ca, crl, otherCa, server, client, revoked } = makeCertificates(directory);
+const { ca, crl, otherCa, server, client, revoked } = createCertificates(directory);
 
 const CANCEL_CODE = 80877102;
 const greeting = Buffer.from("R\0\0\0\x08\0\0\0\0K\0\0\0\x0c\0\0\0\x01keysZ\0\0\0\x05I");
@@ -47,13 +47,13 @@ describe.each([bunTransport, nodeTransport])("transport $name", (transport) => {
     await once(listener.listen(0, "127.0.0.1"), "listening");
     const { port } = listener.address() as AddressInfo;
     const scramKeys = new ScramKeyCache({ blindingKey: new Uint8Array(32) });
-    const world = { transport, tls, scramKeys, defaultSocketDir: directory };
+    const deps = { transport, tls, scramKeys, defaultSocketDir: directory };
     const address = { id: nodeId(0), hostname, port, connectTimeoutMs: 10_000 };
     return {
       seen,
-      world,
-      open: () => openBackend(world, address, login),
-      probe: () => takesConnections(world, address, startup, 10_000),
+      deps,
+      open: () => openBackend(deps, address, login),
+      probe: () => acceptsConnections(deps, address, startup, 10_000),
       [Symbol.dispose]: () => void listener.close(),
     };
   }
@@ -65,7 +65,7 @@ describe.each([bunTransport, nodeTransport])("transport $name", (transport) => {
   ])("login, cancel and probe to %s are encrypted: %s", async (host, name, tls) => {
     using peer = await mock(tls, host);
     const backend = await peer.open();
-    await backend.cancel(peer.world, 10_000).finally(() => backend.close());
+    await backend.cancel(peer.deps, 10_000).finally(() => backend.close());
     expect(await peer.probe()).toBe(true);
     expect(peer.seen).toEqual([`startup ${name}`, `cancel ${name}`, `startup ${name}`]);
   });

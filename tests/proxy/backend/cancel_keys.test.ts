@@ -13,20 +13,17 @@ describe("CancelKeys", () => {
     secretKey: new Uint8Array(length).fill(9),
   });
 
-  test.each([4, 32])(
-    "each client of a connection gets its own %d-byte secret",
-    (length) => {
-      const keys = new CancelKeys<string>(drawing(1, 2));
-      const alice = keys.issue(connection(length), "alice");
-      expect(alice).toEqual({ processId: 42, secretKey: new Uint8Array(length).fill(1) });
-      keys.revoke(alice);
-      const bob = keys.issue(connection(length), "bob");
-      expect(bob.processId).toBe(42);
-      expect(keys.holderOf(alice)).toBeUndefined();
-      expect(keys.holderOf(bob)).toBe("bob");
-      expect(keys.holderOf(connection(length))).toBeUndefined();
-    },
-  );
+  test.each([4, 32])("each client of a connection gets its own %d-byte secret", (length) => {
+    const keys = new CancelKeys<string>(drawing(1, 2));
+    const alice = keys.issue(connection(length), "alice");
+    expect(alice).toEqual({ processId: 42, secretKey: new Uint8Array(length).fill(1) });
+    keys.revoke(alice);
+    const bob = keys.issue(connection(length), "bob");
+    expect(bob.processId).toBe(42);
+    expect(keys.holderOf(alice)).toBeUndefined();
+    expect(keys.holderOf(bob)).toBe("bob");
+    expect(keys.holderOf(connection(length))).toBeUndefined();
+  });
 
   test("servers that use the same process id do not make two clients share a key", () => {
     const keys = new CancelKeys<string>(drawing(1, 1, 2));

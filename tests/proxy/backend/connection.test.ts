@@ -2,7 +2,12 @@ import { describe, expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { AuthenticationFailed, BackendUnavailable } from "../../../core/base/errors.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { failingOf, pause, reasonOf, TooSlow } from "../../../proxy/backend/connection.ts";
+import {
+  classifyFailure,
+  ProbeTimeout,
+  reasonOf,
+  sleep,
+} from "../../../proxy/backend/connection.ts";
 
 const refusedWith = (code: string) =>
   new BackendRefused("refused", "why", errorResponse({ severity: "FATAL", code, message: "why" }));
@@ -12,13 +17,13 @@ const unreachable = (code: string) =>
   });
 
 describe("classification of a connection failure", () => {
-  const rows: readonly [string, unknown, ReturnType<typeof failingOf>][] = [
+  const rows: readonly [string, unknown, ReturnType<typeof classifyFailure>][] = [
     ["nobody listens", unreachable("ECONNREFUSED"), "refused"],
     ["no socket file", unreachable("ENOENT"), "refused"],
     ["no route", unreachable("EHOSTUNREACH"), "failing"],
     ["no such name", unreachable("ENOTFOUND"), "unseen"],
     ["no descriptor for the connection", unreachable("EMFILE"), "unseen"],
-    ["too slow", new TooSlow(100), "failing"],
+    ["too slow", new ProbeTimeout(100), "failing"],
     ["wrong password", refusedWith("28P01"), "alive"],
     ["no line in pg_hba.conf", refusedWith("28000"), "alive"],
     ["no such database", refusedWith("3D000"), "alive"],
@@ -34,10 +39,10 @@ describe("classification of a connection failure", () => {
     ["nonsense", new Error("nonsense"), "failing"],
     ["not even an error", undefined, "failing"],
   ];
-  test.each(rows)("%s", (_, error, failing) => expect(failingOf(error)).toBe(failing));
+  test.each(rows)("%s", (_, error, failing) => expect(classifyFailure(error)).toBe(failing));
 
   test("is reported in one line", () => {
-    expect(reasonOf(new TooSlow(100))).toBe("no answer within 100 ms");
+    expect(reasonOf(new ProbeTimeout(100))).toBe("no answer within 100 ms");
     expect(reasonOf(refusedWith("28P01"))).toBe("why");
     expect(reasonOf(undefined)).toBe("undefined");
   });
@@ -48,12 +53,12 @@ describe("pause", () => {
     Promise.race([paused.then(() => "resolved"), Bun.sleep(20).then(() => "pending")]);
 
   test("resolves immediately if the signal is already aborted", async () => {
-    expect(await race(pause(60_000, AbortSignal.abort()))).toBe("resolved");
+    expect(await race(sleep(60_000, AbortSignal.abort()))).toBe("resolved");
   });
 
   test("does not overflow the timer", async () => {
     const stop = new AbortController();
-    expect(await race(pause(2 ** 31, stop.signal))).toBe("pending");
+    expect(await race(sleep(2 ** 31, stop.signal))).toBe("pending");
     stop.abort();
   });
 });

@@ -7,8 +7,8 @@ import {
   noticeResponse,
   readyForQuery,
 } from "../../../core/wire/backend.ts";
-import { greetingOf } from "../../../proxy/backend/greeting.ts";
-import { open, ServerConn, says } from "../server_conn.ts";
+import { encodeLoginResponse } from "../../../proxy/backend/greeting.ts";
+import { open, receive, ServerConn } from "../server_conn.ts";
 
 const version = encodeBackend({
   kind: "NegotiateProtocolVersion",
@@ -27,17 +27,19 @@ const processId = 0x81020304;
 
 test.each([4, 32])("the usual messages, with a key of %d bytes", async (length) => {
   const theirs = backendKeyData(1, new Uint8Array(length));
-  const backend = await open(new ServerConn([says(Buffer.concat([ok, statuses, theirs, ready]))]));
+  const backend = await open(
+    new ServerConn([receive(Buffer.concat([ok, statuses, theirs, ready]))]),
+  );
   const secretKey = new Uint8Array(length).fill(7);
   const expected = Buffer.concat([ok, statuses, backendKeyData(processId, secretKey), ready]);
-  expect(Buffer.from(greetingOf(backend, { processId, secretKey }))).toEqual(expected);
+  expect(Buffer.from(encodeLoginResponse(backend, { processId, secretKey }))).toEqual(expected);
 });
 
 test("notices and the protocol's version are in PostgreSQL's order, and notices come once", async () => {
-  const said = Buffer.concat([version, ok, notice, statuses, ready]);
-  const backend = await open(new ServerConn([says(said)]));
+  const output = Buffer.concat([version, ok, notice, statuses, ready]);
+  const backend = await open(new ServerConn([receive(output)]));
   const noKey = { processId, secretKey: new Uint8Array(0) };
-  expect(Buffer.from(greetingOf(backend, noKey))).toEqual(said);
+  expect(Buffer.from(encodeLoginResponse(backend, noKey))).toEqual(output);
   const second = Buffer.concat([version, ok, statuses, ready]);
-  expect(Buffer.from(greetingOf(backend, noKey))).toEqual(second);
+  expect(Buffer.from(encodeLoginResponse(backend, noKey))).toEqual(second);
 });

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { databaseAnswer, relationNature } from "../../../proxy/cache/cache_questions.ts";
+import { parseDatabaseInfo, parseRelationTraits } from "../../../proxy/cache/cache_questions.ts";
 
 const triggers = [
   ["BEGIN NEW.changed := now(); RETURN NEW; END", ["t"]],
@@ -8,9 +8,9 @@ const triggers = [
 ];
 
 test("trigger writes are derived from their source", () => {
-  const answer = { odd: false, wild: ["w"], kin: null, follows: [["a", "b"]], triggers };
-  const follows = [...answer.follows, ["u", "log"], ["x", "log"]];
-  expect(databaseAnswer(JSON.stringify(answer))).toEqual({
+  const response = { odd: false, wild: ["w"], kin: null, follows: [["a", "b"]], triggers };
+  const follows = [...response.follows, ["u", "log"], ["x", "log"]];
+  expect(parseDatabaseInfo(JSON.stringify(response))).toEqual({
     odd: false,
     wild: ["w", "v", "y"],
     kin: [],
@@ -20,13 +20,13 @@ test("trigger writes are derived from their source", () => {
 });
 
 test("where an operator may be user-defined, triggers may write anything", () => {
-  const answer = { odd: true, wild: null, kin: null, follows: null, triggers };
-  expect(databaseAnswer(JSON.stringify(answer))?.wild).toEqual(["t", "u", "x", "v", "y"]);
+  const response = { odd: true, wild: null, kin: null, follows: null, triggers };
+  expect(parseDatabaseInfo(JSON.stringify(response))?.wild).toEqual(["t", "u", "x", "v", "y"]);
 });
 
 test("names that a client's encoding has made unreadable are not relied on", () => {
-  const answer = { odd: false, wild: null, kin: [["gr\ufffd\ufffde", "t"]], follows: null };
-  expect(databaseAnswer(JSON.stringify(answer))).toBeUndefined();
-  expect(relationNature(' ["t"]').isSystem).toBe(false);
-  expect(relationNature(' ["t", "gr\ufffd\ufffde"]').isSystem).toBe(true);
+  const response = { odd: false, wild: null, kin: [["gr\ufffd\ufffde", "t"]], follows: null };
+  expect(parseDatabaseInfo(JSON.stringify(response))).toBeUndefined();
+  expect(parseRelationTraits(' ["t"]').isSystem).toBe(false);
+  expect(parseRelationTraits(' ["t", "gr\ufffd\ufffde"]').isSystem).toBe(true);
 });

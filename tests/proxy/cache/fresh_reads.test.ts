@@ -1,7 +1,7 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import type { Changes } from "../../../core/sql/analysis/facts.ts";
-import type { FunctionNature, RelationNature } from "../../../proxy/cache/cache_questions.ts";
+import type { FunctionEffect, RelationTraits } from "../../../proxy/cache/cache_questions.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { FreshReads } from "../../../proxy/cache/fresh_reads.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
@@ -14,7 +14,7 @@ const nature = (names: readonly string[], more = {}) => ({
   isForeign: false,
   hasRowSecurity: false,
   callsFunctions: false,
-  needsVouching: false,
+  needsSafeList: false,
   names,
   ...more,
 });
@@ -37,7 +37,7 @@ function scene(scope: "session" | "global") {
     100,
   );
   database.catalog = catalog;
-  const relations: Record<string, RelationNature> = {
+  const relations: Record<string, RelationTraits> = {
     a: nature(["a"]),
     b: nature(["b"]),
     v: nature(["v", "b"]),
@@ -55,15 +55,15 @@ function scene(scope: "session" | "global") {
     session: {
       serverOf: (id) => id,
       openSince: () => cache.standbys.since(connection),
-      tellsPosition: () => true,
-      mayAsk: () => true,
+      reportsWalPosition: () => true,
+      canQuery: () => true,
       mayReadCatalogs: () => true,
       uncommitted: () => uncommitted,
       keepsSnapshot: () => keepsSnapshot,
     },
   });
-  const facts = (sql: string) => {
-    const found = parser.facts(sql);
+  const info = (sql: string) => {
+    const found = parser.analysis(sql);
     for (const { key, name } of found.cache.reads) {
       const known = name === "w" ? nature(["w"], { callsFunctions: true }) : relations[name];
       if (known !== undefined) database.catalog?.relations.set(key, known);
@@ -74,28 +74,28 @@ function scene(scope: "session" | "global") {
     cache,
     fresh,
     of: (sql: string, node = first) => {
-      const isKnown = fresh.shows(facts(sql), node);
-      const found = fresh.of(facts(sql), node);
+      const isKnown = fresh.isFresh(info(sql), node);
+      const found = fresh.of(info(sql), node);
       if (isKnown) expect(found).toBe("shown");
       return found;
     },
-    shows: (sql: string, node = first) => fresh.shows(facts(sql), node),
+    shows: (sql: string, node = first) => fresh.isFresh(info(sql), node),
     /** What the catalogs say of a function. */
-    natures(name: string, nature: FunctionNature): void {
+    natures(name: string, nature: FunctionEffect): void {
       catalog.functions.set(name, nature);
     },
     write(name: string): void {
-      const flux = cache.versions.beginFlux(database, { kind: "tables", names: [name] });
-      cache.versions.endFlux(database, flux);
+      const flux = cache.versions.beginCommit(database, { kind: "tables", names: [name] });
+      cache.versions.endCommit(database, flux);
     },
     begin: (name: string) => {
-      const flux = cache.versions.beginFlux(database, { kind: "tables", names: [name] });
-      return () => cache.versions.endFlux(database, flux);
+      const flux = cache.versions.beginCommit(database, { kind: "tables", names: [name] });
+      return () => cache.versions.endCommit(database, flux);
     },
     /** All standbys have replayed everything. */
     replay(nodes = [first, second]): void {
-      cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
-      for (const node of nodes) cache.standbys.noteReplayed(node, { lsn: 100n, timeline: 1 });
+      cache.standbys.recordPosition(cache.versions.now, { lsn: 100n, timeline: 1 });
+      for (const node of nodes) cache.standbys.recordReplayed(node, { lsn: 100n, timeline: 1 });
     },
     /** In the transaction that the session is in. */
     changed(changes: Changes): void {
@@ -107,7 +107,7 @@ function scene(scope: "session" | "global") {
     },
     /** Somebody has changed definitions. */
     redefine(): void {
-      cache.versions.forget(database, { kind: "database", definitions: true }, "definition");
+      cache.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
       database.catalog = catalog;
     },
     /** The standbys were started again, and the session has new connections. */
@@ -125,10 +125,10 @@ describe("global", () => {
   test("queries LSNs and uses a standby that has replayed them", () => {
     const { of, write, replay, cache } = scene("global");
     write("a");
-    expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "position" }], node: undefined });
-    cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
-    expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
-    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
+    expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "position" }], node: undefined });
+    cache.standbys.recordPosition(cache.versions.now, { lsn: 100n, timeline: 1 });
+    expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
+    cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
     replay();
     expect(of("SELECT * FROM a")).toBe("shown");
@@ -212,7 +212,7 @@ describe("changes unavailable on a standby", () => {
       replay();
       changed({ kind: "tables", names: ["b"] });
       expect([of("SELECT * FROM v"), of("SELECT * FROM a")]).toEqual(["missing", "shown"]);
-      changed({ kind: "database", definitions: true });
+      changed({ kind: "database", isDdl: true });
       expect([of("SELECT * FROM a"), of("SELECT * FROM unknown")]).toEqual(["missing", "missing"]);
       changed({ kind: "nothing" });
       expect(of("SELECT * FROM v")).toBe("shown");
@@ -238,7 +238,7 @@ describe.each(["session", "global"] as const)(
       replay();
       expect(of("SELECT * FROM a")).toBe("shown");
       const [commit, another] = [begin("a"), begin("b")];
-      fresh.answered();
+      fresh.onResponsesComplete();
       expect(fresh.isAhead).toBe(true);
       let isEven = false;
       const even = new Promise<void>((resolve) => fresh.whenEven(resolve)).then(() => {
@@ -257,9 +257,9 @@ describe.each(["session", "global"] as const)(
       replay();
       expect(of("SELECT * FROM a")).toBe("shown");
       begin("b");
-      fresh.answered();
+      fresh.onResponsesComplete();
       begin("a");
-      fresh.answered();
+      fresh.onResponsesComplete();
       expect(fresh.isAhead).toBe(false);
     });
   },
@@ -268,9 +268,10 @@ describe.each(["session", "global"] as const)(
 test("one read checks for external DDL after a minute", () => {
   const { of, replay, later, cache } = scene("global");
   const database = cache.versions.database("db");
-  const answer = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
-  const learn = (more = {}) => cache.learn(database, { ...answer, ...more }, database.generation);
-  const question = { kind: "database" } as const;
+  const response = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
+  const learn = (more = {}) =>
+    cache.updateCatalog(database, { ...response, ...more }, database.generation);
+  const lookup = { kind: "database" } as const;
   const pass = (seconds: number) => {
     for (let i = 0; i < seconds; i++) later();
     cache.tick();
@@ -283,22 +284,22 @@ test("one read checks for external DDL after a minute", () => {
   pass(59);
   expect(of("SELECT 1 FROM a")).toBe("shown");
   pass(1);
-  expect(of("SELECT 1 FROM a")).toEqual({ questions: [question], node: undefined });
+  expect(of("SELECT 1 FROM a")).toEqual({ lookups: [lookup], node: undefined });
   expect(of("SELECT 1 FROM a")).toBe("shown");
   learn();
   expect(of("SELECT 1 FROM a")).toBe("shown");
   pass(60);
-  expect(of("SELECT 1 FROM a")).toMatchObject({ questions: [question] });
+  expect(of("SELECT 1 FROM a")).toMatchObject({ lookups: [lookup] });
   learn({ follows: [["b", "a"]] });
-  expect(of("SELECT 1 FROM a")).toEqual({ questions: [{ kind: "position" }], node: undefined });
+  expect(of("SELECT 1 FROM a")).toEqual({ lookups: [{ kind: "position" }], node: undefined });
 });
 
 test("the snapshot of a replay LSN query may be too old", () => {
   const { of, write, replay, repeatable, fresh, cache } = scene("global");
   write("a");
-  cache.standbys.notePosition(cache.versions.now, { lsn: 100n, timeline: 1 });
+  cache.standbys.recordPosition(cache.versions.now, { lsn: 100n, timeline: 1 });
   repeatable();
-  expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
+  expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
   replay();
   expect(of("SELECT * FROM a")).toBe("missing");
   fresh.transactionEnded();
@@ -311,7 +312,7 @@ test.each(["session", "global"] as const)(
     const { of, write, replay, repeatable, fresh } = scene(scope);
     replay();
     write("a");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     expect([of("SELECT * FROM b"), of("SELECT 1")]).toEqual(["shown", "shown"]);
     repeatable();
     for (const first of ["SELECT * FROM b", "SELECT 1"]) expect(of(first)).not.toBe("shown");
@@ -325,27 +326,27 @@ describe("fallback to another standby", () => {
   test.each(["session", "global"] as const)("%s: if that is known already", (scope) => {
     const { of, write, replay, fresh, cache } = scene(scope);
     write("a");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     replay([second]);
-    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
+    cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
-    expect(fresh.showsInstead(second)).toBe(true);
+    expect(fresh.isFreshFallback(second)).toBe(true);
     write("a");
-    fresh.sawPrimary();
-    cache.standbys.notePosition(cache.versions.now, { lsn: 200n, timeline: 1 });
-    cache.standbys.noteReplayed(first, { lsn: 199n, timeline: 1 });
+    fresh.onPrimaryResponse();
+    cache.standbys.recordPosition(cache.versions.now, { lsn: 200n, timeline: 1 });
+    cache.standbys.recordReplayed(first, { lsn: 199n, timeline: 1 });
     expect(of("SELECT * FROM a")).toBe("missing");
-    expect(fresh.showsInstead(second)).toBe(false);
+    expect(fresh.isFreshFallback(second)).toBe(false);
   });
 
   test("but not for the session's own or in-flight changes", () => {
     const { of, begin, replay, changed, fresh } = scene("global");
     replay();
     changed({ kind: "tables", names: ["a"] });
-    expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", false]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
     changed({ kind: "nothing" });
     begin("a");
-    expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", false]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
   });
 
   test("nor when the snapshot has been taken", () => {
@@ -353,20 +354,20 @@ describe("fallback to another standby", () => {
     write("a");
     replay([second]);
     repeatable();
-    expect(of("SELECT * FROM a")).toEqual({ questions: [{ kind: "replayed" }], node: first });
-    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
-    expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", false]);
+    expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
+    cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
   });
 
   test("session: the first standby must then catch up with it", () => {
     const { of, write, replay, fresh, cache } = scene("session");
     write("a");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     replay([second]);
-    cache.standbys.noteReplayed(first, { lsn: 99n, timeline: 1 });
+    cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
     write("b");
     replay([second]);
-    expect([of("SELECT * FROM a"), fresh.showsInstead(second)]).toEqual(["missing", true]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", true]);
     expect(of("SELECT * FROM b", second)).toBe("shown");
     expect(of("SELECT * FROM b", first)).not.toBe("shown");
   });
@@ -382,12 +383,12 @@ test("continuous DDL does not block reads", () => {
 describe("session", () => {
   test("a restarted standby must reach its earlier position", () => {
     const { of, write, replay, fresh, restart, cache } = scene("session");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     replay();
     write("a");
     expect(of("SELECT * FROM a")).toBe("shown");
     restart();
-    cache.standbys.noteReplayed(first, { lsn: 100n, timeline: 1 }); // as before the write
+    cache.standbys.recordReplayed(first, { lsn: 100n, timeline: 1 }); // as before the write
     expect(of("SELECT * FROM a")).not.toBe("shown");
     replay();
     expect(of("SELECT * FROM a")).toBe("shown");
@@ -397,7 +398,7 @@ describe("session", () => {
     const { of, write, replay, fresh } = scene("session");
     write("a");
     expect(of("SELECT * FROM a")).toBe("shown");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     expect(of("SELECT * FROM a")).not.toBe("shown");
     replay();
     expect(of("SELECT * FROM a")).toBe("shown");
@@ -416,7 +417,7 @@ describe("session", () => {
   test("a change that was being committed may have been seen", () => {
     const { of, begin, replay, fresh } = scene("session");
     const commit = begin("a");
-    fresh.sawPrimary();
+    fresh.onPrimaryResponse();
     replay();
     expect(of("SELECT * FROM a")).toBe("missing");
     commit();

@@ -1,19 +1,26 @@
 import { expect, test } from "bun:test";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
-import { KeptResult } from "../../../proxy/cache/result_store.ts";
+import { CachedResult } from "../../../proxy/cache/result_store.ts";
 import { parser } from "../../golden/stage.ts";
 import { cacheParams } from "./cache_params.ts";
 
 test("a request is evicted soon after its result was removed", () => {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const space = cache.space(cache.versions.database("db"), "settings");
-  const facts = parser.facts("SELECT 1");
+  const info = parser.analysis("SELECT 1");
   const keep = (sql: string) => {
     const [bytes, expiresAt] = [new Uint8Array(9), Number.POSITIVE_INFINITY];
-    const result = new KeptResult({ space, key: sql, bytes, expiresAt, dependencies: [] });
+    const result = new CachedResult({ space, key: sql, bytes, expiresAt, dependencies: [] });
     cache.store.add(result);
     const request = Buffer.from(sql);
-    cache.requests.add({ bytes: request, sql, facts, name: undefined, identity: "", result });
+    cache.requests.add({
+      bytes: request,
+      sql,
+      analysis: info,
+      name: undefined,
+      identity: "",
+      result,
+    });
     return { request, result };
   };
   const [removed, kept] = [keep("SELECT 1"), keep("SELECT 2")];

@@ -3,7 +3,7 @@ import { afterEach, expect, test } from "bun:test";
 import { createServer, type Server, type Socket } from "node:net";
 import { Memcached } from "../../../proxy/cache/memcached.ts";
 
-type Answerer = (command: string, value: string) => string;
+type Responder = (command: string, value: string) => string;
 
 let server: Server | undefined;
 let client: Memcached | undefined;
@@ -14,11 +14,11 @@ afterEach(() => {
 
 /** `pieceSize`: how many bytes of an answer go out at a time. */
 async function serve(
-  answer: Answerer,
+  response: Responder,
   host = "127.0.0.1",
   pieceSize = 1 << 20,
 ): Promise<Memcached> {
-  const listening = createServer((socket) => converse(socket, answer, pieceSize));
+  const listening = createServer((socket) => converse(socket, response, pieceSize));
   server = listening;
   await new Promise<void>((resolve) => listening.listen(0, host, resolve));
   const address = listening.address();
@@ -27,29 +27,29 @@ async function serve(
   return client;
 }
 
-function converse(socket: Socket, answer: Answerer, pieceSize: number): void {
-  let heard = "";
+function converse(socket: Socket, response: Responder, pieceSize: number): void {
+  let observed = "";
   let isAnswering = false;
   socket.on("error", () => {});
   socket.on("data", async (chunk: Buffer) => {
-    heard += chunk.toString("latin1");
+    observed += chunk.toString("latin1");
     if (isAnswering) return;
     isAnswering = true;
-    await answerAll();
+    await respondToAll();
     isAnswering = false;
   });
 
-  async function answerAll(): Promise<void> {
+  async function respondToAll(): Promise<void> {
     for (;;) {
-      const end = heard.indexOf("\r\n");
+      const end = observed.indexOf("\r\n");
       if (end < 0) return;
-      const command = heard.slice(0, end);
+      const command = observed.slice(0, end);
       const size = /^(?:set|add) \S+ \d+ \d+ (\d+)$/.exec(command)?.[1];
       const behind = end + 2 + (size === undefined ? 0 : Number(size) + 2);
-      if (heard.length < behind) return;
-      const value = size === undefined ? "" : heard.slice(end + 2, behind - 2);
-      heard = heard.slice(behind);
-      const bytes = Buffer.from(answer(command, value), "latin1");
+      if (observed.length < behind) return;
+      const value = size === undefined ? "" : observed.slice(end + 2, behind - 2);
+      observed = observed.slice(behind);
+      const bytes = Buffer.from(response(command, value), "latin1");
       for (let at = 0; at < bytes.length; at += pieceSize) {
         socket.write(bytes.subarray(at, at + pieceSize));
         if (pieceSize < 10) await new Promise(setImmediate);
@@ -59,7 +59,7 @@ function converse(socket: Socket, answer: Answerer, pieceSize: number): void {
 }
 
 /** As much of memcached as the client uses. */
-function store(): Answerer {
+function store(): Responder {
   const kept = new Map<string, string>();
   return (command, value) => {
     const [verb = "", key = "", by = ""] = command.split(" ");
@@ -136,8 +136,8 @@ test.each([
   let isWrong = true;
   const right = store();
   const memory = await serve((command, value) => (isWrong ? wrong : right(command, value)));
-  const answers = await Promise.allSettled([memory.get("a"), memory.get("b")]);
-  expect(answers.map(({ status }) => status)).toEqual(["rejected", "rejected"]);
+  const responses = await Promise.allSettled([memory.get("a"), memory.get("b")]);
+  expect(responses.map(({ status }) => status)).toEqual(["rejected", "rejected"]);
   isWrong = false;
   await memory.set("a", Buffer.from("1"), 0).catch(() => {});
   expect(await memory.set("a", Buffer.from("1"), 0)).toBe(true);

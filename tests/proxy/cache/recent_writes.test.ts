@@ -39,15 +39,15 @@ describe("RecentWrites", () => {
     [10_000_000, 100, 3_600_000],
   ])("after a delay of %i ms with factor %i it is so for %i ms", (delayMs, factor, ttlMs) => {
     const writes = writesOf({ track_table_mutation_ttl_factor: factor });
-    writes.noteDelay(delayMs);
+    writes.recordDelay(delayMs);
     expect(writes.ttlMs).toBe(ttlMs);
-    writes.noteDelay(0);
+    writes.recordDelay(0);
     expect(writes.ttlMs).toBe(ttlMs);
   });
 
   test("a new factor applies immediately to the known delay", () => {
     const writes = writesOf();
-    writes.noteDelay(1000);
+    writes.recordDelay(1000);
     writes.configure({
       track_table_mutation_ttl_factor: 2,
       track_table_mutation_max_staleness: 0,

@@ -1,20 +1,24 @@
 import { beforeEach, describe, expect, test } from "bun:test";
-import { factsOf, type Redefines, type StatementFacts } from "../../../core/sql/analysis/facts.ts";
+import {
+  analyzeSql,
+  type DdlScope,
+  type StatementAnalysis,
+} from "../../../core/sql/analysis/facts.ts";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import type { SessionCatalog } from "../../../proxy/cache/session_catalog.ts";
-import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 
 const table = qualifiedName(undefined, "t");
 const called = qualifiedName(undefined, "f");
-const askTable: CatalogQuestion = { kind: "relation", relation: table };
-const askFunction: CatalogQuestion = { kind: "function", function: called };
-const askTemporary: CatalogQuestion = { kind: "temporary", name: "t" };
+const askTable: CatalogLookup = { kind: "relation", relation: table };
+const askFunction: CatalogLookup = { kind: "function", function: called };
+const askTemporary: CatalogLookup = { kind: "temporary", name: "t" };
 
-const succeeded = (redefines: Redefines): StatementFacts => ({
-  ...factsOf("", { kind: "error", message: "" }),
-  redefines,
+const succeeded = (redefines: DdlScope): StatementAnalysis => ({
+  ...analyzeSql("", { kind: "error", message: "" }),
+  ddlScope: redefines,
 });
 
 const primary = { oldSnapshot: false, standby: false };
@@ -30,10 +34,10 @@ beforeEach(() => {
   other = cache.session("db");
 });
 
-function learn(session: SessionCatalog, question: CatalogQuestion, code: string, old = false) {
-  session.ask([question]);
-  session.answer([question], [code], { oldSnapshot: old, standby: false });
-  session.decided();
+function learn(session: SessionCatalog, lookup: CatalogLookup, code: string, old = false) {
+  session.beginLookup([lookup]);
+  session.record([lookup], [code], { oldSnapshot: old, standby: false });
+  session.endDecision();
 }
 
 describe("the relation cache", () => {
@@ -59,7 +63,7 @@ describe("the relation cache", () => {
     expect(mine.columns(table)).toBeDefined();
     lose();
     expect(mine.columns(table)).toBeDefined();
-    mine.deciding();
+    mine.beginDecision();
     expect(mine.columns(table)).toBeUndefined();
   });
 
@@ -70,7 +74,7 @@ describe("the relation cache", () => {
 
   test("is invalidated immediately by DDL outside a transaction", () => {
     learn(mine, askFunction, "e");
-    mine.noteSuccess(succeeded("catalog"), false);
+    mine.onSuccess(succeeded("catalog"), false);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
       undefined,
       undefined,
@@ -79,7 +83,7 @@ describe("the relation cache", () => {
 
   test("shares nothing from a transaction that ran DDL", () => {
     learn(mine, askFunction, "e");
-    mine.noteSuccess(succeeded("catalog"), true);
+    mine.onSuccess(succeeded("catalog"), true);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
       undefined,
       false,
@@ -113,8 +117,8 @@ describe("the relation cache", () => {
 
   test.each([{ reason: "snapshot_setting" }, { multiStatement: true }])(
     "shares nothing from a snapshot that may be imported: %j",
-    (facts) => {
-      mine.noteSuccess({ ...succeeded("nothing"), ...facts }, true);
+    (info) => {
+      mine.onSuccess({ ...succeeded("nothing"), ...info }, true);
       learn(mine, askFunction, "e", true);
       expect(other.function(called)).toBeUndefined();
     },
@@ -133,11 +137,11 @@ describe("the relation cache", () => {
   });
 
   test("does not share a result that was in flight during DDL", () => {
-    mine.ask([askFunction]);
-    other.noteSuccess(succeeded("catalog"), false);
-    mine.answer([askFunction], ["e"], primary);
+    mine.beginLookup([askFunction]);
+    other.onSuccess(succeeded("catalog"), false);
+    mine.record([askFunction], ["e"], primary);
     expect(mine.function(called)?.volatile).toBe(false);
-    mine.decided();
+    mine.endDecision();
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
       undefined,
       undefined,
@@ -145,15 +149,15 @@ describe("the relation cache", () => {
   });
 
   test("is invalidated again at the Sync that commits pipelined DDL", () => {
-    mine.noteSuccess(succeeded("catalog"), false);
+    mine.onSuccess(succeeded("catalog"), false);
     learn(other, askFunction, "e");
     mine.transactionEnded();
     expect(other.function(called)?.volatile).toBeUndefined();
   });
 
   test("a further statement before that Sync does not end the transaction", () => {
-    mine.noteSuccess(succeeded("catalog"), false);
-    mine.noteSuccess(succeeded("nothing"), false);
+    mine.onSuccess(succeeded("catalog"), false);
+    mine.onSuccess(succeeded("nothing"), false);
     learn(mine, askFunction, "v");
     expect(other.function(called)).toBeUndefined();
     learn(other, askFunction, "e");
@@ -162,7 +166,7 @@ describe("the relation cache", () => {
   });
 
   test("a temporary table that a pipeline has dropped may be back after its Sync", () => {
-    mine.noteSuccess(succeeded("temporary"), false);
+    mine.onSuccess(succeeded("temporary"), false);
     learn(mine, askTemporary, "-");
     mine.transactionEnded();
     expect(mine.temporary("t")).toBeUndefined();
@@ -171,9 +175,9 @@ describe("the relation cache", () => {
   test("is cleared when a database is created or dropped, since names can be reused", () => {
     const elsewhere = cache.session("elsewhere");
     learn(elsewhere, askTable, "e");
-    mine.noteSuccess(succeeded("catalog"), false);
+    mine.onSuccess(succeeded("catalog"), false);
     expect(elsewhere.relation(table)).toBeDefined();
-    mine.noteSuccess(succeeded("databases"), false);
+    mine.onSuccess(succeeded("databases"), false);
     expect(elsewhere.relation(table)).toBeUndefined();
   });
 
@@ -182,7 +186,7 @@ describe("the relation cache", () => {
     learn(mine, askTable, "e");
     learn(mine, { kind: "any_temporary" }, "-");
     expect(mine.anyTemporary()).toBe(false);
-    mine.noteSuccess(succeeded("temporary"), false);
+    mine.onSuccess(succeeded("temporary"), false);
     expect(mine.anyTemporary()).toBeUndefined();
     expect(mine.temporary("t")).toBeUndefined();
     expect(mine.relation(table)).toEqual({
@@ -194,7 +198,7 @@ describe("the relation cache", () => {
   });
 
   test("a temporary table created in a transaction may be gone after it", () => {
-    mine.noteSuccess(succeeded("temporary"), true);
+    mine.onSuccess(succeeded("temporary"), true);
     learn(mine, askTemporary, "e");
     mine.transactionEnded();
     expect(mine.temporary("t")).toBeUndefined();
@@ -226,14 +230,14 @@ describe("the relation cache", () => {
   test("a decision sees all its lookup results, however small the cache", () => {
     const tiny = new RelationCache({ sizeMax: 1, expireMs: 0, clock: () => now }).session("db");
     const names = Array.from({ length: 50 }, (_, i) => qualifiedName(undefined, `t${i}`));
-    const questions = names.flatMap((relation): CatalogQuestion[] => [
+    const lookups = names.flatMap((relation): CatalogLookup[] => [
       { kind: "relation", relation },
       { kind: "temporary", name: relation.name },
     ]);
-    tiny.ask(questions);
-    tiny.answer(
-      questions,
-      questions.map(() => "e"),
+    tiny.beginLookup(lookups);
+    tiny.record(
+      lookups,
+      lookups.map(() => "e"),
       primary,
     );
     for (const name of names) {
@@ -259,7 +263,7 @@ describe("with enable_shared_relcache = off", () => {
   test("DDL invalidates all of them", () => {
     learn(mine, askFunction, "e");
     learn(other, askFunction, "e");
-    other.noteSuccess(succeeded("catalog"), false);
+    other.onSuccess(succeeded("catalog"), false);
     expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
       undefined,
       undefined,
@@ -276,9 +280,9 @@ describe("metadata from a standby", () => {
   ])("with relcache_expire %i ms is valid for %i ms", (expireMs, lifeMs) => {
     cache = new RelationCache({ sizeMax: 256, expireMs, clock: () => now });
     mine = cache.session("db");
-    mine.ask([askTable, askFunction]);
-    mine.answer([askTable, askFunction], ["e", "v"], { oldSnapshot: false, standby: true });
-    mine.decided();
+    mine.beginLookup([askTable, askFunction]);
+    mine.record([askTable, askFunction], ["e", "v"], { oldSnapshot: false, standby: true });
+    mine.endDecision();
     now += lifeMs - 1;
     expect([mine.relation(table) !== undefined, mine.function(called)?.volatile]).toEqual([
       true,
@@ -289,11 +293,11 @@ describe("metadata from a standby", () => {
   });
 
   test("is not requested while the transaction has uncommitted DDL", () => {
-    expect(mine.standbyKnows).toBe(true);
-    mine.noteSuccess(succeeded("catalog"), true);
-    expect(mine.standbyKnows).toBe(false);
+    expect(mine.canUseStandby).toBe(true);
+    mine.onSuccess(succeeded("catalog"), true);
+    expect(mine.canUseStandby).toBe(false);
     mine.transactionEnded();
-    expect(mine.standbyKnows).toBe(true);
+    expect(mine.canUseStandby).toBe(true);
   });
 });
 
@@ -304,9 +308,9 @@ test.each([
   ["ev", { systemCatalog: false, unlogged: false, callsVolatile: true, sequence: false }],
   ["euv", { systemCatalog: false, unlogged: true, callsVolatile: true, sequence: false }],
   ["eq", { systemCatalog: false, unlogged: false, callsVolatile: false, sequence: true }],
-])("the code %s of a relation is read", (code, answer) => {
+])("the code %s of a relation is read", (code, response) => {
   learn(mine, askTable, code);
-  expect(mine.relation(table)).toEqual(answer);
+  expect(mine.relation(table)).toEqual(response);
 });
 
 describe("catalogSql", () => {

@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import {
+  CachedResult,
   Dependency,
-  KeptResult,
   ResultSpace,
   ResultStore,
 } from "../../../proxy/cache/result_store.ts";
@@ -13,9 +13,9 @@ function result(
   where: ResultSpace,
   key: string,
   options: { size?: number; on?: readonly Dependency[]; expiresAt?: number } = {},
-): KeptResult {
+): CachedResult {
   const { size = 10, on = [], expiresAt = Number.POSITIVE_INFINITY } = options;
-  return new KeptResult({
+  return new CachedResult({
     space: where,
     key,
     bytes: new Uint8Array(size),
@@ -99,4 +99,4 @@ describe("whatever is added and removed", () => {
   });
 });
 
-const byKey = (a: KeptResult, b: KeptResult): number => a.key.localeCompare(b.key);
+const byKey = (a: CachedResult, b: CachedResult): number => a.key.localeCompare(b.key);

@@ -3,14 +3,14 @@
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { Versioned } from "../../../proxy/cache/cached_database.ts";
-import type { SharedMemory } from "../../../proxy/cache/shared_memory.ts";
+import { VersionedDependency } from "../../../proxy/cache/cached_database.ts";
+import type { SharedStore } from "../../../proxy/cache/shared_memory.ts";
 import { SharedResults } from "../../../proxy/cache/shared_results.ts";
 import { eventually } from "../../cluster/harness/machine.ts";
 import { collisions } from "../../collisions.ts";
 import { randomOf } from "../../random.ts";
 
-class Memory implements SharedMemory {
+class Memory implements SharedStore {
   readonly values = new Map<string, Uint8Array>();
   isAway = false;
   largest = 1_000_000;
@@ -47,26 +47,26 @@ class Pooler {
   readonly lost: string[] = [];
   readonly tasks: (() => void)[] = [];
   now = 1_000_000;
-  readonly t = new Versioned("t");
-  readonly u = new Versioned("u");
-  readonly all = new Versioned("");
+  readonly t = new VersionedDependency("t");
+  readonly u = new VersionedDependency("u");
+  readonly all = new VersionedDependency("");
 
-  constructor(memory: SharedMemory, seed: number, secret = "") {
+  constructor(memory: SharedStore, seed: number, secret = "") {
     const random = randomOf(seed);
     this.shared = new SharedResults({
-      memory,
+      client: memory,
       secret,
       randomBytes: (size) => Uint8Array.from({ length: size }, () => Math.floor(random() * 256)),
       expireSeconds: 0,
       onChanged: ({ path }) => this.changed.push(path),
       onLost: (why) => this.lost.push(why),
-      onFound: () => {},
+      onConnected: () => {},
       after: (_, task) => this.tasks.push(task),
       clock: () => this.now,
     });
   }
 
-  static async started(memory: SharedMemory, seed: number, secret?: string): Promise<Pooler> {
+  static async started(memory: SharedStore, seed: number, secret?: string): Promise<Pooler> {
     const proxy = new Pooler(memory, seed, secret);
     await proxy.shared.begin(false);
     return proxy;
@@ -85,8 +85,8 @@ class Pooler {
     return found.kind === "hit" ? (found.bytes[0] ?? -1) : found.kind;
   }
 
-  write(target = this.t): Promise<readonly Versioned[]> {
-    return this.shared.countIn([this.all], () => [target]);
+  write(target = this.t): Promise<readonly VersionedDependency[]> {
+    return this.shared.registerWriter([this.all], () => [target]);
   }
 }
 
@@ -102,7 +102,7 @@ test("results are shared, and a write by either pgpool invalidates them", async 
   expect(await b.look("q")).toBe(7);
   const counted = await b.write();
   expect([await a.look("q"), await b.look("q")]).toEqual(["none", "none"]);
-  await b.shared.countOut(counted);
+  await b.shared.unregisterWriter(counted);
   expect(await a.look("q")).toBe("miss");
   expect(a.changed).toContain("t");
   await a.keep("q", 8);
@@ -121,7 +121,7 @@ test("a result is not cached if its dependencies have changed", async () => {
   const { a, b } = await pair();
   const found = await a.shared.fetch("q", [a.all, a.t]);
   if (found.kind !== "miss") throw new Error("it was not there before");
-  await b.shared.countOut(await b.write());
+  await b.shared.unregisterWriter(await b.write());
   await a.shared.store("q", [a.all, a.t], found.stamps, Uint8Array.of(1));
   expect(await a.look("q")).toBe("miss");
 });
@@ -130,9 +130,9 @@ test("a result is not used while one of two writers is still active", async () =
   const { a, b } = await pair();
   await a.keep("q", 1);
   const [first, second] = [await a.write(), await b.write()];
-  await a.shared.countOut(first);
+  await a.shared.unregisterWriter(first);
   expect(await a.look("q")).toBe("none");
-  await b.shared.countOut(second);
+  await b.shared.unregisterWriter(second);
   expect(await a.look("q")).toBe("miss");
 });
 
@@ -213,7 +213,7 @@ test("writes before reconnecting to memcached cause no stale reads", async () =>
   for (const task of a.tasks.splice(0)) task();
   await eventually(() => a.shared.isReady);
   expect(await a.keep("q", 1)).toBe(false);
-  await b.shared.countOut(await b.write());
+  await b.shared.unregisterWriter(await b.write());
   expect(await a.look("q")).not.toBe(1);
 });
 
@@ -221,9 +221,9 @@ test("a starting pgpool reuses entries unless asked to clear them", async () => 
   const { memory, a } = await pair();
   await a.keep("q", 1);
   expect(await (await Pooler.started(memory, 3)).look("q")).toBe(1);
-  const anew = new Pooler(memory, 4);
-  await anew.shared.begin(true);
-  expect(await anew.look("q")).toBe("miss");
+  const again = new Pooler(memory, 4);
+  await again.shared.begin(true);
+  expect(await again.look("q")).toBe("miss");
   expect(await a.look("q")).not.toBe(1);
 });
 
@@ -248,7 +248,7 @@ test("a killed writer expires soon, an active one does not", async () => {
     expect(await late.look("q", [late.all, late.u])).toBe("none");
   }
   expect(await late.look("r")).toBe("miss");
-  await b.shared.countOut(counted);
+  await b.shared.unregisterWriter(counted);
   expect(await late.look("q", [late.all, late.u])).toBe("miss");
 });
 
@@ -263,7 +263,7 @@ test("evictions never cause stale reads", async () => {
     fc.asyncProperty(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
       const { memory, a, b } = await pair();
       const truth = { t: 0, u: 0 };
-      const open: { readonly who: Pooler; readonly counted: readonly Versioned[] }[] = [];
+      const open: { readonly who: Pooler; readonly counted: readonly VersionedDependency[] }[] = [];
       for (const { who, what, which, table } of steps) {
         const proxy = who === 0 ? a : b;
         const on = [proxy.all, proxy[table]];
@@ -276,13 +276,13 @@ test("evictions never cause stale reads", async () => {
         } else if (what === "write") {
           const counted = await proxy.write(proxy[table]);
           truth[table]++;
-          await proxy.shared.countOut(counted);
+          await proxy.shared.unregisterWriter(counted);
         } else if (what === "begin") {
           open.push({ who: proxy, counted: await proxy.write(proxy[table]) });
           truth[table]++;
         } else if (what === "end") {
           const writer = open.shift();
-          if (writer !== undefined) await writer.who.shared.countOut(writer.counted);
+          if (writer !== undefined) await writer.who.shared.unregisterWriter(writer.counted);
         } else {
           const keys = [...memory.values.keys()].filter((key) => !key.startsWith("pgpool:w:"));
           const key = keys[which % Math.max(1, keys.length)];

@@ -3,12 +3,12 @@ import { nodeId } from "../../../core/base/state.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { StrictReads } from "../../../proxy/cache/strict_reads.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
-import type { FreshnessQuestions } from "../../../proxy/routing/freshness.ts";
+import type { FreshnessLookups } from "../../../proxy/routing/freshness.ts";
 import { cacheParams } from "./cache_params.ts";
 
 const parser = await StatementParser.load();
 const node = nodeId(1);
-const read = parser.facts("SELECT * FROM a");
+const read = parser.analysis("SELECT * FROM a");
 
 function scene(more = {}) {
   const params = { ...cacheParams, read_consistency: "strict" } as const;
@@ -17,8 +17,8 @@ function scene(more = {}) {
   const reads = new StrictReads(cache, {
     serverOf: (id) => id,
     openSince: () => cache.standbys.since(connection),
-    tellsPosition: () => true,
-    mayAsk: () => true,
+    reportsWalPosition: () => true,
+    canQuery: () => true,
     mayReadCatalogs: () => true,
     uncommitted: () => ({ kind: "nothing" }),
     keepsSnapshot: () => false,
@@ -27,16 +27,16 @@ function scene(more = {}) {
   return { reads, cache, standbys: cache.standbys, versions: cache.versions };
 }
 
-const position: FreshnessQuestions = { questions: [{ kind: "position" }], node: undefined };
-const replayed: FreshnessQuestions = { questions: [{ kind: "replayed" }], node };
+const position: FreshnessLookups = { lookups: [{ kind: "position" }], node: undefined };
+const replayed: FreshnessLookups = { lookups: [{ kind: "replayed" }], node };
 
 test("each read queries both servers and goes to a caught-up standby", () => {
   const { reads, standbys, versions } = scene();
   for (const lsn of [100n, 200n]) {
     expect(reads.of(read, node)).toEqual(position);
-    standbys.notePosition(versions.now, { lsn, timeline: 1 });
+    standbys.recordPosition(versions.now, { lsn, timeline: 1 });
     expect(reads.of(read, node)).toEqual(replayed);
-    standbys.noteReplayed(node, { lsn, timeline: 1 });
+    standbys.recordReplayed(node, { lsn, timeline: 1 });
     expect(reads.of(read, node)).toBe("shown");
   }
 });
@@ -44,9 +44,9 @@ test("each read queries both servers and goes to a caught-up standby", () => {
 test("a lagging standby is queried once per read", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
+  standbys.recordPosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
-  standbys.noteReplayed(node, { lsn: 99n, timeline: 1 });
+  standbys.recordReplayed(node, { lsn: 99n, timeline: 1 });
   expect(reads.of(read, node)).toBe("missing");
   expect(reads.of(read, node)).toEqual(position);
 });
@@ -55,21 +55,21 @@ test("a read falls back to a standby that other sessions have checked meanwhile"
   const { reads, standbys, versions } = scene();
   const other = nodeId(2);
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
+  standbys.recordPosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
-  standbys.noteReplayed(node, { lsn: 99n, timeline: 1 });
-  expect([reads.of(read, node), reads.showsInstead(other)]).toEqual(["missing", false]);
-  standbys.noteReplayed(other, { lsn: 100n, timeline: 1 });
-  expect(reads.showsInstead(other)).toBe(true);
+  standbys.recordReplayed(node, { lsn: 99n, timeline: 1 });
+  expect([reads.of(read, node), reads.isFreshFallback(other)]).toEqual(["missing", false]);
+  standbys.recordReplayed(other, { lsn: 100n, timeline: 1 });
+  expect(reads.isFreshFallback(other)).toBe(true);
 });
 
 test("a failed LSN query leaves no state for the next read", () => {
   const { reads, standbys, versions } = scene();
   expect(reads.of(read, node)).toEqual(position);
-  standbys.notePosition(versions.now, { lsn: 100n, timeline: 1 });
+  standbys.recordPosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
   reads.readFailed();
-  standbys.noteReplayed(node, { lsn: 100n, timeline: 1 }); // for somebody else
+  standbys.recordReplayed(node, { lsn: 100n, timeline: 1 }); // for somebody else
   expect(reads.of(read, node)).toEqual(position);
 });
 
@@ -80,25 +80,25 @@ test("a server that returns no LSN is not polled endlessly", () => {
 });
 
 test("a read of no tables needs no query, and written data is read where it was written", () => {
-  expect(scene().reads.of(parser.facts("SELECT 1"), node)).toBe("shown");
+  expect(scene().reads.of(parser.analysis("SELECT 1"), node)).toBe("shown");
   const uncommitted = () => ({ kind: "tables", names: ["b"] });
   const { reads } = scene({ uncommitted });
-  expect([reads.of(read, node), reads.showsInstead(nodeId(2))]).toEqual(["missing", false]);
+  expect([reads.of(read, node), reads.isFreshFallback(nodeId(2))]).toEqual(["missing", false]);
 });
 
 test("a disconnected writer leaves no record", () => {
   const { cache, versions } = scene();
   const database = versions.database("db");
-  cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [], 7);
-  expect([cache.orphans(), versions.isQuiet]).toEqual([undefined, true]);
+  cache.abandon(database, versions.beginCommit(database, { kind: "all" }), [], 7);
+  expect([cache.orphans(), versions.isIdle]).toEqual([undefined, true]);
 });
 
 test("a lost writer known to other pgpools is checked with the LSN query", () => {
   const { reads, cache, versions } = scene();
   const database = versions.database("db");
-  cache.abandon(database, versions.beginFlux(database, { kind: "all" }), [database], 7);
+  cache.abandon(database, versions.beginCommit(database, { kind: "all" }), [database], 7);
   expect(reads.of(read, node)).toEqual({
-    questions: [{ kind: "position" }, { kind: "processes", pids: [7] }],
+    lookups: [{ kind: "position" }, { kind: "processes", pids: [7] }],
     node: undefined,
   });
 });

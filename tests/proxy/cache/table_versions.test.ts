@@ -1,21 +1,21 @@
 import { describe, expect, test } from "bun:test";
-import { type Changes, factsOf } from "../../../core/sql/analysis/facts.ts";
-import type { DatabaseAnswer } from "../../../proxy/cache/cache_questions.ts";
+import { analyzeSql, type Changes } from "../../../core/sql/analysis/facts.ts";
+import type { DatabaseInfo } from "../../../proxy/cache/cache_questions.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "./cache_params.ts";
 
-const nothing: DatabaseAnswer = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
+const nothing: DatabaseInfo = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
 
-function stage(answer: Partial<DatabaseAnswer> = {}) {
+function fixture(response: Partial<DatabaseInfo> = {}) {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const { versions } = cache;
   const database = versions.database("db");
-  cache.learn(database, { ...nothing, ...answer }, database.generation);
+  cache.updateCatalog(database, { ...nothing, ...response }, database.generation);
   const space = cache.space(database, "settings");
   const read = (key: string, tables: readonly string[]) => {
     const mark = versions.begin(versions.reads(database, tables));
-    return { mark, keep: () => mark && cache.keep(space, key, new Uint8Array(6), mark) };
+    return { mark, keep: () => mark && cache.put(space, key, new Uint8Array(6), mark) };
   };
   const keep = (key: string, ...tables: string[]) => read(key, tables).keep();
   const has = (key: string) => cache.find(space, key) !== undefined;
@@ -25,152 +25,151 @@ function stage(answer: Partial<DatabaseAnswer> = {}) {
 const tables = (...names: string[]): Changes => ({ kind: "tables", names });
 
 test("a write invalidates only reads of its table", () => {
-  const { versions, database, keep, has } = stage();
+  const { versions, database, keep, has } = fixture();
   keep("a", "t");
   keep("b", "u");
   keep("c", "t", "u");
-  versions.forget(database, tables("t"), "write");
+  versions.invalidate(database, tables("t"), "write");
   expect(["a", "b", "c"].map(has)).toEqual([false, true, false]);
-  expect(versions.forgotten.write).toBe(2);
+  expect(versions.invalidated.write).toBe(2);
 });
 
 test("a read that was sent before a change is not cached after it", () => {
-  const { versions, database, read, has } = stage();
+  const { versions, database, read, has } = fixture();
   const early = read("early", ["t"]);
   const other = read("other", ["u"]);
-  versions.forget(database, tables("t"), "write");
+  versions.invalidate(database, tables("t"), "write");
   expect([early.keep(), other.keep()]).toEqual([false, true]);
   expect(["early", "other"].map(has)).toEqual([false, true]);
 });
 
 test("tables with in-flight writes are neither served nor cached until the outcome is known", () => {
-  const { versions, database, read, keep, has } = stage();
+  const { versions, database, read, keep, has } = fixture();
   keep("before", "t");
   const under = read("under way", ["t"]);
-  const flux = versions.beginFlux(database, tables("t"));
+  const flux = versions.beginCommit(database, tables("t"));
   expect(has("before")).toBe(false);
   expect(read("meanwhile", ["t"]).mark).toBeUndefined();
   expect(read("meanwhile", ["u"]).mark).toBeDefined();
-  const another = versions.beginFlux(database, tables("t"));
-  versions.endFlux(database, flux);
+  const another = versions.beginCommit(database, tables("t"));
+  versions.endCommit(database, flux);
   expect(read("still", ["t"]).mark).toBeUndefined();
-  versions.endFlux(database, another);
+  versions.endCommit(database, another);
   expect(under.keep()).toBe(false);
   expect(keep("after", "t")).toBe(true);
 });
 
 describe("tables written together with a table", () => {
-  const rows: [title: string, answer: Partial<DatabaseAnswer>, written: string, void_: string[]][] =
+  const rows: [title: string, answer: Partial<DatabaseInfo>, written: string, void_: string[]][] = [
+    ["itself", {}, "t", ["t"]],
     [
-      ["itself", {}, "t", ["t"]],
-      [
-        "its parents and children",
-        {
-          kin: [
-            ["p", "t"],
-            ["t", "c"],
-          ],
-        },
-        "t",
-        ["c", "p", "t"],
-      ],
-      [
-        "siblings, through the parent",
-        {
-          kin: [
-            ["p", "t"],
-            ["p", "u"],
-          ],
-        },
-        "t",
-        ["p", "t", "u"],
-      ],
-      [
-        "what follows by foreign keys",
-        {
-          follows: [
-            ["t", "u"],
-            ["u", "p"],
-          ],
-        },
-        "t",
-        ["p", "t", "u"],
-      ],
-      ["not what it refers to", { follows: [["t", "u"]] }, "u", ["u"]],
-      ["anything, where code of a user's runs", { wild: ["t"] }, "t", ["c", "p", "t", "u"]],
-      [
-        "anything, also further on",
-        { follows: [["t", "u"]], wild: ["u"] },
-        "t",
-        ["c", "p", "t", "u"],
-      ],
-    ];
-  test.each(rows)("%s", (_, answer, written, void_) => {
-    const { versions, database, keep, has } = stage(answer);
+      "its parents and children",
+      {
+        kin: [
+          ["p", "t"],
+          ["t", "c"],
+        ],
+      },
+      "t",
+      ["c", "p", "t"],
+    ],
+    [
+      "siblings, through the parent",
+      {
+        kin: [
+          ["p", "t"],
+          ["p", "u"],
+        ],
+      },
+      "t",
+      ["p", "t", "u"],
+    ],
+    [
+      "what follows by foreign keys",
+      {
+        follows: [
+          ["t", "u"],
+          ["u", "p"],
+        ],
+      },
+      "t",
+      ["p", "t", "u"],
+    ],
+    ["not what it refers to", { follows: [["t", "u"]] }, "u", ["u"]],
+    ["anything, where code of a user's runs", { wild: ["t"] }, "t", ["c", "p", "t", "u"]],
+    [
+      "anything, also further on",
+      { follows: [["t", "u"]], wild: ["u"] },
+      "t",
+      ["c", "p", "t", "u"],
+    ],
+  ];
+  test.each(rows)("%s", (_, response, written, void_) => {
+    const { versions, database, keep, has } = fixture(response);
     const all = ["c", "p", "t", "u"];
     for (const name of all) keep(name, name);
-    versions.forget(database, tables(written), "write");
+    versions.invalidate(database, tables(written), "write");
     expect(all.filter((name) => !has(name))).toEqual(void_);
   });
 });
 
 test("before the catalog lookup, a write invalidates the whole database", () => {
-  const { versions, database, keep, has } = stage();
-  versions.forget(database, { kind: "database", definitions: true }, "definition");
+  const { versions, database, keep, has } = fixture();
+  versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
   expect(database.catalog).toBeUndefined();
   keep("a", "u");
-  versions.forget(database, tables("t"), "write");
+  versions.invalidate(database, tables("t"), "write");
   expect(has("a")).toBe(false);
 });
 
 test("changed table lists and DDL cause re-evaluation", () => {
-  const { cache, versions, database } = stage();
-  const facts = factsOf("SELECT * FROM t", { kind: "error", message: "" });
-  const verdict = () => database.catalog?.verdicts.none.get(facts);
-  database.catalog?.verdicts.none.set(facts, "never");
+  const { cache, versions, database } = fixture();
+  const info = analyzeSql("SELECT * FROM t", { kind: "error", message: "" });
+  const verdict = () => database.catalog?.cacheability.none.get(info);
+  database.catalog?.cacheability.none.set(info, "never");
   expect(verdict()).toBe("never");
   cache.configure(cacheParams);
   expect(verdict()).toBeUndefined();
-  database.catalog?.verdicts.none.set(facts, "never");
-  versions.forget(database, { kind: "all" }, "definition");
-  cache.learn(database, nothing, database.generation);
+  database.catalog?.cacheability.none.set(info, "never");
+  versions.invalidate(database, { kind: "all" }, "definition");
+  cache.updateCatalog(database, nothing, database.generation);
   expect(verdict()).toBeUndefined();
 });
 
 test("a lookup result from before DDL is discarded", () => {
-  const { cache, versions, database } = stage();
+  const { cache, versions, database } = fixture();
   const { generation } = database;
-  versions.forget(database, { kind: "all" }, "definition");
-  cache.learn(database, nothing, generation);
+  versions.invalidate(database, { kind: "all" }, "definition");
+  cache.updateCatalog(database, nothing, generation);
   expect(database.catalog).toBeUndefined();
-  cache.learn(database, nothing, database.generation);
+  cache.updateCatalog(database, nothing, database.generation);
   expect(database.catalog).toBeInstanceOf(DatabaseCatalog);
 });
 
 test("a disconnected writer's tables stay uncacheable until its process exits", () => {
-  const { cache, versions, database, read } = stage();
-  cache.abandon(database, versions.beginFlux(database, tables("t")), [], 77);
+  const { cache, versions, database, read } = fixture();
+  cache.abandon(database, versions.beginCommit(database, tables("t")), [], 77);
   expect(read("a", ["t"]).mark).toBeUndefined();
   expect(cache.orphans()).toEqual([77]);
-  cache.orphansGone([77]);
+  cache.onOrphansExited([77]);
   expect(read("a", ["t"]).mark).toBeDefined();
   expect(cache.orphans()).toBeUndefined();
 });
 
 test("a lost writer of roles is checked from any database, per process", () => {
-  const { cache, versions, read } = stage();
+  const { cache, versions, read } = fixture();
   const another = versions.database("nobody's");
-  cache.abandon(another, versions.beginFlux(another, { kind: "all" }), [], 77);
-  cache.abandon(another, versions.beginFlux(another, tables("t")), [], 78);
+  cache.abandon(another, versions.beginCommit(another, { kind: "all" }), [], 77);
+  cache.abandon(another, versions.beginCommit(another, tables("t")), [], 78);
   expect(read("a", ["t"]).mark).toBeUndefined();
   expect(cache.orphans()).toEqual([77, 78]);
-  cache.orphansGone([77]);
+  cache.onOrphansExited([77]);
   expect(read("a", ["t"]).mark).toBeDefined();
-  expect(versions.isQuiet).toBe(false);
+  expect(versions.isIdle).toBe(false);
 });
 
 test("table names are evicted beyond a limit without making in-flight reads stale", () => {
-  const { versions, database, read } = stage();
+  const { versions, database, read } = fixture();
   const early = read("early", ["t"]);
   for (let i = 0; i <= 100_001; i++) versions.reads(database, [`made up ${i}`]);
   expect(database.tables.size).toBeLessThan(100);

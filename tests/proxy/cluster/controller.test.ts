@@ -23,7 +23,7 @@ function backendsOf(...nodes: readonly { readonly port: number; readonly weight?
 }
 
 class Desk {
-  readonly said: string[] = [];
+  readonly output: string[] = [];
   readonly written: string[] = [];
   readonly published: ClusterState[] = [];
   stored: string | undefined;
@@ -35,7 +35,7 @@ class Desk {
     this.stored = stored;
     const log: Log = {
       enabled: () => true,
-      write: (severity, message) => void this.said.push(`${severity} ${message}`),
+      write: (severity, message) => void this.output.push(`${severity} ${message}`),
       as: () => log,
     };
     this.controller = new Controller({
@@ -77,17 +77,17 @@ const two = backendsOf({ port: 5001 }, { port: 5002 });
 describe("Controller", () => {
   test("begins with every node waiting, which counts as up in the file", () => {
     const desk = new Desk(two);
-    desk.controller.recall(false);
+    desk.controller.loadStatus(false);
     expect(desk.statuses).toEqual(["waiting", "waiting"]);
     expect(desk.stored).toBe("up\nup\n");
-    expect(desk.said).toEqual(["LOG Backend status file /log/pgpool_status does not exist"]);
+    expect(desk.output).toEqual(["LOG Backend status file /log/pgpool_status does not exist"]);
   });
 
   test("restores the status from the file", () => {
     const desk = new Desk(two, "down\nup\n");
-    desk.controller.recall(false);
+    desk.controller.loadStatus(false);
     expect(desk.statuses).toEqual(["down", "up"]);
-    expect(desk.said).toEqual([
+    expect(desk.output).toEqual([
       "LOG reading status file: 0 th backend is set to down status",
       "LOG reading status file: 1 th backend is set to up status",
     ]);
@@ -95,22 +95,22 @@ describe("Controller", () => {
 
   test("ignores a file in which no node is up", () => {
     const desk = new Desk(two, "down\ndown\n");
-    desk.controller.recall(false);
+    desk.controller.loadStatus(false);
     expect(desk.statuses).toEqual(["waiting", "waiting"]);
   });
 
   test("discards the file on request", () => {
     const desk = new Desk(two, "down\nup\n");
-    desk.controller.recall(true);
+    desk.controller.loadStatus(true);
     expect(desk.statuses).toEqual(["waiting", "waiting"]);
-    expect(desk.said).toEqual(["LOG Backend status file /log/pgpool_status discarded"]);
+    expect(desk.output).toEqual(["LOG Backend status file /log/pgpool_status discarded"]);
     expect(desk.stored).toBe("up\nup\n");
   });
 
   test("warns about invalid lines", () => {
     const desk = new Desk(two, "up\n???\n");
-    desk.controller.recall(false);
-    expect(desk.said[0]).toBe("WARNING invalid data in status file, ignoring...");
+    desk.controller.loadStatus(false);
+    expect(desk.output[0]).toBe("WARNING invalid data in status file, ignoring...");
   });
 
   test("the first connection makes a waiting node up, once, and updates the file", () => {
@@ -125,7 +125,7 @@ describe("Controller", () => {
 
   test("a connection does not bring back a node that is down", () => {
     const desk = new Desk(two, "down\nup\n");
-    desk.controller.recall(false);
+    desk.controller.loadStatus(false);
     desk.controller.connected(nodeId(0));
     expect(desk.statuses).toEqual(["down", "up"]);
   });
@@ -154,10 +154,10 @@ describe("Controller", () => {
     const desk = new Desk(two);
     for (const id of [0, 1]) {
       desk.controller.change({ statuses: new Map([[nodeId(id), "down"]]) });
-      desk.controller.record();
+      desk.controller.saveStatus();
     }
     expect(desk.stored).toBe("down\nup\n");
-    expect(desk.said.at(-1)).toStartWith("WARNING All the DB nodes are in down status");
+    expect(desk.output.at(-1)).toStartWith("WARNING All the DB nodes are in down status");
   });
 
   test("a file that cannot be written is a warning, and is written when it can be", async () => {
@@ -166,9 +166,9 @@ describe("Controller", () => {
     desk.controller.connected(nodeId(0));
     expect(desk.statuses).toEqual(["up", "waiting"]);
     const warning = "WARNING could not write status file /log/pgpool_status";
-    expect(desk.said).toEqual([warning]);
-    desk.controller.record();
-    expect(desk.said).toEqual([warning]);
+    expect(desk.output).toEqual([warning]);
+    desk.controller.saveStatus();
+    expect(desk.output).toEqual([warning]);
     desk.failing = false;
     await eventually(() => desk.written.length > 0);
     expect(desk.written).toEqual(["up\nup\n"]);
@@ -181,9 +181,9 @@ describe("Controller", () => {
     ] as const) {
       const desk = new Desk(two, "down\nup\n");
       desk.failing = true;
-      desk.controller.recall(discard);
+      desk.controller.loadStatus(discard);
       expect(desk.statuses).toEqual(["waiting", "waiting"]);
-      expect(desk.said[0]).toBe(`WARNING could not ${verb} status file /log/pgpool_status`);
+      expect(desk.output[0]).toBe(`WARNING could not ${verb} status file /log/pgpool_status`);
     }
   });
 

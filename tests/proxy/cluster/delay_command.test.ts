@@ -16,12 +16,12 @@ function configOf(command: string, nodes = 3): Config {
 }
 
 async function measure(config: Config, primary: number | "none" = 0) {
-  const said: string[] = [];
+  const output: string[] = [];
   const log: Log = {
     enabled: () => true,
     write: (severity, message, { detail } = {}) => {
-      said.push(`${severity}: ${message}`);
-      if (detail !== undefined) said.push(detail);
+      output.push(`${severity}: ${message}`);
+      if (detail !== undefined) output.push(detail);
     },
     as: () => log,
   };
@@ -29,23 +29,23 @@ async function measure(config: Config, primary: number | "none" = 0) {
   const delays = await delaysByCommand(config, node, log, new AbortController().signal);
   // At debug1, which is where people's scripts look for it.
   if (delays !== undefined) {
-    const [words, line] = said.splice(0, 2);
+    const [words, line] = output.splice(0, 2);
     expect(words).toBe("DEBUG1: executing replication delay command");
     expect(line).toStartWith(config.replication_delay_source_cmd);
   }
-  return { delays: delays && [...delays], said };
+  return { delays: delays && [...delays], output };
 }
 
 describe("replication_delay_source_cmd", () => {
   test("is given the standbys and prints a delay for each", async () => {
     // It has been given "h0:5432" and "h2:5434", each of seven characters.
     const lengths = "f() { expr length $1; expr length $2; }; f";
-    const { delays, said } = await measure(configOf(lengths), 1);
+    const { delays, output } = await measure(configOf(lengths), 1);
     expect(delays).toEqual([
       [nodeId(0), 7000],
       [nodeId(2), 7000],
     ]);
-    expect(said).toEqual([]);
+    expect(output).toEqual([]);
   });
 
   test.each([
@@ -55,9 +55,9 @@ describe("replication_delay_source_cmd", () => {
     ["sleep 30 #", "timed out after 1 seconds"],
     ["/nonexistent/program", "failed with exit code 127", expect.stringContaining("not found")],
   ])("%s: %s, and the delays stay as they were", async (command, how, ...words) => {
-    const { delays, said } = await measure(configOf(command));
+    const { delays, output } = await measure(configOf(command));
     expect(delays).toEqual([]);
-    expect(said).toEqual([`ERROR: replication delay command ${how}: ${command}`, ...words]);
+    expect(output).toEqual([`ERROR: replication delay command ${how}: ${command}`, ...words]);
   });
 
   test("excess output is discarded", async () => {

@@ -1,7 +1,11 @@
 import { describe, expect, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
-import type { OrderResult, RequestDetails, Verdict } from "../../../core/cluster/control.ts";
+import type {
+  AdminResult,
+  ClusterDecision,
+  RequestDetails,
+} from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
@@ -12,7 +16,7 @@ const settled = (): Promise<void> => new Promise((resolve) => setImmediate(resol
 
 /** A queue over three nodes whose commands end, and whose searches succeed, when the test says so. */
 class Desk {
-  readonly said: string[] = [];
+  readonly output: string[] = [];
   readonly runs: { readonly text: string; end(): void }[] = [];
   readonly pauses: (() => void)[] = [];
   primary: number | undefined = 0;
@@ -20,7 +24,7 @@ class Desk {
   isBack = false;
   searches = 0;
   now = 0;
-  verdict: Verdict = "proceed";
+  verdict: ClusterDecision = "proceed";
   /** Resolves when the other pgpools have left a detached primary. */
   others = Promise.resolve();
   leaderSince: number | undefined;
@@ -37,7 +41,7 @@ class Desk {
     const { config } = loadConfig({ file: "/c", readFile, osHostname: "localhost" });
     const log: Log = {
       enabled: () => true,
-      write: (_, message) => void this.said.push(message),
+      write: (_, message) => void this.output.push(message),
       as: () => log,
     };
     const clock = () => this.now;
@@ -62,7 +66,7 @@ class Desk {
         return this.primary === undefined ? undefined : nodeId(this.primary);
       },
       findSuccessor: async () => undefined,
-      isBack: async () => this.isBack,
+      mayBePrimary: async () => this.isBack,
       elect: async () => undefined,
       run: (text) => new Promise((end) => void this.runs.push({ text, end })),
       pause: (_, signal) =>
@@ -70,17 +74,17 @@ class Desk {
           this.pauses.push(resolve);
           signal.addEventListener("abort", () => resolve(), { once: true });
         }),
-      judge: async (_, motion) => {
+      decide: async (_, motion) => {
         this.motions.push(motion);
         return this.verdict;
       },
       leaderSince: () => this.leaderSince,
-      follow: async (begins) => void this.said.push(begins ? "follow begins" : "follow ends"),
-      awaitOthers: () => this.others,
+      follow: async (begins) => void this.output.push(begins ? "follow begins" : "follow ends"),
+      waitForPeers: () => this.others,
     });
   }
 
-  detach(...nodes: number[]): Promise<OrderResult> {
+  detach(...nodes: number[]): Promise<AdminResult> {
     return this.failover.request(detachOf(...nodes));
   }
 
@@ -210,7 +214,7 @@ describe("the queue of transitions", () => {
     expect(desk.runs).toEqual([]);
     await first;
     expect(new Set((await Promise.all(many)).map(({ kind }) => kind))).toEqual(new Set(["done"]));
-    expect(desk.said.filter((line) => line.startsWith("=== Starting"))).toHaveLength(2);
+    expect(desk.output.filter((line) => line.startsWith("=== Starting"))).toHaveLength(2);
   });
 
   test("a request is repeated after one that reverts it", async () => {
@@ -277,7 +281,7 @@ describe("the queue of transitions", () => {
     desk.pauses.at(-1)?.();
     await settled();
     expect(desk.statuses).toBe("down waiting down");
-    expect(desk.said).toContain("failover: set new primary node: 1");
+    expect(desk.output).toContain("failover: set new primary node: 1");
     expect(desk.failover.following).toBe(true);
   });
 
@@ -322,14 +326,14 @@ describe("the queue of transitions", () => {
     desk.pauses.at(-1)?.();
     expect(await lost).toEqual({ kind: "done" });
     await settled();
-    expect(desk.said).toContain("failed to find primary node");
+    expect(desk.output).toContain("failed to find primary node");
     expect(desk.failover.busy).toBe(false);
   });
 
   test("while locked, runs only the holder's attach requests", async () => {
     const desk = new Desk();
     await desk.detach(1);
-    const hold = await desk.failover.hold();
+    const hold = await desk.failover.lockTransitions();
     const waiting = desk.detach(2);
     await settled();
     expect(desk.statuses).toBe("waiting down waiting");
@@ -370,7 +374,7 @@ describe("the queue of transitions", () => {
     await desk.endRun();
     const why = "this pgpool node has ceased to be the leader since the request was accepted";
     expect(await waiting).toEqual({ kind: "refused", why });
-    expect(desk.said).toContain(
+    expect(desk.output).toContain(
       "degenerate backend request for node_id: 0 from pid [9] is canceled",
     );
     await desk.endRun();
@@ -383,11 +387,11 @@ describe("the queue of transitions", () => {
     const desk = new Desk();
     desk.verdict = "quarantine";
     await desk.detach(1);
-    const said = desk.said.length;
-    expect((await desk.failover.request(detachOf(1), { again: true })).kind).toBe("refused");
-    expect(desk.said.length).toBe(said);
+    const output = desk.output.length;
+    expect((await desk.failover.request(detachOf(1), { isRevote: true })).kind).toBe("refused");
+    expect(desk.output.length).toBe(output);
     desk.verdict = "proceed";
-    await desk.failover.request(detachOf(1), { again: true });
+    await desk.failover.request(detachOf(1), { isRevote: true });
     expect(desk.statuses).toBe("waiting down waiting");
   });
 
@@ -396,15 +400,15 @@ describe("the queue of transitions", () => {
     desk.verdict = "quarantine";
     await desk.detach(0);
     expect(desk.controller.state.quarantinedPrimary).toBe(nodeId(0));
-    const told = (...statuses: ("waiting" | "down")[]) =>
+    const received = (...statuses: ("waiting" | "down")[]) =>
       new Map(statuses.map((status, id) => [nodeId(id), status] as const));
-    const adopt = (statuses: ReturnType<typeof told>, primary: number) =>
+    const adopt = (statuses: ReturnType<typeof received>, primary: number) =>
       desk.failover.request({ kind: "adopt", statuses, primary: nodeId(primary) });
-    await adopt(told("waiting", "waiting", "down"), 1);
+    await adopt(received("waiting", "waiting", "down"), 1);
     expect(desk.statuses).toBe("waiting waiting down");
     expect(desk.controller.state.primary).toBe(nodeId(1));
     expect(desk.controller.state.quarantinedPrimary).toBeUndefined();
-    expect((await adopt(told("waiting", "waiting", "down"), 1)).kind).toBe("refused");
+    expect((await adopt(received("waiting", "waiting", "down"), 1)).kind).toBe("refused");
     expect(desk.runs).toEqual([]);
     expect(desk.searches).toBe(0);
   });

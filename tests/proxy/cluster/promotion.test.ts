@@ -1,13 +1,13 @@
 import { expect, test } from "bun:test";
 import { encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
-import { promoted } from "../../../proxy/cluster/promotion.ts";
-import { letIn, open, ServerConn, says } from "../server_conn.ts";
+import { promoteAndWait } from "../../../proxy/cluster/promotion.ts";
+import { acceptLogin, open, receive, ServerConn } from "../server_conn.ts";
 
 /** The functions that pgpool names to promote a standby of this version. */
 async function calledOn(version: string, isPaused: boolean): Promise<readonly string[]> {
-  const conn = new ServerConn([says(letIn)]);
+  const conn = new ServerConn([receive(acceptLogin)]);
   const backend = await open(conn);
-  backend.rememberParameter(
+  backend.recordParameter(
     encodeBackend({ kind: "ParameterStatus", name: "server_version", value: version }),
   );
   const called: string[] = [];
@@ -16,10 +16,10 @@ async function calledOn(version: string, isPaused: boolean): Promise<readonly st
     called.push(...(sql.match(/\w+(?=\()/g) ?? []));
     const value = isPaused && sql.includes("pg_is_wal_replay_paused") ? "t" : "f";
     const row = encodeBackend({ kind: "DataRow", values: [Buffer.from(value)] });
-    says(Buffer.concat([row, readyForQuery("I")]))(conn);
+    receive(Buffer.concat([row, readyForQuery("I")]))(conn);
     return true;
   };
-  expect(await promoted(backend)).toBe(true);
+  expect(await promoteAndWait(backend)).toBe(true);
   return called;
 }
 

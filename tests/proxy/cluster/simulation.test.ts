@@ -14,19 +14,19 @@ import {
 } from "../../../core/base/state.ts";
 import type { LostPrimary } from "../../../core/cluster/failover.ts";
 import {
-  judgePrimary,
   type Lineage,
-  type RoleAnswer,
-  succeeds,
+  type RoleReport,
+  selectPrimary,
+  supersedes,
 } from "../../../core/cluster/primary.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type { Fence } from "../../../core/cluster/promotion_facts.ts";
-import { successionOf } from "../../../core/cluster/succession.ts";
+import { detectPrimaryChange } from "../../../core/cluster/succession.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health_check.ts";
-import { Returns } from "../../../proxy/cluster/returns.ts";
+import { Reattacher } from "../../../proxy/cluster/returns.ts";
 import { randomOf } from "../../random.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */
@@ -86,7 +86,7 @@ type Server = {
   follows: number;
 };
 
-class World {
+class Deps {
   readonly time = new VirtualTime();
   readonly random: () => number;
   readonly servers: Server[];
@@ -96,7 +96,7 @@ class World {
   readonly controller: Controller;
   readonly failover: Failover;
   readonly health: HealthChecks;
-  readonly returns: Returns;
+  readonly returns: Reattacher;
   readonly method: Method;
   written = 0;
   /** Commits up to this one were acknowledged; each needs one standby. */
@@ -141,18 +141,18 @@ class World {
       pid: 1,
       findPrimary: () => this.#findPrimary(),
       findSuccessor: (lost) => this.#findSuccessor(lost),
-      isBack: async () => false,
+      mayBePrimary: async () => false,
       elect: (lost) => this.#elect(lost),
       run: (text) => this.#run(text),
       pause: (ms, signal) => this.time.sleep(ms, signal),
       clock,
-      judge: async () => "proceed",
+      decide: async () => "proceed",
       leaderSince: () => undefined,
       follow: async () => {},
-      awaitOthers: async () => {},
+      waitForPeers: async () => {},
     });
     this.health = new HealthChecks({
-      factsOf: (node) => this.#healthFacts(node),
+      inputOf: (node) => this.#healthFacts(node),
       clock,
       after: (ms, wake) => this.time.after(ms, wake),
       log,
@@ -161,7 +161,7 @@ class World {
       attach: (node, restore) =>
         void this.failover.request({ kind: restore ? "restore" : "attach", node }),
     });
-    this.returns = new Returns({
+    this.returns = new Reattacher({
       state: () => this.controller.state,
       mayAct: () => this.controller.state.ongoing === undefined && !this.failover.following,
       promoter: () => {
@@ -169,7 +169,7 @@ class World {
         const isWatched = this.controller.state.lostPrimary !== undefined;
         return method.startsWith("promote") && isWatched ? "pgpool" : "nobody";
       },
-      ask: async (node) => {
+      probe: async (node) => {
         await this.time.sleep(5 + this.random() * 20);
         const { life, primary, timeline, follows } = this.#server(node);
         if (life !== "up") return undefined;
@@ -208,13 +208,18 @@ class World {
     const { controller, failover } = this;
     const { state } = controller;
     if (!failover.busy && !failover.following) {
-      const answers = this.#answers();
-      const found = this.#judge(answers);
+      const responses = this.#answers();
+      const found = this.#judge(responses);
       const present = state.primary;
       if (present === undefined) {
         if (found !== undefined) controller.setPrimary(found);
       } else {
-        const succession = successionOf({ present, found, answers, lineages: this.#lineages });
+        const succession = detectPrimaryChange({
+          current: present,
+          found,
+          reports: responses,
+          lineages: this.#lineages,
+        });
         if (succession !== undefined) void failover.request({ kind: "succeed", ...succession });
       }
     }
@@ -296,10 +301,10 @@ class World {
 
   async #findSuccessor(lost: NodeId): Promise<NodeId | undefined> {
     await this.time.sleep(5 + this.random() * 50);
-    const answers = this.#answers();
-    const found = this.#judge(answers);
-    const heir = answers.find(({ node }) => node === found);
-    if (!succeeds(heir?.lineage, this.#lineages.get(lost))) return undefined;
+    const responses = this.#answers();
+    const found = this.#judge(responses);
+    const nextPrimary = responses.find(({ node }) => node === found);
+    if (!supersedes(nextPrimary?.lineage, this.#lineages.get(lost))) return undefined;
     this.successorsFound++;
     return found;
   }
@@ -316,11 +321,11 @@ class World {
     });
   }
 
-  #judge(answers: readonly RoleAnswer[]): NodeId | undefined {
-    return judgePrimary(answers, {
+  #judge(responses: readonly RoleReport[]): NodeId | undefined {
+    return selectPrimary(responses, {
       alwaysPrimary: undefined,
       detachFalsePrimary: false,
-      present: this.controller.state.primary,
+      current: this.controller.state.primary,
     }).primary;
   }
 
@@ -341,9 +346,9 @@ class World {
         old.life === "dead"
           ? { kind: "refused" }
           : old.life === "hung"
-            ? { kind: "unclear", why: "silent", lives: false }
+            ? { kind: "unclear", why: "silent", isAlive: false }
             : { kind: old.primary ? "primary" : "standby" },
-      memory: {
+      primaryInfo: {
         node: lost.node,
         systemIdentifier: "1",
         timeline: old.timeline,
@@ -392,9 +397,9 @@ class World {
   async #promote(node: NodeId): Promise<NodeId | undefined> {
     const rivals = this.servers.filter((server) => server.primary && server.life !== "dead");
     expect(rivals).toEqual([]);
-    const heir = this.#server(node);
-    if (heir.life !== "up") return undefined;
-    expect(heir.has).toBeGreaterThanOrEqual(this.acknowledged);
+    const nextPrimary = this.#server(node);
+    if (nextPrimary.life !== "up") return undefined;
+    expect(nextPrimary.has).toBeGreaterThanOrEqual(this.acknowledged);
     this.promotions++;
     this.#succeed(node);
     await this.time.sleep(100);
@@ -402,27 +407,27 @@ class World {
   }
 
   #succeed(node: number): void {
-    const heir = this.#server(nodeId(node));
+    const nextPrimary = this.#server(nodeId(node));
     for (const server of this.servers) {
       if (server.primary && server.life === "dead") server.primary = false; // rewound before it returns
       server.follows = node;
     }
-    heir.primary = true;
-    heir.timeline++;
-    this.written = heir.has;
+    nextPrimary.primary = true;
+    nextPrimary.timeline++;
+    this.written = nextPrimary.has;
     for (const server of this.servers) {
-      if (server.primary && server !== heir) continue; // it knows of nothing, and goes its own way
-      server.timeline = heir.timeline;
-      server.has = Math.min(server.has, heir.has);
+      if (server.primary && server !== nextPrimary) continue; // it knows of nothing, and goes its own way
+      server.timeline = nextPrimary.timeline;
+      server.has = Math.min(server.has, nextPrimary.has);
     }
   }
 
   /** By Patroni, repmgr or a person: a primary that works becomes a standby first, another may go on. */
   #promoteByOthers(node: number): void {
-    const heir = this.#server(nodeId(node));
-    if (heir.life !== "up" || heir.primary) return;
+    const nextPrimary = this.#server(nodeId(node));
+    if (nextPrimary.life !== "up" || nextPrimary.primary) return;
     for (const server of this.servers) if (server.life === "up") server.primary = false;
-    heir.timeline = Math.max(...this.servers.map(({ timeline }) => timeline));
+    nextPrimary.timeline = Math.max(...this.servers.map(({ timeline }) => timeline));
     this.promotionsByOthers++;
     this.#succeed(node);
   }
@@ -447,8 +452,8 @@ class World {
   act(): string {
     const id = Math.floor(this.random() * this.servers.length);
     const server = this.#server(nodeId(id));
-    const request = (name: string, asked: Parameters<Failover["request"]>[0]) => {
-      void this.failover.request(asked, { confirmed: true });
+    const request = (name: string, requested: Parameters<Failover["request"]>[0]) => {
+      void this.failover.request(requested, { confirmed: true });
       return `${name} ${id}`;
     };
     const node = nodeId(id);
@@ -528,47 +533,47 @@ function transitions(log: readonly string[]): { readonly begun: number; readonly
   return { begun, open };
 }
 
-async function play(seed: number, method: Method): Promise<World> {
+async function runScenario(seed: number, method: Method): Promise<Deps> {
   const count = 2 + (seed % 3);
-  const world = new World(seed, method, count);
-  await world.start();
+  const deps = new Deps(seed, method, count);
+  await deps.start();
   const acts: string[] = [];
   try {
-    expect(world.controller.state.primary).toBe(isNative(method) ? undefined : nodeId(0));
+    expect(deps.controller.state.primary).toBe(isNative(method) ? undefined : nodeId(0));
     for (let i = 0; i < 40; i++) {
-      acts.push(world.act());
-      await world.time.run(world.time.now + Math.floor(world.random() * 8000));
+      acts.push(deps.act());
+      await deps.time.run(deps.time.now + Math.floor(deps.random() * 8000));
     }
-    await world.heal();
-    judge(world);
+    await deps.heal();
+    judge(deps);
   } catch (error) {
-    const story = `seed ${seed}, method ${method}: ${acts.join(", ")}\n${world.log.slice(-40).join("\n")}`;
+    const story = `seed ${seed}, method ${method}: ${acts.join(", ")}\n${deps.log.slice(-40).join("\n")}`;
     throw new Error(`${error}\n${story}`, { cause: error });
   } finally {
-    world.stop();
+    deps.stop();
   }
-  return world;
+  return deps;
 }
 
-function judge(world: World): void {
-  const { state } = world.controller;
-  const { begun, open } = transitions(world.log);
+function judge(deps: Deps): void {
+  const { state } = deps.controller;
+  const { begun, open } = transitions(deps.log);
   expect(open).toEqual([]);
-  expect(world.failover.busy).toBe(false);
+  expect(deps.failover.busy).toBe(false);
   expect(state.ongoing).toBeUndefined();
   expect(state.nodes.filter((node) => !isLive(node)).map(({ id }) => id)).toEqual([]);
-  if (isNative(world.method))
-    expect(world.states.filter(({ primary }) => primary !== undefined)).toEqual([]);
-  else expect(world.servers[state.primary ?? -1]?.primary).toBe(true);
-  if (!world.method.startsWith("promote")) {
-    const losses = world.log.filter((line) => line.startsWith("=== Starting degeneration")).length;
-    expect(world.runs).toHaveLength(losses - world.successorsFound); // each was carried out once
-    const newest = Math.max(...world.servers.map(({ timeline }) => timeline));
-    if (!isNative(world.method)) expect(world.servers[state.primary ?? -1]?.timeline).toBe(newest);
+  if (isNative(deps.method))
+    expect(deps.states.filter(({ primary }) => primary !== undefined)).toEqual([]);
+  else expect(deps.servers[state.primary ?? -1]?.primary).toBe(true);
+  if (!deps.method.startsWith("promote")) {
+    const losses = deps.log.filter((line) => line.startsWith("=== Starting degeneration")).length;
+    expect(deps.runs).toHaveLength(losses - deps.successorsFound); // each was carried out once
+    const newest = Math.max(...deps.servers.map(({ timeline }) => timeline));
+    if (!isNative(deps.method)) expect(deps.servers[state.primary ?? -1]?.timeline).toBe(newest);
   }
   expect(begun).toBeGreaterThan(0);
   let version = 0;
-  for (const each of world.states) {
+  for (const each of deps.states) {
     expect(each.version).toBeGreaterThan(version);
     version = each.version;
     const primary = each.primary === undefined ? undefined : each.nodes[each.primary];
@@ -581,11 +586,11 @@ describe("servers are reattached automatically after a total outage", () => {
     test(`with failover_method = ${method}`, async () => {
       let comebacks = 0;
       for (let seed = 1; seed <= 20; seed++) {
-        const world = new World(seed, method, 1 + (seed % 3));
-        const { time, servers, controller } = world;
-        await world.start();
+        const deps = new Deps(seed, method, 1 + (seed % 3));
+        const { time, servers, controller } = deps;
+        await deps.start();
         // They go within moments of each other, and come back within seconds.
-        const soon = () => time.run(time.now + Math.floor(world.random() * 500));
+        const soon = () => time.run(time.now + Math.floor(deps.random() * 500));
         for (const server of servers) {
           server.life = "dead";
           await soon();
@@ -599,10 +604,10 @@ describe("servers are reattached automatically after a total outage", () => {
         await time.run(time.now + 60_000);
         const statuses = controller.state.nodes.map((node) => isLive(node));
         const { primary } = controller.state;
-        world.stop();
+        deps.stop();
         expect([seed, isAnyoneUsed, statuses]).toEqual([seed, false, servers.map(() => true)]);
         expect(servers[primary ?? -1]?.primary).toBe(true);
-        comebacks += world.comebacks;
+        comebacks += deps.comebacks;
       }
       expect(comebacks).toBeGreaterThan(0);
     }, 60_000);
@@ -622,11 +627,11 @@ describe("the control plane converges after any server faults", () => {
       let shots = 0;
       let others = 0;
       for (let i = 0; i < runs; i++) {
-        const world = await play(first + i, method);
-        promotions += world.promotions;
-        shots += world.shots;
-        others += world.promotionsByOthers;
-        losses += world.log.filter((line) => line.startsWith("=== Starting")).length;
+        const deps = await runScenario(first + i, method);
+        promotions += deps.promotions;
+        shots += deps.shots;
+        others += deps.promotionsByOthers;
+        losses += deps.log.filter((line) => line.startsWith("=== Starting")).length;
       }
       expect(losses).toBeGreaterThan(runs);
       if (method === "command" && runs >= 20) expect(others).toBeGreaterThan(0);

@@ -4,7 +4,7 @@ import { loadConfig } from "../../../core/config/load.ts";
 import { dnsSource, type PatroniTls, patroniSource } from "../../../proxy/cluster/sources.ts";
 import { serverCertificate } from "../../cluster/harness/certificate.ts";
 import { Scope } from "../../cluster/harness/machine.ts";
-import { nameServer } from "../../cluster/harness/name_server.ts";
+import { dnsServer } from "../../cluster/harness/name_server.ts";
 
 function configOf(lines: Readonly<Record<string, string | number>>) {
   const text = Object.entries(lines)
@@ -18,12 +18,12 @@ const never = new AbortController().signal;
 const noTls = () => ({ ca: undefined, cert: undefined, key: undefined });
 
 const cluster = { members: [{ name: "a", role: "leader", host: "127.0.0.1", port: 5432 }] };
-const asked: (string | null)[] = [];
+const requested: (string | null)[] = [];
 const patroni = Bun.serve({
   port: 0,
   hostname: "127.0.0.1",
   fetch(request) {
-    asked.push(request.headers.get("authorization"));
+    requested.push(request.headers.get("authorization"));
     return new URL(request.url).pathname === "/cluster"
       ? Response.json(cluster)
       : new Response("?", { status: 404 });
@@ -45,10 +45,10 @@ test("one responding endpoint is enough, and it gets the credentials", async () 
     patroni_user: "pgpool",
     patroni_password: "se:cret",
   });
-  const told = await patroniSource(() => config, noTls)(never);
-  expect(told.members).toEqual([{ name: "a", host: "127.0.0.1", port: 5432 }]);
-  expect(told.leader).toBe("a");
-  expect(asked).toEqual([`Basic ${btoa("pgpool:se:cret")}`]);
+  const received = await patroniSource(() => config, noTls)(never);
+  expect(received.members).toEqual([{ name: "a", host: "127.0.0.1", port: 5432 }]);
+  expect(received.leader).toBe("a");
+  expect(requested).toEqual([`Basic ${btoa("pgpool:se:cret")}`]);
 });
 
 test("TLS: mutual authentication with the REST API", async () => {
@@ -87,7 +87,7 @@ test("errors are reported per endpoint", async () => {
 
 test("each address from the configured DNS server is a server", async () => {
   const addresses = ["127.0.0.1", "127.0.0.2", "::1"];
-  const server = await nameServer(() => addresses);
+  const server = await dnsServer(() => addresses);
   const config = configOf({
     cluster_source: "dns",
     dns_name: "db.test",

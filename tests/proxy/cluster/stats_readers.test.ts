@@ -4,12 +4,12 @@ import { StatsReaders } from "../../../proxy/cluster/stats_readers.ts";
 
 test("statistics privileges are refreshed on expiry, and stay cached while no server responds", async () => {
   let now = 0;
-  let asked = 0;
+  let requested = 0;
   let members: ReadonlySet<string> | undefined = new Set(["mon"]);
   const readers = new StatsReaders({
-    whomToAsk: () => nodeId(0),
-    ask: async () => {
-      asked++;
+    targetNode: () => nodeId(0),
+    query: async () => {
+      requested++;
       if (members === undefined) throw new Error("no answer");
       return members;
     },
@@ -21,11 +21,11 @@ test("statistics privileges are refreshed on expiry, and stay cached while no se
   now += 60_000;
   expect(readers.includes("mon")).toBe(true);
   await Promise.resolve();
-  expect(asked).toBe(2);
+  expect(requested).toBe(2);
   members = new Set(["anna"]);
   now += 60_000;
   readers.includes("anna");
   await new Promise((resolve) => setImmediate(resolve));
   expect([readers.includes("mon"), readers.includes("anna")]).toEqual([false, true]);
-  expect(asked).toBe(3);
+  expect(requested).toBe(3);
 });

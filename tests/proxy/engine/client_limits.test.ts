@@ -1,6 +1,6 @@
 /** Client timeouts. All are 10 seconds here. */
 import { expect, test } from "bun:test";
-import { type IdleClient, idleTooLong } from "../../../proxy/engine/client_limits.ts";
+import { type IdleClient, idleTimeoutError } from "../../../proxy/engine/client_limits.ts";
 
 const config = {
   client_idle_limit: 10,
@@ -11,12 +11,12 @@ const none = { ...config, client_idle_limit: 0 };
 const idle: IdleClient = {
   config,
   session: { busy: false },
-  lastHeardAt: 0,
+  lastReceivedAt: 0,
   busySeenAt: 0,
-  isHeld: false,
+  isPaused: false,
   leases: undefined,
 };
-const keeping = { ...idle, config: none, leases: { bond: "LISTEN" } };
+const keeping = { ...idle, config: none, leases: { pinReason: "LISTEN" } };
 const rushed = { ...idle, config: { ...none, client_idle_limit_in_recovery: -1 } };
 
 const cases: readonly [string, IdleClient, number, boolean, string | undefined][] = [
@@ -25,7 +25,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
   ["a busy one may", { ...idle, session: { busy: true } }, 99_000, true, undefined],
   [
     "a client whose messages are held back may",
-    { ...idle, isHeld: true },
+    { ...idle, isPaused: true },
     99_000,
     false,
     undefined,
@@ -35,7 +35,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
   ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
   ["and nobody else", rushed, 99_000, false, undefined],
   ["nobody keeps a shared connection for long", keeping, 10_001, false, "LISTEN"],
-  ["unless it waits for RESUME", { ...keeping, isHeld: true }, 99_000, false, undefined],
+  ["unless it waits for RESUME", { ...keeping, isPaused: true }, 99_000, false, undefined],
   [
     "the time of a statement does not count",
     { ...idle, busySeenAt: 90_000 },
@@ -47,7 +47,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
 ];
 
 test.each(cases)("%s", (_, client, now, mustAllLeave, expected) => {
-  const error = idleTooLong(client, now, mustAllLeave);
+  const error = idleTimeoutError(client, now, mustAllLeave);
   if (expected === undefined) expect(error).toBeUndefined();
   else expect(`${error?.message} ${error?.detail}`).toContain(expected);
 });

@@ -3,12 +3,12 @@ import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { EngineClient, engineStage } from "../engine_stage.ts";
+import { EngineClient, engineFixture } from "../engine_stage.ts";
 import { ServerConn } from "../server_conn.ts";
 
 test("a disconnected client is not terminated again during the connection reset", async () => {
-  const { engine, logged, enter } = engineStage();
-  const client = await enter();
+  const { engine, logged, connect } = engineFixture();
+  const client = await connect();
   await client.query("SELECT 1");
   const [left] = engine.clients.inSession;
   left?.onData(encodeFrontend({ kind: "Terminate" }));
@@ -19,7 +19,7 @@ test("a disconnected client is not terminated again during the connection reset"
 });
 
 test("a login timeout is logged once, however long closing takes", async () => {
-  const { engine, logged } = engineStage();
+  const { engine, logged } = engineFixture();
   const { promise, resolve } = Promise.withResolvers<boolean>();
   engine.cancel = () => promise;
   const conn = new ServerConn([]);
@@ -34,8 +34,8 @@ test("a login timeout is logged once, however long closing takes", async () => {
 });
 
 test("a slot wait does not time out while PAUSE blocks the holder", async () => {
-  const { engine, enter } = engineStage({ num_init_children: "1" });
-  const holder = await enter();
+  const { engine, connect } = engineFixture({ num_init_children: "1" });
+  const holder = await connect();
   const waiter = new EngineClient(engine);
   await nextTurn();
   expect(engine.slots.waitingCount).toBe(1);
@@ -46,11 +46,11 @@ test("a slot wait does not time out while PAUSE blocks the holder", async () => 
     return waiter.closed;
   };
   engine.gate.pause(undefined);
-  const answer = holder.query("SELECT 1");
+  const response = holder.query("SELECT 1");
   await nextTurn();
   expect(await isRefusedAt(60_000)).toBe(false);
   engine.resume(undefined);
-  await answer;
+  await response;
   expect(await isRefusedAt(61_000)).toBe(false);
   expect(await isRefusedAt(70_000)).toBe(true);
   engine.terminateAll();
@@ -58,17 +58,17 @@ test("a slot wait does not time out while PAUSE blocks the holder", async () => 
 });
 
 test("disconnected clients are freed without a full GC", async () => {
-  const { engine, enter } = engineStage();
+  const { engine, connect } = engineFixture();
   const present: EngineClient[] = [];
   const seen: WeakRef<object>[] = [];
   for (let count = 0; count < 600; count++) {
     if (count === 100) fullGC(); // from now on the engine's own objects are old
-    const entering = enter();
+    const entering = connect();
     const [login] = engine.clients.loggingIn;
     present.push(await entering);
     const client = [...engine.clients.inSession].at(-1);
     if (count >= 100) seen.push(new WeakRef(login as object), new WeakRef(client as object));
-    if (present.length > 8) present.shift()?.say(encodeFrontend({ kind: "Terminate" }));
+    if (present.length > 8) present.shift()?.send(encodeFrontend({ kind: "Terminate" }));
   }
   await new Promise((resolve) => setImmediate(resolve));
   edenGC();
@@ -76,25 +76,25 @@ test("disconnected clients are freed without a full GC", async () => {
 });
 
 test("a long idle client drops its read caches and rebuilds them", async () => {
-  const { engine, enter } = engineStage();
-  const client = await enter();
-  const relayedAfterReads = async () => {
+  const { engine, connect } = engineFixture();
+  const client = await connect();
+  const fastPathAfterReads = async () => {
     for (let value = 0; value < 4; value++) await client.query(`SELECT ${value}`);
-    return [...engine.clients.inSession][0]?.session.relayed;
+    return [...engine.clients.inSession][0]?.session.fastPath;
   };
-  const first = await relayedAfterReads();
+  const first = await fastPathAfterReads();
   engine.clients.tick(false);
-  expect(await relayedAfterReads()).toBe(first);
+  expect(await fastPathAfterReads()).toBe(first);
   engine.coarseNow += 10_000;
   engine.clients.tick(false);
-  const second = await relayedAfterReads();
+  const second = await fastPathAfterReads();
   expect([second === first, second?.bypassesSession]).toEqual([false, true]);
 });
 
 test("an exception in the work for one client ends only its session", async () => {
-  const { engine, enter } = engineStage();
-  await enter();
-  await enter();
+  const { engine, connect } = engineFixture();
+  await connect();
+  await connect();
   const clients = [...engine.clients.inSession];
   let visits = 0;
   engine.clients.each(() => {

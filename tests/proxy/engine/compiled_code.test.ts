@@ -15,12 +15,12 @@ const env = {
 function start(...args: string[]) {
   const script = join(import.meta.dirname, "compiled_code_child.ts");
   const child = Bun.spawn([process.execPath, script, ...args], { env, stdin: "pipe" });
-  const answers = child.stdout.getReader();
+  const responses = child.stdout.getReader();
   return {
     async hasCode(): Promise<boolean> {
       child.stdin.write("\n");
       await child.stdin.flush();
-      return JSON.parse(new TextDecoder().decode((await answers.read()).value));
+      return JSON.parse(new TextDecoder().decode((await responses.read()).value));
     },
     [Symbol.dispose]: () => child.kill(),
   };

@@ -5,11 +5,11 @@ import { LoginDelays } from "../../../proxy/frontend/login_delays.ts";
 import { eventually } from "../../cluster/harness/machine.ts";
 
 const ann = { user: "ann", address: "10.0.0.7" };
-const wrong = { hasAnswered: true, sqlstate: "28P01" };
-const right = { hasAnswered: true, sqlstate: undefined };
+const wrong = { hasResponded: true, sqlstate: "28P01" };
+const right = { hasResponded: true, sqlstate: undefined };
 
 /** The clock stands: whoever waits does so until somebody lets him go on. */
-function stage(login_delay_max = 60_000) {
+function fixture(login_delay_max = 60_000) {
   const lines: string[] = [];
   const log: Log = {
     enabled: () => true,
@@ -26,8 +26,8 @@ function stage(login_delay_max = 60_000) {
 }
 
 /** Twelve failures in a row, at once: the next one waits for a minute. */
-async function delayed(): Promise<ReturnType<typeof stage>> {
-  const staged = stage();
+async function delayed(): Promise<ReturnType<typeof fixture>> {
+  const staged = fixture();
   const attempts = await Promise.all(Array.from({ length: 12 }, () => staged.begin()));
   for (const attempt of attempts) staged.delays.end(attempt, wrong, staged.log);
   return staged;
@@ -46,7 +46,7 @@ test("a successful login releases waiting clients and is logged", async () => {
   delays.end(other, right, log);
   expect(delays.waitingCount).toBe(2);
   // It began before the others had failed.
-  delays.end({ origin: ann, failures: undefined, waitMs: 0, isOneTooMany: false }, right, log);
+  delays.end({ origin: ann, failures: undefined, waitMs: 0, isOverLimit: false }, right, log);
   for (const attempt of await Promise.all(waiting)) delays.end(attempt, right, log);
   expect(delays.view()).toEqual({ delayedCount: 2, waitingCount: 0, origins: [] });
   expect(lines).toEqual([
@@ -68,7 +68,7 @@ test("a client that disconnects while waiting is removed", async () => {
 });
 
 test("twenty concurrent attempts proceed, and the rest queue", async () => {
-  const { delays, begin, fail, log } = stage(1);
+  const { delays, begin, fail, log } = fixture(1);
   await fail(2);
   const came: LoginAttempt[] = [];
   const all = Array.from({ length: 70 }, async () => came.push(await begin()));
@@ -82,34 +82,34 @@ test("twenty concurrent attempts proceed, and the rest queue", async () => {
 });
 
 test("only a wrong secret counts", async () => {
-  const { delays, begin, log } = stage();
+  const { delays, begin, log } = fixture();
   const outcomes = [
-    { hasAnswered: false, sqlstate: "28P01" },
-    { hasAnswered: true, sqlstate: "53300" },
-    { hasAnswered: true, sqlstate: "3D000" },
-    { hasAnswered: false, sqlstate: undefined },
+    { hasResponded: false, sqlstate: "28P01" },
+    { hasResponded: true, sqlstate: "53300" },
+    { hasResponded: true, sqlstate: "3D000" },
+    { hasResponded: false, sqlstate: undefined },
   ];
   for (const outcome of [...outcomes, ...outcomes]) delays.end(await begin(), outcome, log);
   expect(delays.view().origins).toEqual([]);
 });
 
 test("login_delay_max = 0 disables throttling", async () => {
-  const { delays, fail, lines } = stage(0);
+  const { delays, fail, lines } = fixture(0);
   await fail(100);
   expect(delays.view()).toEqual({ delayedCount: 0, waitingCount: 0, origins: [] });
   expect(lines).toEqual([]);
 });
 
 test("failed and successful logins are shared between engines", async () => {
-  const staged = stage();
-  const told: unknown[] = [];
+  const staged = fixture();
+  const received: unknown[] = [];
   const elsewhere = new LoginDelays({
     config: staged.config,
     steadyClock: () => 0,
     others: {
       loginEnded(origin, isRight) {
-        told.push(isRight);
-        staged.delays.note(origin, isRight);
+        received.push(isRight);
+        staged.delays.recordRemoteResult(origin, isRight);
       },
     },
   });
@@ -120,5 +120,5 @@ test("failed and successful logins are shared between engines", async () => {
   const waiting = staged.begin();
   for (const attempt of first.slice(0, 1)) elsewhere.end(attempt, right, staged.log);
   await waiting;
-  expect(told).toEqual([false, false, true]);
+  expect(received).toEqual([false, false, true]);
 });

@@ -8,7 +8,7 @@ import { errorResponse } from "../../../core/wire/backend.ts";
 import { ModelStore } from "../../golden/model/model_sql.ts";
 import { SharedServer } from "../../golden/shared_server.ts";
 import { parser } from "../../golden/stage.ts";
-import { EngineClient, letIn, MemoryConn } from "../engine_stage.ts";
+import { EngineClient, loginResponse, MemoryConn } from "../engine_stage.ts";
 import { memoryEngine } from "../memory_engine.ts";
 import { configOf } from "../routing/rules.ts";
 
@@ -23,11 +23,11 @@ function server(last = Infinity, isApart = false) {
   return new MemoryConn((bytes, conn) => {
     if (++count > last) return queueMicrotask(() => conn.closed || conn.handler.onClose());
     if (count > 1) model.feed(bytes, store);
-    const said: Uint8Array[] = count === 1 ? [letIn] : [];
-    while (model.hasWork) said.push(...model.work());
-    if (count === last && !isApart) said.push(shutdown);
-    conn.hear(Buffer.concat(said));
-    if (count === last && isApart) conn.hear(shutdown);
+    const output: Uint8Array[] = count === 1 ? [loginResponse] : [];
+    while (model.hasWork) output.push(...model.work());
+    if (count === last && !isApart) output.push(shutdown);
+    conn.receive(Buffer.concat(output));
+    if (count === last && isApart) conn.receive(shutdown);
   });
 }
 
@@ -50,9 +50,9 @@ for (const [behind, last, connection_cache] of [
           target.kind === "tcp" && target.host === "h0" ? server() : server(last, isApart),
       });
       const client = new EngineClient(engine);
-      await client.answer();
-      const answer = await client.query("SELECT 1");
-      expect(String.fromCharCode(...answer.map(({ type }) => type))).toBe("TDCZ");
+      await client.response();
+      const response = await client.query("SELECT 1");
+      expect(String.fromCharCode(...response.map(({ type }) => type))).toBe("TDCZ");
     });
   }
 }

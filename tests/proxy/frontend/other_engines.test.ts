@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { OtherEngines } from "../../../proxy/frontend/other_engines.ts";
-import { engineStage } from "../engine_stage.ts";
+import { engineFixture } from "../engine_stage.ts";
 import type { Settings } from "../routing/rules.ts";
 import { ServerConn } from "../server_conn.ts";
 
@@ -24,16 +24,16 @@ const allReserved = { num_init_children: "1", reserved_connections: "1" };
 
 /** An engine with one slot. The others answer as they are told. */
 function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allReserved) {
-  let asked = 0;
+  let requested = 0;
   const find = async () => {
-    asked++;
+    requested++;
     return await hasPlace;
   };
   const others: OtherEngines = {
     async findSlot() {
       const isFound = await find();
       const index = engine.slots.all.length;
-      if (isFound) engine.slots.take([{ index, pid: 2 + index, startedAt: 0 }]);
+      if (isFound) engine.slots.adopt([{ index, pid: 2 + index, startedAt: 0 }]);
       return isFound;
     },
     findSharedPlace: find,
@@ -43,15 +43,15 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
     loadChanged() {},
     tick() {},
   };
-  const { engine } = engineStage(settings, false, {
+  const { engine } = engineFixture(settings, false, {
     part: { index: 0, count: 1 },
     others,
     slots: [{ index: 0, pid: 2, startedAt: 0 }],
     sharedPlaces: 0,
   });
-  const said: Uint8Array[] = [];
+  const output: Uint8Array[] = [];
   const conn = new ServerConn([]);
-  conn.send = (bytes = new Uint8Array(0)) => said.push(bytes.slice()) > 0;
+  conn.send = (bytes = new Uint8Array(0)) => output.push(bytes.slice()) > 0;
   const end = async () => {
     engine.terminateAll();
     await engine.untilEmpty();
@@ -59,55 +59,55 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
   return {
     engine,
     conn,
-    said: () => Buffer.concat(said).toString("latin1"),
-    asked: () => asked,
+    output: () => Buffer.concat(output).toString("latin1"),
+    requested: () => requested,
     end,
   };
 }
 
 test("a client is admitted when another engine provides a slot", async () => {
-  const { engine, conn, said, asked, end } = full(true);
+  const { engine, conn, output, requested, end } = full(true);
   engine.accept(conn);
-  await until(() => asked() === 1);
+  await until(() => requested() === 1);
   conn.handler.onData(startup);
-  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await until(() => output().endsWith("Z\0\0\0\x05I"));
   expect(engine.clients.inSession.size).toBe(1);
   await end();
 });
 
 test("and refused when none does", async () => {
-  const { engine, conn, said, end } = full(false);
+  const { engine, conn, output, end } = full(false);
   engine.accept(conn);
   await until(() => engine.clientCount === 0);
-  expect(said()).toContain("Sorry, too many clients already");
+  expect(output()).toContain("Sorry, too many clients already");
   await end();
 });
 
 test("no slot is taken from other engines if a disconnected client's slot is available", async () => {
-  const answer = Promise.withResolvers<boolean>();
-  const { engine, end } = full(answer.promise);
-  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const response = Promise.withResolvers<boolean>();
+  const { engine, end } = full(response.promise);
+  engine.slots.adopt([{ index: 1, pid: 3, startedAt: 0 }]);
   const conns = [0, 1, 2].map(() => new ServerConn([]));
   for (const conn of conns) engine.accept(conn);
   conns[0]?.destroy();
   await until(() => engine.clientCount === 2);
-  answer.resolve(true);
+  response.resolve(true);
   await new Promise((resolve) => setImmediate(resolve));
   expect([engine.clientCount, engine.slots.all.length]).toEqual([2, 3]);
   await end();
 });
 
 test("a client that waits for the others does not keep the next one from a free slot", async () => {
-  const { engine, conn, said, asked, end } = full(new Promise(() => {}));
-  engine.slots.take([{ index: 1, pid: 3, startedAt: 0 }]);
+  const { engine, conn, output, requested, end } = full(new Promise(() => {}));
+  engine.slots.adopt([{ index: 1, pid: 3, startedAt: 0 }]);
   const [leaving, waiting] = [new ServerConn([]), new ServerConn([])];
   for (const each of [leaving, waiting]) engine.accept(each);
   leaving.destroy();
   await until(() => engine.clientCount === 1);
   engine.accept(conn);
-  expect(asked()).toBe(1);
+  expect(requested()).toBe(1);
   conn.handler.onData(startup);
-  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await until(() => output().endsWith("Z\0\0\0\x05I"));
   await end();
 });
 
@@ -115,34 +115,34 @@ test.each([
   ["a slot", allReserved],
   ["a place of max_client_conn", { pool_mode: "transaction", max_client_conn: "1" }],
 ])("a client gets %s that has become free while the others were asked", async (_, settings) => {
-  const answer = Promise.withResolvers<boolean>();
-  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  const response = Promise.withResolvers<boolean>();
+  const { engine, conn, output, requested, end } = full(response.promise, settings);
   const shares = settings !== allReserved;
   if (shares) engine.clients.giveSharedPlace();
   engine.accept(conn);
   if (shares) conn.handler.onData(startup);
-  await until(() => asked() === 1);
+  await until(() => requested() === 1);
   engine.limits = { ...engine.limits, reserved_connections: 0, max_client_conn: 2 };
-  answer.resolve(false);
+  response.resolve(false);
   await new Promise((resolve) => setImmediate(resolve));
-  expect(said()).not.toContain("too many clients");
+  expect(output()).not.toContain("too many clients");
   await end();
 });
 
 test("a client that gets a slot of max_client_conn from the others waits for a drain that has begun meanwhile", async () => {
-  const answer = Promise.withResolvers<boolean>();
+  const response = Promise.withResolvers<boolean>();
   const settings = { pool_mode: "transaction", max_client_conn: "1" };
-  const { engine, conn, said, asked, end } = full(answer.promise, settings);
+  const { engine, conn, output, requested, end } = full(response.promise, settings);
   engine.clients.giveSharedPlace();
   engine.accept(conn);
   conn.handler.onData(startup);
-  await until(() => asked() === 1);
+  await until(() => requested() === 1);
   const { empty, release } = await engine.draining.quiesce(0);
-  answer.resolve(true);
+  response.resolve(true);
   await until(() => engine.busyCount + engine.clients.waiting.length > 0);
-  expect([empty, engine.busyCount, said()]).toEqual([true, 0, ""]);
+  expect([empty, engine.busyCount, output()]).toEqual([true, 0, ""]);
   release();
   engine.publish(engine.state); // wakes the client
-  await until(() => said().endsWith("Z\0\0\0\x05I"));
+  await until(() => output().endsWith("Z\0\0\0\x05I"));
   await end();
 });

@@ -5,9 +5,9 @@ import { HbaRules } from "../../../core/auth/hba_index.ts";
 import { type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Engine } from "../../../proxy/engine/engine.ts";
-import { namedSums, TRAFFIC } from "../../../proxy/stats/sums.ts";
+import { namedCounters, TRAFFIC } from "../../../proxy/stats/sums.ts";
 import type { Conn } from "../../../proxy/transport/conn.ts";
-import { engineStage } from "../engine_stage.ts";
+import { engineFixture } from "../engine_stage.ts";
 import type { Settings } from "../routing/rules.ts";
 import { ServerConn } from "../server_conn.ts";
 
@@ -23,7 +23,7 @@ const goodbye = encodeFrontend({ kind: "Terminate" });
 /** A client whose messages are read at once. */
 class Client extends ServerConn {
   readonly #decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
-  readonly heard: Frame[] = [];
+  readonly observed: Frame[] = [];
 
   constructor(engine: Engine, user = "alice") {
     super([]);
@@ -32,12 +32,12 @@ class Client extends ServerConn {
   }
 
   override send(bytes?: Uint8Array): boolean {
-    if (bytes !== undefined) this.heard.push(...this.#decoder.push(bytes.slice()));
+    if (bytes !== undefined) this.observed.push(...this.#decoder.push(bytes.slice()));
     return true;
   }
 
   get isIn(): boolean {
-    return this.heard.at(-1)?.type === 0x5a;
+    return this.observed.at(-1)?.type === 0x5a;
   }
 
   leave(): void {
@@ -53,22 +53,22 @@ async function until(isSo: () => boolean): Promise<void> {
 }
 
 /** An engine with an idle connection, which the first client has opened. */
-async function stageOf(settings: Settings = {}) {
-  const stage = engineStage(settings);
-  const first = new Client(stage.engine);
+async function fixtureOf(settings: Settings = {}) {
+  const fixture = engineFixture(settings);
+  const first = new Client(fixture.engine);
   expect(first.isIn).toBe(false);
   await until(() => first.isIn);
   first.leave();
-  await until(() => stage.engine.clientCount === 0);
+  await until(() => fixture.engine.clientCount === 0);
   const end = async () => {
-    stage.engine.terminateAll();
-    await stage.engine.untilEmpty();
+    fixture.engine.terminateAll();
+    await fixture.engine.untilEmpty();
   };
-  return { ...stage, first, end };
+  return { ...fixture, first, end };
 }
 
 test("a client like an earlier one is admitted while its first packet is read", async () => {
-  const { engine, first, logged, end } = await stageOf({
+  const { engine, first, logged, end } = await fixtureOf({
     log_connections: "on",
     log_disconnections: "on",
     log_line_prefix: "%a %u %d: ",
@@ -77,9 +77,9 @@ test("a client like an earlier one is admitted while its first packet is read", 
   const second = new Client(engine);
   expect(second.isIn).toBe(true);
   const others = ({ type }: Frame) => type !== 0x4b; // all but the key, which is another one
-  expect(second.heard.filter(others)).toEqual(first.heard.filter(others));
-  expect(second.heard.find(({ type }) => type === 0x4b)?.raw).not.toEqual(
-    first.heard.find(({ type }) => type === 0x4b)?.raw,
+  expect(second.observed.filter(others)).toEqual(first.observed.filter(others));
+  expect(second.observed.find(({ type }) => type === 0x4b)?.raw).not.toEqual(
+    first.observed.find(({ type }) => type === 0x4b)?.raw,
   );
   expect([...engine.pool.idle()]).toEqual([]); // the connections are the client's
   expect(engine.pool.size).toBe(1);
@@ -98,11 +98,11 @@ describe("when the role may have been altered the server is queried", () => {
     ["and nothing has changed", true, 2],
     ["and there is a change, so that a new connection is opened", false, 1],
   ])("%s", async (_, isCurrent, useCount) => {
-    const { engine, end } = await stageOf();
-    engine.keptAccess.isKnownToBeCurrent = () => false;
-    engine.keptAccess.isCurrent = () => Promise.resolve(isCurrent);
+    const { engine, end } = await fixtureOf();
+    engine.accessValidator.isCachedAsCurrent = () => false;
+    engine.accessValidator.isCurrent = () => Promise.resolve(isCurrent);
     const client = new Client(engine);
-    expect(client.heard).toEqual([]);
+    expect(client.observed).toEqual([]);
     await until(() => client.isIn);
     expect(engine.pool.size).toBe(1);
     client.leave();
@@ -112,8 +112,8 @@ describe("when the role may have been altered the server is queried", () => {
   });
 
   test("and a disconnect meanwhile leaks nothing", async () => {
-    const { engine, end } = await stageOf();
-    engine.keptAccess.isKnownToBeCurrent = () => false;
+    const { engine, end } = await fixtureOf();
+    engine.accessValidator.isCachedAsCurrent = () => false;
     const client = new Client(engine);
     client.handler.onClose();
     await until(() => engine.clientCount === 0);
@@ -125,40 +125,41 @@ describe("when the role may have been altered the server is queried", () => {
 describe("a client whose encryption request was declined", () => {
   const sslRequest = encodeFrontend({ kind: "SSLRequest" });
   const asking = (engine: Engine) => {
-    const said: Uint8Array[] = [];
+    const output: Uint8Array[] = [];
     const conn = new ServerConn([]);
-    conn.send = (bytes?: Uint8Array) => said.push(bytes ?? new Uint8Array(0)) > 0;
+    conn.send = (bytes?: Uint8Array) => output.push(bytes ?? new Uint8Array(0)) > 0;
     engine.accept(conn);
     conn.handler.onData(sslRequest);
-    expect(Buffer.concat(said.splice(0)).toString()).toBe("N");
-    return { conn, said };
+    expect(Buffer.concat(output.splice(0)).toString()).toBe("N");
+    return { conn, output };
   };
 
   test("is admitted immediately, too", async () => {
-    const { engine, end } = await stageOf();
-    const { conn, said } = asking(engine);
+    const { engine, end } = await fixtureOf();
+    const { conn, output } = asking(engine);
     conn.handler.onData(startupOf("alice"));
-    expect(Buffer.concat(said).at(-6)).toBe(0x5a);
+    expect(Buffer.concat(output).at(-6)).toBe(0x5a);
     await end();
   });
 
   test("may not ask again", async () => {
-    const { engine, end } = await stageOf();
-    const { conn, said } = asking(engine);
+    const { engine, end } = await fixtureOf();
+    const { conn, output } = asking(engine);
     conn.handler.onData(sslRequest);
     await until(() => engine.clientCount === 0);
-    expect(Buffer.concat(said).toString()).toContain("unexpected SSLRequest");
+    expect(Buffer.concat(output).toString()).toContain("unexpected SSLRequest");
     await end();
   });
 });
 
 const failing = (engine: Engine, user: string) => {
   const times = engine.config.login_delay_after;
-  for (let i = 0; i < times; i++) engine.loginDelays.note({ user, address: "[local]" }, false);
+  for (let i = 0; i < times; i++)
+    engine.loginDelays.recordRemoteResult({ user, address: "[local]" }, false);
 };
 
 test("other clients' failed logins have no effect", async () => {
-  const { engine, end } = await stageOf();
+  const { engine, end } = await fixtureOf();
   failing(engine, "bob");
   expect(new Client(engine).isIn).toBe(true);
   await end();
@@ -168,23 +169,23 @@ describe("a client that sends its first statement together with its startup pack
   const query = encodeFrontend({ kind: "Query", sql: "SELECT 1" });
   const enter = (engine: Engine, ...chunks: readonly Uint8Array[]) => {
     const conn = new ServerConn([]);
-    const said: Uint8Array[] = [];
-    conn.send = (bytes = new Uint8Array(0)) => said.push(bytes.slice()) > 0;
+    const output: Uint8Array[] = [];
+    conn.send = (bytes = new Uint8Array(0)) => output.push(bytes.slice()) > 0;
     engine.accept(conn);
     for (const chunk of chunks) conn.handler.onData(chunk);
-    return () => Buffer.concat(said).toString("latin1");
+    return () => Buffer.concat(output).toString("latin1");
   };
 
   test("gets the same responses and is counted like others", async () => {
-    const { engine, end } = await stageOf();
-    const counted = () => namedSums(engine.meters.of("alice"), TRAFFIC);
+    const { engine, end } = await fixtureOf();
+    const counted = () => namedCounters(engine.meters.of("alice"), TRAFFIC);
     const answered = async (...chunks: readonly Uint8Array[]) => {
       const before = counted();
-      const said = enter(engine, ...chunks);
-      await until(() => said().includes("SELECT 1\0"));
+      const output = enter(engine, ...chunks);
+      await until(() => output().includes("SELECT 1\0"));
       const { received, transactions, queries } = counted();
       return [
-        said().length,
+        output().length,
         received - before.received,
         transactions - before.transactions,
         queries - before.queries,
@@ -199,34 +200,34 @@ describe("a client that sends its first statement together with its startup pack
   });
 
   test("waits with it while its database is paused", async () => {
-    const { engine, end } = await stageOf({ num_init_children: "1" });
+    const { engine, end } = await fixtureOf({ num_init_children: "1" });
     const first = new Client(engine);
-    const said = enter(engine, Buffer.concat([startupOf("alice"), query]));
+    const output = enter(engine, Buffer.concat([startupOf("alice"), query]));
     await until(() => engine.slots.waitingCount === 1);
     // The pause begins when the log-in has passed the gate.
-    const take = engine.pool.take.bind(engine.pool);
-    engine.pool.take = (...wanted) => {
+    const take = engine.pool.acquire.bind(engine.pool);
+    engine.pool.acquire = (...wanted) => {
       engine.gate.pause("alice");
       return take(...wanted);
     };
     first.leave();
-    await until(() => said().includes("Z\0\0\0\x05I"));
-    expect(said()).not.toContain("SELECT 1");
+    await until(() => output().includes("Z\0\0\0\x05I"));
+    expect(output()).not.toContain("SELECT 1");
     engine.resume("alice");
-    await until(() => said().includes("SELECT 1\0"));
+    await until(() => output().includes("SELECT 1\0"));
     await end();
   });
 });
 
 test("waiting for a slot does not count as idle time", async () => {
-  const { engine, end } = await stageOf({ num_init_children: "1" });
+  const { engine, end } = await fixtureOf({ num_init_children: "1" });
   const first = new Client(engine);
   const second = new Client(engine);
   await until(() => engine.slots.waitingCount === 1);
   engine.coarseNow += 60_000;
   first.leave();
   await until(() => second.isIn);
-  expect([...engine.clients.inSession].map(({ lastHeardAt }) => lastHeardAt)).toEqual([
+  expect([...engine.clients.inSession].map(({ lastReceivedAt }) => lastReceivedAt)).toEqual([
     engine.coarseNow,
   ]);
   await end();
@@ -241,7 +242,7 @@ function useHba(engine: Engine, text: string): void {
 }
 
 test("a client is admitted immediately where its rule is trust, until the rules change", async () => {
-  const { engine, end } = await stageOf();
+  const { engine, end } = await fixtureOf();
   useHba(engine, "local all alice trust");
   const client = new Client(engine);
   expect(client.isIn).toBe(true);
@@ -250,7 +251,7 @@ test("a client is admitted immediately where its rule is trust, until the rules 
   useHba(engine, "local all alice reject");
   const late = new Client(engine);
   await until(() => engine.clientCount === 0);
-  expect(late.heard.map(({ type }) => type)).toEqual([0x45]);
+  expect(late.observed.map(({ type }) => type)).toEqual([0x45]);
   await end();
 });
 
@@ -259,8 +260,8 @@ describe("a client on an encrypted connection", () => {
   async function entering(engine: Engine, hasPeerCertificate: boolean) {
     const conn = new ServerConn([]);
     const set = (name: keyof Conn, value: unknown) => Object.defineProperty(conn, name, { value });
-    const said: Uint8Array[] = [];
-    conn.send = (bytes = new Uint8Array(0)) => said.push(bytes.slice()) > 0;
+    const output: Uint8Array[] = [];
+    conn.send = (bytes = new Uint8Array(0)) => output.push(bytes.slice()) > 0;
     set("peer", { kind: "tcp", host: "127.0.0.1", port: 40_000 });
     conn.startServerTls = async () => {
       set("tls", { version: "TLSv1.3", cipher: "", hasPeerCertificate });
@@ -269,14 +270,14 @@ describe("a client on an encrypted connection", () => {
     conn.handler.onData(encodeFrontend({ kind: "SSLRequest" }));
     await until(() => conn.tls !== undefined);
     conn.handler.onData(startupOf("alice"));
-    const types = () => Buffer.concat(said).toString("latin1");
+    const types = () => Buffer.concat(output).toString("latin1");
     await until(() => types().includes("Z\0\0\0\x05I") || engine.clientCount === 0);
     return types().slice(0, 2);
   }
   const tls = { key: "", cert: "" };
 
   test("gets the connections of an earlier client", async () => {
-    const { engine, end } = await stageOf();
+    const { engine, end } = await fixtureOf();
     engine.login = { ...engine.login, tls };
     expect(await entering(engine, false)).toBe("SR");
     expect([engine.pool.size, [...engine.pool.idle()].length]).toEqual([1, 0]);
@@ -288,7 +289,7 @@ describe("a client on an encrypted connection", () => {
     ["hostssl all all all trust clientcert=verify-ca", "SE", "SR"],
     ["hostnossl all all all trust", "SE", "SE"],
   ])("matches its rule: %s", async (rule, without, withCertificate) => {
-    const { engine, end } = await stageOf();
+    const { engine, end } = await fixtureOf();
     engine.login = { ...engine.login, tls };
     useHba(engine, rule);
     expect(await entering(engine, false)).toBe(without);
@@ -309,7 +310,7 @@ describe("a client is queued", () => {
     ["when its rule refuses it", {}, (engine) => useHba(engine, "local all all reject")],
     ["when it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
     ["when its roles decide", {}, (engine) => useHba(engine, "local all +staff trust")],
-    ["without idle connections", {}, (engine) => engine.vacate("alice")],
+    ["without idle connections", {}, (engine) => engine.expireConnections("alice")],
     [
       "when it shares connections",
       {},
@@ -320,19 +321,19 @@ describe("a client is queued", () => {
     ["when pgpool stops", {}, (engine) => engine.terminateAll()],
   ];
   test.each(reasons)("%s", async (_, settings, change) => {
-    const { engine, end } = await stageOf(settings);
+    const { engine, end } = await fixtureOf(settings);
     change(engine);
     const client = new Client(engine);
-    expect(client.heard).toEqual([]);
+    expect(client.observed).toEqual([]);
     engine.gate.resume(undefined);
-    if (engine.slots.isShut) engine.slots.open();
+    if (engine.slots.isBlocked) engine.slots.open();
     await end();
   });
 
   test("when no matching client has connected before", async () => {
-    const { engine, end } = await stageOf();
+    const { engine, end } = await fixtureOf();
     const client = new Client(engine, "bob");
-    expect(client.heard).toEqual([]);
+    expect(client.observed).toEqual([]);
     await until(() => client.isIn);
     await end();
   });
@@ -340,20 +341,20 @@ describe("a client is queued", () => {
 
 describe("a client in transaction pooling", () => {
   /** The second client has had the role checked, and stays. */
-  async function sharingStage(settings: Settings = {}) {
-    const stage = await stageOf({ ...settings, pool_mode: "transaction" });
-    const second = new Client(stage.engine);
+  async function poolingFixture(settings: Settings = {}) {
+    const fixture = await fixtureOf({ ...settings, pool_mode: "transaction" });
+    const second = new Client(fixture.engine);
     await until(() => second.isIn);
-    return { ...stage, second };
+    return { ...fixture, second };
   }
   const counted = ({ sharedPools }: Engine) => sharedPools.view().map(({ clients }) => clients);
 
   test("is admitted immediately, even while all connections are in use", async () => {
-    const { engine, first, second, end } = await sharingStage({ default_pool_size: "1" });
+    const { engine, first, second, end } = await poolingFixture({ default_pool_size: "1" });
     second.handler.onData(encodeFrontend({ kind: "Query", sql: "BEGIN" }));
     await until(() => engine.sharedPools.view()[0]?.inUse === 1);
     const third = new Client(engine);
-    expect(third.heard.map(({ type }) => type)).toEqual(first.heard.map(({ type }) => type));
+    expect(third.observed.map(({ type }) => type)).toEqual(first.observed.map(({ type }) => type));
     expect(counted(engine)).toEqual([2]);
     third.leave();
     await until(() => engine.clientCount === 1);
@@ -363,26 +364,26 @@ describe("a client in transaction pooling", () => {
 
   test.each<[string, Settings, (engine: Engine) => void]>([
     ["max_client_conn is reached", { max_client_conn: "1" }, () => {}],
-    ["roles have changed", {}, (engine) => engine.sharedPools.mustProve()],
-    ["the connections were closed", {}, (engine) => engine.sharedPools.renew(undefined)],
+    ["roles have changed", {}, (engine) => engine.sharedPools.invalidateAccess()],
+    ["the connections were closed", {}, (engine) => engine.sharedPools.recycle(undefined)],
     [
       "the last check is too old",
       {},
-      (engine) => void Object.assign(engine.keptAccess, { isKnownToBeCurrent: () => false }),
+      (engine) => void Object.assign(engine.accessValidator, { isCachedAsCurrent: () => false }),
     ],
     ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
     ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],
   ])("uses the full login path when %s", async (_, settings, change) => {
-    const { engine, end } = await sharingStage(settings);
+    const { engine, end } = await poolingFixture(settings);
     change(engine);
-    expect(new Client(engine).heard).toEqual([]);
+    expect(new Client(engine).observed).toEqual([]);
     await end();
   });
 });
 
 describe("a client that has sent nothing", () => {
   test("may disconnect", async () => {
-    const { engine, end } = await stageOf();
+    const { engine, end } = await fixtureOf();
     const conn = new ServerConn([]);
     engine.accept(conn);
     expect(engine.clientCount).toBe(1);
@@ -393,7 +394,7 @@ describe("a client that has sent nothing", () => {
   });
 
   test("is notified of shutdown", async () => {
-    const { engine, end } = await stageOf();
+    const { engine, end } = await fixtureOf();
     const conn = new ServerConn([]);
     engine.accept(conn);
     await end();

@@ -1,9 +1,9 @@
 /** Session log messages sent to the client. */
 import { expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
-import { type EngineClient, engineStage } from "../engine_stage.ts";
+import { type EngineClient, engineFixture } from "../engine_stage.ts";
 
-const told = async (client: EngineClient, sql: string) =>
+const received = async (client: EngineClient, sql: string) =>
   (await client.query(sql)).map((frame) => {
     const message = decodeBackend(frame);
     if (message.kind !== "NoticeResponse") return message.kind;
@@ -11,16 +11,16 @@ const told = async (client: EngineClient, sql: string) =>
   });
 
 test("client_min_messages = log: LOG lines come before the related response", async () => {
-  const stage = engineStage({ client_min_messages: "log", log_per_node_statement: "on" });
-  const client = await stage.enter();
-  expect(await told(client, "SELECT 1")).toEqual([
+  const fixture = engineFixture({ client_min_messages: "log", log_per_node_statement: "on" });
+  const client = await fixture.connect();
+  expect(await received(client, "SELECT 1")).toEqual([
     "LOG DB node id: 0 backend pid: 1 statement: SELECT 1",
     "RowDescription",
     "DataRow",
     "CommandComplete",
     "ReadyForQuery",
   ]);
-  expect(await told(client, "SELECT 1; SELECT 1/0")).toEqual([
+  expect(await received(client, "SELECT 1; SELECT 1/0")).toEqual([
     "LOG DB node id: 0 backend pid: 1 statement: SELECT 1; SELECT 1/0",
     "RowDescription",
     "DataRow",
@@ -29,29 +29,29 @@ test("client_min_messages = log: LOG lines come before the related response", as
     "ErrorResponse",
     "ReadyForQuery",
   ]);
-  expect(await told(client, "PGPOOL SET client_min_messages = notice")).toEqual([
+  expect(await received(client, "PGPOOL SET client_min_messages = notice")).toEqual([
     "CommandComplete",
     "ReadyForQuery",
   ]);
-  expect(await told(client, "SELECT 1")).toHaveLength(4);
-  stage.engine.terminateAll();
-  await stage.engine.untilEmpty();
+  expect(await received(client, "SELECT 1")).toHaveLength(4);
+  fixture.engine.terminateAll();
+  await fixture.engine.untilEmpty();
 });
 
 test("debug1 reports a pg_terminate_backend that goes to the node of its process", async () => {
-  const stage = engineStage({ client_min_messages: "debug1", log_min_messages: "debug1" });
-  const client = await stage.enter();
+  const fixture = engineFixture({ client_min_messages: "debug1", log_min_messages: "debug1" });
+  const client = await fixture.connect();
   const line = "found the pg_terminate_backend request for backend pid:1 on backend node:0";
-  expect(await told(client, "SELECT pg_terminate_backend(1)")).toContain(`DEBUG ${line}`);
-  expect(stage.logged.filter((each) => each.includes(`DEBUG:  ${line}`))).toHaveLength(1);
-  stage.engine.terminateAll();
-  await stage.engine.untilEmpty();
+  expect(await received(client, "SELECT pg_terminate_backend(1)")).toContain(`DEBUG ${line}`);
+  expect(fixture.logged.filter((each) => each.includes(`DEBUG:  ${line}`))).toHaveLength(1);
+  fixture.engine.terminateAll();
+  await fixture.engine.untilEmpty();
 });
 
 test("debug1 reports the server's response to SSLRequest", async () => {
-  const stage = engineStage({ log_min_messages: "debug1" }, true);
-  await stage.enter();
-  expect(stage.logged.join("")).toContain("DEBUG:  client->server SSL response: S\n");
-  stage.engine.terminateAll();
-  await stage.engine.untilEmpty();
+  const fixture = engineFixture({ log_min_messages: "debug1" }, true);
+  await fixture.connect();
+  expect(fixture.logged.join("")).toContain("DEBUG:  client->server SSL response: S\n");
+  fixture.engine.terminateAll();
+  await fixture.engine.untilEmpty();
 });

@@ -30,6 +30,6 @@ describe("withLessMemory", () => {
   test("the grammar grows its memory where a statement needs more", async () => {
     const parser = await StatementParser.load();
     const columns = Array.from({ length: 8000 }, (_, i) => `c${i}`).join(",");
-    expect(parser.facts(`SELECT ${columns} FROM t`).destination).toBe("either");
+    expect(parser.analysis(`SELECT ${columns} FROM t`).destination).toBe("either");
   });
 });

@@ -4,27 +4,27 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import { BackendUnavailable } from "../../../core/base/errors.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
-import { Opening, openEverywhere } from "../../../proxy/pool/opening.ts";
+import { connectAllNodes, ParallelConnect } from "../../../proxy/pool/opening.ts";
 import { clusterOf } from "../routing/rules.ts";
 
-type Answer = "in" | "ended" | "refused" | "unreachable" | "silent";
+type TestResponse = "in" | "ended" | "refused" | "unreachable" | "silent";
 
 /** A cluster whose clock runs only while somebody waits for a change. */
 class Play {
   now = 0;
   state: ClusterState;
-  readonly answers: readonly Answer[];
+  readonly responses: readonly TestResponse[];
   readonly closed: NodeId[] = [];
   readonly stop = new AbortController();
   readonly #changes: readonly (readonly [ms: number, ClusterState])[];
 
   constructor(
     before: ClusterState,
-    answers: readonly Answer[],
+    responses: readonly TestResponse[],
     changes: readonly (readonly [ms: number, ClusterState])[] = [],
   ) {
     this.state = before;
-    this.answers = answers;
+    this.responses = responses;
     this.#changes = changes;
   }
 
@@ -37,12 +37,12 @@ class Play {
 
   /** The nodes that a session would begin with, or why there is none. */
   async logIn(): Promise<string> {
-    const opening = new Opening(this.stop.signal, (node) => this.#open(node));
+    const opening = new ParallelConnect(this.stop.signal, (node) => this.#open(node));
     for (const { id, status } of this.state.nodes) {
       if (status === "up") void opening.begin(id).catch(() => undefined);
     }
     try {
-      await openEverywhere(opening, this, this.stop.signal);
+      await connectAllNodes(opening, this, this.stop.signal);
       return `nodes ${opening.opened.flatMap((backend) => backend?.node ?? [])}`;
     } catch (error) {
       return `${error instanceof Error ? error.message : error}, ${this.now < 1000 ? "soon" : "late"}`;
@@ -50,7 +50,7 @@ class Play {
   }
 
   async #open(node: NodeId): Promise<Backend> {
-    switch (this.answers[node] ?? "silent") {
+    switch (this.responses[node] ?? "silent") {
       case "in":
         return { node, closed: false, close: () => this.closed.push(node) } as unknown as Backend;
       case "ended":
@@ -89,26 +89,26 @@ describe("a login to every node", () => {
       "nodes 0",
     ],
   ];
-  test.each(rows)("%s", async (_, play, result) => {
-    expect(await play.logIn()).toBe(result);
+  test.each(rows)("%s", async (_, runScenario, result) => {
+    expect(await runScenario.logIn()).toBe(result);
   });
 
   test("opens a node that is attached while another keeps it waiting", async () => {
     const three = clusterOf([{}, { status: "down" }, {}]);
     const joined = clusterOf([{}, {}, { status: "down" }]);
-    const play = new Play(three, ["in", "in", "silent"], [[250, joined]]);
-    expect(await play.logIn()).toBe("nodes 0,1");
+    const runScenario = new Play(three, ["in", "in", "silent"], [[250, joined]]);
+    expect(await runScenario.logIn()).toBe("nodes 0,1");
   });
 
   test("closes the connections that a node ends immediately", async () => {
-    const play = new Play(both, ["in", "ended"], [[2000, alone]]);
-    await play.logIn();
-    expect([...new Set(play.closed)].join()).toBe("1");
+    const runScenario = new Play(both, ["in", "ended"], [[2000, alone]]);
+    await runScenario.logIn();
+    expect([...new Set(runScenario.closed)].join()).toBe("1");
   });
 
   test("is aborted when the client disconnects", async () => {
-    const play = new Play(both, ["in", "silent"]);
-    play.stop.abort(new Error("the client is gone"));
-    expect(await play.logIn()).toBe("the client is gone, soon");
+    const runScenario = new Play(both, ["in", "silent"]);
+    runScenario.stop.abort(new Error("the client is gone"));
+    expect(await runScenario.logIn()).toBe("the client is gone, soon");
   });
 });

@@ -14,14 +14,14 @@ function newSet(key: string, now: number): BackendSet {
     backends: [],
     demand: "trust",
     secret: undefined,
-    openedAs: undefined,
+    loginInfo: undefined,
     now,
   });
 }
 
 /** Opens a set for a client of that slot, as its log-in does. */
 function open(pool: Pool, key: string, slot: number, now: number): BackendSet {
-  pool.makeRoom(slot);
+  pool.evictIfFull(slot);
   const set = newSet(key, now);
   pool.add(set, slot);
   return set;
@@ -29,63 +29,63 @@ function open(pool: Pool, key: string, slot: number, now: number): BackendSet {
 
 describe("Pool", () => {
   test("returns the most recently used set for the same startup packet", () => {
-    const pool = new Pool({ slotCount: 4, placesPerSlot: 2 });
+    const pool = new Pool({ slotCount: 4, setsPerSlot: 2 });
     const [first, second] = [open(pool, "alice", 0, 1), open(pool, "alice", 1, 1)];
     pool.release(first, 2);
     pool.release(second, 3);
-    expect(pool.take("bob", 2, 4)).toBeUndefined();
-    expect(pool.take("alice", 2, 4)).toBe(second);
-    expect(pool.take("alice", 3, 4)).toBe(first);
-    expect(pool.take("alice", 3, 4)).toBeUndefined();
+    expect(pool.acquire("bob", 2, 4)).toBeUndefined();
+    expect(pool.acquire("alice", 2, 4)).toBe(second);
+    expect(pool.acquire("alice", 3, 4)).toBe(first);
+    expect(pool.acquire("alice", 3, 4)).toBeUndefined();
   });
 
   test("a set moves to the slot that uses it, and counts its uses", () => {
-    const pool = new Pool({ slotCount: 2, placesPerSlot: 1 });
+    const pool = new Pool({ slotCount: 2, setsPerSlot: 1 });
     const set = open(pool, "alice", 0, 10);
     pool.release(set, 20);
-    pool.take("alice", 1, 30);
+    pool.acquire("alice", 1, 30);
     expect([pool.at(0, 0), pool.at(1, 0)]).toEqual([undefined, set]);
-    expect([set.useCount, set.openedAt, set.releasedAt, set.takenAt]).toEqual([2, 10, 20, 30]);
+    expect([set.useCount, set.openedAt, set.releasedAt, set.acquiredAt]).toEqual([2, 10, 20, 30]);
     expect([set.inUse, pool.slotOf(set)]).toEqual([true, 1]);
   });
 
   test("a full slot swaps entries with the slot the set came from", () => {
-    const pool = new Pool({ slotCount: 2, placesPerSlot: 1 });
+    const pool = new Pool({ slotCount: 2, setsPerSlot: 1 });
     const alice = open(pool, "alice", 0, 1);
     const bob = open(pool, "bob", 1, 1);
     pool.release(alice, 2);
     pool.release(bob, 2);
-    expect(pool.take("alice", 1, 3)).toBe(alice);
+    expect(pool.acquire("alice", 1, 3)).toBe(alice);
     expect([pool.at(0, 0), pool.at(1, 0)]).toEqual([bob, alice]);
   });
 
   test("evicts the longest idle set, breaking ties by lowest position", () => {
-    const pool = new Pool({ slotCount: 1, placesPerSlot: 3 });
+    const pool = new Pool({ slotCount: 1, setsPerSlot: 3 });
     const [a, b, c] = [open(pool, "a", 0, 0), open(pool, "b", 0, 0), open(pool, "c", 0, 0)];
     pool.release(c, 5);
     pool.release(a, 7);
     pool.release(b, 5);
-    expect(pool.makeRoom(0)).toBe(b);
-    expect(pool.makeRoom(0)).toBeUndefined(); // there is room now
-    expect(pool.take("b", 0, 9)).toBeUndefined();
-    expect(pool.take("c", 0, 9)).toBe(c);
+    expect(pool.evictIfFull(0)).toBe(b);
+    expect(pool.evictIfFull(0)).toBeUndefined(); // there is room now
+    expect(pool.acquire("b", 0, 9)).toBeUndefined();
+    expect(pool.acquire("c", 0, 9)).toBe(c);
   });
 
   test("a set in use is never evicted, and one without a position is used but not pooled", () => {
-    const pool = new Pool({ slotCount: 1, placesPerSlot: 1 });
+    const pool = new Pool({ slotCount: 1, setsPerSlot: 1 });
     open(pool, "alice", 0, 0);
     const extra = open(pool, "bob", 0, 1);
     expect([pool.size, pool.slotOf(extra)]).toEqual([1, -1]);
     expect(pool.release(extra, 2)).toBe(false);
-    expect(pool.take("bob", 0, 3)).toBeUndefined();
+    expect(pool.acquire("bob", 0, 3)).toBeUndefined();
   });
 
   test("max_pool = 0 still allows the current session", () => {
-    expect(new Pool({ slotCount: 1, placesPerSlot: 0 }).placesPerSlot).toBe(1);
+    expect(new Pool({ slotCount: 1, setsPerSlot: 0 }).setsPerSlot).toBe(1);
   });
 
   test("a slot moved to another engine leaves its sets here if there is room", () => {
-    const pool = new Pool({ slotCount: 3, placesPerSlot: 2 });
+    const pool = new Pool({ slotCount: 3, setsPerSlot: 2 });
     const [ann, bob, cat] = [
       open(pool, "ann", 0, 1),
       open(pool, "bob", 0, 1),
@@ -95,11 +95,11 @@ describe("Pool", () => {
     pool.release(bob, 3);
     expect(pool.vacate(0, [{ index: 1 }])).toEqual([bob]);
     expect([pool.at(1, 0), pool.at(1, 1), pool.size]).toEqual([cat, ann, 2]);
-    expect(pool.take("ann", 1, 4)).toBe(ann);
+    expect(pool.acquire("ann", 1, 4)).toBe(ann);
   });
 
   test("removeIdle leaves the sets in use alone", () => {
-    const pool = new Pool({ slotCount: 2, placesPerSlot: 2 });
+    const pool = new Pool({ slotCount: 2, setsPerSlot: 2 });
     const [idle, busy] = [open(pool, "alice", 0, 0), open(pool, "alice", 0, 0)];
     pool.release(idle, 1);
     expect(pool.removeIdle(() => true)).toEqual([idle]);
@@ -111,16 +111,16 @@ describe("Pool", () => {
     fc.assert(
       fc.property(fc.nat(2), fc.array(step, { maxLength: 80, size: "max" }), (more, steps) => {
         const slotCount = 3;
-        const pool = new Pool({ slotCount, placesPerSlot: 1 + more });
+        const pool = new Pool({ slotCount, setsPerSlot: 1 + more });
         const busy: (BackendSet | undefined)[] = [];
         const idle = new Set<BackendSet>();
         for (const [now, [action, slot, key]] of steps.entries()) {
           const mine = busy[slot];
           if (mine === undefined && action < 3) {
-            const taken = pool.take(key, slot, now);
+            const taken = pool.acquire(key, slot, now);
             if (taken !== undefined) expect(idle.delete(taken)).toBe(true);
             // A slot serves one client at a time: there is always a victim.
-            else idle.delete(pool.makeRoom(slot) as BackendSet);
+            else idle.delete(pool.evictIfFull(slot) as BackendSet);
             const set = taken ?? newSet(key, now);
             if (taken === undefined) pool.add(set, slot);
             busy[slot] = set;
@@ -145,10 +145,10 @@ describe("Pool", () => {
 function agree(pool: Pool, slotCount: number, held: readonly BackendSet[]): void {
   const standing: BackendSet[] = [];
   for (let slot = 0; slot < slotCount; slot++) {
-    for (let id = 0; id < pool.placesPerSlot; id++) {
+    for (let id = 0; id < pool.setsPerSlot; id++) {
       const set = pool.at(slot, id);
       if (set === undefined) continue;
-      expect(set.place).toBe(slot * pool.placesPerSlot + id);
+      expect(set.position).toBe(slot * pool.setsPerSlot + id);
       standing.push(set);
     }
   }

@@ -15,7 +15,7 @@ const promoted = clusterOf([down, {}], { primary: nodeId(1) });
 /** A cluster whose every change is a quarter of a second away. */
 class Watch {
   now = 0;
-  othersPromote = false;
+  hasExternalFailover = false;
   state: ClusterState;
   readonly #later: Map<number, ClusterState>;
 
@@ -45,7 +45,7 @@ type Behaviour = {
   readonly adoptsInVain?: boolean;
 };
 
-async function play(watch: Watch, behaviour: Behaviour) {
+async function runScenario(watch: Watch, behaviour: Behaviour) {
   const { mayAdopt = true, links = [], open, isGone, adoptsInVain = false } = behaviour;
   const done: string[] = [];
   let over = false;
@@ -86,21 +86,24 @@ const refusal = (code: string) =>
 
 test("a connected standby is followed when it has become the primary, and not before", async () => {
   const watch = new Watch({ 0: failing, 5000: promoted });
-  expect(await play(watch, { links: [1] })).toEqual({ done: ["followed 1"], failure: undefined });
+  expect(await runScenario(watch, { links: [1] })).toEqual({
+    done: ["followed 1"],
+    failure: undefined,
+  });
   expect(watch.now).toBe(5000);
 });
 
 test("a new connection is opened when there is none, unless something would be lost by it", async () => {
-  const opened = await play(new Watch({ 0: promoted }), {});
+  const opened = await runScenario(new Watch({ 0: promoted }), {});
   expect(opened.done).toEqual(["opened 1", "adopted 1"]);
-  const kept = await play(new Watch({ 0: promoted }), { mayAdopt: false });
+  const kept = await runScenario(new Watch({ 0: promoted }), { mayAdopt: false });
   expect(kept.done).toEqual([]);
   expect(kept.failure).toMatchObject({ sqlstate: "57P01", severity: "FATAL" });
 });
 
 test("a session with settings waits for a successor only until its primary has returned", async () => {
   const watch = new Watch({ 0: clusterOf([{}, {}]) });
-  const { failure } = await play(watch, { mayAdopt: false, links: [1], returnsAt: 750 });
+  const { failure } = await runScenario(watch, { mayAdopt: false, links: [1], returnsAt: 750 });
   expect([failure?.sqlstate, watch.now]).toEqual(["57P01", 750]);
 });
 
@@ -110,19 +113,21 @@ test("a starting server is retried, a permanent rejection is not", async () => {
     if (++tries < 4) throw refusal("57P03");
     return { node } as Backend;
   };
-  expect((await play(new Watch({ 0: promoted }), { open })).done.at(-1)).toBe("adopted 1");
+  expect((await runScenario(new Watch({ 0: promoted }), { open })).done.at(-1)).toBe("adopted 1");
   expect(tries).toBe(4);
   const wrong = refusal("28P01");
-  const refused = await play(new Watch({ 0: promoted }), { open: () => Promise.reject(wrong) });
+  const refused = await runScenario(new Watch({ 0: promoted }), {
+    open: () => Promise.reject(wrong),
+  });
   expect(refused).toEqual({ done: ["opened 1"], failure: wrong });
 });
 
 test("after 30 seconds the available node is used, or the client gets an error", async () => {
   const watch = new Watch({ 0: failing });
-  expect((await play(watch, { links: [1] })).done).toEqual(["made do with 1"]);
+  expect((await runScenario(watch, { links: [1] })).done).toEqual(["made do with 1"]);
   expect(watch.now).toBe(PRIMARY_WAIT_MS);
   const unreachable = new BackendUnavailable("it does not answer");
-  const alone = await play(new Watch({ 0: promoted }), {
+  const alone = await runScenario(new Watch({ 0: promoted }), {
     open: () => Promise.reject(unreachable),
   });
   expect(alone.failure).toBe(unreachable);
@@ -135,7 +140,7 @@ test("a node detached during the connect is not used", async () => {
     if (late.now === 0) late.state = failing;
     return { node, close } as Backend;
   };
-  expect((await play(late, { open })).done).toEqual(["opened 0", "opened 1", "adopted 1"]);
+  expect((await runScenario(late, { open })).done).toEqual(["opened 0", "opened 1", "adopted 1"]);
 });
 
 test("a client disconnect during the connect leaks no connection", async () => {
@@ -145,13 +150,13 @@ test("a client disconnect during the connect leaks no connection", async () => {
     gone = true;
     return { node, close: () => void closed.push(node) } as Backend;
   };
-  const { done } = await play(new Watch({ 0: promoted }), { open, isGone: () => gone });
+  const { done } = await runScenario(new Watch({ 0: promoted }), { open, isGone: () => gone });
   expect([done, closed]).toEqual([["opened 1"], [nodeId(1)]]);
 });
 
 test("a server that closes each connection immediately is not retried forever", async () => {
   const watch = new Watch({ 0: promoted });
-  const { failure } = await play(watch, { adoptsInVain: true });
+  const { failure } = await runScenario(watch, { adoptsInVain: true });
   expect(failure).toMatchObject({ sqlstate: "57P01" });
   expect(watch.now).toBe(PRIMARY_WAIT_MS);
 });
@@ -166,7 +171,7 @@ test("a login waits for a failover, with a timeout", async () => {
   const searching = new Watch({ 0: { ...failing, ongoing: undefined, lostPrimary: nodeId(0) } });
   await awaitPrimary(searching, new AbortController().signal);
   expect(searching.now).toBe(0);
-  searching.othersPromote = true;
+  searching.hasExternalFailover = true;
   await awaitPrimary(searching, new AbortController().signal);
   expect(searching.now).toBe(PRIMARY_WAIT_MS);
 });

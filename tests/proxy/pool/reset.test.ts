@@ -9,7 +9,7 @@ import {
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { ResetQueries } from "../../../proxy/backend/reset_queries.ts";
 import { Reset } from "../../../proxy/pool/reset.ts";
-import { letIn, open, ServerConn, says, saysAndLeaves } from "../server_conn.ts";
+import { acceptLogin, open, receive, receiveAndClose, ServerConn } from "../server_conn.ts";
 
 const reset = (backend: Backend, queries: readonly string[]) =>
   new Promise<boolean>((resolve) => new Reset(backend, new ResetQueries(queries), resolve).begin());
@@ -19,7 +19,7 @@ const changed = encodeBackend({ kind: "ParameterStatus", name: "TimeZone", value
 const refusal = errorResponse({ severity: "ERROR", code: "42501", message: "no" });
 
 describe("a connection is reusable", () => {
-  const answers: readonly [string, readonly string[], readonly Uint8Array[], boolean][] = [
+  const responses: readonly [string, readonly string[], readonly Uint8Array[], boolean][] = [
     ["after its reset", ["DISCARD ALL"], [done], true],
     ["after two queries", ["RESET ALL", "SELECT 1"], [Buffer.concat([done, done])], true],
     ["after an answer in pieces", ["DISCARD ALL"], [done.subarray(0, 3), done.subarray(3)], true],
@@ -28,9 +28,9 @@ describe("a connection is reusable", () => {
     ["not after an error", ["SELECT 1"], [Buffer.concat([refusal, readyForQuery("I")])], false],
     ["not after other bytes", ["SELECT 1"], [new Uint8Array(12)], false],
   ];
-  test.each(answers)("%s", async (_, queries, chunks, expected) => {
+  test.each(responses)("%s", async (_, queries, chunks, expected) => {
     const conn = new ServerConn([
-      says(letIn),
+      receive(acceptLogin),
       ({ handler }) => {
         for (const chunk of chunks) handler.onData(chunk);
       },
@@ -41,34 +41,38 @@ describe("a connection is reusable", () => {
   });
 
   test("not after a timeout", async () => {
-    const backend = await open(new ServerConn([says(letIn)]));
+    const backend = await open(new ServerConn([receive(acceptLogin)]));
     const { promise, resolve } = Promise.withResolvers<boolean>();
     const late = new Reset(backend, new ResetQueries(["DISCARD ALL"]), resolve);
     late.begin();
-    late.giveUp();
+    late.abort();
     expect(await promise).toBe(false);
   });
 
   test("not when the server has disconnected before", async () => {
-    const backend = await open(new ServerConn([saysAndLeaves(letIn)]));
+    const backend = await open(new ServerConn([receiveAndClose(acceptLogin)]));
     expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
   });
 
   test("not when the server disconnects without a response", async () => {
-    const backend = await open(new ServerConn([says(letIn), saysAndLeaves(new Uint8Array(0))]));
+    const backend = await open(
+      new ServerConn([receive(acceptLogin), receiveAndClose(new Uint8Array(0))]),
+    );
     expect(await reset(backend, ["DISCARD ALL"])).toBe(false);
     expect(backend.closed).toBe(true);
   });
 });
 
 test("a parameter that the reset has changed is reported to the next client", async () => {
-  const backend = await open(new ServerConn([says(letIn), says(Buffer.concat([changed, done]))]));
+  const backend = await open(
+    new ServerConn([receive(acceptLogin), receive(Buffer.concat([changed, done]))]),
+  );
   await reset(backend, ["DISCARD ALL"]);
   expect(backend.parameters.get("TimeZone")).toEqual(new Uint8Array(changed));
 });
 
 test("a server that disconnects while other nodes are still resetting is marked closed", async () => {
-  const conn = new ServerConn([says(letIn), says(done)]);
+  const conn = new ServerConn([receive(acceptLogin), receive(done)]);
   const backend = await open(conn);
   expect(await reset(backend, ["DISCARD ALL"])).toBe(true);
   expect(backend.closed).toBe(false);

@@ -1,5 +1,10 @@
 import { describe, expect, test } from "bun:test";
-import { areHeldForGood, type Holder, type Slot, Slots } from "../../../proxy/pool/slots.ts";
+import {
+  areHeldIndefinitely,
+  type Slot,
+  type SlotHolder,
+  Slots,
+} from "../../../proxy/pool/slots.ts";
 
 const never = new AbortController().signal;
 
@@ -62,7 +67,7 @@ describe("Slots", () => {
   test("a client is identified by the number of the slot that it will get", () => {
     const slots = new Slots({ count: 3, firstPid: 10, now: 0 });
     const [ann, bob] = [{}, {}];
-    expect([slots.expect(ann), slots.expect(bob)]).toEqual([10, 11]);
+    expect([slots.reserve(ann), slots.reserve(bob)]).toEqual([10, 11]);
     expect([slots.freeCount, slots.busyCount]).toEqual([3, 0]);
     expect([bob, undefined, ann].map((client) => take(slots, client).pid)).toEqual([11, 12, 10]);
   });
@@ -70,15 +75,15 @@ describe("Slots", () => {
   test("a reserved number is unique and blocks no client", () => {
     const slots = new Slots({ count: 1, firstPid: 10, now: 0 });
     const [silent, late, next] = [{}, {}, {}];
-    expect([slots.expect(silent), slots.expect(late)]).toEqual([10, 11]);
+    expect([slots.reserve(silent), slots.reserve(late)]).toEqual([10, 11]);
     const only = take(slots, late);
     expect(only.pid).toBe(10);
     slots.release(only, 1);
-    expect(slots.expect(next)).toBe(10);
-    slots.forget(silent); // it has lost that number
+    expect(slots.reserve(next)).toBe(10);
+    slots.unreserve(silent); // it has lost that number
     expect(slots.isFree(only)).toBe(true);
-    expect(slots.expect({})).toBe(12);
-    slots.forget(next);
+    expect(slots.reserve({})).toBe(12);
+    slots.unreserve(next);
     expect([slots.freeCount, take(slots)]).toEqual([1, only]);
   });
 
@@ -86,7 +91,7 @@ describe("Slots", () => {
     const slots = new Slots({ count: 2, firstPid: 10, now: 0 });
     const slot = take(slots);
     slots.release(slot, 50);
-    slots.renew(slot, 60);
+    slots.recycle(slot, 60);
     const { pid, startedAt, clientCount, lastUsedAt } = slot;
     expect({ pid, startedAt, clientCount, lastUsedAt }).toEqual({
       pid: 12,
@@ -126,13 +131,13 @@ describe("Slots", () => {
 });
 
 test("clients still waiting after a resume are reported, since other engines may have free slots", () => {
-  let told = 0;
-  const slots = new Slots({ count: 1, firstPid: 10, now: 0, onWait: () => told++ });
+  let received = 0;
+  const slots = new Slots({ count: 1, firstPid: 10, now: 0, onWait: () => received++ });
   slots.shut();
   for (let i = 0; i < 2; i++) void slots.acquire(never);
-  expect(told).toBe(2);
+  expect(received).toBe(2);
   slots.open();
-  expect([slots.waitingCount, told]).toEqual([1, 3]);
+  expect([slots.waitingCount, received]).toEqual([1, 3]);
 });
 
 test("an unused slot goes to a client waiting at another engine", async () => {
@@ -143,8 +148,8 @@ test("an unused slot goes to a client waiting at another engine", async () => {
   if (one === undefined || other === undefined) throw new Error("unreachable");
   await one.acquire(never);
   const second = one.acquire(never);
-  expect([one.waitingCount, one.give(1)]).toEqual([1, []]);
-  one.take(other.give(5));
+  expect([one.waitingCount, one.donate(1)]).toEqual([1, []]);
+  one.adopt(other.donate(5));
   expect(await second).toMatchObject({ index: 1, pid: 11 });
   expect([one.all.length, other.all.length, other.freeCount]).toEqual([2, 0, 0]);
 });
@@ -153,14 +158,14 @@ test("another engine gets a slot after the clients that have waited before, and 
   const slots = new Slots({ count: 1, firstPid: 10, now: 0 });
   const only = take(slots);
   const first = slots.acquire(never, {}, 5);
-  const given = slots.giveInTurn();
+  const given = slots.donateWhenFree();
   const later = slots.acquire(never, {}, 6);
   expect([slots.waitingCount, slots.waitingSince]).toEqual([2, 5]);
   slots.release(only, 7);
   slots.release(await first, 8);
   expect(await given).toMatchObject({ index: 0, clientCount: 2 });
   expect([slots.all.length, slots.waitingCount, slots.waitingSince]).toEqual([0, 1, 6]);
-  slots.take([await given]);
+  slots.adopt([await given]);
   expect(await later).toMatchObject({ index: 0 });
   expect(slots.waitingSince).toBe(Number.POSITIVE_INFINITY);
 });
@@ -170,7 +175,7 @@ test("only clients that have waited long enough for a slot may be rejected", () 
   take(slots);
   const early = { name: "early" };
   void slots.acquire(never, early, 5);
-  void slots.giveInTurn();
+  void slots.donateWhenFree();
   void slots.acquire(never, { name: "late" }, 6);
   expect([...slots.waitersBefore(6)]).toEqual([early]);
 });
@@ -178,22 +183,22 @@ test("only clients that have waited long enough for a slot may be rejected", () 
 test("a slot reserved for a silent client goes to a waiter at another engine", () => {
   const slots = new Slots({ count: 2, firstPid: 10, now: 0 });
   const silent = {};
-  slots.expect(silent);
-  expect(slots.give(1)).toMatchObject([{ pid: 11 }]);
-  expect(slots.give(1)).toMatchObject([{ pid: 10 }]);
-  slots.forget(silent);
+  slots.reserve(silent);
+  expect(slots.donate(1)).toMatchObject([{ pid: 11 }]);
+  expect(slots.donate(1)).toMatchObject([{ pid: 10 }]);
+  slots.unreserve(silent);
   expect(slots.freeCount).toBe(0);
 });
 
 describe("slots are held permanently", () => {
   const pooled = { slotTakenAt: 10, idleSeenAt: 95 };
-  const rows: readonly [string, readonly (Holder | undefined)[], boolean][] = [
+  const rows: readonly [string, readonly (SlotHolder | undefined)[], boolean][] = [
     ["by connections that stay open", [pooled, pooled], true],
     ["but one that is free", [pooled, undefined], false],
     ["but one that was taken a moment ago", [pooled, { ...pooled, slotTakenAt: 91 }], false],
     ["but one that runs a long statement", [pooled, { ...pooled, idleSeenAt: 0 }], false],
   ];
   test.each(rows)("%s", (_, holders, expected) => {
-    expect(areHeldForGood(holders, 90)).toBe(expected);
+    expect(areHeldIndefinitely(holders, 90)).toBe(expected);
   });
 });

@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
-import type { Opening } from "../../../proxy/pool/opening.ts";
+import type { ParallelConnect } from "../../../proxy/pool/opening.ts";
 import { SlowStandbys } from "../../../proxy/pool/slow_standbys.ts";
 
 /** Somebody logs in, and node 1 has let them in when `settled` resolves. Returns whom they go without. */
@@ -12,12 +12,12 @@ async function passedOver(settled: Promise<unknown>): Promise<readonly NodeId[]>
     async () => false,
     (node) => doubted.push(node),
   );
-  const opening: Pick<Opening, "settled" | "pending" | "abandonRest"> = {
+  const opening: Pick<ParallelConnect, "settled" | "pending" | "abortPending"> = {
     settled: async () => void (await settled),
     pending: new Set([nodeId(1)]),
-    abandonRest: () => undefined,
+    abortPending: () => undefined,
   };
-  await patience.for(opening as Opening, () => true);
+  await patience.awaitConnections(opening as ParallelConnect, () => true);
   patience.stop();
   return doubted;
 }

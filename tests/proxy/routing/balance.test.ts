@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
-import { chooseLoadBalanceNode, isTooLate, type Reader } from "../../../proxy/routing/balance.ts";
+import { chooseLoadBalanceNode, isLagging, type Reader } from "../../../proxy/routing/balance.ts";
 import { clusterOf, rulesOf, type Settings } from "./rules.ts";
 
 const reader: Reader = {
@@ -125,14 +125,14 @@ describe("delay", () => {
     ],
   ];
   test.each(cases)("%s", (_, settings, node, expected) => {
-    expect(isTooLate(clusterOf([{}, node]), rulesOf(settings), nodeId(1))).toBe(expected);
+    expect(isLagging(clusterOf([{}, node]), rulesOf(settings), nodeId(1))).toBe(expected);
   });
 
   test("is checked in streaming replication only, and never on the primary", () => {
     const rules = rulesOf({ delay_threshold: "1" });
     const logical = clusterOf([{}, late], { mode: "logical_replication" });
-    expect(isTooLate(logical, rules, nodeId(1))).toBe(false);
-    expect(isTooLate(clusterOf([late, {}]), rules, nodeId(0))).toBe(false);
+    expect(isLagging(logical, rules, nodeId(1))).toBe(false);
+    expect(isLagging(clusterOf([late, {}]), rules, nodeId(0))).toBe(false);
   });
 
   const standbys = (...delays: number[]) =>

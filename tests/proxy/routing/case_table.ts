@@ -61,7 +61,10 @@ const differences: { readonly [id: string]: Pick<RoutingCase, "expected"> } = {
 };
 
 /** Returns the case with pgpool's intended differences. */
-export const asWeDo = (row: RoutingCase): RoutingCase => ({ ...row, ...differences[row.id] });
+export const withOurDifferences = (row: RoutingCase): RoutingCase => ({
+  ...row,
+  ...differences[row.id],
+});
 
 /** Whether statements go to every node, as the mode has no primary. */
 export const isReplicated = (mode: ClusteringMode): boolean =>

@@ -1,6 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import { commitDeadlocksOf, confirmedBy, deadlocksOf } from "../../../core/routing/deadlocks.ts";
+import {
+  confirmedBy,
+  findCommitDeadlocks,
+  findDeadlocks,
+} from "../../../core/routing/deadlocks.ts";
 
 /** A letter names a session, whose process has the same number on each node. Capital letters are of no session. */
 const pidOf = (name: string) => name.charCodeAt(0);
@@ -20,7 +24,7 @@ function cyclesOf(waits: string, bound = ""): string[] {
     cancellable: bound.includes(name) ? [] : [0, 1, 2].map((id) => nodeId(id)),
   }));
   const { fromCharCode } = String;
-  return deadlocksOf(waitsOf(waits), sessions).map(({ victim, node, cycle }) => {
+  return findDeadlocks(waitsOf(waits), sessions).map(({ victim, node, cycle }) => {
     expect(cycle[0]).toMatchObject({ node, pid: victim.pids[node] });
     return cycle
       .map(({ pid, node, blocker }) => `${fromCharCode(pid)}${node}${fromCharCode(blocker)}`)
@@ -66,5 +70,5 @@ test.each([
 ])("a commit before another's snapshot that %s", (_, waits, length) => {
   const session = (name: string) => [{ pids: [pidOf(name), pidOf(name)], cancellable: [] }];
   const all = { committing: session("a"), withoutSnapshot: session("b"), others: session("c") };
-  expect(commitDeadlocksOf(waitsOf(waits), all)[0]?.cycle.length).toBe(length);
+  expect(findCommitDeadlocks(waitsOf(waits), all)[0]?.cycle.length).toBe(length);
 });

@@ -5,10 +5,10 @@ import { routeTable } from "../../../core/admin/show_route.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
-import type { CatalogQuestion } from "../../../proxy/routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
-import type { AskRoute } from "../../../proxy/routing/routes.ts";
-import { CommonRequests } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import type { LookupRoute } from "../../../proxy/routing/routes.ts";
+import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";
@@ -19,21 +19,21 @@ beforeAll(async () => {
 });
 
 /** What the catalog answers here: everything exists and is harmless but for these. */
-const answers: { readonly [name: string]: string } = {
+const responses: { readonly [name: string]: string } = {
   logs: "u",
   pg_class: "s",
   f_vol: "v",
   tmp: "e",
 };
 
-function answerOf(question: CatalogQuestion): string {
-  switch (question.kind) {
+function responseOf(lookup: CatalogLookup): string {
+  switch (lookup.kind) {
     case "relation":
-      return question.relation.name === "tmp" ? "e" : (answers[question.relation.name] ?? "e");
+      return lookup.relation.name === "tmp" ? "e" : (responses[lookup.relation.name] ?? "e");
     case "function":
-      return answers[question.function.name] ?? "e";
+      return responses[lookup.function.name] ?? "e";
     case "temporary":
-      return question.name === "tmp" ? "e" : "-";
+      return lookup.name === "tmp" ? "e" : "-";
     case "any_temporary":
     case "columns":
       return "-";
@@ -66,7 +66,7 @@ function routerOf({
     relcache: new RelationCache({ sizeMax: relcacheSize, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
-    commonRequests: new CommonRequests(),
+    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   };
   const nodes = engine.state.nodes.map(({ id }) => id);
@@ -75,32 +75,32 @@ function routerOf({
 
 function answering<T extends { readonly kind: string }>(
   router: SessionRouter,
-  decide: () => T | AskRoute,
+  decide: () => T | LookupRoute,
 ): T {
-  for (let asked = 0; asked < 10; asked++) {
+  for (let requested = 0; requested < 10; requested++) {
     const outcome = decide();
     if (outcome.kind !== "ask") return outcome as T;
-    const { questions } = outcome as AskRoute;
-    router.questions.sqlOf(questions);
-    router.questions.answered(questions, questions.map(answerOf));
+    const { lookups } = outcome as LookupRoute;
+    router.lookups.sqlOf(lookups);
+    router.lookups.onResult(lookups, lookups.map(responseOf));
   }
   throw new Error("asks without end");
 }
 
 function run(router: SessionRouter, sql: string): void {
-  const facts = parser.facts(sql);
-  const route = answering(router, () => router.decide(facts, sql, "simple"));
-  router.noteSent(facts);
+  const analysis = parser.analysis(sql);
+  const route = answering(router, () => router.decide(analysis, sql, "simple"));
+  router.onSent(analysis);
   const begins = /^BEGIN/.test(sql);
   const ends = /^(?:COMMIT|ROLLBACK)/.test(sql);
-  router.noteReady(begins ? "T" : ends ? "I" : router.session.status);
-  router.noteDone(facts, route.kind === "nodes" ? route.nodes : []);
+  router.onReady(begins ? "T" : ends ? "I" : router.session.status);
+  router.onDone(analysis, route.kind === "nodes" ? route.nodes : []);
 }
 
 function explain(setup: Setup, sql: string): Extract<RoutePreview, { kind: "preview" }> {
   const router = routerOf(setup);
   for (const before of setup.before ?? []) run(router, before);
-  return answering(router, () => router.preview(parser.facts(sql), sql, "simple"));
+  return answering(router, () => router.preview(parser.analysis(sql), sql, "simple"));
 }
 
 describe("the rule that decided is named with its value", () => {
@@ -243,7 +243,7 @@ test("a transaction's beginning is shown for each node, with what a standby gets
   const { route, why } = explain({}, "BEGIN ISOLATION LEVEL SERIALIZABLE");
   if (route.kind !== "nodes") throw new Error(route.kind);
   expect(route.otherNodesSql).toBe("BEGIN");
-  const target = { node: 1, role: "standby", instead: "BEGIN", first: undefined };
+  const target = { node: 1, role: "standby", rewrittenSql: "BEGIN", precedingSql: undefined };
   expect(routeTable(why, [target]).rows).toEqual([
     [
       ...["1", "standby", "BEGIN", "both", "transaction_control", "kind of statement", ""],
@@ -257,13 +257,13 @@ test("a read that another standby serves names the lagging node", () => {
   const first = router.loadBalanceNode;
   router.freshness = {
     of: () => "missing",
-    shows: () => false,
-    showsInstead: (node) => node !== first,
+    isFresh: () => false,
+    isFreshFallback: (node) => node !== first,
     isAhead: false,
   };
   const sql = "SELECT * FROM t";
   const { route, why } = answering(router, () =>
-    router.preview(parser.facts(sql), sql, "simple"),
+    router.preview(parser.analysis(sql), sql, "simple"),
   ) as Extract<RoutePreview, { kind: "preview" }>;
   expect(route).toMatchObject({ nodes: [first === nodeId(1) ? 2 : 1] });
   expect([why.why, why.rule]).toEqual([
@@ -278,16 +278,16 @@ test("predicts the route without side effects", () => {
     const router = routerOf({ settings: settings as Settings, relcacheSize: 1 });
     const texts = (cases as readonly { readonly sql: string }[]).map(({ sql }) => sql);
     for (const sql of texts) {
-      const facts = parser.facts(sql);
+      const analysis = parser.analysis(sql);
       const stateOf = () => JSON.stringify([router.session, [...router.statements.values()]]);
       // Its isolation level is asked for when it is wanted, here or there.
       if (router.session.isolation === "unknown" && router.session.status !== "I") {
-        answering(router, () => router.decide(parser.facts("SELECT 1"), "SELECT 1", "simple"));
+        answering(router, () => router.decide(parser.analysis("SELECT 1"), "SELECT 1", "simple"));
       }
       const before = stateOf();
-      const preview = answering(router, () => router.preview(facts, sql, "simple"));
+      const preview = answering(router, () => router.preview(analysis, sql, "simple"));
       expect(stateOf()).toBe(before);
-      const decided = answering(router, () => router.decide(facts, sql, "simple"));
+      const decided = answering(router, () => router.decide(analysis, sql, "simple"));
       expect([sql, preview.kind === "preview" && preview.route]).toEqual([sql, decided]);
       if (!sql.includes("1/0")) run(router, sql);
     }

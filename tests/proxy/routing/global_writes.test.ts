@@ -9,9 +9,9 @@ import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import type { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
-import { noteSuccess, RoutingSession } from "../../../proxy/routing/session_routing.ts";
+import { RoutingSession, recordSuccess } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { noteSent, takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
+import { recordSent, takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { catalogOf, clusterOf, rulesOf, trackingOf } from "./rules.ts";
 
@@ -50,20 +50,20 @@ const statementsOf = (session: RoutingSession) => session.statements as Statemen
 
 function run(session: RoutingSession, steps: readonly Step[]): void {
   for (const [sql, status] of steps) {
-    const facts = parser.facts(sql);
+    const analysis = parser.analysis(sql);
     const { failed } = session;
-    noteSent(session, facts, rules);
-    session.noteReady(status);
-    statementsOf(session).sqlDone(facts, [nodeId(0)], view.catalog);
-    noteSuccess(session, facts, rules, view.catalog, [nodeId(0)]);
-    writes.record("d", takeCommitted(session, facts, rules, failed));
+    recordSent(session, analysis, rules);
+    session.onReady(status);
+    statementsOf(session).onSqlDone(analysis, [nodeId(0)], view.catalog);
+    recordSuccess(session, analysis, rules, view.catalog, [nodeId(0)]);
+    writes.record("d", takeCommitted(session, analysis, rules, failed));
     if (status === "I") writes.record("d", takeChanged(session));
   }
 }
 
 function why(session: RoutingSession, sql: string): string {
   session.isolation = "read_committed";
-  const route = decideRoute(parser.facts(sql), sql, "simple", session, view);
+  const route = decideRoute(parser.analysis(sql), sql, "simple", session, view);
   return route.kind === "nodes" ? route.why : route.kind;
 }
 
@@ -159,7 +159,7 @@ test("reads return to the standbys after the TTL", () => {
 test("the cold start period applies to all reads, with or without tables", () => {
   const cold = { ...view, writes: { isCold: true, isStale: () => false } };
   for (const sql of ["SELECT * FROM u", "SELECT 1"]) {
-    const route = decideRoute(parser.facts(sql), sql, "simple", other, cold);
+    const route = decideRoute(parser.analysis(sql), sql, "simple", other, cold);
     expect(route).toMatchObject({ why: "cold_start", nodes: [nodeId(0)] });
   }
 });

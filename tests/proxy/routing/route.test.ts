@@ -10,12 +10,12 @@ import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import type { NodesRoute, Route } from "../../../proxy/routing/routes.ts";
 import {
-  noteIsolation,
-  noteSuccess,
   RoutingSession,
+  recordIsolation,
+  recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { noteSent } from "../../../proxy/routing/written_tables.ts";
+import { recordSent } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf, type Settings } from "./rules.ts";
@@ -63,7 +63,7 @@ function viewOf(around: Around): RoutingView {
 }
 
 function decide(sql: string, around: Around = {}): Route {
-  return decideRoute(parser.facts(sql), sql, "simple", session, viewOf(around));
+  return decideRoute(parser.analysis(sql), sql, "simple", session, viewOf(around));
 }
 
 function nodesOf(route: Route): NodesRoute {
@@ -79,23 +79,23 @@ function succeed(
 ): void {
   const view = viewOf({ ...around, settings });
   for (const [sql, status] of statements) {
-    const facts = parser.facts(sql);
-    const route = decideRoute(facts, sql, "simple", session, view);
-    noteSent(session, facts, view.rules);
-    session.noteReady(status);
-    registry.sqlDone(facts, nodesOf(route).nodes, view.catalog);
-    noteSuccess(session, facts, view.rules, view.catalog, nodesOf(route).nodes);
+    const analysis = parser.analysis(sql);
+    const route = decideRoute(analysis, sql, "simple", session, view);
+    recordSent(session, analysis, view.rules);
+    session.onReady(status);
+    registry.onSqlDone(analysis, nodesOf(route).nodes, view.catalog);
+    recordSuccess(session, analysis, view.rules, view.catalog, nodesOf(route).nodes);
   }
 }
 
 /** A Parse has prepared the statement "p" on these nodes. */
 function parsedOn(nodes: readonly number[], reads = true): void {
   const sql = reads ? "SELECT 1" : "SET work_mem = 64";
-  const given = { sql, facts: parser.facts(sql), message: new Uint8Array() };
+  const given = { sql, analysis: parser.analysis(sql), message: new Uint8Array() };
   const statement = new Prepared({ name: "p", ...given, links: [], why: "read" });
   statement.state = "confirmed";
   registry.set("p", statement);
-  registry.places = { nodesOf: () => nodes.map(nodeId) };
+  registry.locator = { nodesOf: () => nodes.map(nodeId) };
 }
 
 describe("every route has a reason", () => {
@@ -154,9 +154,9 @@ describe("a route is shared", () => {
     "of %s",
     (sql) => {
       const view = viewOf({});
-      const facts = parser.facts(sql);
-      const first = decideRoute(facts, sql, "simple", session, view);
-      expect(decideRoute(facts, sql, "simple", session, view)).toBe(first);
+      const analysis = parser.analysis(sql);
+      const first = decideRoute(analysis, sql, "simple", session, view);
+      expect(decideRoute(analysis, sql, "simple", session, view)).toBe(first);
     },
   );
 });
@@ -172,7 +172,7 @@ describe("catalog lookups", () => {
 
   test("are batched and precede random selection", () => {
     session.isolation = "unknown";
-    session.noteReady("T");
+    session.onReady("T");
     const route = decide("SELECT f(), s.g() FROM a, s.b", {
       catalog: unknown,
       random: () => {
@@ -180,7 +180,7 @@ describe("catalog lookups", () => {
       },
     });
     if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
-    const kinds = route.questions.map((question) => question.kind).sort();
+    const kinds = route.lookups.map((lookup) => lookup.kind).sort();
     expect(kinds).toEqual([
       ...["any_temporary", "function", "function", "isolation", "relation", "relation"],
       ...["temporary", "temporary"],
@@ -194,7 +194,7 @@ describe("catalog lookups", () => {
   ])("%s goes where its SELECT would", (sql) => {
     const route = decide(sql, { catalog: unknown });
     if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
-    expect(route.questions.map(({ kind }) => kind)).toEqual(["relation", "temporary"]);
+    expect(route.lookups.map(({ kind }) => kind)).toEqual(["relation", "temporary"]);
     const why = (known: Parameters<typeof catalogOf>[0]) =>
       nodesOf(decide(sql, { catalog: catalogOf(known) })).why;
     expect(why({ temporary: new Set(["t"]) })).toBe("temporary_table");
@@ -207,7 +207,7 @@ describe("catalog lookups", () => {
     expect(route).toMatchObject({ nodes: [0, 1], why: "session_setting" });
   });
 
-  const unasked: [sql: string, settings?: Settings][] = [
+  const unsolicited: [sql: string, settings?: Settings][] = [
     ["INSERT INTO t SELECT f()"],
     ["SHOW work_mem"],
     ["/* c */ SELECT f() FROM t"],
@@ -215,7 +215,7 @@ describe("catalog lookups", () => {
     ["SELECT f()", { read_only_function_list: "g" }],
     ["SELECT f()", { write_function_list: "f" }],
   ];
-  for (const [sql, settings = {}] of unasked) {
+  for (const [sql, settings = {}] of unsolicited) {
     test(`none for ${sql} ${JSON.stringify(settings)}`, () => {
       expect(decide(sql, { catalog: unknown, settings }).kind).toBe("nodes");
     });
@@ -224,7 +224,7 @@ describe("catalog lookups", () => {
   test("never more than a row has columns for", () => {
     const tables = Array.from({ length: 2000 }, (_, i) => `t${i}`).join(", ");
     const route = decide(`SELECT 1 FROM ${tables}`, { catalog: unknown });
-    expect(route.kind === "ask" && route.questions.length).toBe(500);
+    expect(route.kind === "ask" && route.lookups.length).toBe(500);
   });
 
   test("the isolation level is queried once per session, until something may have changed it", () => {
@@ -243,7 +243,7 @@ describe("catalog lookups", () => {
       ["SET default_transaction_isolation TO serializable", "I"],
       ["BEGIN", "T"],
     ]);
-    expect(decide("SELECT 1")).toEqual({ kind: "ask", questions: [{ kind: "isolation" }] });
+    expect(decide("SELECT 1")).toEqual({ kind: "ask", lookups: [{ kind: "isolation" }] });
   });
 
   test("a level given with BEGIN needs no lookup", () => {
@@ -337,10 +337,10 @@ describe("writes in a transaction", () => {
   test("a pipelined BEGIN and INSERT count before ReadyForQuery reports them", () => {
     const view = viewOf({});
     for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
-      noteSuccess(session, parser.facts(sql), view.rules, view.catalog, [nodeId(0)]);
+      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog, [nodeId(0)]);
     }
     expect(nodesOf(decide("SELECT 1")).why).toBe("wrote_in_transaction");
-    noteSuccess(session, parser.facts("COMMIT"), view.rules, view.catalog, [nodeId(0)]);
+    recordSuccess(session, parser.analysis("COMMIT"), view.rules, view.catalog, [nodeId(0)]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
 });
@@ -349,13 +349,13 @@ describe("a failed transaction", () => {
   beforeEach(() => succeed([["BEGIN", "T"]]));
 
   test("that failed on the standby is rejected here, whether or not the primary failed with it", () => {
-    session.noteError("elsewhere", true);
+    session.onError("elsewhere", true);
     expect(decide("INSERT INTO t VALUES (1)")).toEqual({
       kind: "proxy",
       why: "failed_transaction",
     });
-    session.noteReady("E");
-    session.noteError("primary", true);
+    session.onReady("E");
+    session.onError("primary", true);
     expect(decide("SELECT 1").kind).toBe("proxy");
     expect(nodesOf(decide("ROLLBACK")).nodes).toEqual([nodeId(0), nodeId(1)]);
   });
@@ -366,19 +366,19 @@ describe("a failed transaction", () => {
     ["that a PREPARE TRANSACTION ends", "elsewhere", "PREPARE TRANSACTION 'x'", "simple"],
     ["in the extended protocol", "elsewhere", "SELECT 1", "extended"],
   ] as const)("%s gets the primary's response", (_, where, sql, protocol) => {
-    session.noteReady("E");
-    session.noteError(where, true);
-    const route = nodesOf(decideRoute(parser.facts(sql), sql, protocol, session, viewOf({})));
+    session.onReady("E");
+    session.onError(where, true);
+    const route = nodesOf(decideRoute(parser.analysis(sql), sql, protocol, session, viewOf({})));
     expect([route.nodes, route.why]).toEqual([[nodeId(0)], "failed_transaction"]);
   });
 
   test("lets an empty query pass, to the primary", () => {
-    session.noteError("elsewhere", true);
+    session.onError("elsewhere", true);
     expect(nodesOf(decide("")).nodes).toEqual([nodeId(0)]);
   });
 
   test("is cleared when it ends", () => {
-    session.noteError("elsewhere", true);
+    session.onError("elsewhere", true);
     succeed([["ROLLBACK", "I"]]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
@@ -555,10 +555,10 @@ describe("session state created by functions", () => {
   });
   const view = (settings: Settings = {}) => viewOf({ settings, catalog });
   const ran = (sql: string, status: TransactionStatus, settings: Settings = {}) => {
-    const facts = parser.facts(sql);
-    noteSent(session, facts, view(settings).rules);
-    session.noteReady(status);
-    noteSuccess(session, facts, view(settings).rules, catalog, [nodeId(0)]);
+    const analysis = parser.analysis(sql);
+    recordSent(session, analysis, view(settings).rules);
+    session.onReady(status);
+    recordSuccess(session, analysis, view(settings).rules, catalog, [nodeId(0)]);
   };
   const why = (sql: string, settings: Settings = {}) =>
     nodesOf(decide(sql, { catalog, settings })).why;
@@ -605,10 +605,10 @@ describe("session state created by functions", () => {
 
   test("is looked up with the next read if unknown", () => {
     const unknown = { ...catalog, function: () => undefined };
-    const facts = parser.facts("CALL set_tenant('a')");
-    noteSuccess(session, facts, view().rules, unknown, [nodeId(0)]);
+    const analysis = parser.analysis("CALL set_tenant('a')");
+    recordSuccess(session, analysis, view().rules, unknown, [nodeId(0)]);
     const route = decide("SELECT * FROM t", { catalog: unknown });
-    expect(route).toMatchObject({ kind: "ask", questions: [{ kind: "function" }] });
+    expect(route).toMatchObject({ kind: "ask", lookups: [{ kind: "function" }] });
     expect(why("SELECT * FROM t")).toBe("set_on_primary");
   });
 });
@@ -698,9 +698,9 @@ describe("a transaction with one snapshot", () => {
       settings,
     );
     if (session.isolation === "unknown") {
-      expect(decide("TABLE t", { settings })).toMatchObject({ questions: [{ kind: "isolation" }] });
+      expect(decide("TABLE t", { settings })).toMatchObject({ lookups: [{ kind: "isolation" }] });
       expect(decide("EXECUTE p", { settings })).toMatchObject({ kind: "ask" });
-      noteIsolation(session, "repeatable read");
+      recordIsolation(session, "repeatable read");
     }
     expect(why("SELECT * FROM t")).toBe("one_snapshot");
     expect(nodes("EXECUTE p")).toEqual([nodeId(0)]);
@@ -747,7 +747,7 @@ describe("a transaction with one snapshot", () => {
   );
 
   test("is read-only if the server reports so", () => {
-    for (const [answer, why] of [
+    for (const [response, why] of [
       ["repeatable read on", "load_balanced"],
       ["repeatable read off", "one_snapshot"],
       ["read committed off", "load_balanced"],
@@ -755,7 +755,7 @@ describe("a transaction with one snapshot", () => {
       session = new RoutingSession({ user: "u", database: "d" });
       succeed([["BEGIN", "T"]], settings);
       expect(decide("TABLE t", { settings })).toMatchObject({ kind: "ask" });
-      noteIsolation(session, answer);
+      recordIsolation(session, response);
       expect(nodesOf(decide("TABLE t", { settings, catalog })).why).toBe(why);
     }
   });
@@ -764,7 +764,7 @@ describe("a transaction with one snapshot", () => {
     succeed([["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "T"]], settings);
     expect(why("SET TRANSACTION SNAPSHOT 'x'")).toBe("snapshot_setting");
     succeed([["SET TRANSACTION SNAPSHOT 'x'", "T"]], settings);
-    noteIsolation(session, "repeatable read");
+    recordIsolation(session, "repeatable read");
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
   });
 });
@@ -943,8 +943,8 @@ describe("a read whose standby lags", () => {
   /** These nodes show what is read. */
   const shownBy = (...nodes: readonly number[]): Freshness => ({
     of: (_, node) => (nodes.includes(node) ? "shown" : "missing"),
-    shows: (_, node) => nodes.includes(node),
-    showsInstead: (node) => nodes.includes(node),
+    isFresh: (_, node) => nodes.includes(node),
+    isFreshFallback: (node) => nodes.includes(node),
     isAhead: false,
   });
   const standbys = clusterOf([{ weight: 0 }, { weight: 1 }, { weight: 1 }, { weight: 1 }]);
@@ -1018,21 +1018,21 @@ describe("in replication modes", () => {
   });
 
   test("EXECUTE looks up its INSERT target even if no node still has the statement", () => {
-    const prepare = parser.facts("PREPARE p AS INSERT INTO t VALUES (1)");
+    const prepare = parser.analysis("PREPARE p AS INSERT INTO t VALUES (1)");
     const view = viewOf(around);
-    registry.sqlDone(prepare, [], view.catalog);
+    registry.onSqlDone(prepare, [], view.catalog);
     const catalog = { ...view.catalog, columns: () => undefined };
     const route = decide("EXECUTE p", { ...around, catalog });
     if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
-    expect(route.questions.map(({ kind }) => kind)).toEqual(["columns"]);
+    expect(route.lookups.map(({ kind }) => kind)).toEqual(["columns"]);
     expect(nodesOf(decide("EXECUTE p", around)).nodes).toEqual([nodeId(0), nodeId(1)]);
   });
 
   test("a read-only call does not reroute its transaction's reads", () => {
     const view = viewOf(around);
     for (const sql of ["BEGIN", "SELECT pg_relation_size('t')"]) {
-      session.noteReady("T");
-      noteSuccess(session, parser.facts(sql), view.rules, view.catalog, [nodeId(1)]);
+      session.onReady("T");
+      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog, [nodeId(1)]);
     }
     expect(nodesOf(decide("SELECT 1", around)).why).toBe("load_balanced");
   });

@@ -10,21 +10,21 @@ import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import {
-  noteIsolation,
-  noteSuccess,
   RoutingSession,
+  recordIsolation,
+  recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { noteSent } from "../../../proxy/routing/written_tables.ts";
+import { recordSent } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import {
-  asWeDo,
   caseGroups,
   expectedNodes,
   type RoutingCase,
   titleOfCase,
   titleOfGroup,
   weightsOf,
+  withOurDifferences,
 } from "./case_table.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf } from "./rules.ts";
 
@@ -78,28 +78,28 @@ class Walk {
   }
 
   decide(sql: string, protocol: "simple" | "extended"): Route {
-    const facts = parser.facts(sql);
-    const route = decideRoute(facts, sql, protocol, this.session, this.view);
+    const analysis = parser.analysis(sql);
+    const route = decideRoute(analysis, sql, protocol, this.session, this.view);
     if (route.kind !== "ask") return route;
-    expect(route.questions).toEqual([{ kind: "isolation" }]);
-    noteIsolation(this.session, this.#serializable ? "serializable" : "read committed");
-    return decideRoute(facts, sql, protocol, this.session, this.view);
+    expect(route.lookups).toEqual([{ kind: "isolation" }]);
+    recordIsolation(this.session, this.#serializable ? "serializable" : "read committed");
+    return decideRoute(analysis, sql, protocol, this.session, this.view);
   }
 
   run(sql: string): void {
     const { session, view } = this;
     const route = this.decide(sql, "simple");
     if (route.kind !== "nodes") return;
-    const facts = parser.facts(sql);
-    noteSent(session, facts, view.rules);
+    const analysis = parser.analysis(sql);
+    recordSent(session, analysis, view.rules);
     if (sql.includes("1/0")) {
       // Where one node's transaction has failed the session makes the others' fail.
       for (const [node, status] of this.#status.entries()) {
         if (status === "T") this.#status[node] = "E";
       }
-      session.noteReady(this.#status[0] ?? "I");
+      session.onReady(this.#status[0] ?? "I");
       const where = route.nodes.includes(nodeId(0)) ? "primary" : "elsewhere";
-      session.noteError(where, this.#status.includes("E"));
+      session.onError(where, this.#status.includes("E"));
       return;
     }
     for (const node of route.nodes)
@@ -107,9 +107,9 @@ class Walk {
     if (/^CREATE TEMP TABLE (\w+)/.test(sql)) this.#temporary.add(sql.split(/[ (]/)[3] ?? "");
     if (/^ROLLBACK$/.test(sql)) this.#temporary.clear();
     this.#serializable = /SERIALIZABLE/.test(sql) && /^(?:BEGIN|SET TRANSACTION)/.test(sql);
-    session.noteReady(this.#status[0] ?? "I");
-    this.#statements.sqlDone(facts, route.nodes, view.catalog);
-    noteSuccess(session, facts, view.rules, view.catalog, route.nodes);
+    session.onReady(this.#status[0] ?? "I");
+    this.#statements.onSqlDone(analysis, route.nodes, view.catalog);
+    recordSuccess(session, analysis, view.rules, view.catalog, route.nodes);
   }
 
   #after(sql: string, before: TransactionStatus): TransactionStatus {
@@ -128,7 +128,7 @@ for (const group of caseGroups) {
       weightsOf(mode).map((weight) => ({ weight })),
       { mode, primary: hasPrimary ? nodeId(0) : undefined },
     );
-    for (const row of cases.map(asWeDo)) {
+    for (const row of cases.map(withOurDifferences)) {
       test(titleOfCase(row), () => {
         const walk = new Walk(cluster, settings, row);
         for (const sql of row.before ?? []) walk.run(sql);

@@ -6,7 +6,10 @@ import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/
 import { loadConfig } from "../../../core/config/load.ts";
 import { noTable } from "../../../core/sql/rewrite/table_columns.ts";
 import { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
-import type { CatalogLookups, FunctionLeaves } from "../../../proxy/routing/catalog_lookups.ts";
+import type {
+  CatalogLookups,
+  FunctionSessionEffect,
+} from "../../../proxy/routing/catalog_lookups.ts";
 import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts";
 import { type RoutingRules, routingRules } from "../../../proxy/routing/rules.ts";
 
@@ -60,7 +63,7 @@ export function clusterOf(
 /** A complete catalog: a name that is not given is an ordinary permanent table or a stable function. */
 export function catalogOf(known: {
   readonly volatile?: readonly string[];
-  readonly leaves?: { readonly [name: string]: FunctionLeaves };
+  readonly leaves?: { readonly [name: string]: FunctionSessionEffect };
   readonly unlogged?: readonly string[];
   readonly volatileViews?: readonly string[];
   readonly temporary?: ReadonlySet<string>;
@@ -78,7 +81,7 @@ export function catalogOf(known: {
     anyTemporary: () => known.temporary !== undefined && known.temporary.size > 0,
     function: ({ name }) => ({
       volatile: known.volatile?.includes(name) ?? false,
-      leaves: known.leaves?.[name] ?? "nothing",
+      sessionEffect: known.leaves?.[name] ?? "nothing",
     }),
   };
 }

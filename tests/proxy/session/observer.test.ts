@@ -1,7 +1,7 @@
 /** An observer sees each message of a session once, for any chunking. */
 import { expect, test } from "bun:test";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
-import { concat, Stage } from "../../golden/stage.ts";
+import { concat, Fixture } from "../../golden/stage.ts";
 
 const bind = { parameterFormats: [], parameters: [], resultFormats: [] };
 const executed = (sql: string): FrontendMessage[] => [
@@ -29,17 +29,17 @@ const frames = messages.map((message) => encodeFrontend(message));
 
 for (const size of [1, 7, 64, 10_000]) {
   test(`every message is reported once, with ${size}-byte chunks`, () => {
-    const stage = new Stage({ nodes: 2 });
+    const fixture = new Fixture({ nodes: 2 });
     const fromClient: string[] = [];
     const fromNodes: string[] = [];
     const toNodes: string[] = [];
-    stage.session.observer = {
+    fixture.session.observer = {
       fromClient: (bytes, at, end) => fromClient.push(Buffer.from(bytes.slice(at, end)).toString()),
       fromNode: (node, type) => fromNodes.push(`${node}${String.fromCharCode(type)}`),
       toNode: (node, statement) => toNodes.push(`${node} ${statement}`),
     };
-    stage.say(concat(frames), size);
-    stage.settle();
+    fixture.send(concat(frames), size);
+    fixture.settle();
     expect(fromClient).toEqual(frames.map((frame) => Buffer.from(frame).toString()));
     const ready = fromNodes.filter((each) => each.endsWith("Z")).length;
     expect(ready).toBeGreaterThanOrEqual(messages.filter(({ kind }) => kind === "Query").length);
@@ -50,18 +50,18 @@ for (const size of [1, 7, 64, 10_000]) {
 }
 
 test("nothing is reported after the observer is removed", () => {
-  const stage = new Stage({ nodes: 1 });
-  let told = 0;
+  const fixture = new Fixture({ nodes: 1 });
+  let received = 0;
   const count = () => {
-    told++;
+    received++;
   };
-  stage.session.observer = { fromClient: count, fromNode: count, toNode: count };
-  stage.say(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
-  stage.settle();
-  expect(told).toBeGreaterThan(1);
-  const before = told;
-  stage.session.observer = undefined;
-  stage.say(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
-  stage.settle();
-  expect(told).toBe(before);
+  fixture.session.observer = { fromClient: count, fromNode: count, toNode: count };
+  fixture.send(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
+  fixture.settle();
+  expect(received).toBeGreaterThan(1);
+  const before = received;
+  fixture.session.observer = undefined;
+  fixture.send(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
+  fixture.settle();
+  expect(received).toBe(before);
 });

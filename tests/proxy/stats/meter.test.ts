@@ -7,7 +7,7 @@ const link = {} as NodeLink;
 const query = new TextEncoder().encode("Q....");
 
 /** A session that is told when it is busy. */
-function stage() {
+function fixture() {
   let now = 0;
   const meters = new Meters(() => now);
   const session = {
@@ -23,7 +23,7 @@ function stage() {
     },
   };
   const meter = new Meter(session, meters, "app");
-  const answer = (waitMs: number, inTransaction = false) => {
+  const response = (waitMs: number, inTransaction = false) => {
     now += waitMs;
     session.fromNode = () => {
       now += 2;
@@ -32,31 +32,31 @@ function stage() {
     };
     meter.fromNode(link, new Uint8Array(10));
   };
-  return { meters, meter, session, answer, traffic: () => meters.databases.get("app") };
+  return { meters, meter, session, response, traffic: () => meters.databases.get("app") };
 }
 
 test("a request is timed until its response, with pgpool's share separate", () => {
-  const { meters, meter, answer, traffic } = stage();
+  const { meters, meter, response, traffic } = fixture();
   meter.fromClient(query);
-  answer(97);
+  response(97);
   expect(traffic()).toMatchObject({ received: 5, sent: 10, transactions: 1, queryMs: 100 });
   expect(meters.requests.sum).toBeCloseTo(0.1);
-  expect(meters.own.sum).toBeCloseTo(0.003);
+  expect(meters.overhead.sum).toBeCloseTo(0.003);
 });
 
 test("a transaction lasts from its first request to its last response", () => {
-  const { meter, answer, traffic } = stage();
+  const { meter, response, traffic } = fixture();
   for (const inTransaction of [true, true, false]) {
     meter.fromClient(query);
-    answer(7, inTransaction);
+    response(7, inTransaction);
   }
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
 });
 
 test("requests are sampled and weighted at high rates", () => {
-  const { meters } = stage();
+  const { meters } = fixture();
   const second = (length: number) => {
-    const timed = Array.from({ length }, () => meters.weigh()).filter((weight) => weight > 0);
+    const timed = Array.from({ length }, () => meters.nextWeight()).filter((weight) => weight > 0);
     meters.tick();
     expect(timed.reduce((sum, weight) => sum + weight) / length).toBeCloseTo(1, 2);
     return timed.length;
@@ -69,11 +69,11 @@ test("requests are sampled and weighted at high rates", () => {
 });
 
 test.each([2, 4, 7, 8])("transactions of %d statements are timed under load", (statements) => {
-  const { meters, meter, answer, traffic } = stage();
+  const { meters, meter, response, traffic } = fixture();
   for (let transaction = 1; transaction <= 5000; transaction++) {
     for (let left = statements - 1; left >= 0; left--) {
       meter.fromClient(query);
-      answer(7, left > 0);
+      response(7, left > 0);
     }
     if (transaction % 1000 === 0) meters.tick();
   }
@@ -82,29 +82,29 @@ test.each([2, 4, 7, 8])("transactions of %d statements are timed under load", (s
 });
 
 test("Terminate is not a transaction", () => {
-  const { meter, traffic } = stage();
+  const { meter, traffic } = fixture();
   meter.fromClient(new TextEncoder().encode("X...."));
   expect(traffic()?.transactions).toBe(0);
 });
 
 test("a transaction continues after a Flush, until its Sync is answered", () => {
-  const { meter, answer, traffic } = stage();
+  const { meter, response, traffic } = fixture();
   for (const messages of [[parse("", "SELECT 1"), flush], [execute(), flush], [sync]]) {
     meter.fromClient(Buffer.concat(messages));
-    answer(7);
+    response(7);
   }
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 30, transactionMs: 30 });
 });
 
 test("a Flush after the Sync does not keep the transaction open", () => {
-  const { meter, answer, traffic } = stage();
+  const { meter, response, traffic } = fixture();
   meter.fromClient(Buffer.concat([execute(), sync, flush]));
-  answer(7);
+  response(7);
   expect(traffic()?.transactions).toBe(1);
 });
 
 test.each(["..", "X."])("a message whose rest %p comes later is one request", (rest) => {
-  const { meters, meter, session, answer, traffic } = stage();
+  const { meters, meter, session, response, traffic } = fixture();
   const { fromClient } = session;
   session.fromClient = () => {};
   session.stream.hasPartialMessage = true;
@@ -112,7 +112,7 @@ test.each(["..", "X."])("a message whose rest %p comes later is one request", (r
   session.fromClient = fromClient;
   session.stream.hasPartialMessage = false;
   meter.fromClient(Buffer.from(rest));
-  answer(7);
+  response(7);
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 10 });
   expect(meters.requests.counts.reduce((sum, count) => sum + count)).toBe(1);
 });

@@ -1,10 +1,10 @@
 import { expect, test } from "bun:test";
-import { QuestionWaits } from "../../../proxy/stats/question_waits.ts";
+import { InternalQueryWaits } from "../../../proxy/stats/question_waits.ts";
 
 function scene() {
   let now = 100;
   let looks = 0;
-  const waits = new QuestionWaits(() => {
+  const waits = new InternalQueryWaits(() => {
     looks++;
     return now;
   });
@@ -36,7 +36,7 @@ test("the clock is not read without a wait", () => {
 test("wait time does not carry over from a failed or internal statement", () => {
   const { waits, ask, send } = scene();
   ask(2);
-  waits.forget();
+  waits.clear();
   expect(send()).toEqual([0, 0]);
   ask(2);
   waits.statement();

@@ -7,7 +7,7 @@ import { errorResponse } from "../../../core/wire/backend.ts";
 import { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/transaction_pool/client_leases.ts";
 import { CodeSummaries } from "../../../proxy/transaction_pool/code/code_summaries.ts";
-import { HiddenCode } from "../../../proxy/transaction_pool/code/hidden_code.ts";
+import { ImplicitCode } from "../../../proxy/transaction_pool/code/hidden_code.ts";
 import type { Lease } from "../../../proxy/transaction_pool/lease.ts";
 import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
 import { ServerPool } from "../../../proxy/transaction_pool/server_pool.ts";
@@ -16,9 +16,9 @@ import type { UserPools } from "../../../proxy/transaction_pool/user_pools.ts";
 import { parser } from "../../golden/stage.ts";
 
 /** A database without triggers. */
-function knownCode(): HiddenCode {
-  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
-  hiddenCode.learn(false, hiddenCode.generation);
+function knownCode(): ImplicitCode {
+  const hiddenCode = new ImplicitCode(() => 0, new CodeSummaries({ write() {} }, "d"));
+  hiddenCode.update(false, hiddenCode.generation);
   return hiddenCode;
 }
 
@@ -27,24 +27,24 @@ const greeting = { processId: 0, secretKey: new Uint8Array(), parameters: new Ma
 
 /** "fails": the client's statement does; "goes on": the session does without the server. */
 function outcome(node: NodeId, code: string): string {
-  const told: string[] = [];
+  const received: string[] = [];
   const links = [{ id: primary }, { id: standby }];
-  const goOn = () => told.push("goes on");
+  const resume = () => received.push("goes on");
   const run = (work: () => void) => work();
-  const session = { links, primaryLink: links[0], nodesChanged: goOn, nodeLost: goOn, run };
-  const host = { activeSession: session, session, failed: () => told.push("fails") };
+  const session = { links, primaryLink: links[0], nodesChanged: resume, nodeLost: resume, run };
+  const host = { activeSession: session, session, failed: () => received.push("fails") };
   const leases = new ClientLeases(
     {
       mode: "transaction",
       pools: { pool: () => ({}) } as unknown as UserPools,
-      login: { greeting } as never,
+      login: { loginResponse: greeting } as never,
     },
     host as unknown as LeaseHost,
   );
   const { lease } = leases.open(node);
   const response = errorResponse({ severity: "FATAL", code, message: "no" });
   leases.refused(lease, new BackendRefused("refused", "", response));
-  return told.join();
+  return received.join();
 }
 
 test("a server that starts or stops fails no statement, which goes elsewhere or waits", () => {
@@ -63,21 +63,21 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     pause() {},
     resume() {},
   };
-  const lent: { lease?: Lease } = {};
+  const leased: { lease?: Lease } = {};
   const during = (present: typeof step) => {
-    if (present === step) lent.lease?.send(Buffer.from("asked meanwhile"));
+    if (present === step) leased.lease?.send(Buffer.from("asked meanwhile"));
   };
   const server = {
     backend: { conn, closed: false },
     settings: noSettings,
     reported: { text: "", frames: new Map() },
-    examine: async () => {
+    inspect: async () => {
       during("examine");
-      return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
+      return { settings: noSettings, pinReason: undefined, statements: 0, hidden: undefined };
     },
-    mayBecome: () => true,
+    canApply: () => true,
     resetSettings: async () => during("resetSettings"),
-    forgetNames: async () => {},
+    deallocateAll: async () => {},
   };
   const limits = {
     size: 1,
@@ -105,13 +105,13 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   const cleaning: Promise<void>[] = [];
   const host = {
     activeSession: {
-      follow: (work: Promise<void>) => cleaning.push(work),
+      guardAsync: (work: Promise<void>) => cleaning.push(work),
       busy: false,
       primaryLink: { id: primary },
       links: [undefined, link],
       nodesChanged() {},
-      queried() {},
-      router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+      onInternalQuery() {},
+      router: { onSettingsReplayable() {}, onSettingsPinned() {} },
       released: () => true,
     },
     session: { run: (work: () => void) => work() },
@@ -119,15 +119,15 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   const leases = new ClientLeases(
     {
       mode: "transaction",
-      pools: { pool: () => pool, hiddenCode: knownCode(), user: "u" } as unknown as UserPools,
-      login: { settings: noSettings, reported: server.reported, greeting } as never,
+      pools: { pool: () => pool, implicitCode: knownCode(), user: "u" } as unknown as UserPools,
+      login: { settings: noSettings, reported: server.reported, loginResponse: greeting } as never,
     },
     host as unknown as LeaseHost,
   );
-  lent.lease = leases.open(standby).lease;
-  expect(lent.lease.hold()).toBe(true);
+  leased.lease = leases.open(standby).lease;
+  expect(leased.lease.acquire()).toBe(true);
   leases.ranUnknown(standby);
-  leases.heard();
+  leases.onResponse();
   await Promise.all(cleaning);
   return sent;
 }
@@ -146,45 +146,49 @@ test.each([false, true])(
       backend: { conn, closed: false },
       settings: noSettings,
       reported: { text: "", frames: new Map() },
-      mayHaveOthers,
-      examine: async () => {
+      hasParameterDrift: mayHaveOthers,
+      inspect: async () => {
         examined++;
         return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
       beginChanges: () => undefined,
-      forgetNames: async () => {},
+      deallocateAll: async () => {},
     };
     const link = new NodeLink(primary, conn);
     const cleaning: Promise<void>[] = [];
     const host = {
       activeSession: {
-        follow: (work: Promise<void>) => cleaning.push(work),
+        guardAsync: (work: Promise<void>) => cleaning.push(work),
         busy: false,
         primaryLink: link,
         links: [link],
         nodesChanged() {},
-        queried() {},
-        router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+        onInternalQuery() {},
+        router: { onSettingsReplayable() {}, onSettingsPinned() {} },
         released: () => false,
       },
       session: { run: (work: () => void) => work() },
     };
-    const pool = { take: () => server, give() {} };
+    const pool = { tryAcquire: () => server, release() {} };
     const leases = new ClientLeases(
       {
         mode: "transaction",
         pools: {
           pool: () => pool,
-          hiddenCode: knownCode(),
+          implicitCode: knownCode(),
           user: "u",
         } as unknown as UserPools,
-        login: { settings: noSettings, reported: server.reported, greeting } as never,
+        login: {
+          settings: noSettings,
+          reported: server.reported,
+          loginResponse: greeting,
+        } as never,
       },
       host as unknown as LeaseHost,
     );
-    leases.open(primary).lease.hold();
-    leases.heard();
+    leases.open(primary).lease.acquire();
+    leases.onResponse();
     await Promise.all(cleaning);
     expect(examined).toBe(mayHaveOthers ? 1 : 0);
   },
@@ -205,7 +209,7 @@ async function learned(
 ): Promise<readonly unknown[]> {
   const found: unknown[] = [];
   for (const first of [primary, standby]) {
-    const answers = [Promise.withResolvers<void>(), Promise.withResolvers<void>()] as const;
+    const responses = [Promise.withResolvers<void>(), Promise.withResolvers<void>()] as const;
     const cleaning: Promise<void>[] = [];
     const conn = { send: () => true, pause() {}, resume() {} };
     const poolOf = (node: NodeId) => {
@@ -213,31 +217,31 @@ async function learned(
         backend: { conn, closed: false },
         settings: noSettings,
         reported: { text: "", frames: new Map() },
-        examine: async () => {
-          await answers[node as 0 | 1].promise;
+        inspect: async () => {
+          await responses[node as 0 | 1].promise;
           const settings = node === changedOn ? changed : noSettings;
           return { settings, bond: undefined, statements: 0, hidden: undefined };
         },
-        leaveShortTimeout: async () => {},
-        become: async (settings: unknown) => applied.push(settings),
+        clearShortTimeout: async () => {},
+        applySettings: async (settings: unknown) => applied.push(settings),
         resetSettings: async () => {},
         beginChanges: () => undefined,
-        forgetNames: async () => {},
+        deallocateAll: async () => {},
       };
-      return { take: () => server, give() {} };
+      return { tryAcquire: () => server, release() {} };
     };
     const pools = [poolOf(primary), poolOf(standby)];
     const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
     const host = {
       activeSession: {
-        follow: (work: Promise<void>) => cleaning.push(work),
+        guardAsync: (work: Promise<void>) => cleaning.push(work),
         busy: false,
         primaryLink: links[0],
         links,
         linkTo: (node: number) => links[node],
         nodesChanged() {},
-        queried() {},
-        router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+        onInternalQuery() {},
+        router: { onSettingsReplayable() {}, onSettingsPinned() {} },
         released: () => true,
       },
       session: { run: (work: () => void) => work() },
@@ -247,31 +251,31 @@ async function learned(
         mode: "transaction",
         pools: {
           pool: (node: NodeId) => pools[node],
-          hiddenCode: knownCode(),
+          implicitCode: knownCode(),
           user: "u",
         } as unknown as UserPools,
         login: {
           settings: noSettings,
           reported: { text: "", frames: new Map() },
-          greeting,
+          loginResponse: greeting,
         } as never,
       },
       host as unknown as LeaseHost,
     );
     const held = [primary, standby].map((node) => {
       const { lease } = leases.open(node);
-      lease.hold();
+      lease.acquire();
       run(leases, node);
       return lease;
     });
     before?.(leases, links, held);
-    leases.heard();
-    answers[first as 0 | 1].resolve();
+    leases.onResponse();
+    responses[first as 0 | 1].resolve();
     await cleaning[first];
-    held[first]?.hold();
-    for (const each of answers) each.resolve();
+    held[first]?.acquire();
+    for (const each of responses) each.resolve();
     await Promise.all(cleaning);
-    await leases.learning;
+    await leases.pendingInspection;
     found.push(leases.settings);
   }
   return found;
@@ -296,8 +300,8 @@ test("a client keeps all connections with a new setting until the primary can re
     (leases, [link], held) => {
       if (link === undefined) throw new Error("there is a primary");
       link.inSegment = true;
-      leases.heard();
-      expect(held.map(({ ownWork }) => ownWork === "examining")).toEqual([false, false]);
+      leases.onResponse();
+      expect(held.map(({ internalWork }) => internalWork === "examining")).toEqual([false, false]);
       link.inSegment = false;
     },
   );
@@ -306,8 +310,10 @@ test("a client keeps all connections with a new setting until the primary can re
 
 test("a setting that the primary has rolled back does not come back from a standby", async () => {
   const sql = "SET work_mem = '8MB'";
-  const facts = parser.facts(sql);
-  const settings = await learned(standby, (leases, node) => leases.note(node, "", sql, facts));
+  const info = parser.analysis(sql);
+  const settings = await learned(standby, (leases, node) =>
+    leases.recordStatement(node, "", sql, info),
+  );
   expect(settings).toEqual([noSettings, noSettings]);
 });
 
@@ -319,22 +325,22 @@ test("no other client gets a connection that its server is ending", () => {
     isOutdated: false,
   };
   const given: boolean[] = [];
-  const pool = { take: () => server, give: () => given.push(server.isOutdated) };
+  const pool = { tryAcquire: () => server, release: () => given.push(server.isOutdated) };
   const link = new NodeLink(standby, server.backend.conn);
   const session = { busy: false, links: [undefined, link], released: () => false };
   const leases = new ClientLeases(
     {
       mode: "transaction",
-      pools: { pool: () => pool, hiddenCode: knownCode() } as unknown as UserPools,
-      login: { settings: noSettings, reported: server.reported, greeting } as never,
+      pools: { pool: () => pool, implicitCode: knownCode() } as unknown as UserPools,
+      login: { settings: noSettings, reported: server.reported, loginResponse: greeting } as never,
     },
     { activeSession: session } as unknown as LeaseHost,
   );
   const { lease } = leases.open(standby);
   for (const connection of ["sound", "ending"] as const) {
     link.connection = connection;
-    lease.hold();
-    leases.heard();
+    lease.acquire();
+    leases.onResponse();
   }
   expect(given).toEqual([false, true]);
 });
@@ -360,7 +366,7 @@ test("a transaction without a free connection retries its BEGIN every second", (
       {
         mode: "transaction",
         pools: { pool: () => ({}) } as unknown as UserPools,
-        login: { greeting } as never,
+        login: { loginResponse: greeting } as never,
       },
       host as unknown as LeaseHost,
     );
@@ -390,30 +396,30 @@ async function examined(sql: string, examination: Examination) {
       backend: { conn, closed: false },
       settings: noSettings,
       reported,
-      mayHaveOthers,
+      hasParameterDrift: mayHaveOthers,
       statements: new Set(),
-      examine: async () => {
+      inspect: async () => {
         if (node === breaksOn) throw new Error("connection reset");
         return { settings: changed, bond, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
       beginChanges: () => undefined,
-      forgetNames: async () => {},
+      deallocateAll: async () => {},
     };
-    return { take: () => server, give() {} };
+    return { tryAcquire: () => server, release() {} };
   };
   const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
   const cleaning: Promise<void>[] = [];
   const errors: string[] = [];
   const session = {
-    follow: (work: Promise<void>) => cleaning.push(work),
+    guardAsync: (work: Promise<void>) => cleaning.push(work),
     busy: false,
     primaryLink: links[0],
     links,
     linkTo: (node: number) => links[node],
     nodesChanged() {},
-    queried() {},
-    router: { noteSettingsFollow() {}, noteSettingsStay() {} },
+    onInternalQuery() {},
+    router: { onSettingsReplayable() {}, onSettingsPinned() {} },
     released: () => false,
   };
   const host = {
@@ -421,22 +427,22 @@ async function examined(sql: string, examination: Examination) {
     log: { write() {} },
     terminate: ({ severity, sqlstate }: PgpoolError) => errors.push(`${severity} ${sqlstate}`),
   };
-  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
+  const hiddenCode = new ImplicitCode(() => 0, new CodeSummaries({ write() {} }, "d"));
   const leases = new ClientLeases(
     {
       mode: "transaction",
-      pools: { pool: poolOf, hiddenCode, user: "u" } as unknown as UserPools,
-      login: { settings: noSettings, reported, greeting } as never,
+      pools: { pool: poolOf, implicitCode: hiddenCode, user: "u" } as unknown as UserPools,
+      login: { settings: noSettings, reported, loginResponse: greeting } as never,
     },
     host as unknown as LeaseHost,
   );
   const held = ranOn.map((node) => {
     const { lease } = leases.open(node);
-    lease.hold();
-    leases.note(node, "", sql, parser.facts(sql));
+    lease.acquire();
+    leases.recordStatement(node, "", sql, parser.analysis(sql));
     return lease;
   });
-  leases.heard();
+  leases.onResponse();
   meanwhile?.(session, held);
   expect(cleaning).toHaveLength(ranOn.length);
   await Promise.all(cleaning);

@@ -3,9 +3,9 @@ import { expect, test } from "bun:test";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import { flushMessage, parseOf } from "../../../proxy/session/protocol/own_messages.ts";
-import { LateReports } from "../../../proxy/transaction_pool/late_reports.ts";
-import { LeadingStatements } from "../../../proxy/transaction_pool/leading_statements.ts";
-import { reportedOf } from "../../../proxy/transaction_pool/reported.ts";
+import { DeferredReports } from "../../../proxy/transaction_pool/late_reports.ts";
+import { PipelinedSetup } from "../../../proxy/transaction_pool/leading_statements.ts";
+import { internParameters } from "../../../proxy/transaction_pool/reported.ts";
 import { parameterStatus } from "../../core/wire/messages.ts";
 import { query, sync } from "../../golden/model/model_scripts.ts";
 
@@ -19,29 +19,33 @@ const confirmed = [...committed, encodeBackend({ kind: "CloseComplete" })];
 const OWN = "PBEPBEPBEC";
 
 /** The connection goes from UTC to CET. `sent` returns the types of the messages since its last call. */
-function stage() {
+function fixture() {
   const parameters = new Map([["TimeZone", zone("UTC")]]);
   const rememberParameter = (frame: Uint8Array) => void parameters.set("TimeZone", frame.slice());
-  const expected = reportedOf(new Map([["TimeZone", zone("CET")]]));
+  const expected = internParameters(new Map([["TimeZone", zone("CET")]]));
   const decoder = new FrameDecoder({ bodySizeMax: 2 ** 20 });
   const types: number[] = [];
   const send = (bytes: Uint8Array) => {
     for (const { type } of decoder.push(bytes)) types.push(type);
     return true;
   };
-  const reports = new LateReports({ parameters, rememberParameter }, expected, () => {});
-  const leading = new LeadingStatements(["SET timezone TO 'CET'"], { send }, reports);
+  const reports = new DeferredReports(
+    { parameters, recordParameter: rememberParameter },
+    expected,
+    () => {},
+  );
+  const leading = new PipelinedSetup(["SET timezone TO 'CET'"], { send }, reports);
   /** Each chunk is overwritten after its call, as a transport does. */
-  const answer = (messages: readonly Uint8Array[], size = 10_000) => {
+  const response = (messages: readonly Uint8Array[], size = 10_000) => {
     const [all, passed] = [Buffer.concat(messages), [] as Uint8Array[]];
     for (let at = 0; at < all.length; at += size) {
       const chunk = new Uint8Array(all.subarray(at, at + size));
-      passed.push((leading.isOver ? chunk : leading.read(chunk)).slice());
+      passed.push((leading.isFinished ? chunk : leading.read(chunk)).slice());
       chunk.fill(0);
     }
     return Buffer.concat(passed);
   };
-  return { leading, answer, sent: () => String.fromCharCode(...types.splice(0)) };
+  return { leading, response, sent: () => String.fromCharCode(...types.splice(0)) };
 }
 
 test.each([
@@ -50,33 +54,35 @@ test.each([
   ["the last client's value", [], [zone("UTC")]],
 ])(
   "the session gets its own responses, however they are chunked, when it has set %s",
-  (_, said, told) => {
+  (_, output, received) => {
     const around = (reports: Uint8Array[]) => [complete("DO"), ...reports, ready("I"), zone("GMT")];
     for (let size = 1; size < 120; size++) {
-      const { leading, answer, sent } = stage();
+      const { leading, response, sent } = fixture();
       leading.send(query("DO"));
       expect(sent()).toBe(`${OWN}Q`);
-      expect(answer([...confirmed, ...around(said)], size)).toEqual(Buffer.concat(around(told)));
+      expect(response([...confirmed, ...around(output)], size)).toEqual(
+        Buffer.concat(around(received)),
+      );
       expect(leading.state).toBe("done");
     }
   },
 );
 
 test("messages after the first Sync wait until the settings are confirmed", () => {
-  const { leading, answer, sent } = stage();
+  const { leading, response, sent } = fixture();
   for (const bytes of [flushMessage, parseOf("", "a"), Buffer.concat([sync, query("b")]), sync])
     expect(leading.send(bytes)).toBe(true);
-  answer(committed);
+  response(committed);
   expect(sent()).toBe(`${OWN}PS`);
-  answer(confirmed.slice(-1));
+  response(confirmed.slice(-1));
   expect(sent()).toBe("QS");
 });
 
 test("a long message waits, and so does its client", () => {
-  const { leading, answer, sent } = stage();
+  const { leading, response, sent } = fixture();
   expect(leading.send(query("x".repeat(100_000)))).toBe(false);
   expect([sent(), leading.takeDrain()]).toEqual([`${OWN}H`, false]);
-  answer(confirmed);
+  response(confirmed);
   expect([sent(), leading.takeDrain()]).toEqual(["Q", true]);
 });
 
@@ -86,18 +92,18 @@ test.each([
 ])(
   "an error after the COMMIT leaves all client messages to be sent again (%#)",
   (messages, types) => {
-    const { leading, answer, sent } = stage();
+    const { leading, response, sent } = fixture();
     leading.send(Buffer.concat(messages));
-    expect(answer([...committed, error("ERROR")])).toHaveLength(0);
+    expect(response([...committed, error("ERROR")])).toHaveLength(0);
     leading.send(query("later"));
-    expect(answer([zone("CET"), ready("I")])).toHaveLength(0);
+    expect(response([zone("CET"), ready("I")])).toHaveLength(0);
     expect([sent(), leading.state]).toEqual([OWN + types, "failed"]);
     expect(Buffer.concat(leading.skipped)).toEqual(Buffer.concat([...messages, query("later")]));
   },
 );
 
 test("the session gets the error with which the server ends the connection", () => {
-  const { leading, answer } = stage();
+  const { leading, response } = fixture();
   leading.send(query("a"));
-  expect(answer([complete("BEGIN"), error("FATAL")], 3)).toEqual(Buffer.from(error("FATAL")));
+  expect(response([complete("BEGIN"), error("FATAL")], 3)).toEqual(Buffer.from(error("FATAL")));
 });

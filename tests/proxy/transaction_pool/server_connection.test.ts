@@ -12,12 +12,12 @@ test("a value that the server reports is new until the connection gets its setti
   };
   report("UTC");
   const server = new ServerConnection(backend as unknown as Backend, undefined, 0);
-  expect(server.mayHaveOthers).toBe(false);
+  expect(server.hasParameterDrift).toBe(false);
   report("CET");
-  expect(server.mayHaveOthers).toBe(true);
+  expect(server.hasParameterDrift).toBe(true);
   report("UTC"); // the end of a transaction undoes SET LOCAL
-  expect(server.mayHaveOthers).toBe(false);
+  expect(server.hasParameterDrift).toBe(false);
   report("CET");
-  await server.become(noSettings);
-  expect(server.mayHaveOthers).toBe(false);
+  await server.applySettings(noSettings);
+  expect(server.hasParameterDrift).toBe(false);
 });

@@ -1,14 +1,14 @@
 /** Tracking of client settings, from startup parameters and statements to the server connection. */
 import { expect, test } from "bun:test";
 import {
-  lastingBond,
-  mayLeave,
-  mayLoosen,
+  customSettingsIn,
+  mayChangeState,
+  mayUnpin,
   namesInCode,
-  ownSettingsIn,
-  remainsIn,
+  parseSessionState,
+  permanentPinReason,
 } from "../../../proxy/transaction_pool/remains.ts";
-import { reportedOf } from "../../../proxy/transaction_pool/reported.ts";
+import { internParameters } from "../../../proxy/transaction_pool/reported.ts";
 import { restorationAfter } from "../../../proxy/transaction_pool/restored_settings.ts";
 import {
   changeSql,
@@ -140,16 +140,16 @@ test.each([
   ["SELECT set_config('a.b', 'c', true), pg_advisory_lock(1)", true],
   ["DECLARE c CURSOR WITH HOLD FOR SELECT set_config('a.b', 'c', true)", true],
 ])("%s may leave session state: %p", (sql, leaves) => {
-  expect(mayLeave(parser.facts(sql, true))).toBe(leaves);
+  expect(mayChangeState(parser.analysis(sql, true))).toBe(leaves);
 });
 
 test("pin reasons are temporary or permanent", () => {
-  const loosens = (sql: string) => mayLoosen(parser.facts(sql, true), sql);
+  const loosens = (sql: string) => mayUnpin(parser.analysis(sql, true), sql);
   expect(
     ["UNLISTEN a", "DROP TABLE x", "CLOSE c", "SELECT pg_advisory_unlock(1)"].every(loosens),
   ).toBe(true);
   expect(["SELECT 1", "INSERT INTO x VALUES (1)", "COMMIT"].some(loosens)).toBe(false);
-  const bond = (sql: string) => lastingBond(parser.facts(sql, true), sql);
+  const bond = (sql: string) => permanentPinReason(parser.analysis(sql, true), sql);
   expect(bond("LOAD 'auto_explain'")).toBe("loaded library");
   expect(bond("SELECT set_config($1, $2, false)")).toContain("set_config");
   expect(bond("SELECT set_config('a.b', $1, false)")).toBeUndefined();
@@ -171,7 +171,7 @@ test("settings that no server lists are queried by name", () => {
   expect([...new Set(namesIn(sql))]).toEqual(["app.user", "app.role", "x.y"]);
 });
 
-const namesIn = (sql: string) => ownSettingsIn(parser.facts(sql, true), sql);
+const namesIn = (sql: string) => customSettingsIn(parser.analysis(sql, true), sql);
 
 test.each([
   'SET "app.tenant" = 1',
@@ -186,7 +186,7 @@ test.each([
 });
 
 test("session state reported by the server", () => {
-  const told = {
+  const received = {
     set: [
       ["TimeZone", "UTC", "user"],
       ["transaction_read_only", "off", "user"],
@@ -201,18 +201,21 @@ test("session state reported by the server", () => {
     locks: false,
     cursors: false,
   };
-  const { settings: found, bond } = remainsIn(Buffer.from(JSON.stringify(told)).toString("hex"), {
-    user: "u",
-    isChosen: () => false,
-    isAssigned: () => false,
-  });
+  const { settings: found, pinReason } = parseSessionState(
+    Buffer.from(JSON.stringify(received)).toString("hex"),
+    {
+      user: "u",
+      isChosen: () => false,
+      isAssigned: () => false,
+    },
+  );
   expect(Object.fromEntries(found.values)).toEqual({
     "app.user": "ä",
     session_authorization: "other",
     timezone: "UTC",
     transaction_timeout: "5s",
   });
-  expect(bond).toBe("LISTEN");
+  expect(pinReason).toBe("LISTEN");
 });
 
 test.each([
@@ -224,21 +227,24 @@ test.each([
   ["sighup", "on", false, true, "does not count"],
 ])("context %s, superuser %s, assigned %p, usual %p: it %s", (...row) => {
   const [context, superuser, isAssigned, isUsual, outcome] = row;
-  const told = { set: [["x", "1", context, isUsual]], superuser, user: "u" };
-  const { settings: found, bond } = remainsIn(Buffer.from(JSON.stringify(told)).toString("hex"), {
-    user: "u",
-    isChosen: () => false,
-    isAssigned: () => isAssigned,
-  });
+  const received = { set: [["x", "1", context, isUsual]], superuser, user: "u" };
+  const { settings: found, pinReason } = parseSessionState(
+    Buffer.from(JSON.stringify(received)).toString("hex"),
+    {
+      user: "u",
+      isChosen: () => false,
+      isAssigned: () => isAssigned,
+    },
+  );
   expect(found.values.has("x")).toBe(outcome === "follows");
-  expect(bond).toBe(outcome === "stays" ? "privileged setting" : undefined);
+  expect(pinReason).toBe(outcome === "stays" ? "privileged setting" : undefined);
 });
 
 const restorationOf = (sql: string, startup: Readonly<Record<string, string>>) =>
-  restorationAfter(parser.facts(sql, true), {
+  restorationAfter(parser.analysis(sql, true), {
     settings: settings(startup),
     privileged: ["log_statement"],
-    reported: reportedOf(new Map()),
+    reported: internParameters(new Map()),
   });
 
 test.each([

@@ -10,16 +10,16 @@ import { Endpoints } from "../../../proxy/backend/endpoints.ts";
 import { Meters } from "../../../proxy/stats/meter.ts";
 import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
 import {
-  type Lessee,
+  AcquireTimeout,
+  type Borrower,
   type ServerPool,
-  WaitedTooLong,
 } from "../../../proxy/transaction_pool/server_pool.ts";
 import { noSettings } from "../../../proxy/transaction_pool/session_settings.ts";
 import { SharedPools } from "../../../proxy/transaction_pool/shared_pools.ts";
 import { sharedStartup } from "../../../proxy/transaction_pool/startup_settings.ts";
 import type { PoolingEngine } from "../../../proxy/transaction_pool/user_pools.ts";
 import { clusterOf, configOf, type Settings } from "../routing/rules.ts";
-import { letIn, ServerConn, says, worldOf } from "../server_conn.ts";
+import { acceptLogin, depsOf, receive, ServerConn } from "../server_conn.ts";
 
 beforeEach(() => void jest.useFakeTimers());
 afterEach(() => void jest.useRealTimers());
@@ -36,7 +36,7 @@ const tooMany = errorResponse({
   message: "too many connections",
 });
 
-class Stage {
+class Fixture {
   now = 0;
   /** By how much the machine's clock has been set. */
   clockStepMs = 0;
@@ -49,10 +49,10 @@ class Stage {
 
   constructor(settings: Settings) {
     const { config } = configOf(settings, 2);
-    const world = worldOf(new ServerConn([]));
+    const deps = depsOf(new ServerConn([]));
     const connect = async () => {
       this.opened++;
-      const conn = new ServerConn([says(letIn), says(examined)]);
+      const conn = new ServerConn([receive(acceptLogin), receive(examined)]);
       const { refusedUser: user } = this;
       if (user === undefined) return conn;
       spyOn(conn, "send").mockImplementationOnce((startup = new Uint8Array()) => {
@@ -67,12 +67,12 @@ class Stage {
       limits: config,
       state: clusterOf([{}, {}]),
       meters: new Meters(() => this.now),
-      slowStandbys: { isDoubtful: () => false },
+      slowStandbys: { isSlow: () => false },
       gate: { isPaused: () => false },
-      keptAccess: { note: async () => undefined },
+      accessValidator: { capture: async () => undefined },
       login: {},
       control: { connected() {}, lost() {} },
-      backendWorld: { ...world, transport: { ...world.transport, connect } },
+      backendDeps: { ...deps, transport: { ...deps.transport, connect } },
       addressOf: (id: number) => ({ id, hostname: "", port: 5432, connectTimeoutMs: 0 }),
       clock: () => this.now,
       timeOfDay: () => this.now + this.clockStepMs,
@@ -93,8 +93,8 @@ class Stage {
     const startup = sharedStartup({ user, database, major: 3, minor: 0, parameters: new Map() });
     const pools = this.shared.of(startup, { user, database });
     pools.clientCount++;
-    const logIn = { secretFor() {}, conclude() {}, secretGiven() {}, toldOf: (e: Error) => e };
-    await pools.enter(logIn as never, startup.settings, nodeId(0), new AbortController().signal);
+    const logIn = { secretFor() {}, finish() {}, usedSecret() {}, clientErrorFor: (e: Error) => e };
+    await pools.admit(logIn as never, startup.settings, nodeId(0), new AbortController().signal);
     return [pools.pool(nodeId(0)), pools.pool(nodeId(1))];
   }
 
@@ -125,7 +125,7 @@ class Stage {
   }
 }
 
-class Client implements Lessee {
+class Client implements Borrower {
   readonly settings = noSettings;
   readonly #pool: ServerPool;
   readonly #workMs: number;
@@ -143,7 +143,7 @@ class Client implements Lessee {
     this.#workMs = workMs;
   }
 
-  get awaits(): ServerPool | undefined {
+  get awaitedPool(): ServerPool | undefined {
     const waiting = [this, this.other].find((each) => each && each.#state === "waiting");
     return waiting === undefined ? undefined : waiting.#pool;
   }
@@ -159,16 +159,16 @@ class Client implements Lessee {
   }
   #ask(): void {
     [this.#state, this.#ms] = ["waiting", 0];
-    const server = this.#pool.take(this);
+    const server = this.#pool.tryAcquire(this);
     if (server === undefined) this.#pool.wait(this);
-    else this.granted(server);
+    else this.onGranted(server);
   }
   finish(): void {
     const { server } = this;
     [this.#state, this.server] = ["idle", undefined];
-    if (server !== undefined) this.#pool.give(server);
+    if (server !== undefined) this.#pool.release(server);
   }
-  granted(server: ServerConnection): void {
+  onGranted(server: ServerConnection): void {
     [this.#state, this.#ms, this.server] = ["working", 0, server];
     this.served++;
   }
@@ -191,98 +191,98 @@ describe.each([
     ["three busy pools", 1, [3, 3, 3]],
     ["three busy pools with four connections", 4, [10, 6, 2]],
   ])("%s take turns, each for many statements", async (_, limit, counts) => {
-    const stage = new Stage({ [cap]: `${limit}` });
+    const fixture = new Fixture({ [cap]: `${limit}` });
     const clients: Client[] = [];
     for (const [at, count] of counts.entries()) {
-      const [pool] = await stage.enter(names[at] ?? "");
-      for (let i = 0; i < count; i++) clients.push(stage.client(pool, 2));
+      const [pool] = await fixture.enter(names[at] ?? "");
+      for (let i = 0; i < count; i++) clients.push(fixture.client(pool, 2));
     }
-    expect(await stage.run(3000)).toBe(limit);
+    expect(await fixture.run(3000)).toBe(limit);
     expect(Math.max(...clients.map(({ longestWaitMs }) => longestWaitMs))).toBeLessThan(350);
     const served = clients.reduce((sum, client) => sum + client.served, 0);
     expect(served).toBeGreaterThan(900 * limit);
-    expect(served / stage.opened).toBeGreaterThan(25);
+    expect(served / fixture.opened).toBeGreaterThan(25);
   });
 
   test("a pool whose connections are closed after each use does not keep their capacity", async () => {
-    const stage = new Stage({ [cap]: "1" });
-    const [[busy], [other]] = [await stage.enter(first), await stage.enter(second)];
-    for (let i = 0; i < 3; i++) stage.client(busy, 2);
-    const client = stage.client(other, FOR_GOOD);
+    const fixture = new Fixture({ [cap]: "1" });
+    const [[busy], [other]] = [await fixture.enter(first), await fixture.enter(second)];
+    for (let i = 0; i < 3; i++) fixture.client(busy, 2);
+    const client = fixture.client(other, FOR_GOOD);
     for (let i = 0; i < 150; i++) {
-      busy.renew();
-      await stage.run(1);
+      busy.recycle();
+      await fixture.run(1);
     }
     expect(client.served).toBe(1);
   });
 
   test("an idle connection is evicted after a short delay", async () => {
-    const stage = new Stage({ [cap]: "1" });
-    await stage.enter(first);
-    const client = stage.client((await stage.enter(second))[0], FOR_GOOD);
-    expect(await stage.run(20)).toBe(1);
+    const fixture = new Fixture({ [cap]: "1" });
+    await fixture.enter(first);
+    const client = fixture.client((await fixture.enter(second))[0], FOR_GOOD);
+    expect(await fixture.run(20)).toBe(1);
     expect(client.served).toBe(1);
   });
 
   test("min_pool_size takes no connection from another pool", async () => {
-    const stage = new Stage({ [cap]: "2", min_pool_size: "2" });
-    for (const name of [first, second]) await stage.enter(name);
-    await stage.run(1000);
-    const { opened } = stage;
-    expect(await stage.run(2000)).toBe(2);
-    expect(stage.opened).toBe(opened);
+    const fixture = new Fixture({ [cap]: "2", min_pool_size: "2" });
+    for (const name of [first, second]) await fixture.enter(name);
+    await fixture.run(1000);
+    const { opened } = fixture;
+    expect(await fixture.run(2000)).toBe(2);
+    expect(fixture.opened).toBe(opened);
   });
 
   test("a reload that sets or lowers it closes connections, also busy ones", async () => {
-    const stage = new Stage({});
-    const [pool] = await stage.enter(first);
-    for (let i = 0; i < 8; i++) stage.client(pool, 2);
-    expect(await stage.run(900)).toBe(8);
-    stage.reload({ [cap]: "2" });
-    await stage.run(110);
-    expect(await stage.run(100)).toBe(2);
+    const fixture = new Fixture({});
+    const [pool] = await fixture.enter(first);
+    for (let i = 0; i < 8; i++) fixture.client(pool, 2);
+    expect(await fixture.run(900)).toBe(8);
+    fixture.reload({ [cap]: "2" });
+    await fixture.run(110);
+    expect(await fixture.run(100)).toBe(2);
   });
 
   test("a wait timeout names the limit", async () => {
-    const stage = new Stage({ [cap]: "1", query_wait_timeout: "1" });
-    stage.client((await stage.enter(first))[0], FOR_GOOD);
-    const client = stage.client((await stage.enter(second))[0], 1);
-    await stage.run(2000);
-    expect((client.error as WaitedTooLong).detail).toContain(cap);
+    const fixture = new Fixture({ [cap]: "1", query_wait_timeout: "1" });
+    fixture.client((await fixture.enter(first))[0], FOR_GOOD);
+    const client = fixture.client((await fixture.enter(second))[0], 1);
+    await fixture.run(2000);
+    expect((client.error as AcquireTimeout).detail).toContain(cap);
   });
 
   test.each([
     ["one pool", first],
     ["two pools", second],
   ])("a deadlock in %s does not exceed it: one client is rejected", async (_, name) => {
-    const stage = new Stage({ [cap]: "1" });
-    const { held, wanted } = await crossed(stage, first, name);
-    expect(await stage.run(1000)).toBe(1);
-    const refused = wanted.filter(({ error }) => error instanceof WaitedTooLong);
+    const fixture = new Fixture({ [cap]: "1" });
+    const { held, wanted } = await crossed(fixture, first, name);
+    expect(await fixture.run(1000)).toBe(1);
+    const refused = wanted.filter(({ error }) => error instanceof AcquireTimeout);
     expect(refused).toHaveLength(1);
     const [loser] = held.filter(({ other }) => other === refused[0]);
     if (loser !== undefined) loser.error = new Error("it has rolled back");
     loser?.finish();
-    await stage.run(20);
+    await fixture.run(20);
     expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
   });
 
   test("a deadlock gets a connection beyond default_pool_size where it has room", async () => {
-    const stage = new Stage({ [cap]: "2", default_pool_size: "1" });
-    const { wanted } = await crossed(stage, first, first);
-    await stage.run(1000);
+    const fixture = new Fixture({ [cap]: "2", default_pool_size: "1" });
+    const { wanted } = await crossed(fixture, first, first);
+    await fixture.run(1000);
     expect(wanted.map(({ error }) => error)).toEqual([undefined, undefined]);
     expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
   });
 });
 
 /** Two sessions, each of which has a connection to one server and asks for one to the other. */
-async function crossed(stage: Stage, one: string, other: string) {
-  const ones = await stage.enter(one);
-  const others = other === one ? ones : await stage.enter(other);
-  const held = [stage.client(ones[0], FOR_GOOD), stage.client(others[1], FOR_GOOD)];
-  await stage.run(20);
-  const wanted = [stage.client(ones[1], FOR_GOOD), stage.client(others[0], FOR_GOOD)];
+async function crossed(fixture: Fixture, one: string, other: string) {
+  const ones = await fixture.enter(one);
+  const others = other === one ? ones : await fixture.enter(other);
+  const held = [fixture.client(ones[0], FOR_GOOD), fixture.client(others[1], FOR_GOOD)];
+  await fixture.run(20);
+  const wanted = [fixture.client(ones[1], FOR_GOOD), fixture.client(others[0], FOR_GOOD)];
   for (const [at, client] of wanted.entries()) {
     client.other = held[at];
     if (client.other !== undefined) client.other.other = client;
@@ -291,76 +291,76 @@ async function crossed(stage: Stage, one: string, other: string) {
 }
 
 test("a pool gets its turn when busy pools fill both of its caps", async () => {
-  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
+  const fixture = new Fixture({ max_db_connections: "1", max_user_connections: "1" });
   const clients: Client[] = [];
   for (const name of ["ann@shop", "bob@app", "ann@app"]) {
-    const [pool] = await stage.enter(name);
-    clients.push(stage.client(pool, 3), stage.client(pool, 7));
+    const [pool] = await fixture.enter(name);
+    clients.push(fixture.client(pool, 3), fixture.client(pool, 7));
   }
-  await stage.run(2000);
+  await fixture.run(2000);
   expect(Math.max(...clients.map(({ longestWaitMs }) => longestWaitMs))).toBeLessThan(350);
 });
 
 test("a pool blocked by one cap reserves nothing under the other", async () => {
-  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
-  stage.client((await stage.enter("ann@shop"))[0], FOR_GOOD);
-  const busy = stage.client((await stage.enter("bob@app"))[0], 2);
-  stage.client((await stage.enter("ann@app"))[0], 2);
-  const { opened } = stage;
-  await stage.run(2000);
-  expect([busy.longestWaitMs, stage.opened]).toEqual([0, opened]);
+  const fixture = new Fixture({ max_db_connections: "1", max_user_connections: "1" });
+  fixture.client((await fixture.enter("ann@shop"))[0], FOR_GOOD);
+  const busy = fixture.client((await fixture.enter("bob@app"))[0], 2);
+  fixture.client((await fixture.enter("ann@app"))[0], 2);
+  const { opened } = fixture;
+  await fixture.run(2000);
+  expect([busy.longestWaitMs, fixture.opened]).toEqual([0, opened]);
 });
 
 test("capacity reserved under two caps is released after a second", async () => {
-  const stage = new Stage({ max_db_connections: "1", max_user_connections: "1" });
-  const [shop] = await stage.enter("ann@shop");
-  const busy = stage.client((await stage.enter("bob@app"))[0], 2);
-  const [app] = await stage.enter("ann@app");
-  stage.client(shop, 2);
-  stage.client(shop, FOR_GOOD);
-  await stage.run(50);
-  stage.client(app, 2);
-  await stage.run(3000);
+  const fixture = new Fixture({ max_db_connections: "1", max_user_connections: "1" });
+  const [shop] = await fixture.enter("ann@shop");
+  const busy = fixture.client((await fixture.enter("bob@app"))[0], 2);
+  const [app] = await fixture.enter("ann@app");
+  fixture.client(shop, 2);
+  fixture.client(shop, FOR_GOOD);
+  await fixture.run(50);
+  fixture.client(app, 2);
+  await fixture.run(3000);
   expect(busy.longestWaitMs).toBeLessThan(1100);
 });
 
 test("deadlocks in several databases end in the same second", async () => {
-  const stage = new Stage({ max_db_connections: "1" });
+  const fixture = new Fixture({ max_db_connections: "1" });
   const wanted: Client[] = [];
   for (const name of ["ann@app", "ann@shop", "ann@wiki"])
-    wanted.push(...(await crossed(stage, name, name)).wanted);
-  await stage.run(1000);
-  expect(wanted.filter(({ error }) => error instanceof WaitedTooLong)).toHaveLength(3);
+    wanted.push(...(await crossed(fixture, name, name)).wanted);
+  await fixture.run(1000);
+  expect(wanted.filter(({ error }) => error instanceof AcquireTimeout)).toHaveLength(3);
 });
 
 test("a pool that its server refuses tries once a second, and leaves the capacity to others", async () => {
-  const stage = new Stage({ max_db_connections: "1" });
-  const [refused] = await stage.enter("ann@app");
-  const [healthy] = await stage.enter("bob@app");
-  refused.renew();
-  const busy = stage.client(healthy, 2);
-  await stage.run(50);
-  stage.refusedUser = "ann";
-  for (let i = 0; i < 10; i++) stage.client(refused, 2);
-  await stage.run(3000);
-  expect(stage.opened).toBeLessThan(20);
+  const fixture = new Fixture({ max_db_connections: "1" });
+  const [refused] = await fixture.enter("ann@app");
+  const [healthy] = await fixture.enter("bob@app");
+  refused.recycle();
+  const busy = fixture.client(healthy, 2);
+  await fixture.run(50);
+  fixture.refusedUser = "ann";
+  for (let i = 0; i < 10; i++) fixture.client(refused, 2);
+  await fixture.run(3000);
+  expect(fixture.opened).toBeLessThan(20);
   expect(busy.served).toBeGreaterThan(800);
 });
 
 test("a wall clock jump expires no wait or connection", async () => {
-  const stage = new Stage({
+  const fixture = new Fixture({
     default_pool_size: "1",
     query_wait_timeout: "10",
     server_lifetime: "60",
   });
-  const [pool] = await stage.enter("app@shop");
-  const clients = [stage.client(pool, 1500), stage.client(pool, 1500)];
-  await stage.run(500);
-  stage.clockStepMs = 3_600_000;
-  await stage.run(3000);
+  const [pool] = await fixture.enter("app@shop");
+  const clients = [fixture.client(pool, 1500), fixture.client(pool, 1500)];
+  await fixture.run(500);
+  fixture.clockStepMs = 3_600_000;
+  await fixture.run(3000);
   expect(clients.map(({ error }) => error)).toEqual([undefined, undefined]);
-  expect(stage.opened).toBe(1);
-  const [view] = stage.shared.view();
+  expect(fixture.opened).toBe(1);
+  const [view] = fixture.shared.view();
   expect(view).toMatchObject({ connections: [{ openedAt: 3_600_000 }] });
   expect(view?.longestWaitSeconds).toBeCloseTo(0.5, 1);
 });

@@ -1,22 +1,22 @@
 import { expect, test } from "bun:test";
 import { WaitQueue } from "../../../proxy/transaction_pool/wait_queue.ts";
-import { diceOf } from "../../random.ts";
+import { rngOf } from "../../random.ts";
 
 type Waiter = { readonly id: number; position?: number };
 
 test("behaves like a list under any removals and long use", () => {
-  const dice = diceOf(1);
+  const rng = rngOf(1);
   const queue = new WaitQueue<Waiter>();
   const list: { waiter: Waiter; since: number }[] = [];
   const idle: Waiter[] = Array.from({ length: 50 }, (_, id) => ({ id }));
   for (let now = 0; now < 20_000; now++) {
-    const [waiter] = idle.splice(dice(2 * idle.length), 1);
+    const [waiter] = idle.splice(rng(2 * idle.length), 1);
     if (waiter !== undefined) {
       queue.remove(waiter); // it has the position of its last wait, or none
       queue.add(waiter, now);
       list.push({ waiter, since: now });
     } else {
-      for (const left of list.splice(dice(4) === 0 ? dice(list.length) : 0, 1)) {
+      for (const left of list.splice(rng(4) === 0 ? rng(list.length) : 0, 1)) {
         queue.remove(left.waiter);
         idle.push(left.waiter);
       }

@@ -11,12 +11,12 @@ describe("connecting to every address of localhost", () => {
     ["one refuses, then one is out of reach", ["ECONNREFUSED", "ETIMEDOUT"], "ETIMEDOUT"],
     ["one refuses, then one answers", ["ECONNREFUSED", "ok"], "ok"],
   ];
-  test.each(rows)("%s", async (_, answers, expected) => {
+  test.each(rows)("%s", async (_, responses, expected) => {
     let dialled = 0;
     const target = { kind: "tcp", host: "localhost", port: 1 } as const;
     const attempt = connectAny(target, { timeoutMs: 0, signal: undefined }, async () => {
-      const answer = answers[Math.min(dialled++, answers.length - 1)] ?? "";
-      if (answer !== "ok") throw failing(answer);
+      const response = responses[Math.min(dialled++, responses.length - 1)] ?? "";
+      if (response !== "ok") throw failing(response);
       return { destroy() {} };
     });
     const outcome = await attempt.then(
@@ -24,31 +24,34 @@ describe("connecting to every address of localhost", () => {
       (error: { readonly code: string }) => error.code,
     );
     // Where localhost has one address only, its answer is all there is.
-    expect(outcome).toBe(dialled === 1 ? (answers[0] ?? "") : expected);
+    expect(outcome).toBe(dialled === 1 ? (responses[0] ?? "") : expected);
   });
 });
 
 describe("a name that has several addresses", () => {
-  const connectTo = (addresses: readonly string[], answers: { readonly [host: string]: string }) =>
+  const connectTo = (
+    addresses: readonly string[],
+    responses: { readonly [host: string]: string },
+  ) =>
     connectAny(
       { kind: "tcp", host: "db", port: 1, resolve: async () => addresses },
       { timeoutMs: 0, signal: undefined },
       async (address) => {
-        throw failing(answers[address.kind === "tcp" ? address.host : ""] ?? "");
+        throw failing(responses[address.kind === "tcp" ? address.host : ""] ?? "");
       },
     ).catch((error: { readonly code: string }) => error.code);
 
   test("counts as refused although one address family is unsupported", async () => {
     // No machine has an address of the family of a name, which stands for a missing family here.
-    const answers = { "127.0.0.1": "ECONNREFUSED", nowhere: "EADDRNOTAVAIL" };
-    expect(await connectTo(["nowhere", "127.0.0.1"], answers)).toBe("ECONNREFUSED");
-    expect(await connectTo(["127.0.0.1", "nowhere"], answers)).toBe("ECONNREFUSED");
-    expect(await connectTo(["nowhere"], answers)).toBe("EADDRNOTAVAIL");
+    const responses = { "127.0.0.1": "ECONNREFUSED", nowhere: "EADDRNOTAVAIL" };
+    expect(await connectTo(["nowhere", "127.0.0.1"], responses)).toBe("ECONNREFUSED");
+    expect(await connectTo(["127.0.0.1", "nowhere"], responses)).toBe("ECONNREFUSED");
+    expect(await connectTo(["nowhere"], responses)).toBe("EADDRNOTAVAIL");
   });
 
   test("is not refused when no local port was left for one of them", async () => {
-    const answers = { "127.0.0.1": "ECONNREFUSED", "127.0.0.2": "EADDRNOTAVAIL" };
-    expect(await connectTo(["127.0.0.1", "127.0.0.2"], answers)).toBe("EADDRNOTAVAIL");
+    const responses = { "127.0.0.1": "ECONNREFUSED", "127.0.0.2": "EADDRNOTAVAIL" };
+    expect(await connectTo(["127.0.0.1", "127.0.0.2"], responses)).toBe("EADDRNOTAVAIL");
   });
 
   test("distinguishes a DNS timeout from a connect timeout", async () => {

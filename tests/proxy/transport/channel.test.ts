@@ -109,23 +109,23 @@ describe("Channel", () => {
 
   test("a reader sees the close after all earlier data", async () => {
     const { conn, channel } = open();
-    let told = 0;
-    channel.onClosed = () => told++;
+    let received = 0;
+    channel.onClosed = () => received++;
     conn.handler.onData(query("last words"));
     conn.handler.onClose(new Error("reset"));
     expect((await channel.frame()).raw).toEqual(query("last words"));
     const failure = await channel.frame().catch((error: unknown) => error);
     expect(failure).toBeInstanceOf(ChannelClosed);
     expect(failure).toMatchObject({ message: "reset" });
-    expect(told).toBe(1);
+    expect(received).toBe(1);
   });
 
   test("an abort is permanent and keeps its first reason", async () => {
     const { channel } = open();
     const waiting = channel.frame().catch((error: unknown) => error);
     const reason = new Error("authentication timeout");
-    channel.giveUp(reason);
-    channel.giveUp(new Error("another"));
+    channel.abort(reason);
+    channel.abort(new Error("another"));
     expect(await waiting).toBe(reason);
     expect(await channel.byte().catch((error: unknown) => error)).toBe(reason);
   });

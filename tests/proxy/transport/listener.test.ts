@@ -35,7 +35,7 @@ describe("an invalid Unix socket path", () => {
   const long = `/${"d".repeat(110)}`;
   const open = async (directories: readonly string[]) => {
     const opened: string[] = [];
-    const said: string[] = [];
+    const output: string[] = [];
     const transport: Transport = {
       name: "node",
       listen: async (address) => {
@@ -47,19 +47,19 @@ describe("an invalid Unix socket path", () => {
     const log: Log = {
       enabled: () => true,
       write: (severity, message) => {
-        if (severity === "WARNING") said.push(message);
+        if (severity === "WARNING") output.push(message);
       },
       as: () => log,
     };
     const addresses = listenAddresses({ ...params, unix_socket_directories: [...directories] });
     await openListeners(transport, addresses, () => undefined, log);
-    return { opened, said };
+    return { opened, output };
   };
 
   test("is a warning while another one is left", async () => {
     expect(await open([long, "/run/b"])).toEqual({
       opened: ["127.0.0.1", "::1", "/run/b/.s.PGSQL.9999"],
-      said: [`Unix-domain socket path "${long}/.s.PGSQL.9999" is too long (maximum 107 bytes)`],
+      output: [`Unix-domain socket path "${long}/.s.PGSQL.9999" is too long (maximum 107 bytes)`],
     });
   });
 

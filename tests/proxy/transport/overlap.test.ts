@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { mkdirSync, mkdtempSync, rmSync, symlinkSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { distinct } from "../../../proxy/transport/overlap.ts";
+import { dedupeAddresses } from "../../../proxy/transport/overlap.ts";
 
 const names: { readonly [host: string]: readonly string[] } = {
   localhost: ["::1", "127.0.0.1"],
@@ -29,9 +29,9 @@ test.each<[list: string, opened: string, repeated: string]>([
   const addresses = list
     .split(" ")
     .map((host) => ({ kind: "tcp", host, port: 1, backlog: 1 }) as const);
-  const found = await distinct(addresses, resolve);
+  const found = await dedupeAddresses(addresses, resolve);
   const hosts = found.addresses.map((address) => (address.kind === "tcp" ? address.host : ""));
-  expect([hosts.join(" "), found.repeated.join(" ")]).toEqual([opened, repeated]);
+  expect([hosts.join(" "), found.duplicates.join(" ")]).toEqual([opened, repeated]);
 });
 
 test("two paths to one directory are deduplicated", async () => {
@@ -39,11 +39,11 @@ test("two paths to one directory are deduplicated", async () => {
   mkdirSync(join(dir, "run"));
   symlinkSync(join(dir, "run"), join(dir, "old"));
   const paths = ["run", "old", "none"].map((name) => join(dir, name, ".s.PGSQL.1"));
-  const found = await distinct(paths.map((path) => ({ kind: "unix", path, mode: 0o777 })));
+  const found = await dedupeAddresses(paths.map((path) => ({ kind: "unix", path, mode: 0o777 })));
   expect(found.addresses.map((address) => address.kind === "unix" && address.path)).toEqual([
     paths[0],
     paths[2],
   ] as string[]);
-  expect(found.repeated).toEqual([paths[1] as string]);
+  expect(found.duplicates).toEqual([paths[1] as string]);
   rmSync(dir, { recursive: true });
 });

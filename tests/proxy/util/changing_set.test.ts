@@ -1,18 +1,18 @@
 import { expect, test } from "bun:test";
 import { ChangingSet } from "../../../proxy/util/changing_set.ts";
-import { diceOf } from "../../random.ts";
+import { rngOf } from "../../random.ts";
 
 const membersOf = (count: number) =>
   Array.from({ length: count }, (_, id) => ({ id, indexInSet: -1 }));
 
 test("it has the members of a Set in the same order, however long it is used", () => {
-  const dice = diceOf(1);
+  const rng = rngOf(1);
   const members = membersOf(40);
   const set = new ChangingSet<(typeof members)[number]>();
   const model = new Set<(typeof members)[number]>();
   for (let step = 0; step < 5000; step++) {
-    const member = members[dice(members.length)] as (typeof members)[number];
-    if (dice(2) === 0) expect(set.delete(member)).toBe(model.delete(member));
+    const member = members[rng(members.length)] as (typeof members)[number];
+    if (rng(2) === 0) expect(set.delete(member)).toBe(model.delete(member));
     else {
       set.add(member);
       model.add(member);

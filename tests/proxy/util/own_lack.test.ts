@@ -1,13 +1,13 @@
 import { expect, test } from "bun:test";
 import { openSync } from "node:fs";
-import { leaveDescriptor } from "../../../proxy/util/own_lack.ts";
+import { requireFreeDescriptor } from "../../../proxy/util/own_lack.ts";
 
 const failing = (code: string) => () => {
   throw Object.assign(new Error(code), { code });
 };
 
 test("taking the last file descriptor is detected", () => {
-  expect(() => leaveDescriptor(failing("EMFILE"))).toThrow(
+  expect(() => requireFreeDescriptor(failing("EMFILE"))).toThrow(
     expect.objectContaining({
       sqlstate: "53000",
       detail: expect.stringContaining("no file descriptors left"),
@@ -16,6 +16,6 @@ test("taking the last file descriptor is detected", () => {
 });
 
 test("other open errors are not resource exhaustion", () => {
-  leaveDescriptor(failing("EACCES"));
-  leaveDescriptor(() => openSync("/dev/null", "r"));
+  requireFreeDescriptor(failing("EACCES"));
+  requireFreeDescriptor(() => openSync("/dev/null", "r"));
 });

@@ -2,8 +2,8 @@ import { describe, expect, test } from "bun:test";
 import { adoptDescriptor } from "../../../proxy/transport/bun.ts";
 import { closeDescriptor, socketPair } from "../../../proxy/transport/kernel/pair.ts";
 import { receiveDescriptor, sendDescriptor } from "../../../proxy/transport/kernel/passing.ts";
-import { receiveNow, sendNow } from "../../../proxy/transport/kernel/waiting.ts";
-import { Calls, Pieces, packed } from "../../../proxy/workers/calls.ts";
+import { receiveBlocking, sendBlocking } from "../../../proxy/transport/kernel/waiting.ts";
+import { encodeMessage, MessageDecoder, RpcChannel } from "../../../proxy/workers/calls.ts";
 import { PassedClients, passClient } from "../../../proxy/workers/passed_clients.ts";
 
 interface Work {
@@ -19,8 +19,8 @@ const adopt = (descriptor: number) =>
 async function ends(work: Partial<Work>) {
   const [one, other] = socketPair();
   const ended = Promise.withResolvers<void>();
-  const asking = new Calls<Work>(await adopt(one), {}, ended.resolve);
-  const answering = new Calls<Record<string, never>>(await adopt(other), work, () => {});
+  const asking = new RpcChannel<Work>(await adopt(one), {}, ended.resolve);
+  const answering = new RpcChannel<Record<string, never>>(await adopt(other), work, () => {});
   return { asking, answering, ended: ended.promise };
 }
 
@@ -34,45 +34,45 @@ describe.skipIf(process.platform !== "linux")("RPC calls", () => {
       wait: (signal) =>
         new Promise((resolve) => signal.addEventListener("abort", () => resolve("given up"))),
     });
-    expect(await Promise.all([asking.ask("double", [1]), asking.ask("double", [2])])).toEqual([
+    expect(await Promise.all([asking.call("double", [1]), asking.call("double", [2])])).toEqual([
       2, 4,
     ]);
-    expect(asking.ask("fail", [])).rejects.toThrow("not today");
+    expect(asking.call("fail", [])).rejects.toThrow("not today");
     const patience = new AbortController();
-    const answer = asking.ask("wait", [], patience.signal);
+    const response = asking.call("wait", [], patience.signal);
     patience.abort();
-    expect(await answer).toBe("given up");
-    const left = asking.ask("wait", []);
+    expect(await response).toBe("given up");
+    const left = asking.call("wait", []);
     answering.end();
     await ended;
     expect(left).rejects.toThrow("the other process has ended");
-    expect(asking.ask("double", [1])).rejects.toThrow("the other process has ended");
+    expect(asking.call("double", [1])).rejects.toThrow("the other process has ended");
   });
 
   test("preserve patterns and maps", async () => {
-    const heard = Promise.withResolvers<unknown[]>();
-    const { asking } = await ends({ note: (...args) => heard.resolve(args) });
-    asking.tell("note", /a+/i, new Map([["b", 1]]));
-    expect(await heard.promise).toEqual([/a+/i, new Map([["b", 1]])]);
+    const observed = Promise.withResolvers<unknown[]>();
+    const { asking } = await ends({ note: (...args) => observed.resolve(args) });
+    asking.notify("note", /a+/i, new Map([["b", 1]]));
+    expect(await observed.promise).toEqual([/a+/i, new Map([["b", 1]])]);
   });
 
   test("a passed descriptor refers to the same socket", () => {
-    const [way, end] = socketPair();
+    const [variant, end] = socketPair();
     const [near, far] = socketPair();
     expect(receiveDescriptor(end)).toBeUndefined();
-    sendDescriptor(way, far, 2 ** 40);
+    sendDescriptor(variant, far, 2 ** 40);
     closeDescriptor(far);
     const { descriptor: received = -1, label } = receiveDescriptor(end) ?? {};
     expect(label).toBe(2 ** 40);
     const soon = performance.now() + 1000;
-    expect(sendNow(near, Buffer.from("hello"), soon)).toHaveLength(0);
-    expect(Buffer.from(receiveNow(received, soon) ?? "").toString()).toBe("hello");
-    expect(receiveNow(received, performance.now())).toBeUndefined();
-    for (const each of [way, end, near, received]) closeDescriptor(each);
+    expect(sendBlocking(near, Buffer.from("hello"), soon)).toHaveLength(0);
+    expect(Buffer.from(receiveBlocking(received, soon) ?? "").toString()).toBe("hello");
+    expect(receiveBlocking(received, performance.now())).toBeUndefined();
+    for (const each of [variant, end, near, received]) closeDescriptor(each);
   });
 
   test("clients and calls are taken in the order in which they were sent", async () => {
-    const [way, end] = socketPair();
+    const [variant, end] = socketPair();
     const events: unknown[] = [];
     const { asking, answering } = await ends({
       double: async (value) => events.push(value),
@@ -82,27 +82,28 @@ describe.skipIf(process.platform !== "linux")("RPC calls", () => {
       closeDescriptor(socket?.descriptor ?? -1);
     });
     answering.betweenMessages = () => clients.acceptUpTo(answering.handled);
-    const pass = (kind: "tcp" | "unix") => passClient(way, { descriptor: way, kind }, asking.sent);
+    const pass = (kind: "tcp" | "unix") =>
+      passClient(variant, { descriptor: variant, kind }, asking.sent);
 
     pass("tcp");
-    asking.tell("double", 1);
+    asking.notify("double", 1);
     pass("unix");
     answering.betweenMessages(); // the socket of the clients is read first
     expect(events).toEqual(["tcp"]);
     pass("tcp");
-    const answered = asking.ask("double", [2]);
+    const answered = asking.call("double", [2]);
     pass("unix");
     await answered;
     expect(events).toEqual(["tcp", 1, "unix", "tcp", 2, "unix"]);
     asking.end();
-    for (const each of [way, end]) closeDescriptor(each);
+    for (const each of [variant, end]) closeDescriptor(each);
   });
 });
 
 test("messages are decoded for any chunking", () => {
-  const bytes = Buffer.concat([1, "two", [3]].map(packed));
+  const bytes = Buffer.concat([1, "two", [3]].map(encodeMessage));
   for (let size = 1; size <= bytes.length; size++) {
-    const pieces = new Pieces();
+    const pieces = new MessageDecoder();
     const found: unknown[] = [];
     for (let at = 0; at < bytes.length; at += size) {
       found.push(...pieces.add(bytes.subarray(at, at + size)));

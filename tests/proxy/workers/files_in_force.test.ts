@@ -3,7 +3,7 @@ import { deserialize, serialize } from "node:v8";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
 import { parseIdentMaps } from "../../../core/auth/ident_map.ts";
-import { filesInForce, inForce } from "../../../proxy/workers/files_in_force.ts";
+import { exportLoadedFiles, importLoadedFiles } from "../../../proxy/workers/files_in_force.ts";
 
 const source = { path: "/etc/pool_hba.conf", readFile: () => ({ reason: "none" }) };
 
@@ -16,18 +16,18 @@ test("a worker has the rules and certificates of the main process", () => {
   if (!file.ok || !ident.ok) throw new Error(JSON.stringify([file, ident]));
   const tls = { key: "the key", cert: "the certificate", endPoint: new Uint8Array([1]) };
   const login = {
-    tls: { ...tls, farewell: () => new Uint8Array() },
+    tls: { ...tls, rejectionMessage: () => new Uint8Array() },
     hba: new HbaRules(file.rules, ident.lines),
   };
-  const files = filesInForce({
+  const files = exportLoadedFiles({
     login,
-    backendWorld: { tls: { ca: "theirs" }, peerTls: { ca: "ldap" } },
+    backendDeps: { tls: { ca: "theirs" }, peerTls: { ca: "ldap" } },
   });
-  const there = inForce(deserialize(serialize(files)));
+  const there = importLoadedFiles(deserialize(serialize(files)));
 
   expect(there.login.tls).toMatchObject(tls);
-  expect(there.login.tls?.farewell?.(new Error("no")).length).toBeGreaterThan(0);
-  expect(there.backendWorld).toEqual({ tls: { ca: "theirs" }, peerTls: { ca: "ldap" } });
+  expect(there.login.tls?.rejectionMessage?.(new Error("no")).length).toBeGreaterThan(0);
+  expect(there.backendDeps).toEqual({ tls: { ca: "theirs" }, peerTls: { ca: "ldap" } });
   const { hba } = there.login;
   if (!(hba instanceof HbaRules)) throw new Error("there are no rules");
   const client = { user: "ann", database: "app", address: new Uint8Array([10, 1, 2, 3]) };
@@ -36,9 +36,9 @@ test("a worker has the rules and certificates of the main process", () => {
 });
 
 test("unreadable rules also reject all logins in a worker", () => {
-  const world = {
+  const deps = {
     login: { tls: undefined, hba: "broken" },
-    backendWorld: { tls: undefined },
+    backendDeps: { tls: undefined },
   } as const;
-  expect(inForce(filesInForce(world))).toEqual(world);
+  expect(importLoadedFiles(exportLoadedFiles(deps))).toEqual(deps);
 });

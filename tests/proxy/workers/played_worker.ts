@@ -1,8 +1,8 @@
 /** A mock worker with one client, which disconnects when clients are terminated. */
 import { adoptDescriptor } from "../../../proxy/transport/bun.ts";
 import { receiveDescriptor } from "../../../proxy/transport/kernel/passing.ts";
-import { Calls } from "../../../proxy/workers/calls.ts";
-import { descriptors, type MainDuties } from "../../../proxy/workers/duties.ts";
+import { RpcChannel } from "../../../proxy/workers/calls.ts";
+import { descriptors, type MainApi } from "../../../proxy/workers/duties.ts";
 
 const left = Promise.withResolvers<void>();
 const duties = {
@@ -26,4 +26,4 @@ const duties = {
   release() {},
 };
 const conn = await adoptDescriptor(descriptors.calls, { kind: "unix" }, new Uint8Array());
-new Calls<MainDuties>(conn, duties, () => process.exit(0));
+new RpcChannel<MainApi>(conn, duties, () => process.exit(0));

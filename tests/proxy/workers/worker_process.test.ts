@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { fstatSync } from "node:fs";
 import type { AcceptedSocket } from "../../../proxy/transport/conn.ts";
 import { closeDescriptor, socketPair } from "../../../proxy/transport/kernel/pair.ts";
-import type { MainDuties } from "../../../proxy/workers/duties.ts";
+import type { MainApi } from "../../../proxy/workers/duties.ts";
 import { WorkerProcess } from "../../../proxy/workers/worker_process.ts";
 
 const start = (
@@ -14,8 +14,8 @@ const start = (
   WorkerProcess.start(
     { file, args: [argument] },
     {
-      duties: {} as MainDuties,
-      answer: () => Promise.reject(new Error("nobody asks")),
+      handlers: {} as MainApi,
+      respond: () => Promise.reject(new Error("nobody asks")),
       onReturned,
     },
     lookMs,
@@ -24,13 +24,13 @@ const onLinux = test.skipIf(process.platform !== "linux");
 
 onLinux("a worker that has stopped answering is killed", async () => {
   const worker = await start("sleep", 5);
-  expect(await worker.ended).toBe("it had stopped answering, and was killed");
+  expect(await worker.exited).toBe("it had stopped answering, and was killed");
 });
 
 onLinux("a program that cannot be run has ended, and takes no client", async () => {
   const worker = await start("/nowhere/pgpool");
-  expect(await worker.ended).toContain("ENOENT");
-  expect(() => worker.give({ descriptor: -1, kind: "tcp" })).toThrow("it has ended");
+  expect(await worker.exited).toContain("ENOENT");
+  expect(() => worker.sendClient({ descriptor: -1, kind: "tcp" })).toThrow("it has ended");
 });
 
 describe("when a worker dies", () => {
@@ -41,10 +41,10 @@ describe("when a worker dies", () => {
     const [descriptor, other] = socketPair();
     const { ino } = fstatSync(descriptor);
     const client = { descriptor, kind: "unix" } as const;
-    worker.give(client);
+    worker.sendClient(client);
     kill(worker);
     const clients = await returned.promise;
-    expect(() => worker.give(client)).toThrow("it has ended");
+    expect(() => worker.sendClient(client)).toThrow("it has ended");
     closeDescriptor(other);
     return clients.map(({ kind, descriptor }) => {
       const isSame = fstatSync(descriptor).ino === ino;
@@ -61,7 +61,7 @@ describe("when a worker dies", () => {
   onLinux("a client that it has received is not, as they may have talked", async () => {
     const program = `${import.meta.dir}/played_worker.ts`;
     expect(
-      await givenBack(process.execPath, program, (worker) => worker.calls.tell("terminateAll")),
+      await givenBack(process.execPath, program, (worker) => worker.calls.notify("terminateAll")),
     ).toEqual([]);
   });
 });

@@ -1,23 +1,23 @@
 import { expect, mock, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
-import type { MainDuties } from "../../../proxy/workers/duties.ts";
+import type { MainApi } from "../../../proxy/workers/duties.ts";
 import { Reports } from "../../../proxy/workers/reports.ts";
 import { Workers } from "../../../proxy/workers/workers.ts";
-import { engineStage } from "../engine_stage.ts";
+import { engineFixture } from "../engine_stage.ts";
 
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
 
 async function started() {
-  const { engine } = engineStage();
+  const { engine } = engineFixture();
   const workers = new Workers({
     ...{ count: 1, engine, processSecret: new Uint8Array(), log: silent },
     program: { file: process.execPath, args: [`${import.meta.dir}/played_worker.ts`] },
-    duties: {} as MainDuties,
+    handlers: {} as MainApi,
     poolKey: () => undefined,
     readsAllStats: () => false,
     cancelElsewhere: async () => false,
-    onKeptConcerned() {},
-    onRedefined() {},
+    onPoolEffects() {},
+    onDdl() {},
   });
   await workers.start();
   return { engine, workers };
@@ -52,27 +52,27 @@ test.skipIf(process.platform !== "linux")(
 
 test("a worker with an overdue report is not polled again until it arrives", async () => {
   const report = Promise.withResolvers();
-  const worker = { calls: { ask: mock(() => report.promise) } };
+  const worker = { calls: { call: mock(() => report.promise) } };
   const reports = new Reports(() => [worker as never]);
   for (const _ of [1, 2]) await reports.refresh();
-  expect(worker.calls.ask).toHaveBeenCalledTimes(1);
+  expect(worker.calls.call).toHaveBeenCalledTimes(1);
   report.resolve({});
   await report.promise;
   await reports.refresh();
-  expect(worker.calls.ask).toHaveBeenCalledTimes(2);
+  expect(worker.calls.call).toHaveBeenCalledTimes(2);
 });
 
 test("a worker that needs no list of clients gets none, and does not wait for one that does", async () => {
   const reportWith = (...sharingClients: string[]) => ({ sharingClients }) as never;
   const [brief, full] = [0, 1].map(() => {
-    const answer = Promise.withResolvers();
-    return { answer, calls: { ask: mock(() => answer.promise) } };
+    const response = Promise.withResolvers();
+    return { response, calls: { call: mock(() => response.promise) } };
   });
   const reports = new Reports(() => [brief, full] as never);
-  const toBrief = reports.with(brief as never, reportWith(), "brief");
-  const toFull = reports.with(full as never, reportWith("ann"), "full");
-  expect(await toBrief).toMatchObject([{ sharingClients: [] }, { sharingClients: [] }]);
-  expect(full?.calls.ask).toHaveBeenCalledWith("report", ["brief"]);
-  brief?.answer.resolve(reportWith("bob"));
-  expect((await toFull).flatMap(({ sharingClients }) => sharingClients).join()).toBe("ann,bob");
+  const toBrief = reports.collectFor(brief as never, reportWith(), "brief");
+  const toFull = reports.collectFor(full as never, reportWith("ann"), "full");
+  expect(await toBrief).toMatchObject([{ pooledClients: [] }, { sharingClients: [] }]);
+  expect(full?.calls.call).toHaveBeenCalledWith("report", ["brief"]);
+  brief?.response.resolve(reportWith("bob"));
+  expect((await toFull).flatMap(({ pooledClients }) => pooledClients).join()).toBe("ann,bob");
 });

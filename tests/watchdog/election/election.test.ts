@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import type { StateName } from "../../../watchdog/protocol/states.ts";
 import type { ReceivedMessage } from "../../../watchdog/protocol/wire.ts";
-import { infoOf, nodeIn, Played, START } from "../node.ts";
+import { infoOf, nodeIn, START, TestNode } from "../node.ts";
 
 const bare = (
   kind: "stand_for_coordinator" | "declare_coordinator" | "join_coordinator" | "reject",
@@ -34,11 +34,11 @@ describe("a candidacy message", () => {
     ["NETWORK ISOLATION", 0, stand, undefined, "NETWORK ISOLATION"],
   ])("%s receives it from node %d %o", (state, from, message, reply, next) => {
     const leader = state === "STANDBY" ? 0 : state === "LEADER" ? 1 : undefined;
-    const played = new Played(nodeIn({ state, ...(leader === undefined ? {} : { leader }) }));
-    const words = played.packet(from, message);
-    const answers = words.filter((word) => /<(accept|reject|error)$/.test(word));
-    expect(answers).toEqual(reply === undefined ? [] : [reply]);
-    expect(played.node.state).toBe(next);
+    const testNode = new TestNode(nodeIn({ state, ...(leader === undefined ? {} : { leader }) }));
+    const words = testNode.packet(from, message);
+    const responses = words.filter((word) => /<(accept|reject|error)$/.test(word));
+    expect(responses).toEqual(reply === undefined ? [] : [reply]);
+    expect(testNode.node.state).toBe(next);
   });
 
   test.each<[string, number, string]>([
@@ -52,7 +52,7 @@ describe("a candidacy message", () => {
       priority: 2,
       startedAt: node.startedAt + laterMs,
     }));
-    expect(new Played({ ...node, remotes }).packet(0, stand)).toContain(reply);
+    expect(new TestNode({ ...node, remotes }).packet(0, stand)).toContain(reply);
   });
 });
 
@@ -62,19 +62,19 @@ describe("a leader is lost", () => {
     ["that is only out of sight", false, true, false],
     ["whose host refuses, but which was given up for its silence", true, false, false],
   ])("%s", (_, refused, closes, isAnswered) => {
-    const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
-    played.wait(20);
-    played.packet(2, { kind: "request_info" });
-    if (closes) played.on({ kind: "outbound_closed", node: 0 });
-    else played.on({ kind: "lifecheck", node: 0, alive: false });
-    played.on({ kind: "outbound_failed", node: 0, refused });
-    played.packet(2, { kind: "node_info", info: infoOf(2, "JOINING") });
-    played.wait(4);
-    expect(played.node.state).toBe("INITIALIZING");
-    played.packet(2, { kind: "node_info", info: infoOf(2, "STANDING FOR LEADER") });
-    played.packet(2, stand);
+    const testNode = new TestNode(nodeIn({ state: "STANDBY", leader: 0 }));
+    testNode.wait(20);
+    testNode.packet(2, { kind: "request_info" });
+    if (closes) testNode.on({ kind: "outbound_closed", node: 0 });
+    else testNode.on({ kind: "lifecheck", node: 0, alive: false });
+    testNode.on({ kind: "outbound_failed", node: 0, refused });
+    testNode.packet(2, { kind: "node_info", info: infoOf(2, "JOINING") });
+    testNode.wait(4);
+    expect(testNode.node.state).toBe("INITIALIZING");
+    testNode.packet(2, { kind: "node_info", info: infoOf(2, "STANDING FOR LEADER") });
+    testNode.packet(2, stand);
     // What it will say is theirs to see who wait for it; a leader out of sight gains four seconds.
-    expect(played.wait(1).includes("2<reject")).toBe(isAnswered);
+    expect(testNode.wait(1).includes("2<reject")).toBe(isAnswered);
   });
 });
 
@@ -84,37 +84,37 @@ describe("a candidacy message during initialization", () => {
     [2, stand, "2<reject"],
     [0, declare, "0<accept"],
   ])("node %d %o is answered when it is done", (from, message, reply) => {
-    const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START } }));
-    const remotes = played.node.remotes.map((remote) =>
+    const testNode = new TestNode(nodeIn({ state: "INITIALIZING", node: { timerAt: START } }));
+    const remotes = testNode.node.remotes.map((remote) =>
       remote.id === from ? { ...remote, state: "STANDING FOR LEADER" as const } : remote,
     );
-    played.node = { ...played.node, remotes };
-    expect(played.packet(from, message)).not.toContain(reply);
-    expect(played.wait(1)).toContain(reply);
+    testNode.node = { ...testNode.node, remotes };
+    expect(testNode.packet(from, message)).not.toContain(reply);
+    expect(testNode.wait(1)).toContain(reply);
   });
 });
 
 describe("becoming leader", () => {
   test("alone it takes fifteen seconds, and there is no quorum", () => {
     const remotes = { state: "DEAD", outbound: "closed" } as const;
-    const played = new Played(nodeIn({ state: "DEAD", remotes }));
-    expect(played.on({ kind: "start" })).toEqual(["dial 0", "dial 2"]);
-    for (const node of [0, 2]) played.on({ kind: "outbound_failed", node, refused: true });
-    played.wait(5);
-    expect(played.node.state).toBe("JOINING");
-    played.wait(4);
-    expect(played.node.state).toBe("INITIALIZING");
-    played.wait(1);
-    expect([played.node.state, played.node.leader]).toEqual(["LEADER", undefined]);
-    const words = played.wait(4);
+    const testNode = new TestNode(nodeIn({ state: "DEAD", remotes }));
+    expect(testNode.on({ kind: "start" })).toEqual(["dial 0", "dial 2"]);
+    for (const node of [0, 2]) testNode.on({ kind: "outbound_failed", node, refused: true });
+    testNode.wait(5);
+    expect(testNode.node.state).toBe("JOINING");
+    testNode.wait(4);
+    expect(testNode.node.state).toBe("INITIALIZING");
+    testNode.wait(1);
+    expect([testNode.node.state, testNode.node.leader]).toEqual(["LEADER", undefined]);
+    const words = testNode.wait(4);
     expect(words).toContain("state_changed");
     expect(words).not.toContain("escalate");
-    expect([played.node.leader, played.node.quorum]).toEqual([1, -1]);
+    expect([testNode.node.leader, testNode.node.quorum]).toEqual([1, -1]);
   });
 
   test("a standby completes the quorum, and the delegate IP is acquired", () => {
-    const played = new Played(nodeIn({ state: "LEADER", leader: 1, node: { quorum: -1 } }));
-    expect(played.packet(2, bare("join_coordinator"))).toEqual([
+    const testNode = new TestNode(nodeIn({ state: "LEADER", leader: 1, node: { quorum: -1 } }));
+    expect(testNode.packet(2, bare("join_coordinator"))).toEqual([
       "2<accept",
       "2<ask_config",
       "escalate",
@@ -125,34 +125,40 @@ describe("becoming leader", () => {
   });
 
   test("a candidate declares itself when all accept, and leads when all accept the declaration", () => {
-    const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
-    expect(played.wait(1)).toEqual([
+    const testNode = new TestNode(
+      nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }),
+    );
+    expect(testNode.wait(1)).toEqual([
       "0<stand_for_coordinator",
       "2<stand_for_coordinator",
       "0<info STANDING FOR LEADER",
       "2<info STANDING FOR LEADER",
     ]);
-    expect(played.reply(0, { kind: "accept" })).toEqual([]);
-    expect(played.reply(2, { kind: "accept" })[0]).toBe("0<declare_coordinator");
-    played.reply(0, { kind: "accept" });
-    expect(played.reply(2, { kind: "accept" })).toContain("state_changed");
-    expect([played.node.state, played.node.leader]).toEqual(["LEADER", 1]);
+    expect(testNode.reply(0, { kind: "accept" })).toEqual([]);
+    expect(testNode.reply(2, { kind: "accept" })[0]).toBe("0<declare_coordinator");
+    testNode.reply(0, { kind: "accept" });
+    expect(testNode.reply(2, { kind: "accept" })).toContain("state_changed");
+    expect([testNode.node.state, testNode.node.leader]).toEqual(["LEADER", 1]);
   });
 
   test.each<[string, "accept" | "reject" | "error", StateName]>([
     ["a reject sends it to take part", "reject", "PARTICIPATING IN ELECTION"],
     ["an error shows that there is a leader", "error", "NETWORK ISOLATION"],
   ])("%s", (_, kind, next) => {
-    const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
-    played.wait(1);
-    played.reply(0, { kind });
-    expect(played.node.state).toBe(next);
+    const testNode = new TestNode(
+      nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }),
+    );
+    testNode.wait(1);
+    testNode.reply(0, { kind });
+    expect(testNode.node.state).toBe(next);
   });
 
   test("no response for four seconds counts as acceptance", () => {
-    const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
-    played.wait(5);
-    expect(played.node.state).toBe("LEADER");
+    const testNode = new TestNode(
+      nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }),
+    );
+    testNode.wait(5);
+    expect(testNode.node.state).toBe("LEADER");
   });
 
   test.each<[string, StateName, StateName]>([
@@ -160,22 +166,24 @@ describe("becoming leader", () => {
     ["a candidate is waited for", "STANDING FOR LEADER", "PARTICIPATING IN ELECTION"],
     ["nobody better is there", "INITIALIZING", "STANDING FOR LEADER"],
   ])("after INITIALIZING %s", (_, other, next) => {
-    const played = new Played(nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }));
-    played.info(0, other);
-    played.wait(1);
-    expect(played.node.state).toBe(next);
+    const testNode = new TestNode(
+      nodeIn({ state: "INITIALIZING", node: { timerAt: START + 1000 } }),
+    );
+    testNode.info(0, other);
+    testNode.wait(1);
+    expect(testNode.node.state).toBe(next);
   });
 });
 
 describe("a standby", () => {
-  const standby = () => new Played(nodeIn({ state: "STANDBY", leader: 0 }));
+  const standby = () => new TestNode(nodeIn({ state: "STANDBY", leader: 0 }));
 
   test("probes a silent leader after twenty seconds and marks it lost after thirty", () => {
-    const played = standby();
-    expect(played.wait(19)).not.toContain("0<request_info");
-    expect(played.wait(1)).toEqual(["0<request_info"]);
-    expect(played.wait(10)).toContain("0<#appears_lost");
-    expect([played.node.state, played.node.remotes[0]?.state]).toEqual(["JOINING", "LOST"]);
+    const testNode = standby();
+    expect(testNode.wait(19)).not.toContain("0<request_info");
+    expect(testNode.wait(1)).toEqual(["0<request_info"]);
+    expect(testNode.wait(10)).toContain("0<#appears_lost");
+    expect([testNode.node.state, testNode.node.remotes[0]?.state]).toEqual(["JOINING", "LOST"]);
   });
 
   test("acknowledges its leader's beacon and reports another leader's to all", () => {
@@ -187,117 +195,119 @@ describe("a standby", () => {
       aliveNodeCount: 2,
       escalated: true,
     } as const;
-    const played = standby();
-    expect(played.packet(0, { kind: "beacon", beacon })).toEqual(["0<info STANDBY"]);
-    expect(played.packet(2, { kind: "beacon", beacon })).toEqual([
+    const testNode = standby();
+    expect(testNode.packet(0, { kind: "beacon", beacon })).toEqual(["0<info STANDBY"]);
+    expect(testNode.packet(2, { kind: "beacon", beacon })).toEqual([
       "0<#split_brain",
       "2<#split_brain",
     ]);
     // The same word not twice within five seconds.
-    expect(played.packet(2, { kind: "beacon", beacon })).toEqual([]);
+    expect(testNode.packet(2, { kind: "beacon", beacon })).toEqual([]);
   });
 
-  test.each<[string, (played: Played) => void]>([
-    ["its leader leaves", (played) => played.packet(0, { kind: "going_down" })],
-    ["its leader follows another", (played) => played.info(0, "STANDBY")],
+  test.each<[string, (testNode: TestNode) => void]>([
+    ["its leader leaves", (testNode) => testNode.packet(0, { kind: "going_down" })],
+    ["its leader follows another", (testNode) => testNode.info(0, "STANDBY")],
     [
       "its leader begins anew",
-      (played) => played.packet(0, { kind: "add_node", info: infoOf(0, "LOADING") }),
+      (testNode) => testNode.packet(0, { kind: "add_node", info: infoOf(0, "LOADING") }),
     ],
     [
       "its leader has lost it",
-      (played) => played.packet(0, { kind: "service", service: "appears_lost" }),
+      (testNode) => testNode.packet(0, { kind: "service", service: "appears_lost" }),
     ],
-    ["its leader resigns", (played) => played.packet(0, { kind: "service", service: "resigning" })],
+    [
+      "its leader resigns",
+      (testNode) => testNode.packet(0, { kind: "service", service: "resigning" }),
+    ],
     [
       "another is the true leader",
-      (played) => played.packet(2, { kind: "service", service: "true_leader" }),
+      (testNode) => testNode.packet(2, { kind: "service", service: "true_leader" }),
     ],
     [
       "an election is needed",
-      (played) => played.packet(2, { kind: "service", service: "needs_election" }),
+      (testNode) => testNode.packet(2, { kind: "service", service: "needs_election" }),
     ],
     [
       "the life check finds its leader dead",
-      (played) => played.on({ kind: "lifecheck", node: 0, alive: false }),
+      (testNode) => testNode.on({ kind: "lifecheck", node: 0, alive: false }),
     ],
   ])("joins again when %s", (_, happen) => {
-    const played = standby();
-    happen(played);
-    expect(played.node.state).toBe("JOINING");
+    const testNode = standby();
+    happen(testNode);
+    expect(testNode.node.state).toBe("JOINING");
   });
 
   test.each<[string, ReceivedMessage]>([
     ["another resigns", { kind: "service", service: "resigning" }],
     ["another leaves", { kind: "going_down" }],
-    ["it cannot read a word", { kind: "unreadable", letter: "I", body: new Uint8Array(3) }],
+    ["it cannot read a word", { kind: "unreadable", type: "I", body: new Uint8Array(3) }],
     ["a peer could not read its own", { kind: "service", service: "invalid_version" }],
     ["it is rejected for nothing", { kind: "reject" }],
-    [
-      "it is told to die as before 4.0",
-      { kind: "unreadable", letter: "V", body: new Uint8Array() },
-    ],
+    ["it is told to die as before 4.0", { kind: "unreadable", type: "V", body: new Uint8Array() }],
   ])("stays where it is when %s", (_, message) => {
-    const played = standby();
-    expect(played.packet(2, message)).not.toContain("fatal");
-    expect(played.node.state).toBe("STANDBY");
+    const testNode = standby();
+    expect(testNode.packet(2, message)).not.toContain("fatal");
+    expect(testNode.node.state).toBe("STANDBY");
   });
 
   test("syncs backend status at the end of a failover, and joins when it is asked to", () => {
-    const played = standby();
-    expect(played.packet(0, { kind: "failover_start" })).toEqual([]);
-    expect(played.packet(0, { kind: "failover_end" })).toEqual(["sync_backends"]);
-    expect(played.packet(0, { kind: "service", service: "reload_state" })).toEqual([
+    const testNode = standby();
+    expect(testNode.packet(0, { kind: "failover_start" })).toEqual([]);
+    expect(testNode.packet(0, { kind: "failover_end" })).toEqual(["sync_backends"]);
+    expect(testNode.packet(0, { kind: "service", service: "reload_state" })).toEqual([
       "0<join_coordinator",
     ]);
-    expect(played.reply(0, { kind: "accept" })).toContain("state_changed");
+    expect(testNode.reply(0, { kind: "accept" })).toContain("state_changed");
   });
 });
 
 describe("a leader", () => {
   const leading = () =>
-    new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2], node: { timerAt: START } }));
+    new TestNode(
+      nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2], node: { timerAt: START } }),
+    );
 
   test("drops a standby that misses four beacons, some forty seconds later", () => {
-    const played = leading();
+    const testNode = leading();
     for (let second = 0; second < 60; second++) {
-      played.wait(1);
-      const beacon = played.node.commands.find(({ purpose }) => purpose.kind === "beacon");
+      testNode.wait(1);
+      const beacon = testNode.node.commands.find(({ purpose }) => purpose.kind === "beacon");
       if (beacon?.waiting.includes(0) !== true) continue;
-      played.packet(0, { kind: "node_info", info: infoOf(0, "STANDBY") }, beacon.id);
+      testNode.packet(0, { kind: "node_info", info: infoOf(0, "STANDBY") }, beacon.id);
     }
-    expect(played.node.remotes[1]?.state).toBe("LOST");
-    expect(played.node.remotes[1]?.lostReason).toBe("MISSING BEACON REPLIES");
-    expect((played.node.remotes[1]?.lostAt ?? 0) - START).toBeWithin(35_000, 45_001);
-    expect([played.node.standbys, played.node.quorum]).toEqual([[0], 1]);
+    expect(testNode.node.remotes[1]?.state).toBe("LOST");
+    expect(testNode.node.remotes[1]?.lostReason).toBe("MISSING BEACON REPLIES");
+    expect((testNode.node.remotes[1]?.lostAt ?? 0) - START).toBeWithin(35_000, 45_001);
+    expect([testNode.node.standbys, testNode.node.quorum]).toEqual([[0], 1]);
   });
 
   test("without a majority releases the delegate IP and remains leader", () => {
-    const played = leading();
-    played.on({ kind: "lifecheck", node: 0, alive: false });
-    expect(played.node.escalated).toBe(true);
-    expect(played.on({ kind: "lifecheck", node: 2, alive: false })).toContain("de_escalate");
-    expect([played.node.state, played.node.quorum]).toEqual(["LEADER", -1]);
+    const testNode = leading();
+    testNode.on({ kind: "lifecheck", node: 0, alive: false });
+    expect(testNode.node.escalated).toBe(true);
+    expect(testNode.on({ kind: "lifecheck", node: 2, alive: false })).toContain("de_escalate");
+    expect([testNode.node.state, testNode.node.quorum]).toEqual(["LEADER", -1]);
   });
 
   test("rejects a node that its life check finds dead", () => {
-    const played = leading();
-    played.on({ kind: "lifecheck", node: 2, alive: false });
-    expect(played.packet(2, bare("join_coordinator"))).toEqual([]);
-    expect(played.info(2, "STANDBY")).toEqual([]);
-    expect(played.node.remotes[1]?.state).toBe("LOST");
-    expect(played.on({ kind: "lifecheck", node: 2, alive: true })).toEqual(["dial 2"]);
-    expect(played.node.remotes[1]?.state).toBe("LOADING");
+    const testNode = leading();
+    testNode.on({ kind: "lifecheck", node: 2, alive: false });
+    expect(testNode.packet(2, bare("join_coordinator"))).toEqual([]);
+    expect(testNode.info(2, "STANDBY")).toEqual([]);
+    expect(testNode.node.remotes[1]?.state).toBe("LOST");
+    expect(testNode.on({ kind: "lifecheck", node: 2, alive: true })).toEqual(["dial 2"]);
+    expect(testNode.node.remotes[1]?.state).toBe("LOADING");
   });
 
   test("does not lose a node at the next tick that its life check has found again", () => {
-    const played = leading();
-    played.on({ kind: "lifecheck", node: 2, alive: false });
-    played.on({ kind: "tick" });
-    played.on({ kind: "outbound_failed", node: 2, refused: false });
-    played.on({ kind: "lifecheck", node: 2, alive: true });
-    played.on({ kind: "tick" });
-    expect(played.node.remotes[1]?.state).toBe("LOADING");
+    const testNode = leading();
+    testNode.on({ kind: "lifecheck", node: 2, alive: false });
+    testNode.on({ kind: "tick" });
+    testNode.on({ kind: "outbound_failed", node: 2, refused: false });
+    testNode.on({ kind: "lifecheck", node: 2, alive: true });
+    testNode.on({ kind: "tick" });
+    expect(testNode.node.remotes[1]?.state).toBe("LOADING");
   });
 
   test("restores a delegate IP that was removed externally", () => {
@@ -321,7 +331,7 @@ describe("a leader", () => {
 });
 
 describe("two leaders", () => {
-  const leading = () => new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [2] }));
+  const leading = () => new TestNode(nodeIn({ state: "LEADER", leader: 1, standbys: [2] }));
 
   test.each<[string, Parameters<typeof infoOf>[2], string, StateName]>([
     ["the escalated one stays", { escalated: false }, "0<#true_leader", "LEADER"],
@@ -371,16 +381,18 @@ describe("two leaders", () => {
       "LEADER",
     ],
   ])("%s", (_, more, word, next) => {
-    const played = leading();
-    played.now += 30_000;
-    expect(played.info(0, "LEADER", more)).toContain(word);
-    expect(played.node.state).toBe(next);
+    const testNode = leading();
+    testNode.now += 30_000;
+    expect(testNode.info(0, "LEADER", more)).toContain(word);
+    expect(testNode.node.state).toBe(next);
   });
 
   test("the one that learns of a better leader resigns", () => {
-    const played = leading();
-    expect(played.packet(0, { kind: "service", service: "true_leader" })).toContain("0<#resigning");
-    expect(played.node.state).toBe("JOINING");
+    const testNode = leading();
+    expect(testNode.packet(0, { kind: "service", service: "true_leader" })).toContain(
+      "0<#resigning",
+    );
+    expect(testNode.node.state).toBe("JOINING");
   });
 });
 
@@ -396,20 +408,20 @@ describe("unknown peers", () => {
     ["makes itself the leader first", { kind: "node_info", info: infoOf(0, "LEADER") }, "hang_up"],
     [
       "asks for a failover first",
-      { kind: "unreadable", letter: "f", body: new Uint8Array() },
+      { kind: "unreadable", type: "f", body: new Uint8Array() },
       "hang_up",
     ],
-    ["cannot be read", { kind: "unreadable", letter: "A", body: new Uint8Array() }, "refuse"],
+    ["cannot be read", { kind: "unreadable", type: "A", body: new Uint8Array() }, "refuse"],
     ["has another port", add({ wdPort: 9001 }), "refuse"],
     ["has another pgpool port", add({ pgpoolPort: 1 }), "refuse"],
     ["is no node of ours", add({ nodeId: 7 }), "refuse"],
     ["has another host", add({ hostName: "evil" }), "refuse"],
     ["says that it is us", add({ nodeId: 1, hostName: "h1" }), "hang_up"],
   ])("a peer that %s is rejected without side effects", (_, message, word) => {
-    const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
-    const before = structuredClone(played.node);
-    expect(played.on(stranger(message))).toEqual([word]);
-    expect(played.node).toEqual(before);
+    const testNode = new TestNode(nodeIn({ state: "STANDBY", leader: 0 }));
+    const before = structuredClone(testNode.node);
+    expect(testNode.on(stranger(message))).toEqual([word]);
+    expect(testNode.node).toEqual(before);
   });
 
   test.each([
@@ -418,9 +430,9 @@ describe("unknown peers", () => {
     ["in theirs", 9999, 0],
   ])("a node whose pgpool_portN is left out %s is accepted", (_, ours, theirs) => {
     const node = nodeIn({ state: "STANDBY", leader: 0, remotes: { pgpoolPort: ours } });
-    const said = new Played(node).on(stranger(add({ pgpoolPort: theirs }), "h0"));
-    expect(said).not.toContain("refuse");
-    expect(said.length).toBeGreaterThan(0);
+    const output = new TestNode(node).on(stranger(add({ pgpoolPort: theirs }), "h0"));
+    expect(output).not.toContain("refuse");
+    expect(output.length).toBeGreaterThan(0);
   });
 
   test.each([
@@ -431,35 +443,35 @@ describe("unknown peers", () => {
       "d18fb41b25e5d979dcbb31cf54147930fb47a9d567d3f10a5ae20aa14a4b539b",
     ],
   ])("with wd_authkey, %s no peer is accepted", (_, authKey) => {
-    const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }), {
+    const testNode = new TestNode(nodeIn({ state: "STANDBY", leader: 0 }), {
       authKey: "w3-secret-key",
     });
-    const before = structuredClone(played.node);
-    expect(played.on(stranger(add({ authKey }), "h0"))).toEqual(["refuse"]);
-    expect(played.node).toEqual(before);
+    const before = structuredClone(testNode.node);
+    expect(testNode.on(stranger(add({ authKey }), "h0"))).toEqual(["refuse"]);
+    expect(testNode.node).toEqual(before);
   });
 
   test("a node is identified by host name or source address", () => {
-    const played = new Played(
+    const testNode = new TestNode(
       nodeIn({ state: "STANDBY", leader: 2, remotes: { outbound: "closed" } }),
     );
-    expect(played.on(stranger(add()))).toEqual(["attach", "dial 0"]);
-    expect(played.on(stranger(add({ hostName: "other" }), "h0"))).toEqual(["attach"]);
+    expect(testNode.on(stranger(add()))).toEqual(["attach", "dial 0"]);
+    expect(testNode.on(stranger(add({ hostName: "other" }), "h0"))).toEqual(["attach"]);
   });
 
   test("only the leader responds to a joining node, which may act on the first response", () => {
-    const played = new Played(
+    const testNode = new TestNode(
       nodeIn({ state: "LEADER", leader: 1, remotes: { outbound: "closed" }, node: { quorum: -1 } }),
     );
-    expect(played.on(stranger(add()))).toEqual(["attach", "dial 0", "0<info LEADER"]);
+    expect(testNode.on(stranger(add()))).toEqual(["attach", "dial 0", "0<info LEADER"]);
   });
 
   test("a lost node is rediscovered, queried and asked to join", () => {
     const lost = { state: "LOST", lostReason: "NOT REACHABLE", outbound: "closed" } as const;
-    const played = new Played(
+    const testNode = new TestNode(
       nodeIn({ state: "LEADER", leader: 1, remotes: lost, node: { quorum: -1 } }),
     );
-    expect(played.on(stranger(add()))).toEqual([
+    expect(testNode.on(stranger(add()))).toEqual([
       "attach",
       "dial 0",
       "0<info LEADER",
@@ -473,24 +485,24 @@ describe("unknown peers", () => {
 describe("a joining node", () => {
   test("exits if the cluster rejects it", () => {
     const remotes = { state: "DEAD", outbound: "open" } as const;
-    const played = new Played(nodeIn({ state: "LOADING", remotes }));
-    expect(played.packet(0, { kind: "reject" })).toEqual(["fatal"]);
+    const testNode = new TestNode(nodeIn({ state: "LOADING", remotes }));
+    expect(testNode.packet(0, { kind: "reject" })).toEqual(["fatal"]);
   });
 
   test("reconnects if no node responds", () => {
-    const played = new Played(nodeIn({ state: "STANDBY", leader: 0 }));
-    expect(played.on({ kind: "outbound_closed", node: 2 })).toEqual(["close 2"]);
-    expect(played.node.remotes[1]?.lostReason).toBe("NOT REACHABLE");
-    played.packet(0, { kind: "request_info" });
-    expect(played.wait(11)).toContain("dial 2");
+    const testNode = new TestNode(nodeIn({ state: "STANDBY", leader: 0 }));
+    expect(testNode.on({ kind: "outbound_closed", node: 2 })).toEqual(["close 2"]);
+    expect(testNode.node.remotes[1]?.lostReason).toBe("NOT REACHABLE");
+    testNode.packet(0, { kind: "request_info" });
+    expect(testNode.wait(11)).toContain("dial 2");
   });
 });
 
 describe("membership", () => {
   const waited = (changed: object, remotes: object, seconds: number) => {
-    const played = new Played(nodeIn({ state: "LEADER", leader: 1, remotes }), changed);
-    played.wait(seconds);
-    return played.node.remotes.map(({ membership }) => membership);
+    const testNode = new TestNode(nodeIn({ state: "LEADER", leader: 1, remotes }), changed);
+    testNode.wait(seconds);
+    return testNode.node.remotes.map(({ membership }) => membership);
   };
   const absent = { outbound: "closed", inbound: "closed" } as const;
 
@@ -510,7 +522,7 @@ describe("membership", () => {
   });
 
   test("is revoked on shutdown if configured, and restored when the node returns", () => {
-    const leaving = new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2] }), {
+    const leaving = new TestNode(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2] }), {
       removeShutdownNodes: true,
     });
     leaving.packet(2, { kind: "going_down" });

@@ -3,12 +3,12 @@ import { STRICT_LEASE } from "../../../watchdog/election/node.ts";
 import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
 import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import type { StateName } from "../../../watchdog/protocol/states.ts";
-import { infoOf, nodeIn, Played, START } from "../node.ts";
+import { infoOf, nodeIn, START, TestNode } from "../node.ts";
 import { poolConfigOf } from "../simulation/config.ts";
 
 const leading = (more = {}) =>
-  new Played(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2], ...more }));
-const standby = (more = {}) => new Played(nodeIn({ state: "STANDBY", leader: 0, ...more }));
+  new TestNode(nodeIn({ state: "LEADER", leader: 1, standbys: [0, 2], ...more }));
+const standby = (more = {}) => new TestNode(nodeIn({ state: "STANDBY", leader: 0, ...more }));
 const call = (name: string, flags = 1, nodes: readonly number[] = [1]) => ({
   ...NO_SECRETS,
   name,
@@ -22,36 +22,36 @@ const failover = (flags = 1) =>
 
 describe("a request about a backend", () => {
   test("from two nodes is executed by the leader, which notifies the second", () => {
-    const played = leading();
-    expect(played.packet(0, { kind: "failover_function", call: down })).toEqual([
+    const testNode = leading();
+    expect(testNode.packet(0, { kind: "failover_function", call: down })).toEqual([
       "0<waiting_for_consensus",
       "2<waiting_for_consensus",
       "revote_quarantined",
       "0<BUILDING_CONSENSUS",
     ]);
-    expect(played.packet(2, { kind: "failover_function", call: down })).toEqual([
+    expect(testNode.packet(2, { kind: "failover_function", call: down })).toEqual([
       "failover DEGENERATE_BACKEND_REQUEST 1 flags 3",
       "2<WILL_BE_DONE",
     ]);
   });
 
   test("that gets its deciding vote from the leader is executed by the requester", () => {
-    const played = leading();
-    played.packet(0, { kind: "failover_function", call: down });
-    expect(played.on(failover())).toEqual(["#9 PROCEED"]);
+    const testNode = leading();
+    testNode.packet(0, { kind: "failover_function", call: down });
+    expect(testNode.on(failover())).toEqual(["#9 PROCEED"]);
   });
 
   test("needs a quorum, and an operator's does not", () => {
-    const played = new Played(nodeIn({ state: "LEADER", leader: 1, node: { quorum: -1 } }));
-    expect(played.on(failover())).toEqual(["#9 NO_QUORUM"]);
-    expect(played.on(failover(REQUEST_FLAGS.confirmed))).toEqual(["#9 PROCEED"]);
+    const testNode = new TestNode(nodeIn({ state: "LEADER", leader: 1, node: { quorum: -1 } }));
+    expect(testNode.on(failover())).toEqual(["#9 NO_QUORUM"]);
+    expect(testNode.on(failover(REQUEST_FLAGS.confirmed))).toEqual(["#9 PROCEED"]);
   });
 
   test("goes from a standby to its leader, without the secrets of this host", () => {
-    const played = standby();
+    const testNode = standby();
     const secret = { ...down, sharedKey: 12345, authKey: "secret" };
-    expect(played.on(ask({ kind: "failover", call: secret }))).toEqual(["0<failover_function"]);
-    expect(played.reply(0, { kind: "failover_result", result: "WILL_BE_DONE" })).toEqual([
+    expect(testNode.on(ask({ kind: "failover", call: secret }))).toEqual(["0<failover_function"]);
+    expect(testNode.reply(0, { kind: "failover_result", result: "WILL_BE_DONE" })).toEqual([
       "#9 WILL_BE_DONE",
     ]);
   });
@@ -59,39 +59,42 @@ describe("a request about a backend", () => {
   test.each([
     [
       "a leader that has gone",
-      (played: Played) => played.packet(0, { kind: "going_down" }),
+      (testNode: TestNode) => testNode.packet(0, { kind: "going_down" }),
       "#9 bad",
     ],
     [
       "a node that leads no more",
-      (played: Played) => played.reply(0, { kind: "error" }),
+      (testNode: TestNode) => testNode.reply(0, { kind: "error" }),
       "#9 LEADER_REJECTED",
     ],
   ])("to %s fails", (_, happen, word) => {
-    const played = standby();
-    played.on(failover());
-    expect(happen(played)).toContain(word);
+    const testNode = standby();
+    testNode.on(failover());
+    expect(happen(testNode)).toContain(word);
   });
 
   test("fails if the leader does not respond in five seconds, and the leader is marked lost", () => {
-    const played = standby();
-    played.on(failover());
-    expect(played.wait(5)).toContain("#9 bad");
-    expect(played.node.remotes[0]?.lostReason).toBe("RECEIVE TIMEOUT");
+    const testNode = standby();
+    testNode.on(failover());
+    expect(testNode.wait(5)).toContain("#9 bad");
+    expect(testNode.node.remotes[0]?.lostReason).toBe("RECEIVE TIMEOUT");
   });
 
   test.each(["LOST", "SHUTDOWN"] as const)("to a leader that reports %s fails", (state) => {
-    const played = standby();
-    played.on(failover());
-    expect(played.info(0, state)).toContain("#9 bad");
-    expect(played.node.remotes[0]?.state).toBe(state);
+    const testNode = standby();
+    testNode.on(failover());
+    expect(testNode.info(0, state)).toContain("#9 bad");
+    expect(testNode.node.remotes[0]?.state).toBe(state);
   });
 
   test("whose response is lost fails, although the leader is still alive", () => {
-    const played = standby();
-    played.on(failover());
-    const heard = [1, 2, 3, 4, 5].flatMap(() => [...played.wait(1), ...played.info(0, "LEADER")]);
-    expect(heard).toContain("#9 bad");
+    const testNode = standby();
+    testNode.on(failover());
+    const observed = [1, 2, 3, 4, 5].flatMap(() => [
+      ...testNode.wait(1),
+      ...testNode.info(0, "LEADER"),
+    ]);
+    expect(observed).toContain("#9 bad");
   });
 
   test("to a non-leader is an error", () => {
@@ -108,12 +111,12 @@ describe("a request about a backend", () => {
   });
 
   test("from a disconnected client gets no response", () => {
-    const played = standby();
-    played.on(failover());
-    const id = played.node.commands[0]?.id;
-    played.on({ kind: "client_gone", client: 9 });
+    const testNode = standby();
+    testNode.on(failover());
+    const id = testNode.node.commands[0]?.id;
+    testNode.on({ kind: "client_gone", client: 9 });
     const message = { kind: "failover_result", result: "PROCEED" } as const;
-    expect(played.packet(0, message, id)).toEqual([]);
+    expect(testNode.packet(0, message, id)).toEqual([]);
   });
 });
 
@@ -124,31 +127,31 @@ describe("a leader whose primary only it cannot reach", () => {
     quarantinedPrimary: 0,
   };
   const voted = (backends: typeof view) => {
-    const played = leading();
-    played.on({ kind: "backends", view: backends });
-    played.on(ask({ kind: "failover", call: call("DEGENERATE_BACKEND_REQUEST", 1, [0]) }));
-    played.now += 14_000;
-    return played;
+    const testNode = leading();
+    testNode.on({ kind: "backends", view: backends });
+    testNode.on(ask({ kind: "failover", call: call("DEGENERATE_BACKEND_REQUEST", 1, [0]) }));
+    testNode.now += 14_000;
+    return testNode;
   };
 
   test("resigns if consensus times out, and has the lowest priority in the next election", () => {
-    const played = voted(view);
-    expect(played.wait(1)).toContain("0<#resigning");
-    expect([played.node.state, played.node.priority]).toEqual(["JOINING", -1]);
+    const testNode = voted(view);
+    expect(testNode.wait(1)).toContain("0<#resigning");
+    expect([testNode.node.state, testNode.node.priority]).toEqual(["JOINING", -1]);
   });
 
   test("stays if it has another primary by then", () => {
-    const played = voted({ ...view, status: { statuses: [1, 2], primary: 1 } });
-    played.wait(1);
-    expect([played.node.state, played.node.votes.length]).toEqual(["LEADER", 0]);
+    const testNode = voted({ ...view, status: { statuses: [1, 2], primary: 1 } });
+    testNode.wait(1);
+    expect([testNode.node.state, testNode.node.votes.length]).toEqual(["LEADER", 0]);
   });
 
   test("waits longer where a standby's health check is slower", () => {
     const slow = poolConfigOf(0, 3, 2);
     const config = { ...slow, items: { ...slow.items, health_check_period: 40 } };
-    const played = leading();
-    played.packet(0, { kind: "config", config });
-    expect(played.node.voteTimeoutMs).toBe(40_000);
+    const testNode = leading();
+    testNode.packet(0, { kind: "config", config });
+    expect(testNode.node.voteTimeoutMs).toBe(40_000);
   });
 });
 
@@ -158,25 +161,27 @@ describe("the leader's backend status", () => {
   test("is requested by a standby and local on the leader", () => {
     const command = { kind: "leader_data", request } as const;
     expect(leading().on(ask(command))).toEqual(["#9 ok"]);
-    expect(new Played(nodeIn({ state: "JOINING" })).on(ask(command))).toEqual(["#9 in_transition"]);
-    const played = standby();
-    expect(played.on(ask(command))).toEqual(["0<data_request"]);
+    expect(new TestNode(nodeIn({ state: "JOINING" })).on(ask(command))).toEqual([
+      "#9 in_transition",
+    ]);
+    const testNode = standby();
+    expect(testNode.on(ask(command))).toEqual(["0<data_request"]);
     const status = { statuses: [2, 3], primary: 0, nodeName: "n" };
-    expect(played.reply(0, { kind: "backend_status", status })).toEqual(["#9 backend_status"]);
+    expect(testNode.reply(0, { kind: "backend_status", status })).toEqual(["#9 backend_status"]);
   });
 
   test("is requested again if there is no response", () => {
-    const played = standby();
-    played.on(ask({ kind: "leader_data", request }));
-    expect(played.wait(5)).toEqual(["sync_backends", "#9 bad"]);
+    const testNode = standby();
+    testNode.on(ask({ kind: "leader_data", request }));
+    expect(testNode.wait(5)).toEqual(["sync_backends", "#9 bad"]);
   });
 
   test("is reported in every state, and nothing else is", () => {
     for (const state of ["LOADING", "STANDBY", "LEADER"] as const satisfies readonly StateName[]) {
-      const played = new Played(nodeIn({ state, leader: 0 }));
-      expect(played.packet(2, { kind: "data_request", request })).toContain("2<backend_status");
+      const testNode = new TestNode(nodeIn({ state, leader: 0 }));
+      expect(testNode.packet(2, { kind: "data_request", request })).toContain("2<backend_status");
       const other = { ...request, type: "Passwords" };
-      expect(played.packet(2, { kind: "data_request", request: other })).toContain("2<error");
+      expect(testNode.packet(2, { kind: "data_request", request: other })).toContain("2<error");
     }
   });
 });
@@ -187,14 +192,14 @@ describe("variables and nodes", () => {
     ["quorum", leading(), "1"],
     ["escalated", leading(), "true"],
     ["state", standby(), "7"],
-    ["quorum", new Played(nodeIn({ state: "JOINING" })), "-2"],
-  ] as const)("%s", (variable, played, value) => {
-    expect(played.on(ask({ kind: "variable", variable }))).toEqual([`#9 ${value}`]);
+    ["quorum", new TestNode(nodeIn({ state: "JOINING" })), "-2"],
+  ] as const)("%s", (variable, testNode, value) => {
+    expect(testNode.on(ask({ kind: "variable", variable }))).toEqual([`#9 ${value}`]);
   });
 
   test("the local node comes first, then the others as they are configured", () => {
-    const played = leading();
-    const [effect] = played.effects(ask({ kind: "node_list", node: -1 }));
+    const testNode = leading();
+    const [effect] = testNode.effects(ask({ kind: "node_list", node: -1 }));
     expect(effect).toMatchObject({
       answer: {
         list: {
@@ -265,52 +270,52 @@ describe("cluster-wide commands", () => {
   });
 
   test("the leader's lock waits for the local holder and is released if the leader is lost", () => {
-    const played = standby();
-    const wish = (wanted: boolean) => played.on({ kind: "follow_lock", wanted, client: 5 });
+    const testNode = standby();
+    const wish = (wanted: boolean) => testNode.on({ kind: "follow_lock", wanted, client: 5 });
     expect(wish(true)).toEqual(["#5 granted"]);
-    played.packet(0, { kind: "cluster_command", command: lock("acquire") });
-    expect(played.node.followLock).toEqual({ holder: "local", pending: true });
+    testNode.packet(0, { kind: "cluster_command", command: lock("acquire") });
+    expect(testNode.node.followLock).toEqual({ holder: "local", pending: true });
     wish(false);
-    expect(played.node.followLock.holder).toBe("leader");
+    expect(testNode.node.followLock.holder).toBe("leader");
     expect(wish(true)).toEqual(["#5 not granted"]);
-    played.packet(0, { kind: "service", service: "reload_state" });
-    played.reply(0, { kind: "accept" });
+    testNode.packet(0, { kind: "service", service: "reload_state" });
+    testNode.reply(0, { kind: "accept" });
     expect(wish(true)).toEqual(["#5 granted"]);
   });
 
   test("a new leader releases its predecessor's lock", () => {
-    const played = standby();
-    played.packet(0, { kind: "cluster_command", command: lock("acquire") });
-    expect(played.node.followLock.holder).toBe("leader");
-    played.packet(0, { kind: "going_down" });
-    played.info(2, "JOINING", { priority: 1 });
-    played.wait(1);
-    played.reply(2, { kind: "node_info", info: infoOf(2, "JOINING") });
-    played.wait(1);
-    expect(played.node.state).toBe("STANDING FOR LEADER");
-    played.reply(2, { kind: "accept" });
-    played.reply(2, { kind: "accept" });
-    expect([played.node.state, played.node.leader]).toEqual(["LEADER", 1]);
-    expect(played.node.followLock.holder).toBe("nobody");
+    const testNode = standby();
+    testNode.packet(0, { kind: "cluster_command", command: lock("acquire") });
+    expect(testNode.node.followLock.holder).toBe("leader");
+    testNode.packet(0, { kind: "going_down" });
+    testNode.info(2, "JOINING", { priority: 1 });
+    testNode.wait(1);
+    testNode.reply(2, { kind: "node_info", info: infoOf(2, "JOINING") });
+    testNode.wait(1);
+    expect(testNode.node.state).toBe("STANDING FOR LEADER");
+    testNode.reply(2, { kind: "accept" });
+    testNode.reply(2, { kind: "accept" });
+    expect([testNode.node.state, testNode.node.leader]).toEqual(["LEADER", 1]);
+    expect(testNode.node.followLock.holder).toBe("nobody");
   });
 
   test("a node that joins during follow-primary is notified of the lock", () => {
-    const played = leading();
-    const join = () => played.packet(2, { kind: "join_coordinator" });
+    const testNode = leading();
+    const join = () => testNode.packet(2, { kind: "join_coordinator" });
     expect(join()).toEqual(["2<accept", "2<ask_config"]);
-    played.on({ kind: "follow_lock", wanted: true, client: 5 });
+    testNode.on({ kind: "follow_lock", wanted: true, client: 5 });
     expect(join()).toEqual(["2<accept", "2<ask_config", "2<cluster_command"]);
   });
 
   test("a stopped watchdog grants no lock", () => {
-    const played = new Played(nodeIn({ state: "SHUTDOWN" }));
-    expect(played.on({ kind: "follow_lock", wanted: true, client: 5 })).toEqual(["#5 bad"]);
+    const testNode = new TestNode(nodeIn({ state: "SHUTDOWN" }));
+    expect(testNode.on({ kind: "follow_lock", wanted: true, client: 5 })).toEqual(["#5 bad"]);
   });
 
   test("only the leader can request a lock", () => {
-    const played = standby();
-    played.packet(2, { kind: "cluster_command", command: lock("acquire") });
-    expect(played.node.followLock.holder).toBe("nobody");
+    const testNode = standby();
+    testNode.packet(2, { kind: "cluster_command", command: lock("acquire") });
+    expect(testNode.node.followLock.holder).toBe("nobody");
   });
 });
 
@@ -327,32 +332,34 @@ describe("with a lease", () => {
     },
   } as const;
   const strict = (node: Parameters<typeof nodeIn>[0]) =>
-    new Played(nodeIn(node), { lease: STRICT_LEASE });
+    new TestNode(nodeIn(node), { lease: STRICT_LEASE });
 
   test("a standby acknowledges no other leader until its promise expires", () => {
-    const played = strict({ state: "STANDBY", leader: 0 });
-    expect(played.packet(0, beacon)).toEqual(["0<info STANDBY"]);
-    played.node = { ...played.node, leader: 2 };
-    played.now += STRICT_LEASE.promiseMs - 1;
-    expect(played.packet(2, beacon)).toEqual([]);
-    played.now += 1;
-    expect(played.packet(2, beacon)).toEqual(["2<info STANDBY"]);
+    const testNode = strict({ state: "STANDBY", leader: 0 });
+    expect(testNode.packet(0, beacon)).toEqual(["0<info STANDBY"]);
+    testNode.node = { ...testNode.node, leader: 2 };
+    testNode.now += STRICT_LEASE.promiseMs - 1;
+    expect(testNode.packet(2, beacon)).toEqual([]);
+    testNode.now += 1;
+    expect(testNode.packet(2, beacon)).toEqual(["2<info STANDBY"]);
   });
 
   test("a node that has just started acknowledges no leader: it may have promised before", () => {
-    const played = strict({ state: "STANDBY", leader: 0, node: { startedAt: START - 1000 } });
-    expect(played.packet(0, beacon)).toEqual([]);
+    const testNode = strict({ state: "STANDBY", leader: 0, node: { startedAt: START - 1000 } });
+    expect(testNode.packet(0, beacon)).toEqual([]);
   });
 
   test("a leader counts acknowledgments until they expire", () => {
-    const played = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
-    played.packet(2, { kind: "join_coordinator" });
-    expect(played.node.quorum).toBe(-1);
-    expect(played.reply(2, { kind: "node_info", info: infoOf(2, "STANDBY") })).toContain(
+    const testNode = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
+    testNode.packet(2, { kind: "join_coordinator" });
+    expect(testNode.node.quorum).toBe(-1);
+    expect(testNode.reply(2, { kind: "node_info", info: infoOf(2, "STANDBY") })).toContain(
       "escalate",
     );
-    played.now += STRICT_LEASE.leaseMs;
-    expect(played.on({ kind: "backends", view: played.node.backends })).toContain("de_escalate");
+    testNode.now += STRICT_LEASE.leaseMs;
+    expect(testNode.on({ kind: "backends", view: testNode.node.backends })).toContain(
+      "de_escalate",
+    );
   });
 
   test("neither half of the nodes nor a reduced membership is a majority, under any settings", () => {
@@ -366,19 +373,19 @@ describe("with a lease", () => {
     const revoked = two.remotes.map(
       (remote) => ({ ...remote, membership: "REVOKED-LOST" }) as const,
     );
-    const played = new Played({ ...two, remotes: revoked }, changed);
-    played.on({ kind: "backends", view: node.backends });
-    expect([played.node.quorum, played.node.escalated]).toEqual([-1, false]);
-    const real = new Played({ ...two, remotes: revoked }, { ...changed, lease: undefined });
+    const testNode = new TestNode({ ...two, remotes: revoked }, changed);
+    testNode.on({ kind: "backends", view: node.backends });
+    expect([testNode.node.quorum, testNode.node.escalated]).toEqual([-1, false]);
+    const real = new TestNode({ ...two, remotes: revoked }, { ...changed, lease: undefined });
     expect(real.on({ kind: "backends", view: node.backends })).toContain("escalate");
   });
 
   test("a leader does not act on stale state after a long pause", () => {
-    const played = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
-    played.packet(2, { kind: "join_coordinator" });
-    played.reply(2, { kind: "node_info", info: infoOf(2, "STANDBY") });
-    played.packet(2, { kind: "failover_function", call: down });
-    played.now += 60_000;
-    expect(played.packet(0, { kind: "failover_function", call: down })).toContain("0<NO_QUORUM");
+    const testNode = strict({ state: "LEADER", leader: 1, node: { quorum: -1 } });
+    testNode.packet(2, { kind: "join_coordinator" });
+    testNode.reply(2, { kind: "node_info", info: infoOf(2, "STANDBY") });
+    testNode.packet(2, { kind: "failover_function", call: down });
+    testNode.now += 60_000;
+    expect(testNode.packet(0, { kind: "failover_function", call: down })).toContain("0<NO_QUORUM");
   });
 });

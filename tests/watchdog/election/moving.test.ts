@@ -5,9 +5,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import {
   changedIdentity,
-  leaving,
-  movedIn,
-  reasonToStay,
+  createHandover,
+  handoverBlocker,
+  restoreFromHandover,
 } from "../../../watchdog/election/moving.ts";
 import type { Watchdog, WatchdogRules } from "../../../watchdog/election/node.ts";
 import { type WatchdogOptions, WatchdogService } from "../../../watchdog/watchdog.ts";
@@ -40,7 +40,7 @@ describe("handover preconditions", () => {
       { ...leader, followLock: { holder: "local", pending: false } },
       "standbys are being led to a new primary",
     ],
-  ])("%s", (_, node, why) => expect(reasonToStay(rules, node)).toBe(why));
+  ])("%s", (_, node, why) => expect(handoverBlocker(rules, node)).toBe(why));
 });
 
 test.each<[string, Partial<WatchdogRules["self"]>]>([
@@ -51,16 +51,16 @@ test.each<[string, Partial<WatchdogRules["self"]>]>([
   ["pgpool_node_id", { id: 3 }],
 ])("a configuration with a different %s belongs to another node", (parameter, self) => {
   const changed = { ...rules, self: { ...rules.self, ...self } };
-  expect(changedIdentity(changed, leaving(rules, leader, times))).toBe(parameter);
-  expect(changedIdentity(rules, leaving(rules, leader, times))).toBeUndefined();
+  expect(changedIdentity(changed, createHandover(rules, leader, times))).toBe(parameter);
+  expect(changedIdentity(rules, createHandover(rules, leader, times))).toBeUndefined();
 });
 
 test("a different state store means a different cluster", () => {
-  const inEtcd = leaving(rules, leader, times, "/pgpool/");
+  const inEtcd = createHandover(rules, leader, times, "/pgpool/");
   expect(changedIdentity(rules, inEtcd, "/pgpool/")).toBeUndefined();
   expect(changedIdentity(rules, inEtcd, "/other/")).toBe("wd_etcd_prefix");
   expect(changedIdentity(rules, inEtcd)).toBe("wd_store");
-  expect(changedIdentity(rules, leaving(rules, leader, times), "/pgpool/")).toBe("wd_store");
+  expect(changedIdentity(rules, createHandover(rules, leader, times), "/pgpool/")).toBe("wd_store");
 });
 
 test("state is restored with the new configuration's nodes and no connections", () => {
@@ -77,8 +77,8 @@ test("state is restored with the new configuration's nodes and no connections", 
     remotes: [kept, { ...dropped, id: 3 }],
   };
   const node = { ...leader, remotes, hold: { ...hold, isOver: true } };
-  const told = JSON.parse(JSON.stringify(leaving(rules, node, times)));
-  const moved = movedIn(changed, told);
+  const received = JSON.parse(JSON.stringify(createHandover(rules, node, times)));
+  const moved = restoreFromHandover(changed, received);
   const { state, startedAt, escalated } = leader;
   expect(moved).toMatchObject({ state, startedAt, escalated, priority: 7, standbys: [0] });
   expect(moved.hold).toMatchObject({ by: 0, number: 5, isOver: true });
@@ -106,7 +106,7 @@ test("heartbeats do not grow older by a handover after the clock was set back", 
   setSystemTime(Date.now() - 86_400_000);
   const next = new WatchdogService(options);
   try {
-    await next.goOn(JSON.parse(JSON.stringify(old.handOver())));
+    await next.resume(JSON.parse(JSON.stringify(old.handOver())));
     expect(next.heartbeatTime).toBeGreaterThan(last);
   } finally {
     setSystemTime();

@@ -4,11 +4,11 @@
  */
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import { isFollowed, observedAdoptionOf } from "../../../watchdog/election/observation.ts";
+import { isPreferredLeader, observerSyncRequest } from "../../../watchdog/election/observation.ts";
 import {
   type Observed,
   observeStore,
-  uninformedMembers,
+  unconfirmedMembers,
 } from "../../../watchdog/etcd/detachment.ts";
 import { initialMember } from "../../../watchdog/etcd/member.ts";
 import { KEYS, storeOf } from "../../../watchdog/etcd/store.ts";
@@ -33,13 +33,13 @@ test.each<[string, Partial<Beacon>, Partial<Beacon>, number, boolean]>([
 ])("%s", (_, own, other, now, expected) => {
   const leader = { beacon: { ...beacon, ...own }, at: now };
   const all = [leader, { beacon: { ...beacon, ...other }, at: 0 }];
-  expect(isFollowed(leader, all, now)).toBe(expected);
+  expect(isPreferredLeader(leader, all, now)).toBe(expected);
 });
 
 test("a node stays in quarantine, unless it is detached or the primary", () => {
   const state = clusterOf([{}, ...Array(3).fill({ status: "quarantine" })]);
-  const told = { statuses: [3, 2, 2, 3], primary: 1, nodeName: "n" };
-  expect(observedAdoptionOf(state, told)).toEqual({
+  const received = { statuses: [3, 2, 2, 3], primary: 1, nodeName: "n" };
+  expect(observerSyncRequest(state, received)).toEqual({
     kind: "adopt",
     primary: nodeId(1),
     statuses: new Map([
@@ -78,5 +78,5 @@ test("in etcd the leader waits for the observers that have not applied its recor
     [KEYS.observer("1")]: { nodeName: "late", revision: 4 },
     [KEYS.observer("2")]: { nodeName: "informed", revision: 5 },
   });
-  expect(uninformedMembers({ ...initialMember(0), store }, 0)).toEqual(["late"]);
+  expect(unconfirmedMembers({ ...initialMember(0), store }, 0)).toEqual(["late"]);
 });

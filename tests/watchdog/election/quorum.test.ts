@@ -3,10 +3,10 @@ import fc from "fast-check";
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
 import {
   type ConsensusRules,
+  countVote,
   expireVotes,
-  judge,
   requesterAction,
-  type VoteObject,
+  type VoteRecord,
 } from "../../../watchdog/election/consensus.ts";
 import { stepFollowLock } from "../../../watchdog/election/interlock.ts";
 import { quorumStatus, votesNeeded } from "../../../watchdog/election/quorum.ts";
@@ -55,9 +55,9 @@ const down = { name: "DEGENERATE_BACKEND_REQUEST", nodes: [1], flags: 1 } as con
 
 describe("judge()", () => {
   const results = (changed: Partial<ConsensusRules>, voters: readonly number[], flags = 1) => {
-    let votes: readonly VoteObject[] = [];
+    let votes: readonly VoteRecord[] = [];
     return voters.map((voter) => {
-      const verdict = judge({ ...rules, ...changed }, votes, { ...down, flags }, voter, 0);
+      const verdict = countVote({ ...rules, ...changed }, votes, { ...down, flags }, voter, 0);
       votes = verdict.votes;
       return verdict.result;
     });
@@ -121,15 +121,17 @@ describe("judge()", () => {
   });
 
   test("the first voter's flags are used", () => {
-    const first = judge(rules, [], { ...down, flags: 1 }, 0, 0);
-    expect(judge(rules, first.votes, { ...down, flags: 0 }, 2, 0).flags).toBe(1);
+    const first = countVote(rules, [], { ...down, flags: 1 }, 0, 0);
+    expect(countVote(rules, first.votes, { ...down, flags: 0 }, 2, 0).flags).toBe(1);
   });
 
   test("each backend and request kind has a separate vote", () => {
-    const { votes } = judge(rules, [], down, 0, 0);
-    expect(judge(rules, votes, { ...down, nodes: [0] }, 2, 0).result).toBe("BUILDING_CONSENSUS");
+    const { votes } = countVote(rules, [], down, 0, 0);
+    expect(countVote(rules, votes, { ...down, nodes: [0] }, 2, 0).result).toBe(
+      "BUILDING_CONSENSUS",
+    );
     const up = { ...down, name: "FAILBACK_REQUEST" } as const;
-    expect(judge(rules, votes, up, 2, 0).result).toBe("BUILDING_CONSENSUS");
+    expect(countVote(rules, votes, up, 2, 0).result).toBe("BUILDING_CONSENSUS");
   });
 
   test("nothing proceeds with fewer voters than are needed", () => {
@@ -139,24 +141,24 @@ describe("judge()", () => {
         fc.integer({ min: 1, max: 5 }),
         (voters, needed) => {
           const first = results({ votesNeeded: needed }, voters).indexOf("PROCEED");
-          const asked = new Set(first < 0 ? voters : voters.slice(0, first + 1));
-          expect(first < 0 ? asked.size < needed : asked.size === needed).toBe(true);
+          const requested = new Set(first < 0 ? voters : voters.slice(0, first + 1));
+          expect(first < 0 ? requested.size < needed : requested.size === needed).toBe(true);
         },
       ),
     );
   });
 
   test("memory stays bounded under requests for many backend sets", () => {
-    let votes: readonly VoteObject[] = [];
+    let votes: readonly VoteRecord[] = [];
     for (let set = 1; set < 2000; set++) {
       const nodes = [...set.toString(2)].flatMap((bit, at) => (bit === "1" ? [at] : []));
-      votes = judge(rules, votes, { ...down, nodes }, 0, 0).votes;
+      votes = countVote(rules, votes, { ...down, nodes }, 0, 0).votes;
     }
     expect(votes.length).toBe(384);
   });
 
   test("votes expire without consensus", () => {
-    const { votes } = judge(rules, [], down, 0, 1000);
+    const { votes } = countVote(rules, [], down, 0, 1000);
     expect(expireVotes(votes, 15_000, 15_999).open).toHaveLength(1);
     expect(expireVotes(votes, 15_000, 16_000).expired).toHaveLength(1);
   });
@@ -182,26 +184,38 @@ describe("requesterAction()", () => {
 
 describe("syncBackends()", () => {
   const own = { statuses: [2, 2], quarantined: [], primary: 0 };
-  const told = (statuses: readonly number[], primary = 0) => ({ statuses, primary, nodeName: "n" });
+  const received = (statuses: readonly number[], primary = 0) => ({
+    statuses,
+    primary,
+    nodeName: "n",
+  });
 
   test.each([
-    ["nothing is new", own, told([2, 1]), true, ["waiting", "waiting"], 0, "none"],
-    ["one went down", own, told([2, 3]), true, ["waiting", "down"], 0, "of_backends_gone_down"],
-    ["outside streaming all connect anew", own, told([2, 3]), false, ["waiting", "down"], 0, "all"],
+    ["nothing is new", own, received([2, 1]), true, ["waiting", "waiting"], 0, "none"],
+    ["one went down", own, received([2, 3]), true, ["waiting", "down"], 0, "of_backends_gone_down"],
+    [
+      "outside streaming all connect anew",
+      own,
+      received([2, 3]),
+      false,
+      ["waiting", "down"],
+      0,
+      "all",
+    ],
     [
       "one came up",
       { ...own, statuses: [2, 3] },
-      told([2, 2]),
+      received([2, 2]),
       true,
       ["waiting", "waiting"],
       0,
       "none",
     ],
-    ["another is primary", own, told([3, 2], 1), true, ["down", "waiting"], 1, "all"],
+    ["another is primary", own, received([3, 2], 1), true, ["down", "waiting"], 1, "all"],
     [
       "a leader without a primary takes ours not away",
       own,
-      told([2, 2], -1),
+      received([2, 2], -1),
       true,
       ["waiting", "waiting"],
       0,
@@ -210,17 +224,17 @@ describe("syncBackends()", () => {
     [
       "a primary in quarantine is what the leader says",
       { statuses: [3, 2], quarantined: [0], primary: -1 },
-      told([1, 2], 0),
+      received([1, 2], 0),
       true,
       ["waiting", "waiting"],
       0,
       "all",
     ],
-    ["an unused backend stays so", own, told([2, 0]), true, ["waiting", "unused"], 0, "none"],
+    ["an unused backend stays so", own, received([2, 0]), true, ["waiting", "unused"], 0, "none"],
     [
       "a backend that the leader has not is left",
       own,
-      told([2]),
+      received([2]),
       true,
       ["waiting", "waiting"],
       0,

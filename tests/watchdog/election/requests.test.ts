@@ -3,18 +3,18 @@ import { type ClusterState, type NodeStatus, nodeId } from "../../../core/base/s
 import type { RequestDetails } from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
 import {
-  adoptionOf,
   type Call,
   callOf,
-  isCarriedOut,
+  isApplied,
   isOverdue,
   needsConfirmation,
   requestsOf,
+  syncRequestOf,
   viewOf,
 } from "../../../watchdog/election/requests.ts";
 
-const order: RequestDetails = { confirmed: true, switchover: false, again: false };
-const vote: RequestDetails = { confirmed: false, switchover: false, again: false };
+const order: RequestDetails = { confirmed: true, switchover: false, isRevote: false };
+const vote: RequestDetails = { confirmed: false, switchover: false, isRevote: false };
 const one = nodeId(1);
 
 describe("requests on the wire", () => {
@@ -27,7 +27,7 @@ describe("requests on the wire", () => {
       5,
     ],
     ["a primary's health check", detach("x"), vote, "DEGENERATE_BACKEND_REQUEST", 0],
-    ["one more vote", detach("x"), { ...vote, again: true }, "DEGENERATE_BACKEND_REQUEST", 8],
+    ["one more vote", detach("x"), { ...vote, isRevote: true }, "DEGENERATE_BACKEND_REQUEST", 8],
     ["pcp_attach_node", { kind: "attach", node: one }, order, "FAILBACK_REQUEST", 4],
     ["pcp_promote_node", { kind: "promote", node: one }, order, "PROMOTE_BACKEND_REQUEST", 4],
     ["a switchover", { kind: "switchover", node: one }, order, "DEGENERATE_BACKEND_REQUEST", 21],
@@ -103,8 +103,8 @@ describe("requests executed by another node", () => {
       true,
     ],
     ["an attach of no node there is", call("FAILBACK_REQUEST"), state(0, "up"), false],
-  ])("%s", (_, asked, heard, done) => {
-    expect(isCarriedOut(asked, heard, nodeId(0))).toBe(done);
+  ])("%s", (_, requested, observed, done) => {
+    expect(isApplied(requested, observed, nodeId(0))).toBe(done);
   });
 
   test("attach and graceful commands complete only on the leader's confirmation", () => {
@@ -130,9 +130,9 @@ describe("backend status sent to peers", () => {
 
 test("a primary in quarantine stays the primary when the leader knows none, unless it is detached", () => {
   const own = { ...state(undefined, "up", "quarantine"), quarantinedPrimary: one };
-  expect(adoptionOf(own, { statuses: [2, 1], primary: -1 }).primary).toBe(one);
-  expect(adoptionOf(own, { statuses: [2, 3], primary: -1 }).primary).toBeUndefined();
-  expect(adoptionOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
+  expect(syncRequestOf(own, { statuses: [2, 1], primary: -1 }).primary).toBe(one);
+  expect(syncRequestOf(own, { statuses: [2, 3], primary: -1 }).primary).toBeUndefined();
+  expect(syncRequestOf(own, { statuses: [2, 1], primary: 0 }).primary).toBe(nodeId(0));
 });
 
 describe("a command that no leader accepts", () => {

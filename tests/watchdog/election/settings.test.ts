@@ -1,7 +1,11 @@
 import { describe, expect, test } from "bun:test";
 import { loadConfig } from "../../../core/config/load.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import { heartbeatPlaces, heartbeatTargets, rulesOf } from "../../../watchdog/election/settings.ts";
+import {
+  heartbeatListenAddresses,
+  heartbeatTargets,
+  rulesOf,
+} from "../../../watchdog/election/settings.ts";
 import { checkInterfaceCommands, interfaceCommand } from "../../../watchdog/host/delegate_ip.ts";
 
 const configOf = (lines: readonly string[], nodeId = "1"): Config => {
@@ -60,9 +64,9 @@ describe("watchdog settings", () => {
   });
 
   test("heartbeats are received on our port, on all addresses unless some are configured", () => {
-    expect(heartbeatPlaces(configOf(nodes))).toEqual({ hosts: [undefined], port: 9691 });
+    expect(heartbeatListenAddresses(configOf(nodes))).toEqual({ hosts: [undefined], port: 9691 });
     const named = ["wd_heartbeat_listen_addresses = 'x, y'", "wd_heartbeat_listen_port = 5"];
-    const places = heartbeatPlaces(configOf([...nodes, ...named]));
+    const places = heartbeatListenAddresses(configOf([...nodes, ...named]));
     expect(places).toEqual({ hosts: ["x", "y"], port: 5 });
   });
 

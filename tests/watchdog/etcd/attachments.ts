@@ -4,19 +4,19 @@
  */
 
 import { type BackendsRecord, KEYS } from "../../../watchdog/etcd/store.ts";
-import type { EtcdWorld } from "./world.ts";
+import type { EtcdSimulator } from "./world.ts";
 
 export class Attachments {
-  readonly #world: EtcdWorld;
+  readonly #deps: EtcdSimulator;
   #modified = 0;
   #statuses: readonly number[] = [];
-  constructor(world: EtcdWorld) {
-    this.#world = world;
+  constructor(sim: EtcdSimulator) {
+    this.#deps = sim;
   }
 
   /** @throws Error that says who has attached what */
   check(): void {
-    const { etcd } = this.#world;
+    const { etcd } = this.#deps;
     const entry = etcd.recordOf(KEYS.backends);
     if (entry === undefined || entry.modified === this.#modified) return;
     this.#modified = entry.modified;
@@ -24,14 +24,14 @@ export class Attachments {
   }
 
   #compare({ statuses, nodeName }: BackendsRecord): void {
-    const { hosts, failovers } = this.#world;
+    const { hosts, failovers } = this.#deps;
     const writer = hosts.find(({ rules }) => rules.self.nodeName === nodeName);
     const before = this.#statuses;
     this.#statuses = statuses;
     if (writer === undefined || !before.some((status) => status !== 3)) return;
     for (const [backend, status] of statuses.entries()) {
       if (before[backend] !== 3 || status === 3) continue;
-      const incident = this.#world.incidentOf(backend);
+      const incident = this.#deps.incidentOf(backend);
       const isDetached = failovers.some(
         (each) => each.backend === backend && each.incident === incident,
       );

@@ -1,6 +1,6 @@
 /** The etcd client against mock members. */
 import { afterEach, expect, test } from "bun:test";
-import { askEtcd } from "../../../cmd/server/watchdog/watchdog_links.ts";
+import { checkEtcd } from "../../../cmd/server/watchdog/watchdog_links.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
 
 type Call = { readonly path: string; readonly token: string | null; readonly body: unknown };
@@ -10,14 +10,14 @@ afterEach(() => {
   for (const server of servers.splice(0)) server.stop(true);
 });
 
-function member(answer: (call: Call) => Response | Promise<Response>): string {
+function member(response: (call: Call) => Response | Promise<Response>): string {
   const server = Bun.serve({
     port: 0,
     hostname: "127.0.0.1",
     fetch: async (request) => {
       const { pathname } = new URL(request.url);
       const token = request.headers.get("Authorization");
-      return await answer({ path: pathname, token, body: await request.json() });
+      return await response({ path: pathname, token, body: await request.json() });
     },
   });
   servers.push(server);
@@ -29,25 +29,25 @@ const clientOf = (endpoints: readonly string[], more: Partial<EtcdSettings> = {}
 
 const granted = () => Response.json({ ID: "7", TTL: "6" });
 const grant = { kind: "grant", seconds: 6 } as const;
-const answer = { kind: "granted", lease: "7", seconds: 6 } as const;
+const response = { kind: "granted", lease: "7", seconds: 6 } as const;
 const base64 = (text: string) => Buffer.from(text).toString("base64");
 
 test("fails over from an unresponsive member and stays with the next", async () => {
-  let asked = 0;
+  let requested = 0;
   const silent = member(async () => {
-    asked++;
+    requested++;
     return await new Promise<Response>(() => {});
   });
   const client = clientOf([silent, member(granted)]);
-  expect(await client.ask(grant)).toEqual(answer);
-  expect(await client.ask(grant)).toEqual(answer);
-  expect(asked).toBe(1);
+  expect(await client.send(grant)).toEqual(response);
+  expect(await client.send(grant)).toEqual(response);
+  expect(requested).toBe(1);
 });
 
 test("reports why no member responds", async () => {
   const error = "etcdserver: request timed out";
   const client = clientOf([member(() => Response.json({ error, code: 14 }, { status: 503 }))]);
-  expect(await client.ask(grant)).toEqual({ kind: "failed", why: error });
+  expect(await client.send(grant)).toEqual({ kind: "failed", why: error });
 });
 
 test.each([
@@ -65,7 +65,7 @@ test.each([
     return isValid ? granted() : Response.json({ error, code }, { status: 400 });
   });
   const client = clientOf([url], { user: "pgpool", password: "secret" });
-  expect(await client.ask(grant)).toEqual(answer);
+  expect(await client.send(grant)).toEqual(response);
   expect(tokens).toEqual(["token0", "token1"]);
 });
 
@@ -78,7 +78,7 @@ test("logs in once for concurrent requests, with a longer timeout", async () => 
     return Response.json({ token: "token" });
   });
   const client = clientOf([url], { user: "pgpool", password: "secret" });
-  expect(await Promise.all([client.ask(grant), client.ask(grant)])).toEqual([answer, answer]);
+  expect(await Promise.all([client.send(grant), client.send(grant)])).toEqual([response, response]);
   expect(logins).toBe(1);
 });
 
@@ -95,7 +95,7 @@ test("supports conditional writes and prefix reads", async () => {
       });
     }),
   ]);
-  const written = await client.ask({
+  const written = await client.send({
     kind: "write",
     conditions: [{ key: "leader", modified: 0 }],
     changes: [{ kind: "put", key: "leader", value: "é", lease: "7" }],
@@ -118,7 +118,7 @@ test("supports conditional writes and prefix reads", async () => {
 
 test("treats an unknown lease as expired", async () => {
   const client = clientOf([member(() => Response.json({ result: { ID: "7" } }))]);
-  expect(await client.ask({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 0 });
+  expect(await client.send({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 0 });
 });
 
 test("pgpool check --connect reports each member's reachability", async () => {
@@ -126,7 +126,7 @@ test("pgpool check --connect reports each member's reachability", async () => {
   const error = "etcdserver: permission denied";
   const refusing = member(() => Response.json({ error, code: 7 }, { status: 403 }));
   const settings = { prefix: "/p/", user: "", password: "", tls: undefined };
-  expect(await askEtcd({ ...settings, endpoints: [there, refusing] })).toEqual([
+  expect(await checkEtcd({ ...settings, endpoints: [there, refusing] })).toEqual([
     { severity: "LOG", message: `connected to etcd at ${there}` },
     { severity: "ERROR", message: `could not query etcd at ${refusing}`, detail: error },
   ]);
@@ -135,15 +135,15 @@ test("pgpool check --connect reports each member's reachability", async () => {
 test("times out on an incomplete response", async () => {
   const endless = new ReadableStream({ start: (it) => it.enqueue('{"ID":') });
   const client = clientOf([member(() => new Response(endless)), member(granted)]);
-  expect(await client.ask(grant)).toEqual(answer);
+  expect(await client.send(grant)).toEqual(response);
 });
 
 test("skips a server that sends an invalid response", async () => {
   const other = member(() => Response.json({ status: "ok" }));
-  expect(await clientOf([other, member(granted)]).ask(grant)).toEqual(answer);
+  expect(await clientOf([other, member(granted)]).send(grant)).toEqual(response);
   const write = { kind: "write", conditions: [], changes: [] } as const;
   for (const request of [grant, { kind: "renew", lease: "7" } as const, write]) {
-    expect((await clientOf([other]).ask(request)).kind).toBe("failed");
+    expect((await clientOf([other]).send(request)).kind).toBe("failed");
   }
 });
 
@@ -161,7 +161,7 @@ test.each([
     return Response.json({ result: { TTL: "6" } });
   });
   const client = clientOf([url], { user: "pgpool", password: "secret" });
-  expect(await client.ask({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 6 });
+  expect(await client.send({ kind: "renew", lease: "7" })).toEqual({ kind: "renewed", seconds: 6 });
 });
 
 test("recreates a watch that etcd has canceled", async () => {

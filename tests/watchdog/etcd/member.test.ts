@@ -6,26 +6,26 @@ import {
   type MemberEffect,
   type MemberEvent,
 } from "../../../watchdog/etcd/member.ts";
-import { leavingMember, reasonToStay } from "../../../watchdog/etcd/moving.ts";
+import { createMemberHandover, handoverBlocker } from "../../../watchdog/etcd/moving.ts";
 import { stepMember } from "../../../watchdog/etcd/steps.ts";
-import { KEYS, type StoreAnswer, type StoreRequest } from "../../../watchdog/etcd/store.ts";
+import { KEYS, type StoreRequest, type StoreResponse } from "../../../watchdog/etcd/store.ts";
 import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
 import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import { VirtualTime } from "../simulation/time.ts";
-import { PlayedEtcd } from "./played_etcd.ts";
-import { EtcdWorld, rulesOf } from "./world.ts";
+import { MockEtcd } from "./played_etcd.ts";
+import { EtcdSimulator, rulesOf } from "./world.ts";
 
 const failed = { kind: "failed", why: "etcdserver: permission denied" } as const;
 
 /** The first of three pgpools, the only one that is there. */
 class Alone {
   readonly time = new VirtualTime();
-  readonly etcd = new PlayedEtcd(this.time, () => {});
+  readonly etcd = new MockEtcd(this.time, () => {});
   readonly effects: MemberEffect[] = [];
   member: Member = initialMember(0);
   delayMs = 1;
   rules = rulesOf(0, 3);
-  answer = (request: StoreRequest): StoreAnswer => this.etcd.answerTo(request) ?? failed;
+  response = (request: StoreRequest): StoreResponse => this.etcd.responseTo(request) ?? failed;
 
   on(event: MemberEvent): void {
     const [member, effects] = stepMember(this.rules, this.member, event, this.time.now);
@@ -33,8 +33,8 @@ class Alone {
     for (const effect of effects) {
       if (effect.kind === "request") {
         const { id, request } = effect;
-        const answer = this.answer(request);
-        this.time.after(this.delayMs, () => this.on({ kind: "answer", id, answer }));
+        const response = this.response(request);
+        this.time.after(this.delayMs, () => this.on({ kind: "answer", id, answer: response }));
       } else this.effects.push(effect);
     }
   }
@@ -56,43 +56,43 @@ class Alone {
 }
 
 describe("an etcd that has lost its data", () => {
-  const statesOf = (world: EtcdWorld) => world.hosts.map(({ member }) => member?.state).sort();
+  const statesOf = (sim: EtcdSimulator) => sim.hosts.map(({ member }) => member?.state).sort();
   const agreed = ["LEADER", "STANDBY", "STANDBY"] as const;
 
-  function playing(): EtcdWorld {
-    const world = new EtcdWorld({ seed: 1, nodes: 3, drift: 0 });
-    for (const { id } of world.hosts) world.start(id);
-    world.time.run(10_000, () => {});
-    expect(statesOf(world)).toEqual([...agreed]);
-    return world;
+  function playing(): EtcdSimulator {
+    const sim = new EtcdSimulator({ seed: 1, nodes: 3, drift: 0 });
+    for (const { id } of sim.hosts) sim.start(id);
+    sim.time.run(10_000, () => {});
+    expect(statesOf(sim)).toEqual([...agreed]);
+    return sim;
   }
 
   test("is repopulated by live nodes", () => {
-    const world = playing();
-    world.backendsUp[1] = false;
-    world.time.run(40_000, () => {});
-    world.etcd.setBack({ revision: 1, entries: [] });
-    world.time.run(60_000, () => {});
-    expect(statesOf(world)).toEqual([...agreed]);
-    expect(world.hosts.map(({ statuses }) => statuses[1])).toEqual([3, 3, 3]);
-    expect(world.etcd.has("backends")).toBe(true);
+    const sim = playing();
+    sim.backendsUp[1] = false;
+    sim.time.run(40_000, () => {});
+    sim.etcd.setBack({ revision: 1, entries: [] });
+    sim.time.run(60_000, () => {});
+    expect(statesOf(sim)).toEqual([...agreed]);
+    expect(sim.hosts.map(({ statuses }) => statuses[1])).toEqual([3, 3, 3]);
+    expect(sim.etcd.has("backends")).toBe(true);
   });
 
   test("and is restored from an old backup does not revert backend status", () => {
-    const world = playing();
-    const copy = world.etcd.contents;
-    world.backendsUp[0] = false;
-    world.time.run(40_000, () => {});
-    expect(world.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
-    world.backendsUp[0] = true; // as a server that was primary once, and is started by mistake
-    world.etcd.setBack(copy);
-    world.time.run(60_000, () => {});
-    expect(statesOf(world)).toEqual([...agreed]);
-    expect(world.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
-    world.crash(2, true);
-    world.start(2);
-    world.time.run(80_000, () => {});
-    expect(world.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
+    const sim = playing();
+    const copy = sim.etcd.contents;
+    sim.backendsUp[0] = false;
+    sim.time.run(40_000, () => {});
+    expect(sim.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
+    sim.backendsUp[0] = true; // as a server that was primary once, and is started by mistake
+    sim.etcd.setBack(copy);
+    sim.time.run(60_000, () => {});
+    expect(statesOf(sim)).toEqual([...agreed]);
+    expect(sim.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
+    sim.crash(2, true);
+    sim.start(2);
+    sim.time.run(80_000, () => {});
+    expect(sim.hosts.map(({ primary }) => primary)).toEqual([1, 1, 1]);
   });
 });
 
@@ -109,7 +109,7 @@ describe("a pgpool that starts alone", () => {
       ...more,
     });
     const put = { kind: "put", key: "backends", value, lease: undefined } as const;
-    alone.etcd.answerTo({ kind: "write", conditions: [], changes: [put] });
+    alone.etcd.responseTo({ kind: "write", conditions: [], changes: [put] });
     alone.on(seeing([1, 1], -2));
     alone.wait(5);
     expect(alone.member.state).toBe("LEADER");
@@ -146,13 +146,13 @@ describe("a pgpool that starts alone", () => {
 
 test("reports why it cannot register, and backs off", () => {
   const alone = new Alone();
-  let asked = 0;
-  alone.answer = () => {
-    asked++;
+  let requested = 0;
+  alone.response = () => {
+    requested++;
     return failed;
   };
   alone.wait(50);
-  expect(asked).toBeLessThan(150);
+  expect(requested).toBeLessThan(150);
   expect(alone.of("log")).toEqual([
     {
       kind: "log",
@@ -167,13 +167,13 @@ test.each([0, 0.25, 0.5, 0.75])(
   "keeps its membership when etcd is down for two and a half seconds, from %d s after a renewal",
   (seconds) => {
     const alone = new Alone().wait(5);
-    const { answer } = alone;
+    const { response } = alone;
     const { lease } = alone.member;
     while (alone.member.lease?.askedAt === lease?.askedAt) alone.wait(0.25);
     alone.wait(seconds);
-    alone.answer = () => failed;
+    alone.response = () => failed;
     alone.wait(2.5);
-    alone.answer = answer;
+    alone.response = response;
     alone.wait(5);
     expect(alone.member.lease?.id).toBe(lease?.id ?? "");
     expect(alone.of("de_escalate")).toEqual([]);
@@ -182,11 +182,11 @@ test.each([0, 0.25, 0.5, 0.75])(
 
 test("renews its lease once a second while etcd answers", () => {
   const alone = new Alone().wait(5);
-  const { answer } = alone;
+  const { response } = alone;
   let renewals = 0;
-  alone.answer = (request) => {
+  alone.response = (request) => {
     if (request.kind === "renew") renewals++;
-    return answer(request);
+    return response(request);
   };
   alone.wait(10);
   expect(renewals).toBe(10);
@@ -196,7 +196,7 @@ test("a recovery that has begun when etcd is lost is rejected, and its clients c
   const alone = new Alone().wait(5);
   expect(alone.member.state).toBe("LEADER");
   const call = { ...NO_SECRETS, name: "START_RECOVERY", flags: 7, nodes: [] };
-  alone.answer = () => failed;
+  alone.response = () => failed;
   alone.on({ kind: "ask", client: 9, command: { kind: "recovery", call } });
   alone.wait(10);
   expect(alone.member.state).toBe("NETWORK ISOLATION");
@@ -206,20 +206,20 @@ test("a recovery that has begun when etcd is lost is rejected, and its clients c
 test("the leader executes a command once, even if etcd's response was lost", () => {
   const alone = new Alone().wait(5);
   const order = {
-    question: "DEGENERATE_BACKEND_REQUEST:1",
+    lookup: "DEGENERATE_BACKEND_REQUEST:1",
     name: "DEGENERATE_BACKEND_REQUEST",
     nodes: [1],
     flags: 0,
     requestedBy: 2,
   } as const;
   const put = { kind: "put", key: "orders/2", value: JSON.stringify(order), lease: undefined };
-  alone.etcd.answerTo({ kind: "write", conditions: [], changes: [put as never] });
+  alone.etcd.responseTo({ kind: "write", conditions: [], changes: [put as never] });
   let lost = 0;
-  alone.answer = (request) => {
-    const answer = alone.etcd.answerTo(request) ?? failed;
+  alone.response = (request) => {
+    const response = alone.etcd.responseTo(request) ?? failed;
     const isTaking =
       request.kind === "write" && request.changes.some(({ key }) => key === "orders/2");
-    return isTaking && lost++ === 0 ? failed : answer;
+    return isTaking && lost++ === 0 ? failed : response;
   };
   alone.wait(20);
   expect(lost).toBeGreaterThan(0);
@@ -229,15 +229,15 @@ test("the leader executes a command once, even if etcd's response was lost", () 
 test("the leader does not execute a command with expired votes", () => {
   const alone = new Alone().wait(5);
   const name = "DEGENERATE_BACKEND_REQUEST";
-  const order = { question: `${name}:1`, name, nodes: [1], flags: 0, requestedBy: 2 };
+  const order = { lookup: `${name}:1`, name, nodes: [1], flags: 0, requestedBy: 2 };
   const key = KEYS.order("2");
   const put = { kind: "put", key, value: JSON.stringify(order), lease: undefined } as const;
-  alone.etcd.answerTo({ kind: "write", conditions: [], changes: [put] });
+  alone.etcd.responseTo({ kind: "write", conditions: [], changes: [put] });
   const until = alone.time.now + 20_000;
-  alone.answer = (request) => {
+  alone.response = (request) => {
     const isTaking = request.kind === "write" && request.changes.some((each) => each.key === key);
     const isRefused = isTaking && alone.time.now < until;
-    return isRefused ? failed : (alone.etcd.answerTo(request) ?? failed);
+    return isRefused ? failed : (alone.etcd.responseTo(request) ?? failed);
   };
   alone.wait(40);
   expect(alone.etcd.has(key)).toBe(false);
@@ -258,11 +258,11 @@ test("follow-primary does not stay active if etcd was down when it ended", () =>
   lock("acquire");
   alone.wait(20);
   expect(alone.etcd.has("following")).toBe(true);
-  const { answer } = alone;
-  alone.answer = () => failed;
+  const { response } = alone;
+  alone.response = () => failed;
   lock("release");
   alone.wait(1);
-  alone.answer = answer;
+  alone.response = response;
   alone.wait(2);
   expect(alone.member.state).toBe("LEADER");
   expect(alone.etcd.has("following")).toBe(false);
@@ -287,11 +287,11 @@ function attachingAgain() {
 
 test("a majority vote from before a backend was reattached does not detach it", () => {
   const { alone, attach } = attachingAgain();
-  const leave = (name: string, question: string) => {
+  const leave = (name: string, lookup: string) => {
     const order = { name: "DEGENERATE_BACKEND_REQUEST", nodes: [1], flags: 0, requestedBy: 2 };
-    const value = JSON.stringify({ ...order, question });
+    const value = JSON.stringify({ ...order, lookup });
     const change = { kind: "put", key: `orders/${name}`, value, lease: undefined } as const;
-    alone.etcd.answerTo({ kind: "write", conditions: [], changes: [change] });
+    alone.etcd.responseTo({ kind: "write", conditions: [], changes: [change] });
     alone.wait(5);
     expect(alone.etcd.has(`orders/${name}`)).toBe(false);
     return alone.of("failover").length;
@@ -307,21 +307,21 @@ test("nor does the leader's own earlier request", () => {
   const call = { ...NO_SECRETS, name: "DEGENERATE_BACKEND_REQUEST", flags, nodes: [1] };
   alone.on({ kind: "ask", client: 9, command: { kind: "failover", call } });
   attach();
-  const answer = { kind: "failover_result", result: "LEADER_REJECTED" } as const;
-  expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
+  const response = { kind: "failover_result", result: "LEADER_REJECTED" } as const;
+  expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer: response }]);
 });
 
 test("backend changes made by the leader during an etcd outage are persisted", () => {
   const alone = new Alone();
   alone.on(seeing([2, 2]));
   alone.wait(5);
-  const { answer } = alone;
+  const { response } = alone;
   alone.on({ kind: "ask", client: 8, command: { kind: "failover_indication", begins: true } });
-  alone.answer = () => failed;
+  alone.response = () => failed;
   alone.wait(10);
   expect(alone.member.state).toBe("NETWORK ISOLATION");
   alone.on(seeing([2, 3]));
-  alone.answer = answer;
+  alone.response = response;
   alone.wait(5);
   expect(alone.member.state).toBe("LEADER");
   const request = { ...NO_SECRETS, type: "BackendStatus" };
@@ -332,11 +332,11 @@ test("backend changes made by the leader during an etcd outage are persisted", (
 
 /** Another pgpool is in the cluster, which leads when the test says so. */
 function joinedBy(alone: Alone) {
-  const life = alone.etcd.answerTo({ kind: "grant", seconds: 600 });
+  const life = alone.etcd.responseTo({ kind: "grant", seconds: 600 });
   const lease = life?.kind === "granted" ? life.lease : "";
   const put = (key: string, value: object, of?: string) => {
     const change = { kind: "put", key, value: JSON.stringify(value), lease: of } as const;
-    alone.etcd.answerTo({ kind: "write", conditions: [], changes: [change] });
+    alone.etcd.responseTo({ kind: "write", conditions: [], changes: [change] });
   };
   put("nodes/1", { id: 1, nodeName: "n1", delegateIp: "", priority: 9, lease }, lease);
   const lead = () => {
@@ -361,10 +361,10 @@ function expectTakeOver(alone: Alone): void {
     alone.on({ kind: "ask", client: 9, command: { kind: "leader_data", request } });
     return alone.wait(1).of("answer").at(-1)?.answer.kind;
   };
-  const { answer } = alone;
-  alone.answer = () => failed;
+  const { response } = alone;
+  alone.response = () => failed;
   expect(ask()).toBe("in_transition");
-  alone.answer = answer;
+  alone.response = response;
   alone.effects.length = 0;
   alone.wait(4);
   expect(alone.of("notify")).toContainEqual({ kind: "notify", notice: "sync_backends" });
@@ -413,17 +413,17 @@ test.each([
   [
     "it has lost etcd",
     (alone: Alone) => {
-      const { answer } = alone;
-      alone.answer = () => failed;
+      const { response } = alone;
+      alone.response = () => failed;
       alone.wait(10);
-      alone.answer = answer;
+      alone.response = response;
     },
   ],
   [
     "its record was removed",
     ({ etcd }: Alone) => {
       const changes = [{ kind: "delete", key: "leader" }] as const;
-      etcd.answerTo({ kind: "write", conditions: [], changes });
+      etcd.responseTo({ kind: "write", conditions: [], changes });
     },
   ],
 ])("so does a leader that follows another one because %s", (_, lose) => {
@@ -443,8 +443,8 @@ test.each([
 
 test("a leader retries writes that failed during an etcd outage", () => {
   const alone = new Alone().wait(5);
-  const { answer } = alone;
-  alone.answer = () => failed;
+  const { response } = alone;
+  alone.response = () => failed;
   const status = { statuses: [2, 3], primary: 0 };
   alone.on({
     kind: "backends",
@@ -454,7 +454,7 @@ test("a leader retries writes that failed during an etcd outage", () => {
   alone.on({ kind: "ask", client: 9, command });
   alone.wait(10);
   expect(alone.member.state).toBe("NETWORK ISOLATION");
-  alone.answer = answer;
+  alone.response = response;
   alone.wait(10);
   expect(alone.member.state).toBe("LEADER");
   expect(alone.member.store?.backends).toMatchObject(status);
@@ -464,14 +464,14 @@ test("but not when another one has led since, whose status it has applied", () =
   const alone = new Alone();
   alone.on(seeing([2, 2]));
   alone.wait(5);
-  const { answer } = alone;
-  alone.answer = () => failed;
+  const { response } = alone;
+  alone.response = () => failed;
   alone.on(seeing([2, 3]));
   alone.on({ kind: "ask", client: 8, command: { kind: "failover_indication", begins: false } });
   alone.wait(10);
   const { put } = joinedBy(alone);
   put("backends", { statuses: [3, 2], primary: 1, nodeName: "n1", changes: [1, 0] });
-  alone.answer = answer;
+  alone.response = response;
   while (alone.member.place === undefined) alone.wait(0.25);
   expect(alone.member.state).toBe("NETWORK ISOLATION");
   const request = { ...NO_SECRETS, type: "BackendStatus" };
@@ -488,8 +488,8 @@ test("a leader does not run a failover agreed before it was paused", () => {
   alone.delayMs = 45_000;
   alone.on({ kind: "ask", client: 9, command: { kind: "failover", call } });
   alone.time.run(alone.time.now + 45_000, () => {});
-  const answer = { kind: "failover_result", result: "TRANSITION" } as const;
-  expect(alone.of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
+  const response = { kind: "failover_result", result: "TRANSITION" } as const;
+  expect(alone.of("answer")).toEqual([{ kind: "answer", client: 9, answer: response }]);
 });
 
 describe("with older versions that have no backend change counter", () => {
@@ -503,8 +503,8 @@ describe("with older versions that have no backend change counter", () => {
     put(`votes/${name}:1`, { name, nodes: [1], flags: 0, voters: [1], since: 0 });
     alone.wait(3);
     alone.on({ kind: "ask", client: 9, command: { kind: "failover", call } });
-    const answer = { kind: "failover_result", result: "WILL_BE_DONE" } as const;
-    expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer }]);
+    const response = { kind: "failover_result", result: "WILL_BE_DONE" } as const;
+    expect(alone.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer: response }]);
   });
 
   test("a leader continues from what the last one of them has written", () => {
@@ -532,7 +532,7 @@ describe("with older versions that have no backend change counter", () => {
     alone.on({ kind: "ask", client: 9, command: over });
     alone.wait(5);
     const put = { kind: "put", key: "orders/2", value: JSON.stringify(order), lease: undefined };
-    alone.etcd.answerTo({ kind: "write", conditions: [], changes: [put as never] });
+    alone.etcd.responseTo({ kind: "write", conditions: [], changes: [put as never] });
     if (isOutdated) {
       attach();
       alone.on({ kind: "ask", client: 9, command: over });
@@ -551,7 +551,9 @@ describe("handover to another process", () => {
   };
   const moved = ({ member, time }: Alone): Member =>
     JSON.parse(
-      JSON.stringify(leavingMember(rulesOf(0, 3), "/p/", member, { now: time.now, movedAt: 0 })),
+      JSON.stringify(
+        createMemberHandover(rulesOf(0, 3), "/p/", member, { now: time.now, movedAt: 0 }),
+      ),
     ).node;
 
   test("keeps the lease and membership, and resends pending requests", () => {
@@ -574,10 +576,10 @@ describe("handover to another process", () => {
 
   test("is rejected without membership, during recovery, or during follow-primary", () => {
     const { member } = lead();
-    expect(reasonToStay(member)).toBeUndefined();
-    expect(reasonToStay(initialMember(0))).toContain("looking for its place");
-    expect(reasonToStay({ ...member, follows: true })).toContain("new primary");
+    expect(handoverBlocker(member)).toBeUndefined();
+    expect(handoverBlocker(initialMember(0))).toContain("looking for its place");
+    expect(handoverBlocker({ ...member, follows: true })).toContain("new primary");
     const hold = { number: 1, deadline: 0, isCounted: true, isNew: false };
-    expect(reasonToStay({ ...member, hold })).toContain("recovered");
+    expect(handoverBlocker({ ...member, hold })).toContain("recovered");
   });
 });

@@ -1,6 +1,6 @@
 /** A mock etcd: a single store with serial transactions and leases. */
 
-import type { Contents, StoreAnswer, StoreRequest } from "../../../watchdog/etcd/store.ts";
+import type { Contents, StoreRequest, StoreResponse } from "../../../watchdog/etcd/store.ts";
 import type { VirtualTime } from "../simulation/time.ts";
 
 type Record = {
@@ -10,7 +10,7 @@ type Record = {
 };
 type Lease = { readonly seconds: number; until: number };
 
-export class PlayedEtcd {
+export class MockEtcd {
   readonly #time: VirtualTime;
   readonly #changed: () => void;
   readonly #records = new Map<string, Record>();
@@ -26,7 +26,7 @@ export class PlayedEtcd {
   }
 
   /** Undefined: no answer ever comes. */
-  answerTo(request: StoreRequest): StoreAnswer | undefined {
+  responseTo(request: StoreRequest): StoreResponse | undefined {
     if (this.isDown) return undefined;
     this.expire();
     switch (request.kind) {
@@ -47,7 +47,7 @@ export class PlayedEtcd {
     }
   }
 
-  #write({ conditions, changes }: Extract<StoreRequest, { kind: "write" }>): StoreAnswer {
+  #write({ conditions, changes }: Extract<StoreRequest, { kind: "write" }>): StoreResponse {
     const isDone = conditions.every(
       ({ key, modified }) => (this.#records.get(key)?.modified ?? 0) === modified,
     );

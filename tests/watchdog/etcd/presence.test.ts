@@ -1,20 +1,23 @@
 /** Liveness detection for another pgpool process. */
 import { afterEach, expect, test } from "bun:test";
 import { createServer } from "node:net";
-import { Presence, type Watched } from "../../../watchdog/etcd/presence.ts";
+import { LeaderMonitor, type WatchedLeader } from "../../../watchdog/etcd/presence.ts";
 import { eventually, freePort, pause } from "../../cluster/harness/machine.ts";
 
-const open: Presence[] = [];
+const open: LeaderMonitor[] = [];
 afterEach(() => {
   for (const presence of open.splice(0)) presence.close();
 });
 
 /** `isRefusal`: whether it believes those who say that nobody listens. */
-function presence(isRefusal = true): { readonly it: Presence; readonly gone: Watched[] } {
-  const gone: Watched[] = [];
-  const it = new Presence({
+function presence(isRefusal = true): {
+  readonly it: LeaderMonitor;
+  readonly gone: WatchedLeader[];
+} {
+  const gone: WatchedLeader[] = [];
+  const it = new LeaderMonitor({
     provesAbsence: async () => isRefusal,
-    gone: (watched) => void gone.push(watched),
+    onDead: (watched) => void gone.push(watched),
   });
   open.push(it);
   return { it, gone };

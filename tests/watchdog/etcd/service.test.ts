@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { EtcdService } from "../../../watchdog/etcd/service.ts";
 import { eventually, freePort } from "../../cluster/harness/machine.ts";
-import { playGateway } from "./gateway.ts";
+import { mockGateway } from "./gateway.ts";
 import { rulesOf } from "./world.ts";
 
 const closing: (() => unknown)[] = [];
@@ -27,7 +27,7 @@ const pgpool = {
   leaveRecovery: nothing,
   clientCount: () => 0,
   escalated: nothing,
-  giveUp: nothing,
+  onFatal: nothing,
 };
 const noAddress = {
   delegate_ip: "",
@@ -46,7 +46,7 @@ async function leading() {
   const dir = mkdtempSync(join(tmpdir(), "etcd-service-"));
   closing.push(() => rmSync(dir, { recursive: true }));
   const prefix = "/p/";
-  const { etcd, server, url } = playGateway(prefix);
+  const { etcd, server, url } = mockGateway(prefix);
   closing.push(() => server.stop(true));
   const service = new EtcdService({
     rules: () => ({ ...rulesOf(0, 3), authKey: "" }),
@@ -63,7 +63,7 @@ async function leading() {
   closing.push(() => service.stop());
   await service.start();
   await eventually(
-    () => service.isTrueLeader,
+    () => service.isConfirmedLeader,
     (leads) => leads,
   );
   return { service, etcd };
@@ -74,17 +74,17 @@ async function lend(service: EtcdService, seconds: number, meanwhile = nothing):
   const moved = service.handOver() as { movedAt: number };
   moved.movedAt -= seconds * 1000;
   meanwhile();
-  await service.takeBack();
+  await service.cancelHandover();
 }
 
 test("a leader that regains its membership late continues if the other process renewed the lease", async () => {
   const { service } = await leading();
   await lend(service, 60);
-  expect(service.isTrueLeader).toBe(true);
+  expect(service.isConfirmedLeader).toBe(true);
 });
 
 test("it does not when the lease has ended", async () => {
   const { service, etcd } = await leading();
   await lend(service, 60, () => etcd.revoke("1"));
-  expect(service.isTrueLeader).toBe(false);
+  expect(service.isConfirmedLeader).toBe(false);
 });

@@ -4,7 +4,7 @@
  * drift, backends that fail and are recovered. `SIM_SEED=n SIM_RUNS=1000` runs other seeds.
  */
 import { describe, expect, test } from "bun:test";
-import { playEtcd } from "./trouble.ts";
+import { simulateEtcd } from "./trouble.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
 const SEED = Number(SIM_SEED ?? 1);
@@ -22,9 +22,9 @@ const batches = Array.from({ length: Math.ceil(RUNS / RUNS_PER_TEST) }, (_, at) 
 
 describe("one leader, one delegate IP holder, each failover runs once, and all converge", () => {
   const expectSound = (seed: number) => {
-    const { failure, story } = playEtcd(seed);
+    const { failure, trace } = simulateEtcd(seed);
     if (failure === undefined) return;
-    console.log(story.slice(-STORY_LINES).join("\n"));
+    console.log(trace.slice(-STORY_LINES).join("\n"));
     throw new Error(`seed ${seed}: ${failure}`);
   };
 
@@ -36,16 +36,16 @@ describe("one leader, one delegate IP holder, each failover runs once, and all c
 });
 
 describe("the invariants are exercised", () => {
-  const played = Array.from({ length: 30 }, (_, at) => playEtcd(at + 1));
+  const testNode = Array.from({ length: 30 }, (_, at) => simulateEtcd(at + 1));
 
   test("runs include failovers, recoveries and in-doubt recoveries", () => {
-    expect(played.some(({ failovers }) => failovers > 0)).toBe(true);
-    expect(played.some(({ recovered }) => recovered > 0)).toBe(true);
-    expect(played.some(({ doubted }) => doubted > 0)).toBe(true);
+    expect(testNode.some(({ failovers }) => failovers > 0)).toBe(true);
+    expect(testNode.some(({ recovered }) => recovered > 0)).toBe(true);
+    expect(testNode.some(({ doubted }) => doubted > 0)).toBe(true);
   });
 
   test("clock drift beyond the lease margin violates them", () => {
-    const broken = Array.from({ length: 60 }, (_, at) => playEtcd(at + 1, 0.9).failure);
+    const broken = Array.from({ length: 60 }, (_, at) => simulateEtcd(at + 1, 0.9).failure);
     expect(broken.some((failure) => failure?.includes(" lead"))).toBe(true);
   });
 });

@@ -2,7 +2,7 @@
 
 import { randomOf } from "../../random.ts";
 import { Attachments } from "./attachments.ts";
-import { EtcdWorld, VIP_MS } from "./world.ts";
+import { EtcdSimulator, VIP_MS } from "./world.ts";
 
 const TROUBLE_MS = 180_000;
 const AGREE_WITHIN_MS = 60_000;
@@ -14,7 +14,7 @@ const AFTER_PAUSE_MS = VIP_MS + 1500;
 
 export type EtcdRun = {
   readonly failure: string | undefined;
-  readonly story: readonly string[];
+  readonly trace: readonly string[];
   readonly agreedAfterMs: number;
   readonly failovers: number;
   readonly recovered: number;
@@ -22,56 +22,56 @@ export type EtcdRun = {
 };
 
 /** `driftMax`: how much faster or slower than time itself a clock may run. */
-export function playEtcd(seed: number, driftMax = 0.05): EtcdRun {
+export function simulateEtcd(seed: number, driftMax = 0.05): EtcdRun {
   const random = randomOf(seed * 7919 + 1);
   const nodes = 3 + Math.floor(random() * 3);
   const drift = random() < 0.5 ? 0 : driftMax;
-  const world = new EtcdWorld({ seed, nodes, drift });
+  const sim = new EtcdSimulator({ seed, nodes, drift });
   let agreedAfterMs = 0;
   let judged = 0;
-  const attachments = new Attachments(world);
+  const attachments = new Attachments(sim);
   const check = () => {
-    judged = judge(world, judged);
+    judged = judge(sim, judged);
     attachments.check();
   };
   let failure: string | undefined;
   try {
-    for (const { id } of world.hosts) world.time.after(random() * 8000, () => world.start(id));
-    world.time.run(10_000, check);
-    while (world.time.now < TROUBLE_MS) {
-      world.time.run(world.time.now + random() * 15_000, check);
-      befall(world, random);
+    for (const { id } of sim.hosts) sim.time.after(random() * 8000, () => sim.start(id));
+    sim.time.run(10_000, check);
+    while (sim.time.now < TROUBLE_MS) {
+      sim.time.run(sim.time.now + random() * 15_000, check);
+      befall(sim, random);
     }
-    makePeace(world);
-    const peaceAt = world.time.now;
+    makePeace(sim);
+    const peaceAt = sim.time.now;
     for (;;) {
-      world.time.run(world.time.now + 1000, check);
-      agreedAfterMs = world.time.now - peaceAt;
-      for (const [id, isUp] of world.backendsUp.entries()) {
-        if (!isUp && world.attach(id)) world.backendsUp[id] = true;
+      sim.time.run(sim.time.now + 1000, check);
+      agreedAfterMs = sim.time.now - peaceAt;
+      for (const [id, isUp] of sim.backendsUp.entries()) {
+        if (!isUp && sim.attach(id)) sim.backendsUp[id] = true;
       }
-      const why = disagreement(world);
+      const why = disagreement(sim);
       if (why === undefined) break;
       if (agreedAfterMs >= AGREE_WITHIN_MS) throw new Error(`no agreement: ${why}`);
     }
-    world.time.run(world.time.now + LAST_MS, check);
-    const why = disagreement(world);
+    sim.time.run(sim.time.now + LAST_MS, check);
+    const why = disagreement(sim);
     if (why !== undefined) throw new Error(`agreement did not last: ${why}`);
-    const heldUntil = world.time.now + HELD_MAX_MS;
+    const heldUntil = sim.time.now + HELD_MAX_MS;
     const isUnderWay = () =>
-      world.hosts.some(({ isHeld, recovery }) => isHeld || recovery !== undefined);
-    while (isUnderWay() && world.time.now < heldUntil) {
-      world.time.run(world.time.now + 1000, check);
+      sim.hosts.some(({ isHeld, recovery }) => isHeld || recovery !== undefined);
+    while (isUnderWay() && sim.time.now < heldUntil) {
+      sim.time.run(sim.time.now + 1000, check);
     }
-    const held = world.hosts.filter(({ isHeld }) => isHeld).map(({ id }) => `n${id}`);
+    const held = sim.hosts.filter(({ isHeld }) => isHeld).map(({ id }) => `n${id}`);
     if (held.length > 0) throw new Error(`held for ever: ${held.join(" ")}`);
   } catch (error) {
     failure = error instanceof Error ? error.message : String(error);
   }
-  const { story, failovers, recovered, doubted } = world;
+  const { trace, failovers, recovered, doubted } = sim;
   return {
     failure,
-    story,
+    trace,
     agreedAfterMs,
     failovers: failovers.length,
     recovered: recovered.length,
@@ -80,8 +80,8 @@ export function playEtcd(seed: number, driftMax = 0.05): EtcdRun {
 }
 
 /** @throws Error that says what is broken */
-function judge(world: EtcdWorld, judged: number): number {
-  const { hosts, time, failovers, recovered } = world;
+function judge(sim: EtcdSimulator, judged: number): number {
+  const { hosts, time, failovers, recovered } = sim;
   let leader: number | undefined;
   let holder: number | undefined;
   for (const { id, member, paused, resumedAt, vip } of hosts) {
@@ -98,23 +98,24 @@ function judge(world: EtcdWorld, judged: number): number {
   }
   const majority = Math.floor(hosts.length / 2) + 1;
   for (let at = judged; at < failovers.length; at++) {
-    const made = failovers[at];
-    if (made === undefined) break;
-    const what = `n${made.host}'s failover of backend ${made.backend}`;
-    if (made.voters.length < majority) throw new Error(`${what} with the votes of ${made.voters}`);
+    const created = failovers[at];
+    if (created === undefined) break;
+    const what = `n${created.host}'s failover of backend ${created.backend}`;
+    if (created.voters.length < majority)
+      throw new Error(`${what} with the votes of ${created.voters}`);
     const isAgain = failovers
       .slice(0, at)
       .some(
         (each) =>
-          each.host === made.host &&
-          each.leaderSince === made.leaderSince &&
-          each.backend === made.backend &&
-          each.incident === made.incident,
+          each.host === created.host &&
+          each.leaderSince === created.leaderSince &&
+          each.backend === created.backend &&
+          each.incident === created.incident,
       );
     // A leader that is lost in the midst of it has a successor who does it.
-    if (isAgain || made.isDone) throw new Error(`${what} twice`);
+    if (isAgain || created.isDone) throw new Error(`${what} twice`);
   }
-  world.lookAtWriters();
+  sim.checkWriters();
   const written = recovered.find(({ writers }) => writers.length > 0);
   if (written !== undefined) {
     const who = written.writers.map((id) => `n${id}`).join(" and ");
@@ -124,7 +125,7 @@ function judge(world: EtcdWorld, judged: number): number {
 }
 
 /** Undefined once all agree; else what they do not agree on. */
-function disagreement({ hosts }: EtcdWorld): string | undefined {
+function disagreement({ hosts }: EtcdSimulator): string | undefined {
   const leaders = hosts.filter(({ member }) => member?.state === "LEADER");
   const [leader] = leaders;
   if (leader === undefined || leaders.length > 1) return `${leaders.length} leaders`;
@@ -138,12 +139,12 @@ function disagreement({ hosts }: EtcdWorld): string | undefined {
   return undefined;
 }
 
-function befall(world: EtcdWorld, random: () => number): void {
-  const { hosts, etcd } = world;
+function befall(sim: EtcdSimulator, random: () => number): void {
+  const { hosts, etcd } = sim;
   const any = () => Math.floor(random() * hosts.length);
   const cut = (sends: boolean, hears: boolean) => {
-    const host = world.hostOf(any());
-    world.tell(`n${host.id} ${sends ? "hears nothing of etcd" : "is cut off from etcd"}`);
+    const host = sim.hostOf(any());
+    sim.record(`n${host.id} ${sends ? "hears nothing of etcd" : "is cut off from etcd"}`);
     host.sends = sends;
     host.hears = hears;
   };
@@ -151,59 +152,59 @@ function befall(world: EtcdWorld, random: () => number): void {
     () => cut(false, false),
     () => cut(true, false),
     () => cut(false, true),
-    () => heal(world),
-    () => heal(world),
-    () => world.crash(any(), random() < 0.6),
-    () => world.stop(any()),
-    () => world.pause(any()),
-    () => world.upgrade(any()),
-    () => goOn(world),
-    () => goOn(world),
+    () => heal(sim),
+    () => heal(sim),
+    () => sim.crash(any(), random() < 0.6),
+    () => sim.stop(any()),
+    () => sim.pause(any()),
+    () => sim.upgrade(any()),
+    () => resume(sim),
+    () => resume(sim),
     () => {
-      world.tell("etcd has no quorum");
+      sim.record("etcd has no quorum");
       etcd.isDown = true;
-      world.time.after(random() * 12_000, () => etcd.comeBack());
+      sim.time.after(random() * 12_000, () => etcd.comeBack());
     },
     () => {
-      world.delayMs = random() < 0.5 ? 5 : 400;
-      world.loss = random() < 0.5 ? 0 : 0.1;
-      world.tell(`delay ${world.delayMs}, loss ${world.loss}`);
+      sim.delayMs = random() < 0.5 ? 5 : 400;
+      sim.loss = random() < 0.5 ? 0 : 0.1;
+      sim.record(`delay ${sim.delayMs}, loss ${sim.loss}`);
     },
-    () => toggleBackend(world, Math.floor(random() * 2)),
-    () => toggleBackend(world, Math.floor(random() * 2)),
-    () => world.recover(any(), 2000 + random() * 60_000),
-    () => world.recover(any(), 2000 + random() * 60_000),
+    () => toggleBackend(sim, Math.floor(random() * 2)),
+    () => toggleBackend(sim, Math.floor(random() * 2)),
+    () => sim.recover(any(), 2000 + random() * 60_000),
+    () => sim.recover(any(), 2000 + random() * 60_000),
   ];
   kinds[Math.floor(random() * kinds.length)]?.();
 }
 
-function heal(world: EtcdWorld): void {
-  world.tell("all reach etcd");
-  for (const host of world.hosts) {
+function heal(sim: EtcdSimulator): void {
+  sim.record("all reach etcd");
+  for (const host of sim.hosts) {
     host.sends = true;
     host.hears = true;
   }
 }
 
-function goOn(world: EtcdWorld): void {
-  for (const { id, member } of world.hosts) {
-    if (member === undefined) world.start(id);
-    else world.resume(id);
+function resume(sim: EtcdSimulator): void {
+  for (const { id, member } of sim.hosts) {
+    if (member === undefined) sim.start(id);
+    else sim.resume(id);
   }
 }
 
-function toggleBackend(world: EtcdWorld, backend: number): void {
-  const isUp = world.backendsUp[backend] === true;
-  if (!isUp && !world.attach(backend)) return;
-  world.tell(`backend ${backend} ${isUp ? "fails" : "is back"}`);
-  world.backendsUp[backend] = !isUp;
+function toggleBackend(sim: EtcdSimulator, backend: number): void {
+  const isUp = sim.backendsUp[backend] === true;
+  if (!isUp && !sim.attach(backend)) return;
+  sim.record(`backend ${backend} ${isUp ? "fails" : "is back"}`);
+  sim.backendsUp[backend] = !isUp;
 }
 
-function makePeace(world: EtcdWorld): void {
-  world.tell("peace");
-  world.delayMs = 5;
-  world.loss = 0;
-  world.etcd.comeBack();
-  heal(world);
-  goOn(world);
+function makePeace(sim: EtcdSimulator): void {
+  sim.record("peace");
+  sim.delayMs = 5;
+  sim.loss = 0;
+  sim.etcd.comeBack();
+  heal(sim);
+  resume(sim);
 }

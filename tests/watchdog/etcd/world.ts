@@ -6,7 +6,7 @@
 
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
 import { requesterAction } from "../../../watchdog/election/consensus.ts";
-import type { Answer, Notice } from "../../../watchdog/election/node.ts";
+import type { Notice, WatchdogResponse } from "../../../watchdog/election/node.ts";
 import {
   initialMember,
   type Member,
@@ -14,15 +14,15 @@ import {
   type MemberEvent,
   type MemberRules,
 } from "../../../watchdog/etcd/member.ts";
-import { leavingMember, reasonToStay } from "../../../watchdog/etcd/moving.ts";
+import { createMemberHandover, handoverBlocker } from "../../../watchdog/etcd/moving.ts";
 import { stepMember } from "../../../watchdog/etcd/steps.ts";
-import { type StoreAnswer, type StoreRequest, storeOf } from "../../../watchdog/etcd/store.ts";
+import { type StoreRequest, type StoreResponse, storeOf } from "../../../watchdog/etcd/store.ts";
 import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
 import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import { randomOf } from "../../random.ts";
 import { initialRules, poolConfigOf } from "../simulation/config.ts";
 import { VirtualTime } from "../simulation/time.ts";
-import { PlayedEtcd } from "./played_etcd.ts";
+import { MockEtcd } from "./played_etcd.ts";
 
 const TICK_MS = 250;
 const HEALTH_CHECK_MS = 5000;
@@ -39,7 +39,7 @@ const FAILOVER_MS = 6000;
  */
 const VOTE_MS = PATIENCE_MS + 17_000 * 1.05 + FAILOVER_MS;
 
-export type EtcdWorldOptions = {
+export type EtcdSimulatorOptions = {
   readonly seed: number;
   readonly nodes: number;
   /** How much faster or slower than time itself a node's clock may run. */
@@ -65,7 +65,7 @@ export type EtcdHost = {
   /** What is to be done to backends, one after the other; it is at work on one more. */
   readonly jobs: Job[];
   isBusy: boolean;
-  readonly asked: Map<number, (answer: Answer) => void>;
+  readonly requested: Map<number, (response: WatchdogResponse) => void>;
   vip: boolean;
   vipOrder: number;
   isHeld: boolean;
@@ -87,13 +87,13 @@ export type Failover = {
   readonly isDone: boolean;
 };
 
-export class EtcdWorld {
+export class EtcdSimulator {
   readonly time = new VirtualTime();
   readonly random: () => number;
-  readonly etcd: PlayedEtcd;
+  readonly etcd: MockEtcd;
   readonly hosts: EtcdHost[];
   readonly backendsUp = [true, true];
-  readonly story: string[] = [];
+  readonly trace: string[] = [];
   readonly failovers: Failover[] = [];
   readonly requests: {
     readonly at: number;
@@ -108,9 +108,9 @@ export class EtcdWorld {
   readonly #attached = [0, 0];
   #clients = 0;
 
-  constructor({ seed, nodes, drift }: EtcdWorldOptions) {
+  constructor({ seed, nodes, drift }: EtcdSimulatorOptions) {
     this.random = randomOf(seed);
-    this.etcd = new PlayedEtcd(this.time, () => this.#watch());
+    this.etcd = new MockEtcd(this.time, () => this.#watch());
     this.hosts = Array.from({ length: nodes }, (_, id) => ({
       id,
       rules: rulesOf(id, nodes),
@@ -128,7 +128,7 @@ export class EtcdWorld {
       quarantinedPrimary: undefined,
       jobs: [],
       isBusy: false,
-      asked: new Map(),
+      requested: new Map(),
       vip: false,
       vipOrder: 0,
       isHeld: false,
@@ -141,8 +141,8 @@ export class EtcdWorld {
     expire();
   }
 
-  tell(text: string): void {
-    this.story.push(`${(this.time.now / 1000).toFixed(3).padStart(9)}  ${text}`);
+  record(text: string): void {
+    this.trace.push(`${(this.time.now / 1000).toFixed(3).padStart(9)}  ${text}`);
   }
 
   hostOf(id: number): EtcdHost {
@@ -156,19 +156,19 @@ export class EtcdWorld {
   start(id: number): void {
     const host = this.hostOf(id);
     if (host.member !== undefined) return;
-    this.tell(`n${id} starts`);
+    this.record(`n${id} starts`);
     host.life++;
     host.paused = false;
     host.postponed.length = 0;
-    host.asked.clear();
+    host.requested.clear();
     host.jobs.length = 0;
     host.isBusy = false;
     host.quarantined = [];
     host.quarantinedPrimary = undefined;
     host.member = initialMember(this.#clock(host));
     this.#showBackends(host);
-    this.#happen(host, { kind: "start" });
-    this.#every(host, TICK_MS, () => this.#happen(host, { kind: "tick" }));
+    this.#dispatch(host, { kind: "start" });
+    this.#every(host, TICK_MS, () => this.#dispatch(host, { kind: "tick" }));
     this.#every(host, HEALTH_CHECK_MS, () => this.#healthCheck(host));
   }
 
@@ -177,7 +177,7 @@ export class EtcdWorld {
     const host = this.hostOf(id);
     const { member } = host;
     if (member === undefined) return;
-    this.tell(`n${id} crashes${isGuarded ? "" : " with its host"}`);
+    this.record(`n${id} crashes${isGuarded ? "" : " with its host"}`);
     host.member = undefined;
     host.life++;
     host.vip = false;
@@ -185,14 +185,14 @@ export class EtcdWorld {
     host.isHeld = false;
     host.recovery = undefined;
     const { lease } = member;
-    if (isGuarded && lease !== undefined) this.#carry(host, () => this.etcd.revoke(lease.id));
+    if (isGuarded && lease !== undefined) this.#deliver(host, () => this.etcd.revoke(lease.id));
   }
 
   stop(id: number): void {
     const host = this.hostOf(id);
     if (host.member === undefined || host.paused) return;
-    this.tell(`n${id} is stopped`);
-    this.#happen(host, { kind: "stop" });
+    this.record(`n${id} is stopped`);
+    this.#dispatch(host, { kind: "stop" });
     this.crash(id, true);
   }
 
@@ -202,17 +202,20 @@ export class EtcdWorld {
     const { member, rules } = host;
     if (member === undefined || host.paused || host.isBusy) return;
     const isSettled = host.vip === (member.state === "LEADER");
-    if (!isSettled || reasonToStay(member) !== undefined) return;
-    this.tell(`n${id} goes on in another process`);
-    const moved = leavingMember(rules, "/p/", member, { now: this.#clock(host), movedAt: 0 });
+    if (!isSettled || handoverBlocker(member) !== undefined) return;
+    this.record(`n${id} goes on in another process`);
+    const moved = createMemberHandover(rules, "/p/", member, {
+      now: this.#clock(host),
+      movedAt: 0,
+    });
     host.member = JSON.parse(JSON.stringify(moved)).node as Member;
-    const waiting = [...host.asked.values()];
-    host.asked.clear();
-    for (const answer of waiting) answer({ kind: "in_transition" });
+    const waiting = [...host.requested.values()];
+    host.requested.clear();
+    for (const response of waiting) response({ kind: "in_transition" });
     for (const backend of host.quarantined) host.statuses[backend] = 1;
     host.quarantined = [];
     host.quarantinedPrimary = undefined;
-    this.#happen(host, { kind: "tick" });
+    this.#dispatch(host, { kind: "tick" });
     this.#showBackends(host);
     this.#notice(host, "state_changed");
   }
@@ -220,14 +223,14 @@ export class EtcdWorld {
   pause(id: number): void {
     const host = this.hostOf(id);
     if (host.member === undefined || host.paused) return;
-    this.tell(`n${id} is paused`);
+    this.record(`n${id} is paused`);
     host.paused = true;
   }
 
   resume(id: number): void {
     const host = this.hostOf(id);
     if (!host.paused) return;
-    this.tell(`n${id} goes on`);
+    this.record(`n${id} goes on`);
     host.paused = false;
     host.resumedAt = this.time.now;
     for (const act of host.postponed.splice(0)) act();
@@ -267,7 +270,7 @@ export class EtcdWorld {
   }
 
   /** Whether it arrives. */
-  #carry(host: EtcdHost, act: () => void): boolean {
+  #deliver(host: EtcdHost, act: () => void): boolean {
     if (!host.sends || this.random() < this.loss) return false;
     this.time.after(this.#delay(), act);
     return true;
@@ -275,17 +278,17 @@ export class EtcdWorld {
 
   #request(host: EtcdHost, id: number, request: StoreRequest): void {
     const { life } = host;
-    const answer = (given: StoreAnswer) =>
-      this.#in(host, life, () => this.#happen(host, { kind: "answer", id, answer: given }));
+    const response = (given: StoreResponse) =>
+      this.#in(host, life, () => this.#dispatch(host, { kind: "answer", id, answer: given }));
     const { now } = this.time;
     const lose = () =>
       this.time.after(PATIENCE_MS + now - this.time.now, () =>
-        answer({ kind: "failed", why: "no answer" }),
+        response({ kind: "failed", why: "no answer" }),
       );
-    const isSent = this.#carry(host, () => {
-      const given = this.etcd.answerTo(request);
+    const isSent = this.#deliver(host, () => {
+      const given = this.etcd.responseTo(request);
       if (given === undefined || !host.hears || this.random() < this.loss) return lose();
-      this.time.after(this.#delay(), () => answer(given));
+      this.time.after(this.#delay(), () => response(given));
     });
     if (!isSent) lose();
   }
@@ -295,19 +298,19 @@ export class EtcdWorld {
       const { life } = host;
       if (!host.hears || this.random() < this.loss) continue;
       this.time.after(this.#delay(), () =>
-        this.#in(host, life, () => this.#happen(host, { kind: "changed" })),
+        this.#in(host, life, () => this.#dispatch(host, { kind: "changed" })),
       );
     }
   }
 
   // ---------------------------------------------------------------- events and effects
 
-  #happen(host: EtcdHost, event: MemberEvent): void {
+  #dispatch(host: EtcdHost, event: MemberEvent): void {
     if (host.member === undefined) return;
     const before = host.member.state;
     const [member, effects] = stepMember(host.rules, host.member, event, this.#clock(host));
     host.member = member;
-    if (member.state !== before) this.tell(`n${host.id} ${before} -> ${member.state}`);
+    if (member.state !== before) this.record(`n${host.id} ${before} -> ${member.state}`);
     for (const effect of effects) this.#act(host, effect);
   }
 
@@ -317,8 +320,8 @@ export class EtcdWorld {
         this.#request(host, effect.id, effect.request);
         return;
       case "answer": {
-        const waiting = host.asked.get(effect.client);
-        host.asked.delete(effect.client);
+        const waiting = host.requested.get(effect.client);
+        host.requested.delete(effect.client);
         waiting?.(effect.answer);
         return;
       }
@@ -337,7 +340,7 @@ export class EtcdWorld {
         return;
       case "leave_recovery":
         host.isHeld = false;
-        this.tell(`n${host.id} lets its clients in`);
+        this.record(`n${host.id} lets its clients in`);
         return;
       default:
     }
@@ -349,14 +352,14 @@ export class EtcdWorld {
     this.time.after(VIP_MS, () => {
       if (host.vipOrder !== order) return;
       host.vip = up;
-      if (!up) this.#in(host, life, () => this.#happen(host, { kind: "released" }));
+      if (!up) this.#in(host, life, () => this.#dispatch(host, { kind: "released" }));
     });
   }
 
-  #ask(host: EtcdHost, command: IpcCommand, then: (answer: Answer) => void): void {
+  #ask(host: EtcdHost, command: IpcCommand, then: (response: WatchdogResponse) => void): void {
     const client = ++this.#clients;
-    host.asked.set(client, then);
-    this.#happen(host, { kind: "ask", client, command });
+    host.requested.set(client, then);
+    this.#dispatch(host, { kind: "ask", client, command });
   }
 
   // ---------------------------------------------------------------- backends
@@ -365,17 +368,17 @@ export class EtcdWorld {
     const { quarantined, quarantinedPrimary, primary } = host;
     const statuses = host.statuses.map((status, id) => (quarantined.includes(id) ? 1 : status));
     const view = { status: { statuses, primary }, quarantined, quarantinedPrimary };
-    this.#happen(host, { kind: "backends", view });
+    this.#dispatch(host, { kind: "backends", view });
   }
 
   #healthCheck(host: EtcdHost): void {
     for (const [id, isUp] of this.backendsUp.entries()) {
       if (isUp && host.quarantined.includes(id)) this.#release(host, [id]);
-      if (!isUp && host.statuses[id] !== 3) this.#askToDetach(host, id, REQUEST_FLAGS.switchover);
+      if (!isUp && host.statuses[id] !== 3) this.#requestDetach(host, id, REQUEST_FLAGS.switchover);
     }
   }
 
-  #askToDetach(host: EtcdHost, backend: number, flags: number): void {
+  #requestDetach(host: EtcdHost, backend: number, flags: number): void {
     const name = "DEGENERATE_BACKEND_REQUEST";
     this.requests.push({
       at: this.time.now,
@@ -384,9 +387,9 @@ export class EtcdWorld {
       incident: this.incidentOf(backend),
     });
     const call = { ...NO_SECRETS, name, flags, nodes: [backend] };
-    this.#ask(host, { kind: "failover", call }, (answer) => {
-      if (answer.kind !== "failover_result") return;
-      const action = requesterAction(name, answer.result);
+    this.#ask(host, { kind: "failover", call }, (response) => {
+      if (response.kind !== "failover_result") return;
+      const action = requesterAction(name, response.result);
       if (action === "do_it") this.#execute(host, [backend]);
       if (action === "quarantine") this.#quarantine(host, backend);
     });
@@ -405,12 +408,12 @@ export class EtcdWorld {
 
   #quarantine(host: EtcdHost, backend: number): void {
     this.#enqueue(host, (done) => {
-      this.#leaveOut(host, backend);
+      this.#exclude(host, backend);
       done();
     });
   }
 
-  #leaveOut(host: EtcdHost, backend: number): void {
+  #exclude(host: EtcdHost, backend: number): void {
     if (host.statuses[backend] === 3) return;
     host.quarantined = [...host.quarantined, backend];
     host.statuses[backend] = 3;
@@ -423,7 +426,7 @@ export class EtcdWorld {
 
   #release(host: EtcdHost, backends: readonly number[]): void {
     this.#enqueue(host, (done) => {
-      this.#takeBack(
+      this.#readmit(
         host,
         backends.filter((id) => host.quarantined.includes(id)),
       );
@@ -431,7 +434,7 @@ export class EtcdWorld {
     });
   }
 
-  #takeBack(host: EtcdHost, backends: readonly number[]): void {
+  #readmit(host: EtcdHost, backends: readonly number[]): void {
     for (const id of backends) {
       host.statuses[id] = 1;
       if (host.quarantinedPrimary !== id) continue;
@@ -443,13 +446,13 @@ export class EtcdWorld {
     this.#indicate(host, false);
   }
 
-  #execute(host: EtcdHost, asked: readonly number[]): void {
+  #execute(host: EtcdHost, requested: readonly number[]): void {
     const leaderSince = host.member?.since;
     this.#enqueue(host, (done) => {
       const { life } = host;
       // The queue of failovers turns away what another leader may have done, and what is done already.
       if (host.member?.since !== leaderSince) return done();
-      const backends = asked.filter(
+      const backends = requested.filter(
         (id) => host.statuses[id] !== 3 || host.quarantined.includes(id),
       );
       if (backends.length === 0) return done();
@@ -467,22 +470,22 @@ export class EtcdWorld {
   #begin(host: EtcdHost, backends: readonly number[]): void {
     for (const backend of backends) {
       const incident = this.incidentOf(backend);
-      const asked = this.requests.filter(
+      const requested = this.requests.filter(
         (each) =>
           each.backend === backend &&
           (each.incident === incident || each.at >= this.time.now - VOTE_MS),
       );
-      const voters = [...new Set(asked.map(({ by }) => by))];
-      const told = storeOf(this.etcd.contents).backends;
+      const voters = [...new Set(requested.map(({ by }) => by))];
+      const received = storeOf(this.etcd.contents).backends;
       this.failovers.push({
         host: host.id,
         backend,
         incident,
         voters,
         leaderSince: host.member?.since ?? 0,
-        isDone: told?.statuses[backend] === 3,
+        isDone: received?.statuses[backend] === 3,
       });
-      this.tell(`n${host.id} fails over backend ${backend}`);
+      this.record(`n${host.id} fails over backend ${backend}`);
     }
   }
 
@@ -533,15 +536,15 @@ export class EtcdWorld {
         this.#release(host, attachAfterQuorum(host.member.quorum, host.quarantined).nodes);
         return;
       case "revote_quarantined":
-        for (const id of host.quarantined) this.#askToDetach(host, id, REQUEST_FLAGS.update);
+        for (const id of host.quarantined) this.#requestDetach(host, id, REQUEST_FLAGS.update);
     }
   }
 
   #sync(host: EtcdHost): void {
     const request = { ...NO_SECRETS, type: "BackendStatus" };
-    this.#ask(host, { kind: "leader_data", request }, (answer) => {
-      if (answer.kind !== "backend_status") return;
-      const { status } = answer;
+    this.#ask(host, { kind: "leader_data", request }, (response) => {
+      if (response.kind !== "backend_status") return;
+      const { status } = response;
       this.#enqueue(host, (done) => {
         const sync = syncBackends(host, status, true);
         host.statuses = sync.statuses.map((each) => (each === "down" ? 3 : 1));
@@ -559,22 +562,22 @@ export class EtcdWorld {
 
   #hold(host: EtcdHost): void {
     host.isHeld = true;
-    this.tell(`n${host.id} holds its clients`);
+    this.record(`n${host.id} holds its clients`);
     const { life } = host;
-    this.#happen(host, { kind: "client_count", count: 1 });
+    this.#dispatch(host, { kind: "client_count", count: 1 });
     this.time.after(3000 * this.random(), () =>
-      this.#in(host, life, () => this.#happen(host, { kind: "client_count", count: 0 })),
+      this.#in(host, life, () => this.#dispatch(host, { kind: "client_count", count: 0 })),
     );
   }
 
   recover(id: number, copyMs: number): void {
     const host = this.hostOf(id);
     if (host.member === undefined || host.paused || host.recovery !== undefined) return;
-    this.tell(`n${id} recovers a backend`);
+    this.record(`n${id} recovers a backend`);
     const recovery = { since: undefined as number | undefined, writers: new Map<number, number>() };
     host.recovery = recovery;
     const { life } = host;
-    const call = (name: string, then: (answer: Answer) => void) =>
+    const call = (name: string, then: (response: WatchdogResponse) => void) =>
       this.#ask(
         host,
         {
@@ -589,13 +592,13 @@ export class EtcdWorld {
     };
     call("START_RECOVERY", ({ kind }) => {
       if (kind !== "ok") return end();
-      this.tell(`n${id} copies it`);
+      this.record(`n${id} copies it`);
       recovery.since = this.time.now;
       this.time.after(copyMs, () =>
         this.#in(host, life, () =>
-          call("CONFIRM_RECOVERY", (answer) => {
-            const isSound = answer.kind === "ok";
-            this.tell(`n${id} has copied it, ${isSound ? "and attaches it" : "in doubt"}`);
+          call("CONFIRM_RECOVERY", (response) => {
+            const isSound = response.kind === "ok";
+            this.record(`n${id} has copied it, ${isSound ? "and attaches it" : "in doubt"}`);
             // Nobody can know of those that were out of sight when etcd answered, or until they ended.
             const seen = host.member?.store?.nodes ?? [];
             const writers = [...recovery.writers]
@@ -612,7 +615,7 @@ export class EtcdWorld {
   }
 
   /** Whose clients can write while a backend is copied: all that are not held, whoever knows them. */
-  lookAtWriters(): void {
+  checkWriters(): void {
     for (const { recovery, id } of this.hosts) {
       if (recovery?.since === undefined) continue;
       for (const other of this.hosts) {

@@ -138,13 +138,13 @@ test("an address that a slow if_up_cmd brings up is released after a second, sho
       ...{ wd_escalation_command: "", wd_de_escalation_command: "" },
       ...{ wd_store: "etcd", wd_etcd_lease: 1 },
     };
-    const said: string[] = [];
-    const write: Log["write"] = (_, message) => void said.push(message);
+    const output: string[] = [];
+    const write: Log["write"] = (_, message) => void output.push(message);
     const address = new DelegateIp(() => settings, { ...log, write }, 60_000);
     address.escalate();
     await until("begun");
     address.deEscalate();
-    await eventually(() => said.some((message) => message.startsWith("successfully released")));
+    await eventually(() => output.some((message) => message.startsWith("successfully released")));
     address.escalate();
     rmSync(join(dir, "gate"));
     await until("announced");
@@ -210,16 +210,16 @@ test("a failed command's output is logged", async () => {
       wd_escalation_command: "echo one; echo two >&2; exit 4",
       wd_de_escalation_command: "",
     };
-    const said: string[] = [];
-    const heard: Log = {
+    const output: string[] = [];
+    const observed: Log = {
       enabled: () => true,
-      write: (_, message, fields) => void said.push(fields?.detail ?? message),
-      as: () => heard,
+      write: (_, message, fields) => void output.push(fields?.detail ?? message),
+      as: () => observed,
     };
-    const address = new DelegateIp(() => settings, heard);
+    const address = new DelegateIp(() => settings, observed);
     address.escalate();
     await address.settled();
-    expect(said.toSorted()).toEqual([
+    expect(output.toSorted()).toEqual([
       "'if_up_cmd' failed: no such device",
       "command output: one",
       "command output: two",
@@ -227,17 +227,17 @@ test("a failed command's output is logged", async () => {
       "watchdog: wd_escalation_command failed with exit status: 4",
     ]);
 
-    said.length = 0;
+    output.length = 0;
     settings = { ...settings, if_up_cmd: "/bin/true", wd_escalation_command: "" };
     address.restore();
     await address.settled();
-    expect(said).toEqual(["'arping_cmd' failed: exit status 3"]);
+    expect(output).toEqual(["'arping_cmd' failed: exit status 3"]);
 
-    said.length = 0;
+    output.length = 0;
     settings = { ...settings, arping_cmd: "/bin/true" };
     address.restore();
     await address.settled();
-    expect(said.join()).toMatch(/^the address does not answer: .*ENOENT/);
+    expect(output.join()).toMatch(/^the address does not answer: .*ENOENT/);
     address.deEscalate();
     await address.settled();
   } finally {

@@ -4,19 +4,19 @@ import { eventually, freePort } from "../../cluster/harness/machine.ts";
 
 test("a heartbeat uses the cached address without a DNS lookup", async () => {
   const port = await freePort();
-  const heard: string[] = [];
+  const observed: string[] = [];
   const heartbeats = new Heartbeats({
-    places: { hosts: ["127.0.0.1"], port },
+    listen: { hosts: ["127.0.0.1"], port },
     targets: [{ host: "server1.invalid", port, device: "" }],
     from: { host: "server0", pgpoolPort: 9999 },
-    everyMs: 50,
+    intervalMs: 50,
     key: () => "",
-    hear: ({ host }) => void heard.push(host),
+    onHeartbeat: ({ host }) => void observed.push(host),
     now: Date.now,
     resolve: async () => ["::1", "127.0.0.1"],
-    complain() {},
+    warn() {},
   });
   await heartbeats.start();
-  await eventually(() => heard.length > 0).finally(() => heartbeats.stop());
-  expect(heard[0]).toBe("server0");
+  await eventually(() => observed.length > 0).finally(() => heartbeats.stop());
+  expect(observed[0]).toBe("server0");
 });

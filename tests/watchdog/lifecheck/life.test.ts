@@ -1,31 +1,31 @@
 /** The rounds of the life check by queries, on fake timers. */
 import { afterEach, expect, jest, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
-import { LifeCheck } from "../../../watchdog/lifecheck/life.ts";
+import { LifecheckRunner } from "../../../watchdog/lifecheck/life.ts";
 
 afterEach(() => jest.useRealTimers());
 
 test("a query that fails during a failover costs no point, as logins wait at all pgpools", async () => {
   jest.useFakeTimers();
-  const world = { answers: true, isFailingOver: false };
+  const deps = { responses: true, isFailingOver: false };
   const reports: boolean[] = [];
   const log: Log = { enabled: () => false, write: () => {}, as: () => log };
-  const life = new LifeCheck({
+  const life = new LifecheckRunner({
     method: "query",
     intervalMs: 1000,
     deadMs: 0,
     lifePoints: 2,
     nodes: [{ id: 1, hostname: "h", pgpoolPort: 9999 }],
-    query: async () => world.answers,
+    query: async () => deps.responses,
     trustedServers: [],
-    reach: async () => undefined,
+    ping: async () => undefined,
     inRecovery: () => false,
-    isFailingOver: () => world.isFailingOver,
+    isFailingOver: () => deps.isFailingOver,
     isSigned: () => false,
-    isPlaced: () => true,
+    hasJoined: () => true,
     report: ({ alive }) => void reports.push(alive),
     started: () => {},
-    cutOff: () => {},
+    onIsolated: () => {},
     now: () => 0,
     log,
   });
@@ -38,9 +38,9 @@ test("a query that fails during a failover costs no point, as logins wait at all
   };
   life.start();
   await rounds(1);
-  Object.assign(world, { answers: false, isFailingOver: true });
+  Object.assign(deps, { responses: false, isFailingOver: true });
   expect(await rounds(5)).toEqual([]);
-  world.isFailingOver = false;
+  deps.isFailingOver = false;
   expect(await rounds(1)).toEqual([]);
   expect(await rounds(1)).toEqual([false]);
   life.stop();

@@ -12,13 +12,13 @@ import type { WatchdogEvent } from "../../../watchdog/election/node.ts";
 import { Links, type WatchdogTls } from "../../../watchdog/network/links.ts";
 import { encodePacket } from "../../../watchdog/protocol/wire.ts";
 import { freePort } from "../../cluster/harness/machine.ts";
-import { type Certificates, makeCertificates, type Pair } from "../../runtime/certificates.ts";
+import { type Certificates, createCertificates, type Pair } from "../../runtime/certificates.ts";
 import { infoOf } from "../node.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "links-"));
 let certificates: Certificates;
 beforeAll(() => {
-  certificates = makeCertificates(directory);
+  certificates = createCertificates(directory);
 });
 const opened: Links[] = [];
 afterAll(async () => {
@@ -35,11 +35,11 @@ function linksOf(pair: Pair, port: number, happen: (event: WatchdogEvent) => voi
     port,
     remotes: [{ id: 0, hostname: "localhost", wdPort: port, pgpoolPort: 9999 }],
     tls: tlsOf(pair),
-    happen,
-    observedBy: (socket) => socket.destroy(),
+    dispatch: happen,
+    onObserver: (socket) => socket.destroy(),
     provesAbsence: async () => false,
     addressesOf: async () => [],
-    complain: () => {},
+    warn: () => {},
   });
   opened.push(links);
   return links;
@@ -47,17 +47,17 @@ function linksOf(pair: Pair, port: number, happen: (event: WatchdogEvent) => voi
 
 test("a node's messages cannot be replayed with another host's certificate", async () => {
   const port = await freePort();
-  const heard: string[] = [];
+  const observed: string[] = [];
   const links = linksOf(certificates.server, port, (event) => {
-    heard.push(event.kind);
-    if (event.kind === "stranger") links.perform({ ...event, kind: "hang_up" });
+    observed.push(event.kind);
+    if (event.kind === "stranger") links.applyEffect({ ...event, kind: "hang_up" });
   });
   await links.listen();
   const recorded = encodePacket({
     id: 1,
     message: { kind: "add_node", info: infoOf(0, "LOADING") },
   });
-  const say = (pair: Pair) =>
+  const send = (pair: Pair) =>
     new Promise<void>((resolve) => {
       const socket = connect({ host: "localhost", port, ...tlsOf(pair) });
       socket.on("error", () => {}); // its end is told by "close"
@@ -65,10 +65,10 @@ test("a node's messages cannot be replayed with another host's certificate", asy
       socket.resume();
       socket.write(recorded);
     });
-  await say(certificates.client);
-  expect(heard).toEqual([]);
-  await say(certificates.server);
-  expect(heard).toEqual(["stranger"]);
+  await send(certificates.client);
+  expect(observed).toEqual([]);
+  await send(certificates.server);
+  expect(observed).toEqual(["stranger"]);
 });
 
 test("a peer at a node's address with another host's certificate is rejected", async () => {
@@ -77,7 +77,7 @@ test("a peer at a node's address with another host's certificate is rejected", a
     await linksOf(pair, port, () => {}).listen();
     return await new Promise<string>((resolve) => {
       const dialling = linksOf(certificates.server, port, ({ kind }) => resolve(kind));
-      dialling.perform({ kind: "dial", node: 0 });
+      dialling.applyEffect({ kind: "dial", node: 0 });
     });
   };
   expect(await dial(certificates.client)).toBe("outbound_failed");
@@ -91,25 +91,25 @@ test("a node that closes its connections just before its listener is detected as
     setTimeout(() => server.close(), 10);
   });
   await new Promise<void>((resolve) => server.listen(port, "127.0.0.1", resolve));
-  const heard: WatchdogEvent["kind"][] = [];
+  const observed: WatchdogEvent["kind"][] = [];
   await new Promise<void>((resolve) => {
     const links = new Links({
       host: "127.0.0.1",
       port: 0,
       remotes: [{ id: 0, hostname: "127.0.0.1", wdPort: port, pgpoolPort: 9999 }],
       tls: undefined,
-      happen: ({ kind }) => {
-        heard.push(kind);
-        if (kind === "outbound_closed") links.perform({ kind: "dial", node: 0 });
-        if (heard.length === 3) resolve();
+      dispatch: ({ kind }) => {
+        observed.push(kind);
+        if (kind === "outbound_closed") links.applyEffect({ kind: "dial", node: 0 });
+        if (observed.length === 3) resolve();
       },
-      observedBy: (socket) => socket.destroy(),
+      onObserver: (socket) => socket.destroy(),
       provesAbsence: async () => true,
       addressesOf: async () => [],
-      complain: () => {},
+      warn: () => {},
     });
     opened.push(links);
-    links.perform({ kind: "dial", node: 0 });
+    links.applyEffect({ kind: "dial", node: 0 });
   });
-  expect(heard).toEqual(["outbound_opened", "outbound_closed", "outbound_failed"]);
+  expect(observed).toEqual(["outbound_opened", "outbound_closed", "outbound_failed"]);
 });

@@ -11,8 +11,8 @@ import {
   decodeIpcCommand,
   encodeIpcReply,
   encodeIpcRequest,
-  ipcCutter,
   ipcFrameOf,
+  ipcFramer,
   jsonText,
   messageOf,
   type NodeList,
@@ -25,7 +25,7 @@ import { OversizedMessage } from "../../../watchdog/protocol/wire.ts";
 import { ipcFrames } from "../captures.ts";
 
 const bytes = (text: string) => new TextEncoder().encode(text);
-const asked = ipcFrames.filter(({ direction }) => direction === ">");
+const requested = ipcFrames.filter(({ direction }) => direction === ">");
 const answered = ipcFrames.filter(({ direction }) => direction === "<");
 const text = (body: Uint8Array) => Buffer.from(body).toString();
 
@@ -34,7 +34,7 @@ const sharedKeyOf = (body: Uint8Array) =>
   Number(/"IPCSharedKey":(-?\d+)/.exec(text(body))?.[1] ?? 1);
 
 describe("commands of real programs", () => {
-  test.each(asked.map((each) => [each.line, each] as const))("%s is understood", (_, frame) => {
+  test.each(requested.map((each) => [each.line, each] as const))("%s is understood", (_, frame) => {
     const keys = { sharedKey: sharedKeyOf(frame.body), authKey: "" };
     const command = decodeIpcCommand(frame, keys);
     expect(command.kind).not.toBe("refused");
@@ -61,7 +61,7 @@ describe("commands of real programs", () => {
       `ipc > v ${written("v", { VarName: "WDState" })}`,
       `ipc > 2 ${written("2", { NodeID: 2, NodeStatus: 1, Message: "ext lifecheck: dead" })}`,
     ];
-    for (const line of lines) expect(asked.map((each) => each.line)).toContain(line);
+    for (const line of lines) expect(requested.map((each) => each.line)).toContain(line);
     expect(text(encodeIpcRequest("3", { NodeID: 0 }, "key").subarray(5))).toBe(
       '{"IPCAuthKey":"key","NodeID":0}',
     );
@@ -73,7 +73,7 @@ describe("responses from Pgpool-II watchdogs", () => {
     "%s matches our encoding",
     (_, frame) => {
       const json = text(frame.body);
-      if (json === "") return expect(["6", "7"]).toContain(frame.letter);
+      if (json === "") return expect(["6", "7"]).toContain(frame.type);
       if (json.startsWith('{"RemoteNodeCount"'))
         return expect(text(nodeListBody(listOf(json)))).toBe(json);
       if (json.startsWith('{"ValueDataType"')) {
@@ -189,14 +189,14 @@ describe("authorization", () => {
     ["a node that is no number", open, "3", '{"NodeID":"x"}', ""],
     ["a report without a node", open, "2", '{"NodeStatus":1}', ""],
   ])("%s", (_, keys, letter, json, refusal) => {
-    const command = decodeIpcCommand({ letter, body: bytes(json) }, keys);
+    const command = decodeIpcCommand({ type: letter, body: bytes(json) }, keys);
     if (command.kind !== "refused") return expect(refusal).toBeUndefined();
     if (command.reply.kind !== "bad") throw new Error(command.reply.kind);
     expect(messageOf(command.reply.body) ?? "").toBe(refusal ?? "(taken)");
   });
 
   test("an empty indication is an invalid function", () => {
-    const command = decodeIpcCommand({ letter: "i", body: bytes('{"IPCSharedKey":77}') }, open);
+    const command = decodeIpcCommand({ type: "i", body: bytes('{"IPCSharedKey":77}') }, open);
     expect(command).toEqual({
       kind: "refused",
       reply: okReply(encodeFailoverResult("INVALID_FUNCTION")),
@@ -211,7 +211,7 @@ describe("frames", () => {
   });
 
   test("an excessive length is rejected", () => {
-    const cutter = ipcCutter();
+    const cutter = ipcFramer();
     cutter.push(Uint8Array.of(0x76, 0x7f, 0xff, 0xff, 0xff));
     expect(() => cutter.next()).toThrow(OversizedMessage);
   });

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { authSum, heartbeatClaim, nodeClaim } from "../../../watchdog/protocol/auth_key.ts";
+import { authHash, heartbeatClaim, nodeClaim } from "../../../watchdog/protocol/auth_key.ts";
 import {
   decodeHeartbeat,
   encodeHeartbeat,
@@ -13,7 +13,7 @@ import {
   decodePacket,
   encodePacket,
   OversizedMessage,
-  packetCutter,
+  packetFramer,
 } from "../../../watchdog/protocol/wire.ts";
 import { bytesOf, heartbeats, packets } from "../captures.ts";
 import { message } from "../messages.ts";
@@ -54,7 +54,7 @@ describe("packets of real nodes", () => {
       if (read.kind !== "node_info" && read.kind !== "add_node") continue;
       const { authKey, wdPort, state } = read.info;
       if (authKey === undefined || captured.isForeign) continue;
-      expect(authSum("w3-secret-key", nodeClaim(stateNumber(state), wdPort))).toBe(authKey);
+      expect(authHash("w3-secret-key", nodeClaim(stateNumber(state), wdPort))).toBe(authKey);
       checked++;
     }
     expect(checked).toBeGreaterThan(5);
@@ -74,14 +74,14 @@ describe("packets", () => {
   });
 
   test("an excessive length closes the connection before allocation", () => {
-    const cutter = packetCutter();
+    const cutter = packetFramer();
     cutter.push(Uint8Array.of(0x49, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff));
     expect(() => cutter.next()).toThrow(OversizedMessage);
     expect(cutter.allocated).toBeLessThan(10_000);
   });
 
   test("memory for a valid length is allocated only as bytes arrive", () => {
-    const cutter = packetCutter();
+    const cutter = packetFramer();
     const header = Buffer.alloc(9);
     header.writeUInt32BE(BODY_SIZE_MAX, 5);
     cutter.push(header);
@@ -172,12 +172,12 @@ describe("the authentication hash", () => {
       "e5b7c7d101142f51d4f5aa5160ca6587d31f5ad0e06cdcfbd9254602319dc4dc",
     ],
   ])("of %s is that of 4.3.5", (claim, sum) => {
-    expect(authSum("w3-secret-key", claim)).toBe(sum);
+    expect(authHash("w3-secret-key", claim)).toBe(sum);
   });
 
   test("without OpenSSL the halves of the key are a user and a password of MD5", () => {
     const md5 = (text: string) => new Bun.CryptoHasher("md5").update(text).digest("hex");
-    expect(authSum("userpass", "state=1 wd_port=9000", "md5")).toBe(
+    expect(authHash("userpass", "state=1 wd_port=9000", "md5")).toBe(
       md5(`${md5("passuser")}state=1 wd_port=9000`),
     );
   });

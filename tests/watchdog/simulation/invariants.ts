@@ -4,7 +4,7 @@
  * it notices. A bound here limits that time.
  */
 
-import { VIP_DOWN_MS, type World } from "./world.ts";
+import { type Simulator, VIP_DOWN_MS } from "./world.ts";
 
 /**
  * After this time a node that was suspended has checked the clock, and its command has removed the address.
@@ -12,7 +12,7 @@ import { VIP_DOWN_MS, type World } from "./world.ts";
 const AFTER_PAUSE_MS = VIP_DOWN_MS + 1500;
 
 export class Invariants {
-  readonly #world: World;
+  readonly #deps: Simulator;
   /** The time for which two nodes may lead or hold the delegate IP at once; 0 with a lease. */
   readonly #overlapMaxMs: number;
   #leadersSince: number | undefined;
@@ -20,14 +20,14 @@ export class Invariants {
   #judged = 0;
   longestOverlapMs = 0;
 
-  constructor(world: World, overlapMaxMs: number) {
-    this.#world = world;
+  constructor(sim: Simulator, overlapMaxMs: number) {
+    this.#deps = sim;
     this.#overlapMaxMs = overlapMaxMs;
   }
 
   /** @throws Error that names the broken condition */
   check(): void {
-    const { hosts, time } = this.#world;
+    const { hosts, time } = this.#deps;
     // The state of a suspended process has no effect until it continues, and its address cannot be removed.
     const awake = hosts.filter(
       ({ node, paused, resumedAt }) =>
@@ -39,8 +39,8 @@ export class Invariants {
     const holders = awake.filter(({ vip }) => vip);
     this.#leadersSince = this.#overlap("lead with a quorum", leaders, this.#leadersSince);
     this.#vipsSince = this.#overlap("hold the delegate IP", holders, this.#vipsSince);
-    this.#judgeFailovers();
-    this.#judgeRecoveries();
+    this.#checkFailovers();
+    this.#checkRecoveries();
   }
 
   #overlap(
@@ -49,8 +49,8 @@ export class Invariants {
     since: number | undefined,
   ): number | undefined {
     if (who.length < 2) return undefined;
-    const from = since ?? this.#world.time.now;
-    const lastedMs = this.#world.time.now - from;
+    const from = since ?? this.#deps.time.now;
+    const lastedMs = this.#deps.time.now - from;
     this.longestOverlapMs = Math.max(this.longestOverlapMs, lastedMs);
     if (this.#overlapMaxMs === 0 || lastedMs > this.#overlapMaxMs) {
       const names = who.map(({ id }) => `n${id}`).join(" and ");
@@ -60,9 +60,9 @@ export class Invariants {
   }
 
   /** No backend may be attached when clients of a node that was told to hold them have written. */
-  #judgeRecoveries(): void {
-    const { recovered } = this.#world;
-    this.#world.lookAtWriters();
+  #checkRecoveries(): void {
+    const { recovered } = this.#deps;
+    this.#deps.checkWriters();
     for (; this.#recoveries < recovered.length; this.#recoveries++) {
       const { by, writers = [] } = recovered[this.#recoveries] ?? {};
       if (writers.length === 0) continue;
@@ -73,26 +73,26 @@ export class Invariants {
   #recoveries = 0;
 
   /** Every failover must follow the rules for votes, and happen once. */
-  #judgeFailovers(): void {
-    const { executions, options } = this.#world;
+  #checkFailovers(): void {
+    const { executions, options } = this.#deps;
     const majority = Math.floor(options.nodes / 2) + 1;
     for (; this.#judged < executions.length; this.#judged++) {
-      const made = executions[this.#judged];
-      if (made === undefined) break;
-      const what = `n${made.host}'s failover of backend ${made.backend}`;
-      if (made.quorum < 0) throw new Error(`${what} without a quorum`);
-      if (made.voters.length < majority) {
-        throw new Error(`${what} with the votes of ${made.voters.join()} alone`);
+      const created = executions[this.#judged];
+      if (created === undefined) break;
+      const what = `n${created.host}'s failover of backend ${created.backend}`;
+      if (created.quorum < 0) throw new Error(`${what} without a quorum`);
+      if (created.voters.length < majority) {
+        throw new Error(`${what} with the votes of ${created.voters.join()} alone`);
       }
       const again = executions
         .slice(0, this.#judged)
         .some(
           (each) =>
-            each.host === made.host &&
-            each.life === made.life &&
-            each.leaderSince === made.leaderSince &&
-            each.backend === made.backend &&
-            each.incident === made.incident,
+            each.host === created.host &&
+            each.life === created.life &&
+            each.leaderSince === created.leaderSince &&
+            each.backend === created.backend &&
+            each.incident === created.incident,
         );
       if (again) throw new Error(`${what} twice`);
     }
@@ -100,11 +100,11 @@ export class Invariants {
 }
 
 /** Undefined when all nodes agree; otherwise the difference. */
-export function disagreement(world: World): string | undefined {
-  const leaders = world.hosts.filter(({ node }) => node?.state === "LEADER");
+export function disagreement(sim: Simulator): string | undefined {
+  const leaders = sim.hosts.filter(({ node }) => node?.state === "LEADER");
   const [leader] = leaders;
   if (leaders.length !== 1 || leader?.node === undefined) return `${leaders.length} leaders`;
-  const others = world.hosts.filter((host) => host !== leader);
+  const others = sim.hosts.filter((host) => host !== leader);
   for (const { id, node, statuses, quarantined } of others) {
     if (node?.state !== "STANDBY") return `n${id} is ${node?.state ?? "down"}`;
     if (node.leader !== leader.id) return `n${id} follows n${node.leader}`;
@@ -112,7 +112,7 @@ export function disagreement(world: World): string | undefined {
     const isAlike = statuses.every((status, at) => (status === 3) === (leader.statuses[at] === 3));
     if (!isAlike || quarantined.length > 0) return `n${id} sees other backends`;
   }
-  for (const { id, node } of world.hosts) {
+  for (const { id, node } of sim.hosts) {
     const stale = node?.remotes.find(
       (each) => each.state !== (each.id === leader.id ? "LEADER" : "STANDBY"),
     );

@@ -7,14 +7,14 @@
 
 import type { VirtualTime } from "./time.ts";
 
-export type Weather = {
+export type NetworkConditions = {
   readonly delayMs: number;
   readonly loss: number;
   readonly duplication: number;
   readonly reordering: number;
 };
 
-export const CALM: Weather = { delayMs: 5, loss: 0, duplication: 0, reordering: 0 };
+export const NO_FAULTS: NetworkConditions = { delayMs: 5, loss: 0, duplication: 0, reordering: 0 };
 
 export type Connection = {
   readonly id: number;
@@ -32,7 +32,7 @@ export type Connection = {
 const BREAK_MS = 3000;
 
 export class Network {
-  weather = CALM;
+  conditions = NO_FAULTS;
   readonly #time: VirtualTime;
   readonly #random: () => number;
   readonly #cut = new Set<string>();
@@ -63,8 +63,8 @@ export class Network {
    * Sends a message on a connection. `deliver` checks whether that is still open. `broke` is called when
    * the connection has broken.
    */
-  carry(connection: Connection, to: number, deliver: () => void, broke: () => void): void {
-    const { loss, duplication, reordering } = this.weather;
+  deliver(connection: Connection, to: number, deliver: () => void, broke: () => void): void {
+    const { loss, duplication, reordering } = this.conditions;
     const from = to === connection.to ? connection.from : connection.to;
     if (this.isCut(from, to)) {
       // Is sent again until the link works or the connection is closed.
@@ -88,11 +88,11 @@ export class Network {
 
   /** Sends a datagram. */
   cast(from: number, to: number, deliver: () => void): void {
-    if (this.isCut(from, to) || this.#random() < this.weather.loss) return;
+    if (this.isCut(from, to) || this.#random() < this.conditions.loss) return;
     this.#time.after(this.#delay(), deliver);
   }
 
   #delay(): number {
-    return this.weather.delayMs * (0.5 + this.#random());
+    return this.conditions.delayMs * (0.5 + this.#random());
   }
 }

@@ -6,7 +6,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { type Lease, STRICT_LEASE } from "../../../watchdog/election/node.ts";
-import { play } from "./trouble.ts";
+import { simulate } from "./trouble.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
 const SEED = Number(SIM_SEED ?? 1);
@@ -35,9 +35,15 @@ function playAll(
   upgrades = false,
 ): void {
   for (let seed = from; seed < to; seed++) {
-    const result = play({ seed, lease, overlapMaxMs, agreeWithinMs: AGREE_WITHIN_MS, upgrades });
+    const result = simulate({
+      seed,
+      lease,
+      overlapMaxMs,
+      agreeWithinMs: AGREE_WITHIN_MS,
+      upgrades,
+    });
     if (result.failure === undefined) continue;
-    console.log(result.story.slice(-STORY_LINES).join("\n"));
+    console.log(result.trace.slice(-STORY_LINES).join("\n"));
     throw new Error(`seed ${seed}: ${result.failure}`);
   }
 }
@@ -64,7 +70,7 @@ describe("the invariants are exercised", () => {
     const seeds = Array.from({ length: 60 }, (_, at) => at + 40);
     const broken = seeds.find((seed) => {
       const options = { seed, lease: undefined, overlapMaxMs: 0, agreeWithinMs: AGREE_WITHIN_MS };
-      return play(options).failure?.includes("lead with a quorum") === true;
+      return simulate(options).failure?.includes("lead with a quorum") === true;
     });
     expect(broken).toBeDefined();
   });
@@ -73,22 +79,22 @@ describe("the invariants are exercised", () => {
     const lease: Lease = { beaconMs: 1000, leaseMs: 20_000, promiseMs: 1000 };
     const broken = Array.from({ length: 60 }, (_, at) => at + 1).find((seed) => {
       const options = { seed, lease, overlapMaxMs: 0, agreeWithinMs: AGREE_WITHIN_MS };
-      return play(options).failure?.includes("lead with a quorum") === true;
+      return simulate(options).failure?.includes("lead with a quorum") === true;
     });
     expect(broken).toBeDefined();
   });
 
   test("runs include recoveries and in-doubt recoveries", () => {
     const options = { lease: undefined, overlapMaxMs: OVERLAP_MAX_MS, agreeWithinMs: 60_000 };
-    const played = Array.from({ length: 20 }, (_, at) => play({ ...options, seed: at + 1 }));
-    expect(played.some(({ recovered }) => recovered > 0)).toBe(true);
-    expect(played.some(({ doubted }) => doubted > 0)).toBe(true);
+    const testNode = Array.from({ length: 20 }, (_, at) => simulate({ ...options, seed: at + 1 }));
+    expect(testNode.some(({ recovered }) => recovered > 0)).toBe(true);
+    expect(testNode.some(({ doubted }) => doubted > 0)).toBe(true);
   });
 
   test("the same seed gives the same trace", () => {
-    const story = () =>
-      play({ seed: 7, lease: undefined, overlapMaxMs: OVERLAP_MAX_MS, agreeWithinMs: 60_000 })
-        .story;
-    expect(story()).toEqual(story());
+    const trace = () =>
+      simulate({ seed: 7, lease: undefined, overlapMaxMs: OVERLAP_MAX_MS, agreeWithinMs: 60_000 })
+        .trace;
+    expect(trace()).toEqual(trace());
   });
 });

@@ -1,33 +1,37 @@
 /** Virtual time. */
 
-type Due = { readonly at: number; readonly order: number; readonly act: () => void };
+type Pending = { readonly at: number; readonly order: number; readonly act: () => void };
 
 /** The tasks in the order of their time, then of their creation: a binary heap. */
 export class VirtualTime {
   now = 0;
   #order = 0;
-  readonly #heap: Due[] = [];
+  readonly #heap: Pending[] = [];
 
   after(ms: number, act: () => void): void {
-    const due = { at: this.now + Math.max(0, ms), order: this.#order++, act };
+    const pending = { at: this.now + Math.max(0, ms), order: this.#order++, act };
     const heap = this.#heap;
-    let at = heap.push(due) - 1;
+    let at = heap.push(pending) - 1;
     while (at > 0) {
       const parent = (at - 1) >> 1;
       const above = heap[parent];
-      if (above === undefined || !isBefore(due, above)) break;
+      if (above === undefined || !isBefore(pending, above)) break;
       heap[at] = above;
       at = parent;
     }
-    heap[at] = due;
+    heap[at] = pending;
   }
 
   /** Runs all tasks up to that time, and `each` after each one. */
   run(until: number, each: () => void): void {
-    for (let due = this.#heap[0]; due !== undefined && due.at <= until; due = this.#heap[0]) {
+    for (
+      let pending = this.#heap[0];
+      pending !== undefined && pending.at <= until;
+      pending = this.#heap[0]
+    ) {
       this.#pop();
-      this.now = due.at;
-      due.act();
+      this.now = pending.at;
+      pending.act();
       each();
     }
     this.now = until;
@@ -52,4 +56,5 @@ export class VirtualTime {
   }
 }
 
-const isBefore = (a: Due, b: Due): boolean => a.at < b.at || (a.at === b.at && a.order < b.order);
+const isBefore = (a: Pending, b: Pending): boolean =>
+  a.at < b.at || (a.at === b.at && a.order < b.order);

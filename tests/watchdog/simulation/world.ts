@@ -7,9 +7,12 @@
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
 import { requesterAction } from "../../../watchdog/election/consensus.ts";
 import { stepWatchdog } from "../../../watchdog/election/election.ts";
-import { leaving, movedIn, reasonToStay } from "../../../watchdog/election/moving.ts";
 import {
-  type Answer,
+  createHandover,
+  handoverBlocker,
+  restoreFromHandover,
+} from "../../../watchdog/election/moving.ts";
+import {
   initialWatchdog,
   type Lease,
   type NodeSettings,
@@ -17,6 +20,7 @@ import {
   type Watchdog,
   type WatchdogEffect,
   type WatchdogEvent,
+  type WatchdogResponse,
   type WatchdogRules,
 } from "../../../watchdog/election/node.ts";
 import { isInRecovery } from "../../../watchdog/election/recovery.ts";
@@ -40,7 +44,7 @@ const VOTE_MS = 20_000;
 /** A SYN that nobody answers. */
 const DIAL_TIMEOUT_MS = 10_000;
 
-export type WorldOptions = {
+export type SimulatorOptions = {
   readonly seed: number;
   readonly nodes: number;
   readonly backends: number;
@@ -67,14 +71,14 @@ type Host = {
   readonly postponed: (() => void)[];
   readonly outbound: Map<number, Connection>;
   readonly inbound: Map<number, Connection>;
-  readonly heard: Map<number, number>;
+  readonly observed: Map<number, number>;
   readonly reported: Set<number>;
   statuses: number[];
   quarantined: number[];
   quarantinedPrimary: number | undefined;
   primary: number;
   /** Questions that have no answer yet. */
-  readonly asked: Map<number, (answer: Answer) => void>;
+  readonly requested: Map<number, (response: WatchdogResponse) => void>;
   vip: boolean;
   vipOrder: number;
   /** The last question about the leader's backends, and the last that was answered. */
@@ -109,15 +113,15 @@ export type Execution = {
   readonly quorum: number;
 };
 
-export class World {
+export class Simulator {
   readonly time = new VirtualTime();
   readonly network: Network;
   readonly random: () => number;
   readonly hosts: Host[];
-  readonly options: WorldOptions;
+  readonly options: SimulatorOptions;
   readonly backendsUp: boolean[];
   readonly executions: Execution[] = [];
-  readonly story: string[] = [];
+  readonly trace: string[] = [];
   /** Recoveries that ended undoubted: who was told of them and wrote all the same. */
   readonly recovered: { readonly by: number; readonly writers: readonly number[] }[] = [];
   doubted = 0;
@@ -136,7 +140,7 @@ export class World {
   #clients = 0;
   readonly #attached: number[];
 
-  constructor(options: WorldOptions) {
+  constructor(options: SimulatorOptions) {
     this.options = options;
     this.random = randomOf(options.seed);
     this.network = new Network(this.time, this.random);
@@ -180,13 +184,13 @@ export class World {
       postponed: [],
       outbound: new Map(),
       inbound: new Map(),
-      heard: new Map(),
+      observed: new Map(),
       reported: new Set(),
       statuses: Array.from({ length: backends }, () => 2),
       quarantined: [],
       quarantinedPrimary: undefined,
       primary: 0,
-      asked: new Map(),
+      requested: new Map(),
       vip: false,
       vipOrder: 0,
       syncOrder: 0,
@@ -196,8 +200,8 @@ export class World {
     };
   }
 
-  tell(text: string): void {
-    this.story.push(`${(this.time.now / 1000).toFixed(3).padStart(9)}  ${text}`);
+  record(text: string): void {
+    this.trace.push(`${(this.time.now / 1000).toFixed(3).padStart(9)}  ${text}`);
   }
 
   hostOf(id: number): Host {
@@ -211,21 +215,21 @@ export class World {
   start(id: number): void {
     const host = this.hostOf(id);
     if (host.node !== undefined) return;
-    this.tell(`n${id} starts`);
+    this.record(`n${id} starts`);
     host.life++;
     host.isUnplugged = false;
     host.paused = false;
     host.postponed.length = 0;
     host.node = initialWatchdog(host.rules, this.#clock(host));
-    host.heard.clear();
+    host.observed.clear();
     host.reported.clear();
-    host.asked.clear();
+    host.requested.clear();
     host.quarantined = [];
     host.quarantinedPrimary = undefined;
     this.#showBackends(host);
-    this.#happen(host, { kind: "start" });
+    this.#dispatch(host, { kind: "start" });
     const life = host.life;
-    this.#every(host, life, 1000, () => this.#happen(host, { kind: "tick" }));
+    this.#every(host, life, 1000, () => this.#dispatch(host, { kind: "tick" }));
     this.#every(host, life, HEARTBEAT_MS, () => this.#heartbeat(host));
     this.#every(host, life, 10_000, () => this.#lifecheck(host));
     this.#every(host, life, HEALTH_CHECK_MS, () => this.#healthCheck(host));
@@ -235,7 +239,7 @@ export class World {
   crash(id: number, silently: boolean): void {
     const host = this.hostOf(id);
     if (host.node === undefined) return;
-    this.tell(`n${id} crashes${silently ? " with its host" : ""}`);
+    this.record(`n${id} crashes${silently ? " with its host" : ""}`);
     host.node = undefined;
     host.isUnplugged = silently;
     host.vip = false;
@@ -254,8 +258,8 @@ export class World {
   stop(id: number): void {
     const host = this.hostOf(id);
     if (host.node === undefined || host.paused) return;
-    this.tell(`n${id} is stopped`);
-    this.#happen(host, { kind: "stop" });
+    this.record(`n${id} is stopped`);
+    this.#dispatch(host, { kind: "stop" });
     this.crash(id, false);
   }
 
@@ -263,21 +267,21 @@ export class World {
   upgrade(id: number): void {
     const host = this.hostOf(id);
     const { node, rules } = host;
-    if (node === undefined || host.paused || reasonToStay(rules, node) !== undefined) return;
-    this.tell(`n${id} goes on in another process`);
-    const moved = leaving(rules, node, { now: this.#clock(host), movedAt: 0 });
+    if (node === undefined || host.paused || handoverBlocker(rules, node) !== undefined) return;
+    this.record(`n${id} goes on in another process`);
+    const moved = createHandover(rules, node, { now: this.#clock(host), movedAt: 0 });
     for (const connection of host.inbound.values()) this.#closeEnd(connection, id);
     const called = [...host.outbound.values()];
     for (const connection of called) this.#left.add(connection);
     host.inbound.clear();
     host.outbound.clear();
-    host.heard.clear();
+    host.observed.clear();
     host.reported.clear();
-    const waiting = [...host.asked.values()];
-    host.asked.clear();
-    host.node = movedIn(rules, JSON.parse(JSON.stringify(moved)));
-    this.#happen(host, { kind: "moved" });
-    for (const answer of waiting) answer({ kind: "in_transition" });
+    const waiting = [...host.requested.values()];
+    host.requested.clear();
+    host.node = restoreFromHandover(rules, JSON.parse(JSON.stringify(moved)));
+    this.#dispatch(host, { kind: "moved" });
+    for (const response of waiting) response({ kind: "in_transition" });
     this.time.after(LEAVE_MS, () => {
       for (const connection of called) this.#closeEnd(connection, id);
     });
@@ -286,14 +290,14 @@ export class World {
   pause(id: number): void {
     const host = this.hostOf(id);
     if (host.node === undefined || host.paused) return;
-    this.tell(`n${id} is paused`);
+    this.record(`n${id} is paused`);
     host.paused = true;
   }
 
   resume(id: number): void {
     const host = this.hostOf(id);
     if (!host.paused) return;
-    this.tell(`n${id} goes on`);
+    this.record(`n${id} goes on`);
     host.paused = false;
     host.resumedAt = this.time.now;
     for (const act of host.postponed.splice(0)) act();
@@ -328,12 +332,12 @@ export class World {
 
   // ---------------------------------------------------------------- events and effects
 
-  #happen(host: Host, event: WatchdogEvent): void {
+  #dispatch(host: Host, event: WatchdogEvent): void {
     if (host.node === undefined) return;
     const before = host.node.state;
     const [node, effects] = stepWatchdog(host.rules, host.node, event, this.#clock(host));
     host.node = node;
-    if (node.state !== before) this.tell(`n${host.id} ${before} -> ${node.state}`);
+    if (node.state !== before) this.record(`n${host.id} ${before} -> ${node.state}`);
     for (const effect of effects) this.#act(host, effect);
   }
 
@@ -358,8 +362,8 @@ export class World {
         return;
       }
       case "answer": {
-        const waiting = host.asked.get(effect.client);
-        host.asked.delete(effect.client);
+        const waiting = host.requested.get(effect.client);
+        host.requested.delete(effect.client);
         waiting?.(effect.answer);
         return;
       }
@@ -371,7 +375,7 @@ export class World {
       case "failover":
         return void this.#execute(host, effect.nodes);
       case "fatal":
-        this.tell(`n${host.id} gives up: ${effect.why}`);
+        this.record(`n${host.id} gives up: ${effect.why}`);
         return void this.crash(host.id, false);
       case "attach":
         this.#attach(host, effect.connection, effect.node);
@@ -390,7 +394,7 @@ export class World {
         return void this.#hold(host);
       case "leave_recovery":
         host.isHeld = false;
-        this.tell(`n${host.id} lets its clients in`);
+        this.record(`n${host.id} lets its clients in`);
         return;
       case "log":
     }
@@ -398,7 +402,7 @@ export class World {
 
   #moveVip(host: Host, up: boolean): void {
     const order = ++host.vipOrder;
-    this.tell(`n${host.id} ${up ? "escalates" : "de-escalates"}`);
+    this.record(`n${host.id} ${up ? "escalates" : "de-escalates"}`);
     this.time.after(up ? VIP_UP_MS : VIP_DOWN_MS, () => {
       if (host.vipOrder === order) host.vip = up;
     });
@@ -412,7 +416,7 @@ export class World {
     const fail = (ms: number, refused: boolean) =>
       this.time.after(ms, () =>
         this.#in(host, life, () =>
-          this.#happen(host, { kind: "outbound_failed", node: to, refused }),
+          this.#dispatch(host, { kind: "outbound_failed", node: to, refused }),
         ),
       );
     const isCut = () => this.network.isCut(host.id, to) || this.network.isCut(to, host.id);
@@ -420,7 +424,7 @@ export class World {
       fail(DIAL_TIMEOUT_MS, false);
       return;
     }
-    this.time.after(this.network.weather.delayMs, () => {
+    this.time.after(this.network.conditions.delayMs, () => {
       if (peer.node === undefined || isCut()) {
         const isRefused = !isCut() && !peer.isUnplugged;
         fail(isRefused ? 1 : DIAL_TIMEOUT_MS, isRefused);
@@ -437,7 +441,7 @@ export class World {
       };
       this.#in(host, life, () => {
         host.outbound.set(to, connection);
-        this.#happen(host, { kind: "outbound_opened", node: to });
+        this.#dispatch(host, { kind: "outbound_opened", node: to });
       });
     });
   }
@@ -447,13 +451,13 @@ export class World {
     const inbound = host.inbound.get(effect.to);
     const connection = outbound?.open[host.id] === true ? outbound : inbound;
     if (connection === undefined || connection.open[host.id] !== true) {
-      this.#happen(host, { kind: "send_failed", node: effect.to });
+      this.#dispatch(host, { kind: "send_failed", node: effect.to });
       return;
     }
     const packet = this.options.asBytes ? decodePacket(encodePacket(effect)) : effect;
     const peer = this.hostOf(effect.to);
     const { life } = peer;
-    this.#carry(connection, peer.id, () => {
+    this.#deliver(connection, peer.id, () => {
       const isGone = peer.life !== life || connection.open[peer.id] !== true;
       // A process that is not, or knows nothing of the connection, has a kernel that says so.
       if (isGone && !peer.isUnplugged) this.#reset(connection, host.id);
@@ -472,12 +476,12 @@ export class World {
     const from = connection.from === host.id ? connection.to : connection.from;
     const isKnown = connection.from === host.id || host.inbound.get(from) === connection;
     if (isKnown) {
-      this.#happen(host, { kind: "packet", from, id, message });
+      this.#dispatch(host, { kind: "packet", from, id, message });
       return;
     }
     this.#strangers.set(connection.id, connection);
     const address = `10.0.0.${from}`;
-    this.#happen(host, { kind: "stranger", connection: connection.id, address, id, message });
+    this.#dispatch(host, { kind: "stranger", connection: connection.id, address, id, message });
     this.#strangers.delete(connection.id);
   }
 
@@ -498,10 +502,10 @@ export class World {
     if (connection.open[id] !== true) return;
     connection.open[id] = false;
     const peer = this.hostOf(connection.from === id ? connection.to : connection.from);
-    this.#carry(connection, peer.id, () => this.#hearEnd(connection, peer));
+    this.#deliver(connection, peer.id, () => this.#onEnd(connection, peer));
   }
 
-  #hearEnd(connection: Connection, host: Host): void {
+  #onEnd(connection: Connection, host: Host): void {
     this.#in(host, host.life, () => {
       if (connection.open[host.id] !== true) return;
       connection.open[host.id] = false;
@@ -510,14 +514,14 @@ export class World {
       const links = isOutbound ? host.outbound : host.inbound;
       if (links.get(peer) !== connection) return;
       links.delete(peer);
-      this.#happen(host, { kind: isOutbound ? "outbound_closed" : "inbound_closed", node: peer });
+      this.#dispatch(host, { kind: isOutbound ? "outbound_closed" : "inbound_closed", node: peer });
     });
   }
 
-  #carry(connection: Connection, to: number, deliver: () => void): void {
-    this.network.carry(connection, to, deliver, () => {
-      this.#hearEnd(connection, this.hostOf(connection.from));
-      this.#hearEnd(connection, this.hostOf(connection.to));
+  #deliver(connection: Connection, to: number, deliver: () => void): void {
+    this.network.deliver(connection, to, deliver, () => {
+      this.#onEnd(connection, this.hostOf(connection.from));
+      this.#onEnd(connection, this.hostOf(connection.to));
     });
   }
 
@@ -526,11 +530,11 @@ export class World {
   /** Its clients take their time to leave. */
   #hold(host: Host): void {
     host.isHeld = true;
-    this.tell(`n${host.id} holds its clients for n${host.node?.hold?.by}`);
+    this.record(`n${host.id} holds its clients for n${host.node?.hold?.by}`);
     const { life } = host;
-    this.#happen(host, { kind: "client_count", count: 1 });
+    this.#dispatch(host, { kind: "client_count", count: 1 });
     this.time.after(3000 * this.random(), () =>
-      this.#in(host, life, () => this.#happen(host, { kind: "client_count", count: 0 })),
+      this.#in(host, life, () => this.#dispatch(host, { kind: "client_count", count: 0 })),
     );
   }
 
@@ -538,7 +542,7 @@ export class World {
   recover(id: number, copyMs: number): void {
     const host = this.hostOf(id);
     if (host.node === undefined || host.paused || host.recovery !== undefined) return;
-    this.tell(`n${id} recovers a backend`);
+    this.record(`n${id} recovers a backend`);
     const recovery: Recovery = { since: undefined, open: new Map(), writers: new Map() };
     host.recovery = recovery;
     const { life } = host;
@@ -547,23 +551,23 @@ export class World {
       this.#ask(host, { kind: "recovery", call: recoveryCall("END_RECOVERY") }, () => {});
     };
     const call = { ...recoveryCall("START_RECOVERY"), flags: 1 + Math.floor(this.random() * 1e9) };
-    this.#ask(host, { kind: "recovery", call }, (answer) => {
-      if (answer.kind !== "ok") {
-        this.tell(`n${id} cannot: ${answer.kind}`);
+    this.#ask(host, { kind: "recovery", call }, (response) => {
+      if (response.kind !== "ok") {
+        this.record(`n${id} cannot: ${response.kind}`);
         end();
         return;
       }
-      this.tell(`n${id} copies it`);
+      this.record(`n${id} copies it`);
       recovery.since = this.time.now;
-      this.lookAtWriters();
+      this.checkWriters();
       this.time.after(copyMs, () =>
         this.#in(host, life, () => {
           const call = recoveryCall("CONFIRM_RECOVERY");
           this.#ask(host, { kind: "recovery", call }, ({ kind }) => {
             const isSound = kind === "ok" && mayAttach(host);
-            this.tell(`n${id} has copied it, ${isSound ? "and attaches it" : "in doubt"}`);
+            this.record(`n${id} has copied it, ${isSound ? "and attaches it" : "in doubt"}`);
             if (isSound)
-              this.recovered.push({ by: id, writers: this.#toldWriters(host, recovery) });
+              this.recovered.push({ by: id, writers: this.#reportedWriters(host, recovery) });
             else this.doubted++;
             end();
           });
@@ -573,7 +577,7 @@ export class World {
   }
 
   /** Whose clients can write while a recovery is under way. */
-  lookAtWriters(): void {
+  checkWriters(): void {
     for (const { node, recovery, id } of this.hosts) {
       if (node === undefined || recovery?.since === undefined) continue;
       for (const other of this.hosts) {
@@ -592,9 +596,9 @@ export class World {
   }
 
   /** Nobody can know of those that are still out of sight. */
-  #toldWriters({ node }: Host, { writers }: Recovery): readonly number[] {
-    const told = (node?.recovery?.told ?? []).map((each) => each.node);
-    return told.filter((id) => writers.get(id)?.life === this.hostOf(id).life);
+  #reportedWriters({ node }: Host, { writers }: Recovery): readonly number[] {
+    const received = (node?.recovery?.told ?? []).map((each) => each.node);
+    return received.filter((id) => writers.get(id)?.life === this.hostOf(id).life);
   }
 
   // ---------------------------------------------------------------- life checks
@@ -604,7 +608,7 @@ export class World {
       if (peer === host) continue;
       const { life } = peer;
       this.network.cast(host.id, peer.id, () =>
-        this.#in(peer, life, () => peer.heard.set(host.id, this.#clock(peer))),
+        this.#in(peer, life, () => peer.observed.set(host.id, this.#clock(peer))),
       );
     }
   }
@@ -612,17 +616,17 @@ export class World {
   #lifecheck(host: Host): void {
     // As the original, it begins when everybody has been heard once.
     if (
-      host.heard.size < this.hosts.length - 1 ||
+      host.observed.size < this.hosts.length - 1 ||
       (host.node !== undefined && isInRecovery(host.node))
     )
       return;
-    for (const [id, at] of host.heard) {
+    for (const [id, at] of host.observed) {
       const isDead = this.#clock(host) - at > DEAD_MS;
       if (isDead === host.reported.has(id)) continue;
       if (isDead) host.reported.add(id);
       else host.reported.delete(id);
-      this.tell(`n${host.id} life check: n${id} ${isDead ? "dead" : "alive"}`);
-      this.#happen(host, { kind: "lifecheck", node: id, alive: !isDead });
+      this.record(`n${host.id} life check: n${id} ${isDead ? "dead" : "alive"}`);
+      this.#dispatch(host, { kind: "lifecheck", node: id, alive: !isDead });
     }
   }
 
@@ -632,7 +636,7 @@ export class World {
     const statuses = host.statuses.map((status, id) =>
       host.quarantined.includes(id) ? 1 : status,
     );
-    this.#happen(host, {
+    this.#dispatch(host, {
       kind: "backends",
       view: {
         status: { statuses, primary: host.primary },
@@ -642,28 +646,32 @@ export class World {
     });
   }
 
-  #ask(host: Host, command: Parameters<typeof askEvent>[1], then: (answer: Answer) => void): void {
+  #ask(
+    host: Host,
+    command: Parameters<typeof askEvent>[1],
+    then: (response: WatchdogResponse) => void,
+  ): void {
     const client = ++this.#clients;
-    host.asked.set(client, then);
-    this.#happen(host, askEvent(client, command));
+    host.requested.set(client, then);
+    this.#dispatch(host, askEvent(client, command));
   }
 
   #healthCheck(host: Host): void {
     for (const [id, isUp] of this.backendsUp.entries()) {
       const status = host.statuses[id];
       if (isUp && host.quarantined.includes(id)) this.#release(host, [id]);
-      if (!isUp && status !== 3) this.#askToDetach(host, id, REQUEST_FLAGS.switchover);
+      if (!isUp && status !== 3) this.#requestDetach(host, id, REQUEST_FLAGS.switchover);
     }
   }
 
-  #askToDetach(host: Host, backend: number, flags: number): void {
+  #requestDetach(host: Host, backend: number, flags: number): void {
     const name = "DEGENERATE_BACKEND_REQUEST";
     const incident = this.#incident(backend);
     this.requests.push({ at: this.time.now, by: host.id, backend, incident });
     const call = { ...NO_SECRETS, name, flags, nodes: [backend] };
-    this.#ask(host, { kind: "failover", call }, (answer) => {
-      if (answer.kind !== "failover_result") return;
-      switch (requesterAction(name, answer.result)) {
+    this.#ask(host, { kind: "failover", call }, (response) => {
+      if (response.kind !== "failover_result") return;
+      switch (requesterAction(name, response.result)) {
         case "do_it":
           this.#execute(host, [backend]);
           break;
@@ -683,7 +691,7 @@ export class World {
       host.quarantinedPrimary = backend;
       host.primary = -1;
     }
-    this.tell(`n${host.id} quarantines backend ${backend}`);
+    this.record(`n${host.id} quarantines backend ${backend}`);
     this.#showBackends(host);
   }
 
@@ -711,7 +719,7 @@ export class World {
       // Votes outlive an operator's word by their time; and without a lease a leader that was stopped
       // counts such as are long over when it goes on.
       const since = this.time.now - VOTE_MS;
-      const asked = this.requests.filter(
+      const requested = this.requests.filter(
         (each) =>
           each.backend === backend &&
           (this.options.lease === undefined ||
@@ -725,10 +733,10 @@ export class World {
         leaderSince: node.since,
         backend,
         incident: this.#incident(backend),
-        voters: [...new Set(asked.map(({ by }) => by))],
+        voters: [...new Set(requested.map(({ by }) => by))],
         quorum: node.quorum,
       });
-      this.tell(`n${host.id} fails over backend ${backend}`);
+      this.record(`n${host.id} fails over backend ${backend}`);
       host.statuses[backend] = 3;
       host.quarantined = host.quarantined.filter((id) => id !== backend);
       if (host.quarantinedPrimary === backend) host.quarantinedPrimary = undefined;
@@ -778,7 +786,7 @@ export class World {
         return;
       }
       case "revote_quarantined":
-        for (const id of host.quarantined) this.#askToDetach(host, id, REQUEST_FLAGS.update);
+        for (const id of host.quarantined) this.#requestDetach(host, id, REQUEST_FLAGS.update);
     }
   }
 
@@ -788,10 +796,10 @@ export class World {
     this.#ask(
       host,
       { kind: "leader_data", request: { ...NO_SECRETS, type: "BackendStatus" } },
-      (answer) => {
-        if (answer.kind !== "backend_status" || order < host.syncedOrder) return;
+      (response) => {
+        if (response.kind !== "backend_status" || order < host.syncedOrder) return;
         host.syncedOrder = order;
-        const sync = syncBackends(host, answer.status, true);
+        const sync = syncBackends(host, response.status, true);
         host.statuses = sync.statuses.map((status) => (status === "down" ? 3 : 1));
         host.quarantined = [];
         host.quarantinedPrimary = undefined;

@@ -3,16 +3,21 @@
  * PostgreSQL does in an aborted transaction, so the client learns what was lost. The session then
  * moves to another server, unless session state was lost too.
  */
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
-import { undoesPart } from "../../../../core/sql/analysis/transaction_end.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import { isRollbackTo } from "../../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../../core/wire/backend.ts";
-import { type DueResponse, endsRequest, IDLE, type NodeLink } from "../../protocol/due_response.ts";
-import { begins, isSavepoint } from "../../protocol/effects.ts";
+import {
+  endsRequest,
+  IDLE,
+  type NodeLink,
+  type PendingResponse,
+} from "../../protocol/due_response.ts";
+import { beginsTransaction, isSavepoint } from "../../protocol/effects.ts";
 import { rolledBack, transactionFailed } from "../../protocol/messages.ts";
-import { commitOf, endAlone, mayEnd } from "../../protocol/transaction_ends.ts";
-import { factsOf } from "../due_statements.ts";
-import { acceptanceOf, EmulatedServer, type EmulationOptions } from "../emulated_server.ts";
-import { isAsking } from "../questions.ts";
+import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
+import { analysisOfPending } from "../due_statements.ts";
+import { ackOf, EmulatedServer, type EmulationOptions } from "../emulated_server.ts";
+import { isQueryMarker } from "../questions.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(
@@ -28,7 +33,7 @@ export function connectionLost(
 const unknownOutcome = "It may have been executed all the same: look before you repeat it.";
 
 interface LossOptions extends EmulationOptions {
-  readonly why: string;
+  readonly reason: string;
   /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
   /** Whether the client has sent messages that no node has received. */
@@ -48,7 +53,7 @@ export class LostServer extends EmulatedServer {
   /** Whether the client has yet to end the lost transaction. Undefined until the first response. */
   #inTransaction: boolean | undefined;
   /** The server completed part of a segment, which only its Sync would have committed. */
-  #halfDone: boolean;
+  #hasUncommittedWork: boolean;
   /**
    * `waiting`: must not respond yet. `untold`, `told`: whether the loss was reported to the client.
    * `misled`: reported, but the client may assume that only work after a savepoint was lost.
@@ -59,7 +64,7 @@ export class LostServer extends EmulatedServer {
   constructor(options: LossOptions) {
     super(options);
     this.#loss = options;
-    this.#halfDone = options.link.inSegment;
+    this.#hasUncommittedWork = options.link.inSegment;
   }
 
   begin(): void {
@@ -68,64 +73,66 @@ export class LostServer extends EmulatedServer {
   }
 
   /** Records a statement skipped after an earlier error in its request. */
-  skipped(facts: StatementFacts): void {
-    this.#expectsBlock = !mayEnd(facts) && (this.#expectsBlock || begins(facts));
-    this.#lostInBlock = this.#expectsBlock && (this.#lostInBlock || !begins(facts));
+  skipped(analysis: StatementAnalysis): void {
+    this.#expectsBlock = !mayEnd(analysis) && (this.#expectsBlock || beginsTransaction(analysis));
+    this.#lostInBlock = this.#expectsBlock && (this.#lostInBlock || !beginsTransaction(analysis));
   }
 
-  protected answerTo(due: DueResponse): Uint8Array | undefined {
+  protected responseTo(pending: PendingResponse): Uint8Array | undefined {
     if (this.#state === "waiting") return undefined;
     if (this.#inTransaction === undefined) {
       this.#inTransaction = this.link.status !== IDLE;
       this.#expectsBlock = !this.#inTransaction && this.#loss.hasBegun();
     }
-    return this.#answer(due);
+    return this.#respond(pending);
   }
 
-  #answer(due: DueResponse): Uint8Array {
-    switch (due.kind) {
+  #respond(pending: PendingResponse): Uint8Array {
+    switch (pending.kind) {
       case "Query":
       case "FunctionCall":
-        return Buffer.concat([this.#execute(due), this.#ready()]);
+        return Buffer.concat([this.#execute(pending), this.#ready()]);
       case "Sync":
-        return this.#sync(due);
+        return this.#sync(pending);
       case "Execute":
-        return this.#execute(due);
+        return this.#execute(pending);
       case "Parse":
       case "Bind":
       case "Describe":
-        return this.#prepare(due);
+        return this.#prepare(pending);
       case "Close":
-        return due.interrupted && this.#fails(due) ? this.#failure(due) : acceptanceOf(due);
+        return pending.interrupted && this.#fails(pending)
+          ? this.#failure(pending)
+          : ackOf(pending);
     }
   }
 
   /** A plain COMMIT ends its transaction also when it fails, as drivers send no ROLLBACK then. */
-  #prepare(due: DueResponse): Uint8Array {
-    const failsAtExecute = !due.interrupted && endingOf(due) !== undefined;
-    if (failsAtExecute || !this.#fails(due)) return acceptanceOf(due);
-    const failure = this.#failure(due);
+  #prepare(pending: PendingResponse): Uint8Array {
+    const failsAtExecute = !pending.interrupted && endingOf(pending) !== undefined;
+    if (failsAtExecute || !this.#fails(pending)) return ackOf(pending);
+    const failure = this.#failure(pending);
     if (this.#endsNext) this.#inTransaction = false;
     return failure;
   }
 
   /** Whether the client's next messages do nothing but execute a COMMIT or ROLLBACK. */
   get #endsNext(): boolean {
-    for (const due of this.#restOfRequest()) {
-      if (due.kind === "Close") continue;
-      if (endingOf(due) === undefined) return false;
-      if (due.kind === "Execute") return true;
+    for (const pending of this.#restOfRequest()) {
+      if (pending.kind === "Close") continue;
+      if (endingOf(pending) === undefined) return false;
+      if (pending.kind === "Execute") return true;
     }
     return false;
   }
 
   /** Work since the last Sync is lost, even though each message succeeded. */
-  #sync(due: DueResponse): Uint8Array {
-    const unheard = this.#inTransaction && this.#state === "untold";
-    const fails = due.interrupted || this.#halfDone || unheard;
-    const isHeard = due.shows !== "nothing";
-    return fails && isHeard && !this.link.skipping
-      ? Buffer.concat([this.#failure(due), this.#ready()])
+  #sync(pending: PendingResponse): Uint8Array {
+    const isUnreported = this.#inTransaction && this.#state === "untold";
+    const fails = pending.interrupted || this.#hasUncommittedWork || isUnreported;
+    const isVisible = pending.visibility !== "nothing";
+    return fails && isVisible && !this.link.skipping
+      ? Buffer.concat([this.#failure(pending), this.#ready()])
       : this.#ready();
   }
 
@@ -134,76 +141,77 @@ export class LostServer extends EmulatedServer {
     const isFollowed = this.link.queue.size > 1 || this.#loss.hasSentMore();
     // If the first statement is lost, the client must not be able to commit the rest without it.
     if (this.#expectsBlock && (isFollowed || this.#lostInBlock)) this.#inTransaction = true;
-    this.#halfDone = this.#expectsBlock = this.#lostInBlock = false;
+    this.#hasUncommittedWork = this.#expectsBlock = this.#lostInBlock = false;
     return readyForQuery(this.#inTransaction ? "E" : "I");
   }
 
-  #execute(due: DueResponse): Uint8Array {
-    const fails = this.#fails(due);
-    const answer = fails ? this.#failure(due) : rolledBack;
-    if (endingOf(due) === undefined) return answer;
+  #execute(pending: PendingResponse): Uint8Array {
+    const fails = this.#fails(pending);
+    const response = fails ? this.#failure(pending) : rolledBack;
+    if (endingOf(pending) === undefined) return response;
     this.#inTransaction = false;
-    if (fails) return answer;
-    this.#halfDone = this.#expectsBlock = false;
+    if (fails) return response;
+    this.#hasUncommittedWork = this.#expectsBlock = false;
     // The rest of the segment is another transaction, which the next primary can run.
     if (this.link.inSegment && this.link.queue.size === 1) this.#loss.closeSegment();
-    return answer;
+    return response;
   }
 
   /**
    * Whether the statement fails. ROLLBACK of a lost transaction succeeds, and so does COMMIT (as a
    * rollback) when the client knows of the loss.
    */
-  #fails(due: DueResponse): boolean {
+  #fails(pending: PendingResponse): boolean {
     // An error on an internal message is hidden, so the client's later messages would be skipped
     // silently.
-    if (due.shows === "nothing") return false;
+    if (pending.visibility === "nothing") return false;
     // A lost internal query is retried on the next server, unless a segment is open.
-    const mayMove = !this.#inTransaction && !this.#halfDone && !this.link.inSegment;
-    if (isAsking(due.subject) && mayMove) return false;
-    if (due.interrupted) return true;
-    const ending = endingOf(due);
+    const mayMove = !this.#inTransaction && !this.#hasUncommittedWork && !this.link.inSegment;
+    if (isQueryMarker(pending.subject) && mayMove) return false;
+    if (pending.interrupted) return true;
+    const ending = endingOf(pending);
     return ending === undefined || (ending === "commit" && this.#state !== "told");
   }
 
-  #failure(due: DueResponse): Uint8Array {
-    const facts = factsOf(due);
-    const hint = due.interrupted && this.#mayBeDone() ? unknownOutcome : undefined;
-    this.#noteSkipped();
-    const isKnown = this.#state !== "untold" && !due.interrupted && endingOf(due) === undefined;
-    if (facts !== undefined && usesSavepoint(facts)) this.#state = "misled";
+  #failure(pending: PendingResponse): Uint8Array {
+    const analysis = analysisOfPending(pending);
+    const hint = pending.interrupted && this.#mayHaveCommitted() ? unknownOutcome : undefined;
+    this.#recordSkipped();
+    const isKnown =
+      this.#state !== "untold" && !pending.interrupted && endingOf(pending) === undefined;
+    if (analysis !== undefined && usesSavepoint(analysis)) this.#state = "misled";
     else if (this.#state === "untold") this.#state = "told";
     if (isKnown) return transactionFailed;
-    return connectionLost("ERROR", this.link, this.#loss.why, hint);
+    return connectionLost("ERROR", this.link, this.#loss.reason, hint);
   }
 
   /** The current message and the rest of its request. */
-  *#restOfRequest(): Generator<DueResponse> {
-    for (const due of this.link.queue) {
-      yield due;
-      if (endsRequest(due)) return;
+  *#restOfRequest(): Generator<PendingResponse> {
+    for (const pending of this.link.queue) {
+      yield pending;
+      if (endsRequest(pending)) return;
     }
   }
 
   /** Tracks BEGIN and COMMIT among the messages skipped after an error. */
-  #noteSkipped(): void {
-    for (const due of this.#restOfRequest()) {
-      const facts = factsOf(due);
+  #recordSkipped(): void {
+    for (const pending of this.#restOfRequest()) {
+      const analysis = analysisOfPending(pending);
       // The Execute of a statement may still come while its segment is open.
-      const mayRun = due.kind === "Query" || due.kind === "Execute" || this.link.inSegment;
-      if (facts !== undefined && mayRun) {
-        this.skipped(facts);
-        this.#mayHaveEnded ||= mayEnd(facts);
+      const mayRun = pending.kind === "Query" || pending.kind === "Execute" || this.link.inSegment;
+      if (analysis !== undefined && mayRun) {
+        this.skipped(analysis);
+        this.#mayHaveEnded ||= mayEnd(analysis);
       }
     }
   }
 
   /** Whether the server may have committed this message, or one that will be skipped with it. */
-  #mayBeDone(): boolean {
+  #mayHaveCommitted(): boolean {
     if (!this.#inTransaction || this.#mayHaveEnded) return true;
-    for (const due of this.#restOfRequest()) {
-      if (!due.interrupted) return false;
-      if (mayCommit(due)) return true;
+    for (const pending of this.#restOfRequest()) {
+      if (!pending.interrupted) return false;
+      if (mayCommit(pending)) return true;
     }
     return false;
   }
@@ -213,22 +221,22 @@ export class LostServer extends EmulatedServer {
  * Whether the lost primary executed this BEGIN. The session records it only after the other nodes
  * respond.
  */
-export function isAnsweredBegin(due: DueResponse | undefined): boolean {
-  if (due?.kind !== "Execute" || due.interrupted || due.failed) return false;
-  const facts = factsOf(due);
-  return facts !== undefined && begins(facts);
+export function isCompletedBegin(pending: PendingResponse | undefined): boolean {
+  if (pending?.kind !== "Execute" || pending.interrupted || pending.failed) return false;
+  const analysis = analysisOfPending(pending);
+  return analysis !== undefined && beginsTransaction(analysis);
 }
 
 /** How the statement ends the transaction, if it does only that. */
-function endingOf(due: DueResponse): "commit" | "rollback" | undefined {
-  const facts = factsOf(due);
-  return facts && endAlone(facts);
+function endingOf(pending: PendingResponse): "commit" | "rollback" | undefined {
+  const analysis = analysisOfPending(pending);
+  return analysis && standaloneEnd(analysis);
 }
 
-const usesSavepoint = (facts: StatementFacts): boolean =>
-  isSavepoint(facts) || undoesPart(facts.statement) || facts.savepointsWithin !== "none";
+const usesSavepoint = (analysis: StatementAnalysis): boolean =>
+  isSavepoint(analysis) || isRollbackTo(analysis.statement) || analysis.savepointsWithin !== "none";
 
-function mayCommit(due: DueResponse): boolean {
-  const facts = factsOf(due);
-  return facts !== undefined && commitOf(facts) === "may";
+function mayCommit(pending: PendingResponse): boolean {
+  const analysis = analysisOfPending(pending);
+  return analysis !== undefined && commitOf(analysis) === "may";
 }

@@ -7,30 +7,30 @@ import { endOfFrame } from "../../protocol/server_frames.ts";
 /** Longer requests are not buffered, and fail if the standby shuts down. */
 const SIZE_MAX = 16_384;
 const SIZE_MIN = 512;
-const nothing = new Uint8Array(0);
+const empty = new Uint8Array(0);
 
-export class Unanswered {
-  #bytes = nothing;
+export class RetryBuffer {
+  #bytes = empty;
   #size = 0;
-  #isWhole = false;
+  #isComplete = false;
 
   /** Called when no response is pending. `isNew`: no request is partly sent either. */
   begin(isNew: boolean): void {
     this.#size = 0;
-    this.#isWhole = isNew;
+    this.#isComplete = isNew;
   }
 
   /** Called for a message that must not be retried. */
-  spoil(): void {
-    this.#isWhole = false;
+  invalidate(): void {
+    this.#isComplete = false;
   }
 
   /** The messages at [from, to) were sent. */
   add(bytes: Uint8Array, from: number, to: number): void {
-    if (!this.#isWhole) return;
+    if (!this.#isComplete) return;
     const size = this.#size + to - from;
     if (size > SIZE_MAX) {
-      this.#isWhole = false;
+      this.#isComplete = false;
       return;
     }
     if (size > this.#bytes.length) this.#grow(size);
@@ -49,15 +49,15 @@ export class Unanswered {
 
   /** The last `count` requests. Undefined if any is not buffered or the last is incomplete. */
   last(count: number): Uint8Array | undefined {
-    if (!this.#isWhole) return undefined;
-    const begins = [0];
+    if (!this.#isComplete) return undefined;
+    const starts = [0];
     for (let at = 0; at < this.#size; ) {
       const type = this.#bytes[at] as number;
       at = endOfFrame(this.#bytes, at);
-      if (endsRequest(type)) begins.push(at);
+      if (endsRequest(type)) starts.push(at);
     }
-    const isEnded = begins.at(-1) === this.#size;
-    const first = begins.at(-1 - count);
+    const isEnded = starts.at(-1) === this.#size;
+    const first = starts.at(-1 - count);
     return isEnded && first !== undefined ? this.#bytes.slice(first, this.#size) : undefined;
   }
 }

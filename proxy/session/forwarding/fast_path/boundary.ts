@@ -2,7 +2,7 @@
  * A fast-path BEGIN, COMMIT or ROLLBACK for two nodes, with prebuilt messages for the nodes and the
  * client.
  */
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
 import { otherNodesSql } from "../../../routing/route.ts";
 import type { Role } from "../../../routing/stage.ts";
@@ -19,11 +19,11 @@ import { parseOf, runMessagesOf, syncMessage } from "../../protocol/own_messages
 import { endOfFrame } from "../../protocol/server_frames.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { int16 } from "../../statements/parameters.ts";
-import { completionOfBegin, needOf } from "../emulated_server.ts";
+import { beginComplete, needOf } from "../emulated_server.ts";
 
 /** Common to all requests of one pattern. */
-type Known = {
-  readonly facts: StatementFacts;
+type RequestInfo = {
+  readonly analysis: StatementAnalysis;
   /** Undefined for a Query. */
   readonly messages: StatementRequest | undefined;
   /** Empty for a Query. */
@@ -32,7 +32,7 @@ type Known = {
 
 const runUnnamed = Buffer.concat(runMessagesOf(""));
 
-export class Boundary {
+export class TransactionBoundary {
   readonly #request: Uint8Array;
   readonly #isQuery: boolean;
   readonly sql: string;
@@ -42,41 +42,41 @@ export class Boundary {
   /** The Query for a standby, without options that it refuses; undefined when it gets the client's request. */
   readonly forStandby: Uint8Array | undefined;
   /** The synthetic response to a BEGIN. */
-  readonly answer: Uint8Array;
-  readonly #lateOnPrimary: Uint8Array;
-  readonly #lateOnStandby: Uint8Array;
+  readonly response: Uint8Array;
+  readonly #deferredOnPrimary: Uint8Array;
+  readonly #deferredOnStandby: Uint8Array;
 
-  constructor({ facts, messages, sql }: Known, request: Uint8Array) {
-    const otherSql = otherNodesSql(facts);
+  constructor({ analysis, messages, sql }: RequestInfo, request: Uint8Array) {
+    const otherSql = otherNodesSql(analysis);
     this.#request = new Uint8Array(request);
     this.#isQuery = messages === undefined;
     this.sql = messages === undefined ? text(request, 5, request.length - 1) : sql;
     this.#standbySql = otherSql ?? this.sql;
     this.isValid =
-      needOf(facts, this.sql) !== undefined && (!messages || hasNoValues(request, messages));
+      needOf(analysis, this.sql) !== undefined && (!messages || hasNoValues(request, messages));
     this.forStandby = this.#isQuery && otherSql !== undefined ? queryMessage(otherSql) : undefined;
-    this.answer = Buffer.concat([
-      ...acceptances(messages),
-      completionOfBegin(facts),
+    this.response = Buffer.concat([
+      ...acks(messages),
+      beginComplete(analysis),
       readyWith(IN_TRANSACTION),
     ]);
-    this.#lateOnPrimary = Buffer.concat([parseOf("", this.sql), runUnnamed]);
-    this.#lateOnStandby = Buffer.concat([parseOf("", this.#standbySql), runUnnamed]);
+    this.#deferredOnPrimary = Buffer.concat([parseOf("", this.sql), runUnnamed]);
+    this.#deferredOnStandby = Buffer.concat([parseOf("", this.#standbySql), runUnnamed]);
   }
 
   /** Requests of one pattern may differ in their comments, and in the values of their Bind. */
-  isFor(request: Uint8Array): boolean {
+  matches(request: Uint8Array): boolean {
     return areEqual(request, this.#request);
   }
 
   /** The BEGIN without a Sync, so that the server skips the next statement if it fails. */
-  late(role: Role): Uint8Array {
-    return role === "primary" ? this.#lateOnPrimary : this.#lateOnStandby;
+  withoutSync(role: Role): Uint8Array {
+    return role === "primary" ? this.#deferredOnPrimary : this.#deferredOnStandby;
   }
 
   /** The BEGIN as a separate request. */
-  whole(role: Role): Uint8Array {
-    if (!this.#isQuery) return Buffer.concat([this.late(role), syncMessage]);
+  standalone(role: Role): Uint8Array {
+    if (!this.#isQuery) return Buffer.concat([this.withoutSync(role), syncMessage]);
     return queryMessage(role === "primary" ? this.sql : this.#standbySql);
   }
 }
@@ -91,7 +91,7 @@ function hasNoValues(request: Uint8Array, { bindAt, valuesAt }: StatementRequest
 }
 
 /** The responses that precede the Execute's. */
-function acceptances(messages: StatementRequest | undefined): readonly Uint8Array[] {
+function acks(messages: StatementRequest | undefined): readonly Uint8Array[] {
   if (messages === undefined) return [];
   const bound = messages.describes ? [bindComplete, noData] : [bindComplete];
   return messages.parse === undefined ? bound : [parseComplete, ...bound];

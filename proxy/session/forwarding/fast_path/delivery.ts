@@ -2,19 +2,19 @@
  * Decides which servers receive a fast-path request. BEGIN and COMMIT involve two nodes, and one
  * may not have started the transaction.
  */
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import {
+  beginStateIn,
   isOnBoth,
   isOnNeither,
-  OUTSIDE,
-  presenceIn,
+  NO_TRANSACTION,
   type Role,
   type Stage,
 } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/due_response.ts";
-import { begins } from "../../protocol/effects.ts";
+import { beginsTransaction } from "../../protocol/effects.ts";
 
-export type Way =
+export type DeliveryMode =
   /** One node gets the request. */
   | "alone"
   /** One node gets the deferred BEGIN, then the request. */
@@ -27,7 +27,7 @@ export type Way =
   | "nowhere";
 
 export type Delivery = {
-  readonly way: Way;
+  readonly mode: DeliveryMode;
   /** The node whose response is forwarded. */
   readonly link: NodeLink;
   readonly role: Role;
@@ -42,43 +42,47 @@ export type Routed = {
   readonly next: Stage;
 };
 
-export type Nodes = { readonly primaryLink: NodeLink; readonly areShared: boolean };
+export type Nodes = { readonly primaryLink: NodeLink; readonly isPooled: boolean };
 
 /** Returns undefined if the request cannot use the fast path. */
 export function deliveryOf(
-  facts: StatementFacts,
+  analysis: StatementAnalysis,
   { links, stage, next }: Routed,
-  { primaryLink, areShared }: Nodes,
+  { primaryLink, isPooled }: Nodes,
 ): Delivery | undefined {
   const reader = links.find((link) => link !== primaryLink);
-  const to = (way: Way, link = primaryLink): Delivery => ({
-    way,
+  const to = (mode: DeliveryMode, link = primaryLink): Delivery => ({
+    mode,
     link,
     role: link === primaryLink ? "primary" : "reader",
-    other: way === "both" ? reader : undefined,
+    other: mode === "both" ? reader : undefined,
   });
-  if (begins(facts)) {
+  if (beginsTransaction(analysis)) {
     if (isOnNeither(next)) return to("nowhere");
-    if (links.length === 1) return next === OUTSIDE ? undefined : to("alone");
-    return isOnBoth(next) && !areShared ? to("both") : undefined;
+    if (links.length === 1) return next === NO_TRANSACTION ? undefined : to("alone");
+    return isOnBoth(next) && !isPooled ? to("both") : undefined;
   }
   if (links.length === 1) {
     const role = reader === undefined ? "primary" : "reader";
-    if (stage === OUTSIDE) return to("alone", reader);
+    if (stage === NO_TRANSACTION) return to("alone", reader);
     const isComplete =
-      next === OUTSIDE ? presenceIn(stage, "reader") === "none" : isOneStep(stage, next, role);
-    if (!isComplete || presenceIn(stage, role) === "none") return undefined;
-    if (presenceIn(stage, role) === "begun") return to("alone", reader);
-    return facts.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
+      next === NO_TRANSACTION
+        ? beginStateIn(stage, "reader") === "none"
+        : isOneStep(stage, next, role);
+    if (!isComplete || beginStateIn(stage, role) === "none") return undefined;
+    if (beginStateIn(stage, role) === "begun") return to("alone", reader);
+    return analysis.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
   }
-  if (next !== OUTSIDE || isOnNeither(stage) || presenceIn(stage, "reader") === "none")
+  if (next !== NO_TRANSACTION || isOnNeither(stage) || beginStateIn(stage, "reader") === "none")
     return undefined;
   if (isOnBoth(stage)) return to("both");
-  return to("one_of_two", presenceIn(stage, "reader") === "begun" ? reader : primaryLink);
+  return to("one_of_two", beginStateIn(stage, "reader") === "begun" ? reader : primaryLink);
 }
 
 /** Whether a statement on this node, and nothing else, has led the transaction's nodes from `stage` to `next`. */
 function isOneStep(stage: Stage, next: Stage, role: Role): boolean {
   const other = role === "primary" ? "reader" : "primary";
-  return presenceIn(next, role) === "begun" && presenceIn(next, other) === presenceIn(stage, other);
+  return (
+    beginStateIn(next, role) === "begun" && beginStateIn(next, other) === beginStateIn(stage, other)
+  );
 }

@@ -5,35 +5,40 @@
 import { areEqual, hasAt } from "../../../../core/wire/compare.ts";
 import type { Role } from "../../../routing/stage.ts";
 import { IN_TRANSACTION, type NodeLink } from "../../protocol/due_response.ts";
-import { isUsualAnswer, READY_SIZE, withoutLateBegin } from "../../protocol/usual_answer.ts";
-import type { Boundary } from "./boundary.ts";
-import type { KnownRequest } from "./known_requests.ts";
+import { isSuccessResponse, READY_SIZE, stripDeferredBegin } from "../../protocol/usual_answer.ts";
+import type { TransactionBoundary } from "./boundary.ts";
+import type { FastPathRequest } from "./known_requests.ts";
 
-export class Opening {
+export class PipelinedBegin {
   /** The BEGIN as a standalone request. */
-  readonly known: KnownRequest;
-  readonly boundary: Boundary;
+  readonly cached: FastPathRequest;
+  readonly boundary: TransactionBoundary;
   readonly request: Uint8Array;
   /** The client's messages and their response. */
   readonly messages: Uint8Array;
-  readonly answer: Uint8Array;
+  readonly response: Uint8Array;
   /** `messages` with the shared statement's server-side name. */
   readonly #renamed: Uint8Array;
 
   /** The client's messages are the first `size` bytes of the request. */
-  constructor(known: KnownRequest, boundary: Boundary, request: Uint8Array, size: number) {
-    this.known = known;
+  constructor(
+    cached: FastPathRequest,
+    boundary: TransactionBoundary,
+    request: Uint8Array,
+    size: number,
+  ) {
+    this.cached = cached;
     this.boundary = boundary;
     this.request = request;
     this.messages = request.subarray(0, size);
-    const renamed = known.renaming?.of(request) ?? request;
+    const renamed = cached.renaming?.of(request) ?? request;
     this.#renamed = renamed.subarray(0, renamed.length - (request.length - size));
-    this.answer =
-      size === request.length ? boundary.answer : boundary.answer.subarray(0, -READY_SIZE);
+    this.response =
+      size === request.length ? boundary.response : boundary.response.subarray(0, -READY_SIZE);
   }
 
   /** Whether the bytes begin with these messages, and more follows. */
-  isAt(bytes: Uint8Array): boolean {
+  isPrefixOf(bytes: Uint8Array): boolean {
     return bytes.length > this.messages.length && hasAt(bytes, 0, this.messages);
   }
 
@@ -45,34 +50,34 @@ export class Opening {
 }
 
 /** Reads the responses to a `PipelinedBegin` and the statement after it. */
-export class OpeningAnswers {
-  readonly opening: Opening;
+export class PipelinedBeginResponses {
+  readonly pipelined: PipelinedBegin;
   /** The node that runs the statement. */
   readonly #link: NodeLink;
   /** The node that gets only the BEGIN. */
   readonly other: NodeLink | undefined;
   /** pgpool responds to the BEGIN itself and sends it in deferred form. */
-  readonly isLate: boolean;
+  readonly isDeferred: boolean;
   #hasBegun = false;
   #hasOtherBegun = false;
   /** The statement's response, buffered until the other node responds. */
-  #held: Uint8Array | undefined;
+  #buffered: Uint8Array | undefined;
 
   /** `links` receive the BEGIN now; empty if it is deferred. */
-  constructor(opening: Opening, link: NodeLink, links: readonly NodeLink[]) {
-    this.opening = opening;
+  constructor(pipelined: PipelinedBegin, link: NodeLink, links: readonly NodeLink[]) {
+    this.pipelined = pipelined;
     this.#link = link;
     this.other = links[0] === link ? links[1] : links[0];
-    this.isLate = links.length === 0;
+    this.isDeferred = links.length === 0;
   }
 
   /**
    * Whether the BEGIN is a Query, whose response a server flushes immediately, and is pending on no
    * node.
    */
-  get isBeginDue(): boolean {
-    if (this.opening.known.messages !== undefined) return false;
-    return this.isLate || (this.#hasBegun && (this.other === undefined || this.#hasOtherBegun));
+  get canAckBegin(): boolean {
+    if (this.pipelined.cached.messages !== undefined) return false;
+    return this.isDeferred || (this.#hasBegun && (this.other === undefined || this.#hasOtherBegun));
   }
 
   /**
@@ -81,33 +86,36 @@ export class OpeningAnswers {
    */
   receive(link: NodeLink, bytes: Uint8Array): Uint8Array | "incomplete" | "unusual" {
     if (link === this.other) {
-      if (this.#hasOtherBegun || !areEqual(bytes, this.opening.boundary.answer)) return "unusual";
+      if (this.#hasOtherBegun || !areEqual(bytes, this.pipelined.boundary.response))
+        return "unusual";
       this.#hasOtherBegun = true;
-      return this.#held ?? "incomplete";
+      return this.#buffered ?? "incomplete";
     }
-    const answer = link === this.#link && this.#held === undefined && this.#withoutBegin(bytes);
-    if (!answer || (answer.length > 0 && !isUsualAnswer(answer, IN_TRANSACTION))) return "unusual";
+    const response =
+      link === this.#link && this.#buffered === undefined && this.#withoutBegin(bytes);
+    if (!response || (response.length > 0 && !isSuccessResponse(response, IN_TRANSACTION)))
+      return "unusual";
     this.#hasBegun = true;
-    if (answer.length === 0) return "incomplete";
-    if (this.other === undefined || this.#hasOtherBegun) return answer;
-    this.#held = new Uint8Array(answer);
+    if (response.length === 0) return "incomplete";
+    if (this.other === undefined || this.#hasOtherBegun) return response;
+    this.#buffered = new Uint8Array(response);
     return "incomplete";
   }
 
   #withoutBegin(bytes: Uint8Array): Uint8Array | undefined {
-    if (this.isLate)
-      return isUsualAnswer(bytes, IN_TRANSACTION) ? withoutLateBegin(bytes) : undefined;
+    if (this.isDeferred)
+      return isSuccessResponse(bytes, IN_TRANSACTION) ? stripDeferredBegin(bytes) : undefined;
     if (this.#hasBegun) return bytes;
-    const { answer } = this.opening;
-    return hasAt(bytes, 0, answer) ? bytes.subarray(answer.length) : undefined;
+    const { response } = this.pipelined;
+    return hasAt(bytes, 0, response) ? bytes.subarray(response.length) : undefined;
   }
 
   /** Replays copies of the responses received so far. */
-  tell(receive: (link: NodeLink, answer: Uint8Array) => void): void {
-    const { opening, other } = this;
+  replay(receive: (link: NodeLink, response: Uint8Array) => void): void {
+    const { pipelined, other } = this;
     if (other !== undefined && this.#hasOtherBegun)
-      receive(other, new Uint8Array(opening.boundary.answer));
-    if (this.#hasBegun) receive(this.#link, new Uint8Array(opening.answer));
-    if (this.#held !== undefined) receive(this.#link, this.#held);
+      receive(other, new Uint8Array(pipelined.boundary.response));
+    if (this.#hasBegun) receive(this.#link, new Uint8Array(pipelined.response));
+    if (this.#buffered !== undefined) receive(this.#link, this.#buffered);
   }
 }

@@ -5,7 +5,7 @@
 import { hasAt } from "../../../../core/wire/compare.ts";
 import { keyOfBytes } from "../../protocol/request_keys.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { KNOWN_SIZE_MAX } from "./known_requests.ts";
+import { CACHED_REQUEST_SIZE_MAX } from "./known_requests.ts";
 
 const COUNT_MAX = 16;
 
@@ -18,7 +18,7 @@ export class RecentParses {
   #oldest = 0;
 
   find(bytes: Uint8Array, from: number, to: number): Prepared | undefined {
-    if (this.#keys === undefined || to - from > KNOWN_SIZE_MAX) return undefined;
+    if (this.#keys === undefined || to - from > CACHED_REQUEST_SIZE_MAX) return undefined;
     const at = this.#keys.indexOf(keyOfBytes(bytes, from, to));
     const statement = at < 0 ? undefined : this.#statements?.[at];
     const isEqual =
@@ -29,7 +29,7 @@ export class RecentParses {
   /** The statement replaces one with the same key, which nearly always has the same message. */
   add(statement: Prepared): void {
     const { message } = statement;
-    if (message.length > KNOWN_SIZE_MAX) return;
+    if (message.length > CACHED_REQUEST_SIZE_MAX) return;
     const key = keyOfBytes(message, 0, message.length);
     if (this.#statements === undefined || this.#keys === undefined) {
       this.#statements = [statement];

@@ -4,13 +4,19 @@
  */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
-import { OUTSIDE, type Role, type Stage } from "../../../routing/stage.ts";
-import { type ByteSink, type NodeLink, nobody } from "../../protocol/due_response.ts";
+import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts";
+import { type ByteSink, type NodeLink, nullSink } from "../../protocol/due_response.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
-import type { RouteGrounds } from "../../routing/remembered_routes.ts";
-import { type Delivery, deliveryOf, type Nodes, type Routed, type Way } from "./delivery.ts";
-import { type KnownRequest, KnownRequests } from "./known_requests.ts";
-import type { Opening } from "./opening.ts";
+import type { RouteDependencies } from "../../routing/remembered_routes.ts";
+import {
+  type Delivery,
+  type DeliveryMode,
+  deliveryOf,
+  type Nodes,
+  type Routed,
+} from "./delivery.ts";
+import { FastPathCache, type FastPathRequest } from "./known_requests.ts";
+import type { PipelinedBegin } from "./opening.ts";
 import { LastRequest } from "./request_pattern.ts";
 
 /** Maximum routed requests per stage. */
@@ -22,18 +28,18 @@ const COUNT_MAX = 512;
 const BINDS_SIZE_MAX = 512 * 1024;
 
 /** Applications use few distinct BEGIN statements. */
-const OPENINGS_MAX = 4;
+const PIPELINED_BEGINS_MAX = 4;
 
-export interface RepetitionCounter {
+export interface StatementCounter {
   add(): void;
 }
 
 /** Counts a request that sends two statements to one node, or one statement to two nodes. */
-export class TwoCounters implements RepetitionCounter {
-  readonly #one: RepetitionCounter;
-  readonly #other: RepetitionCounter;
+export class CounterPair implements StatementCounter {
+  readonly #one: StatementCounter;
+  readonly #other: StatementCounter;
 
-  constructor(one: RepetitionCounter, other: RepetitionCounter) {
+  constructor(one: StatementCounter, other: StatementCounter) {
     this.#one = one;
     this.#other = other;
   }
@@ -45,52 +51,55 @@ export class TwoCounters implements RepetitionCounter {
 }
 
 /** A routing decision. */
-export type Decision = Routed & { readonly why: RouteReason; readonly grounds: RouteGrounds };
+export type Decision = Routed & {
+  readonly reason: RouteReason;
+  readonly dependencies: RouteDependencies;
+};
 
 /** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
-export class RelayedRoute extends LastRequest implements Decision, Delivery {
-  known: KnownRequest;
-  readonly way: Way;
+export class FastPathRoute extends LastRequest implements Decision, Delivery {
+  cached: FastPathRequest;
+  readonly mode: DeliveryMode;
   readonly link: NodeLink;
   readonly role: Role;
   readonly other: NodeLink | undefined;
   readonly links: readonly NodeLink[];
-  readonly why: RouteReason;
+  readonly reason: RouteReason;
   readonly stage: Stage;
   readonly next: Stage;
-  readonly grounds: RouteGrounds;
+  readonly dependencies: RouteDependencies;
   /** The request for which the route was made. */
-  readonly #first: KnownRequest;
+  readonly #first: FastPathRequest;
   /**
    * The fast-path epoch of the last validation. The next two fields are valid only in that epoch.
    */
-  period = -1;
-  node: ByteSink = nobody;
-  counter: RepetitionCounter | undefined;
+  epoch = -1;
+  node: ByteSink = nullSink;
+  counter: StatementCounter | undefined;
   /** Predicts the next route: its last request is compared first. */
-  successor: RelayedRoute | undefined;
+  successor: FastPathRoute | undefined;
 
-  constructor(known: KnownRequest, decision: Decision, { way, link, role, other }: Delivery) {
+  constructor(cached: FastPathRequest, decision: Decision, { mode, link, role, other }: Delivery) {
     super();
-    const { links, why, stage, next, grounds } = decision;
-    this.known = known;
-    this.way = way;
+    const { links, reason, stage, next, dependencies } = decision;
+    this.cached = cached;
+    this.mode = mode;
     this.link = link;
     this.role = role;
     this.other = other;
     this.links = links;
-    this.why = why;
+    this.reason = reason;
     this.stage = stage;
     this.next = next;
-    this.grounds = grounds;
-    this.#first = known;
+    this.dependencies = dependencies;
+    this.#first = cached;
   }
 
-  isFor(known: KnownRequest, { links, why, stage, next }: Decision): boolean {
-    if (stage !== this.stage || next !== this.next || why !== this.why) return false;
+  isFor(cached: FastPathRequest, { links, reason, stage, next }: Decision): boolean {
+    if (stage !== this.stage || next !== this.next || reason !== this.reason) return false;
     const isSame =
       links.length === this.links.length && links.every((link, at) => link === this.links[at]);
-    return isSame && areAlike(known, this.#first);
+    return isSame && areEquivalent(cached, this.#first);
   }
 }
 
@@ -98,91 +107,94 @@ export class RelayedRoute extends LastRequest implements Decision, Delivery {
  * Whether both requests need the same checks and counter, so that only the first must be recorded.
  * Only statements with tables refresh the view metadata (`HiddenCode`).
  */
-const areAlike = (one: KnownRequest, other: KnownRequest): boolean =>
-  one.facts.counter === other.facts.counter &&
-  (one.facts.readTables.length === 0) === (other.facts.readTables.length === 0) &&
+const areEquivalent = (one: FastPathRequest, other: FastPathRequest): boolean =>
+  one.analysis.counter === other.analysis.counter &&
+  (one.analysis.readTables.length === 0) === (other.analysis.readTables.length === 0) &&
   one.mayNameStatements === other.mayNameStatements &&
-  takesDefaultIsolation(one.facts) === takesDefaultIsolation(other.facts);
+  takesDefaultIsolation(one.analysis) === takesDefaultIsolation(other.analysis);
 
-const noOpenings: readonly Opening[] = [];
+const noPipelinedBegins: readonly PipelinedBegin[] = [];
 
-export class RelayedRoutes {
-  readonly #common: KnownRequests;
+export class FastPathRoutes {
+  readonly #shared: FastPathCache;
   readonly #nodes: Nodes;
   /** Created lazily. */
-  #binds: KnownRequests | undefined;
-  #openings: readonly Opening[] = noOpenings;
+  #binds: FastPathCache | undefined;
+  #pipelinedBegins: readonly PipelinedBegin[] = noPipelinedBegins;
   /** All routes have the same cache dependencies. */
-  #routes: RelayedRoute[] = [];
-  #byStage: (Map<KnownRequest, RelayedRoute> | undefined)[] = [];
+  #routes: FastPathRoute[] = [];
+  #byStage: (Map<FastPathRequest, FastPathRoute> | undefined)[] = [];
 
-  constructor(common: KnownRequests, nodes: Nodes) {
-    this.#common = common;
+  constructor(shared: FastPathCache, nodes: Nodes) {
+    this.#shared = shared;
     this.#nodes = nodes;
   }
 
-  find(bytes: Uint8Array): KnownRequest | undefined {
-    return (bytes[0] === FRONTEND.Bind ? this.#binds : this.#common)?.find(bytes);
+  find(bytes: Uint8Array): FastPathRequest | undefined {
+    return (bytes[0] === FRONTEND.Bind ? this.#binds : this.#shared)?.find(bytes);
   }
 
   /** `cached` was built from `bytes`, which start with a Bind. */
-  addBind(known: KnownRequest, bytes: Uint8Array): void {
-    this.#binds ??= new KnownRequests(BINDS_SIZE_MAX);
-    if (!this.#binds.hasRoom(known, bytes)) this.#forgetRoutesOfBinds();
-    this.#binds.add(known, bytes);
+  addBind(cached: FastPathRequest, bytes: Uint8Array): void {
+    this.#binds ??= new FastPathCache(BINDS_SIZE_MAX);
+    if (!this.#binds.hasRoom(cached, bytes)) this.#clearBindRoutes();
+    this.#binds.add(cached, bytes);
   }
 
   /** The cached BEGIN that these bytes start with, if more messages follow it. */
-  openingIn(bytes: Uint8Array): Opening | undefined {
-    for (const opening of this.#openings) if (opening.isAt(bytes)) return opening;
+  findPipelinedBegin(bytes: Uint8Array): PipelinedBegin | undefined {
+    for (const pipelined of this.#pipelinedBegins)
+      if (pipelined.isPrefixOf(bytes)) return pipelined;
     return undefined;
   }
 
   /** Replaces the entry that matches `bytes`, or evicts the oldest. */
-  addOpening(opening: Opening, bytes: Uint8Array): void {
-    const others = this.#openings.filter((each) => !each.isAt(bytes));
-    const kept = [opening, ...others.slice(0, OPENINGS_MAX - 1)];
-    for (const each of this.#openings)
-      if (!kept.includes(each)) this.#byStage[OUTSIDE]?.delete(each.known);
-    this.#openings = kept;
+  addPipelinedBegin(pipelined: PipelinedBegin, bytes: Uint8Array): void {
+    const others = this.#pipelinedBegins.filter((each) => !each.isPrefixOf(bytes));
+    const kept = [pipelined, ...others.slice(0, PIPELINED_BEGINS_MAX - 1)];
+    for (const each of this.#pipelinedBegins)
+      if (!kept.includes(each)) this.#byStage[NO_TRANSACTION]?.delete(each.cached);
+    this.#pipelinedBegins = kept;
   }
 
-  #forgetRoutesOfBinds(): void {
-    for (const ofStage of this.#byStage) {
-      for (const known of ofStage?.keys() ?? []) if (known.named) ofStage?.delete(known);
+  #clearBindRoutes(): void {
+    for (const stageRoutes of this.#byStage) {
+      for (const cached of stageRoutes?.keys() ?? []) if (cached.named) stageRoutes?.delete(cached);
     }
   }
 
-  of(known: KnownRequest, stage: Stage): RelayedRoute | undefined {
-    return this.#byStage[stage]?.get(known);
+  of(cached: FastPathRequest, stage: Stage): FastPathRoute | undefined {
+    return this.#byStage[stage]?.get(cached);
   }
 
   /** Whether a request with a route begins a transaction. */
-  get beginTransactions(): boolean {
-    return this.#routes.some(({ stage, next }) => stage === OUTSIDE && next !== OUTSIDE);
+  get hasBegin(): boolean {
+    return this.#routes.some(
+      ({ stage, next }) => stage === NO_TRANSACTION && next !== NO_TRANSACTION,
+    );
   }
 
   /**
    * Returns undefined if the cache is full or the request cannot use the fast path. Evicts routes
    * with different dependencies.
    */
-  keep(known: KnownRequest, decision: Decision): RelayedRoute | undefined {
+  store(cached: FastPathRequest, decision: Decision): FastPathRoute | undefined {
     // Another route may match the same bytes, since the client can reuse a statement name.
     for (const route of this.#routes) route.successor = undefined;
-    if (this.#routes[0]?.grounds !== decision.grounds) {
+    if (this.#routes[0]?.dependencies !== decision.dependencies) {
       this.#routes = [];
       this.#byStage = [];
     }
-    const ofStage = this.#byStage[decision.stage] ?? new Map<KnownRequest, RelayedRoute>();
-    if (ofStage.size >= COUNT_MAX) return undefined;
-    let route = this.#routes.find((each) => each.isFor(known, decision));
+    const stageRoutes = this.#byStage[decision.stage] ?? new Map<FastPathRequest, FastPathRoute>();
+    if (stageRoutes.size >= COUNT_MAX) return undefined;
+    let route = this.#routes.find((each) => each.isFor(cached, decision));
     if (route === undefined) {
-      const delivery = deliveryOf(known.facts, decision, this.#nodes);
+      const delivery = deliveryOf(cached.analysis, decision, this.#nodes);
       if (delivery === undefined) return undefined;
-      route = new RelayedRoute(known, decision, delivery);
+      route = new FastPathRoute(cached, decision, delivery);
       this.#routes.push(route);
     }
-    this.#byStage[decision.stage] = ofStage.set(known, route);
+    this.#byStage[decision.stage] = stageRoutes.set(cached, route);
     return route;
   }
 }

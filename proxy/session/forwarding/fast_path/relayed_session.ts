@@ -1,217 +1,247 @@
 /** Gives `FastPath` access to the session, and applies fast-path state to it. */
 import type { RouteReason } from "../../../routing/routes.ts";
-import { OUTSIDE, presenceIn, type Stage } from "../../../routing/stage.ts";
+import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
 import type { NodeStatementLabel, SessionContext } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/due_response.ts";
 import { text } from "../../protocol/messages.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
-import { keptVerdict } from "../prepared/column_check.ts";
-import { unbegunOf } from "../unbegun_nodes.ts";
-import type { Boundary } from "./boundary.ts";
-import type { KnownRequest } from "./known_requests.ts";
-import type { PlainRequest, RequestSender } from "./plain_request.ts";
-import type { RelayHost } from "./relay_host.ts";
+import { compareCachedColumns } from "../prepared/column_check.ts";
+import { deferredBeginsOf } from "../unbegun_nodes.ts";
+import type { TransactionBoundary } from "./boundary.ts";
+import type { FastPathRequest } from "./known_requests.ts";
+import type { RequestSender, StatelessRequest } from "./plain_request.ts";
+import type { FastPathHost } from "./relay_host.ts";
 import {
-  type RelayedRoute,
-  type RelayedRoutes,
-  type RepetitionCounter,
-  TwoCounters,
+  CounterPair,
+  type FastPathRoute,
+  type FastPathRoutes,
+  type StatementCounter,
 } from "./relayed_routes.ts";
-import type { RelayedTransaction } from "./relayed_transaction.ts";
-import { expectOpening, expectRelayed, noteRun, replaceUnnamed } from "./request_notes.ts";
+import type { FastPathTransaction } from "./relayed_transaction.ts";
+import {
+  expectFastPath,
+  expectPipelinedBegin,
+  recordFastPathRun,
+  replaceUnnamed,
+} from "./request_notes.ts";
 
 /** Whether the query cache or the log needs each request. */
-export const seesEachRequest = ({ cache, ports }: SessionContext): boolean =>
-  cache?.mustSeeReads === true || ports.notes.areLogged === true;
+export const needsEachRequest = ({ cache, ports }: SessionContext): boolean =>
+  cache?.mustSeeReads === true || ports.recorder.areLogged === true;
 
-export class RelayedSession implements RelayHost {
+export class FastPathSession implements FastPathHost {
   readonly #session: SessionContext;
   readonly #sender: RequestSender;
-  readonly #routes: RelayedRoutes;
+  readonly #routes: FastPathRoutes;
 
-  constructor(sender: RequestSender, routes: RelayedRoutes) {
+  constructor(sender: RequestSender, routes: FastPathRoutes) {
     this.#session = sender.session;
     this.#sender = sender;
     this.#routes = routes;
   }
 
-  routeRead(known: KnownRequest, bytes: Uint8Array): RelayedRoute | undefined {
-    const { cache, ports, replies, router } = this.#session;
-    const { facts, parse } = known;
-    if (cache !== undefined || !this.#isAtRest || !this.#sender.mayRepeat(facts, OUTSIDE))
+  routeRead(cached: FastPathRequest, bytes: Uint8Array): FastPathRoute | undefined {
+    const { cache, ports, responses, router } = this.#session;
+    const { analysis, parse } = cached;
+    if (
+      cache !== undefined ||
+      !this.#isQuiescent ||
+      !this.#sender.mayRepeat(analysis, NO_TRANSACTION)
+    )
       return undefined;
-    if (!known.isMeantIn(router.encoding)) return undefined;
+    if (!cached.matchesEncoding(router.encoding)) return undefined;
     // `ClientParses` may need to look up the parameter types.
     if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
-    const route = router.plain.decideToRemember(facts, known.messages ? "extended" : "simple");
-    const link = route?.nodes.length === 1 ? replies.links[route.main] : undefined;
-    const grounds = link && router.plain.groundsOf(facts, link.id);
-    if (route === undefined || link === undefined || grounds === undefined) return undefined;
-    const decision = { links: link.alone, why: route.why, stage: OUTSIDE, next: OUTSIDE, grounds };
-    return this.#routes.keep(known, decision);
+    const route = router.stateless.decideAndCache(
+      analysis,
+      cached.messages ? "extended" : "simple",
+    );
+    const link = route?.nodes.length === 1 ? responses.links[route.main] : undefined;
+    const dependencies = link && router.stateless.dependenciesOf(analysis, link.id);
+    if (route === undefined || link === undefined || dependencies === undefined) return undefined;
+    const decision = {
+      links: link.asList,
+      reason: route.why,
+      stage: NO_TRANSACTION,
+      next: NO_TRANSACTION,
+      dependencies,
+    };
+    return this.#routes.store(cached, decision);
   }
 
-  get #isAtRest(): boolean {
-    const { replies, stream } = this.#session;
-    return replies.isSteady && stream.isAtRest && !seesEachRequest(this.#session);
+  get #isQuiescent(): boolean {
+    const { responses, stream } = this.#session;
+    return responses.isSteady && stream.isQuiescent && !needsEachRequest(this.#session);
   }
 
-  mayTake(known: KnownRequest, { links, link, stage, next, grounds }: RelayedRoute): boolean {
-    const { replies, router } = this.#session;
-    const { facts } = known;
-    if (!this.#isAtRest || (known.mayNameStatements && router.statements.hasNamed)) return false;
+  isRouteValid(
+    cached: FastPathRequest,
+    { links, link, stage, next, dependencies }: FastPathRoute,
+  ): boolean {
+    const { responses, router } = this.#session;
+    const { analysis } = cached;
+    if (!this.#isQuiescent || (cached.mayNameStatements && router.statements.hasNamed))
+      return false;
     for (const each of links)
-      if (replies.links[each.id] !== each || each.connection !== "sound") return false;
-    if (!this.#sender.mayRepeat(facts, stage)) return false;
+      if (responses.links[each.id] !== each || each.connection !== "sound") return false;
+    if (!this.#sender.mayRepeat(analysis, stage)) return false;
     // The rest was checked at the BEGIN, or is part of the stage.
-    if (stage !== OUTSIDE) return grounds === router.plain.currentGrounds;
-    if (!router.plain.mayRouteAgain(facts, link.id, grounds)) return false;
-    return next === OUTSIDE || router.plain.mayBeginAgain(facts, next, grounds);
+    if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;
+    if (!router.stateless.mayReuseRoute(analysis, link.id, dependencies)) return false;
+    return next === NO_TRANSACTION || router.stateless.mayReuseBegin(analysis, next, dependencies);
   }
 
-  isNamed({ named, messages }: KnownRequest): boolean {
-    return named !== undefined && this.#sender.isNamed(named, messages?.describes === true);
+  isNameCurrent({ named, messages }: FastPathRequest): boolean {
+    return named !== undefined && this.#sender.isNameCurrent(named, messages?.describes === true);
   }
 
-  hold({ link }: RelayedRoute): boolean {
-    return this.#session.ports.leases?.hold(link.alone) ?? true;
+  acquire({ link }: FastPathRoute): boolean {
+    return this.#session.ports.leases?.acquire(link.asList) ?? true;
   }
 
-  hasShared({ named }: KnownRequest, link: NodeLink): boolean {
-    return named !== undefined && keptVerdict(this.#session, named, link) === "same";
+  hasShared({ named }: FastPathRequest, link: NodeLink): boolean {
+    return named !== undefined && compareCachedColumns(this.#session, named, link) === "same";
   }
 
-  mayBeginLate({ links }: RelayedRoute): boolean {
+  mayDeferBegin({ links }: FastPathRoute): boolean {
     const { leases } = this.#session.ports;
-    for (const link of links) if (leases?.isWithout(link.id) !== true) return false;
+    for (const link of links) if (leases?.canDeferBegin(link.id) !== true) return false;
     return true;
   }
 
-  noteLateBegin({ sql }: Boundary, isFollowed: boolean): void {
-    this.#session.ports.notes.statement(sql);
-    if (!isFollowed) unbegunOf(this.#session).noteBegin();
+  onDeferredBegin({ sql }: TransactionBoundary, isFollowed: boolean): void {
+    this.#session.ports.recorder.statement(sql);
+    if (!isFollowed) deferredBeginsOf(this.#session).onBegin();
   }
 
-  note(
-    route: RelayedRoute,
+  record(
+    route: FastPathRoute,
     bytes: Uint8Array,
-    transaction: RelayedTransaction | undefined,
-  ): RepetitionCounter | undefined {
+    transaction: FastPathTransaction | undefined,
+  ): StatementCounter | undefined {
     const { cache, ports } = this.#session;
-    const { known, link, other, why, way } = route;
-    const sql = sqlOf(known, bytes);
-    cache?.sent(known.facts, link.alone);
-    const late = way === "behind_begin" && transaction && this.#countBegin(transaction, link);
-    ports.notes.statement(sql);
-    const counter = this.#noteSent(link, known, sql, why, false);
-    const further = late || (other && this.#noteSent(other, known, sql, why, true));
+    const { cached, link, other, reason, mode } = route;
+    const sql = sqlOf(cached, bytes);
+    cache?.onSent(cached.analysis, link.asList);
+    const beginCounter =
+      mode === "behind_begin" && transaction && this.#countBegin(transaction, link);
+    ports.recorder.statement(sql);
+    const counter = this.#onSent(link, cached, sql, reason, false);
+    const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true));
     if (cache !== undefined || counter === undefined) return undefined;
-    return further === undefined ? counter : new TwoCounters(counter, further);
+    return extra === undefined ? counter : new CounterPair(counter, extra);
   }
 
-  #countBegin({ begin, lateBegin }: RelayedTransaction, link: NodeLink) {
-    return this.#noteSent(link, begin.known, lateBegin?.sql ?? "", begin.why, true);
+  #countBegin({ begin, deferredBegin }: FastPathTransaction, link: NodeLink) {
+    return this.#onSent(link, begin.cached, deferredBegin?.sql ?? "", begin.reason, true);
   }
 
-  #noteSent(
+  #onSent(
     link: NodeLink,
-    known: KnownRequest,
+    cached: FastPathRequest,
     sql: string,
-    why: RouteReason,
-    isFurther: boolean,
+    reason: RouteReason,
+    isExtra: boolean,
   ) {
-    const { notes } = this.#session.ports;
-    link.touched = true;
-    notes.sent(link, labelOf(known), sql, known.facts, why);
-    return notes.counterOf?.(link, known.facts, why, isFurther);
+    const { recorder } = this.#session.ports;
+    link.dirty = true;
+    recorder.sent(link, labelOf(cached), sql, cached.analysis, reason);
+    return recorder.counterOf?.(link, cached.analysis, reason, isExtra);
   }
 
-  noteShared({ known, link }: RelayedRoute, request: Uint8Array): void {
-    const { facts } = known;
-    const sql = facts.isPlain ? known.sql : sqlOf(known, request); // the arguments of a function may name settings
-    this.#session.ports.leases?.note(link.id, labelOf(known), sql, facts);
+  recordOnLease({ cached, link }: FastPathRoute, request: Uint8Array): void {
+    const { analysis } = cached;
+    const sql = analysis.isStateless ? cached.sql : sqlOf(cached, request); // the arguments of a function may name settings
+    this.#session.ports.leases?.recordStatement(link.id, labelOf(cached), sql, analysis);
   }
 
-  noteLast({ known, link, other, request }: RelayedRoute): void {
-    const { notes } = this.#session.ports;
-    notes.setLastStatement?.(link, sqlOf(known, request));
-    if (other !== undefined) notes.setLastStatement?.(other, sqlOf(known, request));
+  recordLast({ cached, link, other, request }: FastPathRoute): void {
+    const { recorder } = this.#session.ports;
+    recorder.setLastStatement?.(link, sqlOf(cached, request));
+    if (other !== undefined) recorder.setLastStatement?.(other, sqlOf(cached, request));
   }
 
-  noteUnbegun({ begin, lateBegin }: RelayedTransaction, stage: Stage): void {
-    if (lateBegin === undefined) return;
-    const { known, links, why } = begin;
-    const note = (link: NodeLink) => void this.#noteSent(link, known, lateBegin.sql, why, true);
+  restoreDeferred({ begin, deferredBegin }: FastPathTransaction, stage: Stage): void {
+    if (deferredBegin === undefined) return;
+    const { cached, links, reason } = begin;
+    const record = (link: NodeLink) =>
+      void this.#onSent(link, cached, deferredBegin.sql, reason, true);
     for (const link of links) {
       const role = link === this.#session.primaryLink ? "primary" : "reader";
-      if (presenceIn(stage, role) === "unbegun")
-        unbegunOf(this.#session).keepRelayed(link, lateBegin.whole(role), note);
+      if (beginStateIn(stage, role) === "unbegun")
+        deferredBeginsOf(this.#session).addFromFastPath(
+          link,
+          deferredBegin.standalone(role),
+          record,
+        );
     }
   }
 
-  replaceUnnamed(known: KnownRequest, route: RelayedRoute, isOver: boolean): void {
-    const request = this.#requestOf(known, route);
+  replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void {
+    const request = this.#requestOf(cached, route);
     replaceUnnamed(this.#sender, request);
     // The connection may have been released without notifying the session, so the next Bind must
     // re-prepare.
-    if (!isOver || !this.#session.nodes.areShared) return;
-    for (const link of request.links) request.unit?.statement.moveAway(link);
+    if (!hasEnded || !this.#session.nodes.isPooled) return;
+    for (const link of request.links) request.batch?.statement.evictFrom(link);
   }
 
-  ran(known: KnownRequest, route: RelayedRoute): void {
-    noteRun(this.#sender, this.#requestOf(known, route));
+  recordRun(cached: FastPathRequest, route: FastPathRoute): void {
+    recordFastPathRun(this.#sender, this.#requestOf(cached, route));
   }
 
   stall(bytes: Uint8Array): void {
-    this.#session.stream.readAgain(bytes);
+    this.#session.stream.unshift(bytes);
   }
 
-  expect(route: RelayedRoute): void {
-    const { nodes, replies, unanswered } = this.#session;
-    const { known, links, link, request: bytes, way } = route;
-    const request = this.#requestOf(known, route);
-    if (way === "behind_begin") nodes.unbegun?.joinedByRelay(link);
-    if (way === "alone") this.#sender.expect(request);
-    else expectRelayed(this.#sender, request);
-    replies.isMidRequest = false;
-    unanswered.begin(true);
-    if (request.link !== replies.primaryLink) unanswered.add(bytes, 0, bytes.length);
-    const unbegun = way === "one_of_two" ? links.find((each) => each !== link) : undefined;
-    if (unbegun) nodes.unbegun?.endedByRelay(unbegun, known.renaming?.of(bytes) ?? bytes);
+  expect(route: FastPathRoute): void {
+    const { nodes, responses, retryBuffer } = this.#session;
+    const { cached, links, link, request: bytes, mode } = route;
+    const request = this.#requestOf(cached, route);
+    if (mode === "behind_begin") nodes.deferred?.joinedByFastPath(link);
+    if (mode === "alone") this.#sender.expect(request);
+    else expectFastPath(this.#sender, request);
+    responses.isMidRequest = false;
+    retryBuffer.begin(true);
+    if (request.link !== responses.primaryLink) retryBuffer.add(bytes, 0, bytes.length);
+    const deferred = mode === "one_of_two" ? links.find((each) => each !== link) : undefined;
+    if (deferred) nodes.deferred?.endedByFastPath(deferred, cached.renaming?.of(bytes) ?? bytes);
   }
 
-  expectBehind(begin: RelayedRoute, route: RelayedRoute): void {
-    const { replies, unanswered } = this.#session;
-    const first = this.#requestOf(begin.known, begin);
-    expectOpening(this.#sender, first, this.#requestOf(route.known, route));
-    replies.isMidRequest = false;
-    unanswered.begin(true);
+  expectAfterBegin(begin: FastPathRoute, route: FastPathRoute): void {
+    const { responses, retryBuffer } = this.#session;
+    const first = this.#requestOf(begin.cached, begin);
+    expectPipelinedBegin(this.#sender, first, this.#requestOf(route.cached, route));
+    responses.isMidRequest = false;
+    retryBuffer.begin(true);
   }
 
-  receive(link: NodeLink, answer: Uint8Array): void {
-    this.#session.replies.receive(link, answer);
+  receive(link: NodeLink, response: Uint8Array): void {
+    this.#session.responses.receive(link, response);
   }
 
-  slowDown(who: "node" | "client"): void {
+  applyBackpressure(who: "node" | "client"): void {
     if (who === "node") this.#session.stream.pauseForNodes();
-    else this.#session.replies.pauseForClient();
+    else this.#session.responses.pauseForClient();
   }
 
   /** Builds the request as the general path would. */
   #requestOf(
-    known: KnownRequest,
-    { links, why, stage, next, grounds }: RelayedRoute,
-  ): PlainRequest {
+    cached: FastPathRequest,
+    { links, reason, stage, next, dependencies }: FastPathRoute,
+  ): StatelessRequest {
     const link = this.#session.nodes.mainOf(links);
-    const { sql, facts, named, messages, parse } = known;
-    const statement = parse ? this.#sender.statementOf(known, parse, grounds.generation) : named;
-    const unit = messages && statement && { request: messages, statement };
-    return { sql, facts, links, link, why, unit, stage, next, grounds };
+    const { sql, analysis, named, messages, parse } = cached;
+    const statement = parse
+      ? this.#sender.statementOf(cached, parse, dependencies.generation)
+      : named;
+    const batch = messages && statement && { request: messages, statement };
+    return { sql, analysis, links, link, reason, batch, stage, next, dependencies };
   }
 }
 
-const labelOf = ({ messages }: KnownRequest): NodeStatementLabel =>
+const labelOf = ({ messages }: FastPathRequest): NodeStatementLabel =>
   messages === undefined ? "" : "Execute";
 
-const sqlOf = ({ sql, messages }: KnownRequest, bytes: Uint8Array): string =>
+const sqlOf = ({ sql, messages }: FastPathRequest, bytes: Uint8Array): string =>
   messages === undefined ? text(bytes, 5, bytes.length - 1) : sql;

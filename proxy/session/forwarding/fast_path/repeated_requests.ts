@@ -1,36 +1,36 @@
 /** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { OUTSIDE, type Stage, stageBehindBegin } from "../../../routing/stage.ts";
+import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
 import type { SessionContext } from "../../handler/ports.ts";
 import { syncMessage } from "../../protocol/own_messages.ts";
-import type { RouteGrounds } from "../../routing/remembered_routes.ts";
+import type { RouteDependencies } from "../../routing/remembered_routes.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { KNOWN_SIZE_MAX, KnownRequest } from "./known_requests.ts";
-import { Opening } from "./opening.ts";
-import type { PlainRequest, RequestSender } from "./plain_request.ts";
-import { RelayedRoutes } from "./relayed_routes.ts";
-import { RelayedSession, seesEachRequest } from "./relayed_session.ts";
-import { RequestRelay } from "./request_relay.ts";
+import { CACHED_REQUEST_SIZE_MAX, FastPathRequest } from "./known_requests.ts";
+import { PipelinedBegin } from "./opening.ts";
+import type { RequestSender, StatelessRequest } from "./plain_request.ts";
+import { FastPathRoutes } from "./relayed_routes.ts";
+import { FastPathSession, needsEachRequest } from "./relayed_session.ts";
+import { FastPath } from "./request_relay.ts";
 
 /** `chunkCount` is that of the client's stream when the request was read. */
-type Unanswered = {
-  readonly request: PlainRequest;
-  readonly grounds: RouteGrounds;
+type PendingRequest = {
+  readonly request: StatelessRequest;
+  readonly dependencies: RouteDependencies;
   readonly chunkCount: number;
 };
 
 /** A BEGIN in the first `size` bytes, followed by one request. */
-type UnansweredOpening = Unanswered & { readonly bytes: Uint8Array; readonly size: number };
+type PendingBegin = PendingRequest & { readonly bytes: Uint8Array; readonly size: number };
 
-export class RepeatedRequests {
+export class RouteLearner {
   readonly #session: SessionContext;
   readonly #sender: RequestSender;
-  #relay: RequestRelay | undefined;
+  #fastPath: FastPath | undefined;
   /** The fast path is created on the second request, since many clients send only one. */
   #hasSent = false;
   /** The last request sent, if its route depends on the response. */
-  #unanswered: (Unanswered & { readonly known: KnownRequest }) | undefined;
-  #opening: UnansweredOpening | undefined;
+  #pending: (PendingRequest & { readonly cached: FastPathRequest }) | undefined;
+  #pipelined: PendingBegin | undefined;
 
   constructor(session: SessionContext, sender: RequestSender) {
     this.#session = session;
@@ -38,23 +38,25 @@ export class RepeatedRequests {
   }
 
   /** Called for a request sent on the general path. `bytes` are the client's original messages. */
-  sent(request: PlainRequest, bytes: Uint8Array): void {
+  sent(request: StatelessRequest, bytes: Uint8Array): void {
     const session = this.#session;
-    const { facts, links, link, why, stage, next } = request;
+    const { analysis, links, link, reason, stage, next } = request;
     const { chunkCount, isReadingLast } = session.stream;
     const isFirst = !this.#hasSent;
     this.#hasSent = true;
-    const common = this.#commonOf(request, bytes);
-    if (isFirst || seesEachRequest(session)) return;
+    const entry = this.#sharedOf(request, bytes);
+    if (isFirst || needsEachRequest(session)) return;
     // The fast path handles only whole transactions, so the BEGIN must be cached.
-    if (stage !== OUTSIDE && this.#relay?.routes.beginTransactions !== true) return;
-    const grounds =
-      stage === OUTSIDE ? session.router.plain.groundsOf(facts, link.id) : request.grounds;
-    const known = grounds && (common ?? this.#bindOf(request, bytes));
-    if (grounds !== undefined && known !== undefined) {
+    if (stage !== NO_TRANSACTION && this.#fastPath?.routes.hasBegin !== true) return;
+    const dependencies =
+      stage === NO_TRANSACTION
+        ? session.router.stateless.dependenciesOf(analysis, link.id)
+        : request.dependencies;
+    const cached = dependencies && (entry ?? this.#bindOf(request, bytes));
+    if (dependencies !== undefined && cached !== undefined) {
       if (next !== undefined)
-        this.#ownRelay.routes.keep(known, { links, why, stage, next, grounds });
-      else if (isReadingLast) this.#unanswered = { request, known, grounds, chunkCount };
+        this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+      else if (isReadingLast) this.#pending = { request, cached, dependencies, chunkCount };
     }
     this.resume();
   }
@@ -62,157 +64,177 @@ export class RepeatedRequests {
   /**
    * Called when the general path sends a BEGIN (the first `size` bytes) followed by one request.
    */
-  opens(request: PlainRequest, bytes: Uint8Array, size: number): void {
+  onPipelinedBegin(request: StatelessRequest, bytes: Uint8Array, size: number): void {
     const { router, stream } = this.#session;
-    const grounds = router.plain.groundsOf(request.facts, request.link.id);
+    const dependencies = router.stateless.dependenciesOf(request.analysis, request.link.id);
     const isFirst = !this.#hasSent;
     this.#hasSent = true;
-    if (isFirst || grounds === undefined || !stream.isReadingLast) return;
-    if (seesEachRequest(this.#session)) return;
+    if (isFirst || dependencies === undefined || !stream.isReadingLast) return;
+    if (needsEachRequest(this.#session)) return;
     const { chunkCount } = stream;
-    this.#opening = { request, grounds, chunkCount, bytes: new Uint8Array(bytes), size };
+    this.#pipelined = { request, dependencies, chunkCount, bytes: new Uint8Array(bytes), size };
   }
 
   /** Whether a route still needs the stage after its response. */
-  get awaitsAnswer(): boolean {
-    return this.#unanswered !== undefined || this.#opening !== undefined;
+  get awaitsResponse(): boolean {
+    return this.#pending !== undefined || this.#pipelined !== undefined;
   }
 
   /**
    * Completes the pending route with stage `next`. Returns false if anything else happened since
    * the request was read.
    */
-  answered(next: Stage): boolean {
-    const [unanswered, opening] = [this.#unanswered, this.#opening];
-    this.#unanswered = this.#opening = undefined;
-    if (opening !== undefined && this.#isLast(opening)) this.#learnOpening(opening, next);
-    else if (unanswered !== undefined && this.#isLast(unanswered)) {
-      const { request, known, grounds } = unanswered;
-      const { links, why, stage } = request;
-      this.#ownRelay.routes.keep(known, { links, why, stage, next, grounds });
+  onResponse(next: Stage): boolean {
+    const [pending, pipelined] = [this.#pending, this.#pipelined];
+    this.#pending = this.#pipelined = undefined;
+    if (pipelined !== undefined && this.#isLast(pipelined))
+      this.#learnPipelinedBegin(pipelined, next);
+    else if (pending !== undefined && this.#isLast(pending)) {
+      const { request, cached, dependencies } = pending;
+      const { links, reason, stage } = request;
+      this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
     } else return false;
     return true;
   }
 
   /** Enables the fast path for the next request. */
   resume(): void {
-    if (this.#relay !== undefined) this.#session.relay(this.#relay);
+    if (this.#fastPath !== undefined) this.#session.useFastPath(this.#fastPath);
   }
 
   /** Whether no other request followed. An error or session change invalidates the dependencies. */
-  #isLast({ chunkCount, grounds }: Unanswered): boolean {
+  #isLast({ chunkCount, dependencies }: PendingRequest): boolean {
     const { router, stream } = this.#session;
-    return chunkCount === stream.chunkCount && grounds === router.plain.currentGrounds;
+    return (
+      chunkCount === stream.chunkCount && dependencies === router.stateless.currentDependencies
+    );
   }
 
   /** Caches routes for the BEGIN and the statement after it. */
-  #learnOpening({ request: begin, bytes, size, grounds }: UnansweredOpening, next: Stage): void {
-    if (next === OUTSIDE) return;
+  #learnPipelinedBegin(
+    { request: begin, bytes, size, dependencies }: PendingBegin,
+    next: Stage,
+  ): void {
+    if (next === NO_TRANSACTION) return;
     const { nodes, primaryLink, router } = this.#session;
-    const presence = nodes.areShared && begin.links.length > 1 ? "unbegun" : "begun";
-    const stage = stageBehindBegin(router.session, primaryLink.id, presence, begin.links.length);
+    const presence = nodes.isPooled && begin.links.length > 1 ? "unbegun" : "begun";
+    const stage = stageAfterBegin(router.session, primaryLink.id, presence, begin.links.length);
     const rest = bytes.subarray(size);
     const request = this.#sender.lastRun(rest, stage);
-    if (request?.grounds !== grounds) return;
-    const { links, why } = request;
-    const known = this.#commonOf(request, rest) ?? this.#bindOf(request, rest);
-    const opening = this.#openingOf(begin, bytes, size);
-    const { routes } = this.#ownRelay;
-    if (!known || !opening || !routes.keep(known, { links, why, stage, next, grounds })) return;
-    routes.keep(opening.known, {
+    if (request?.dependencies !== dependencies) return;
+    const { links, reason } = request;
+    const cached = this.#sharedOf(request, rest) ?? this.#bindOf(request, rest);
+    const pipelined = this.#pipelinedBeginOf(begin, bytes, size);
+    const { routes } = this.#lazyFastPath;
+    if (
+      !cached ||
+      !pipelined ||
+      !routes.store(cached, { links, reason, stage, next, dependencies })
+    )
+      return;
+    routes.store(pipelined.cached, {
       links: begin.links,
-      why: begin.why,
-      stage: OUTSIDE,
+      reason: begin.reason,
+      stage: NO_TRANSACTION,
       next: stage,
-      grounds,
+      dependencies,
     });
   }
 
   /** Finds or creates the entry for the BEGIN in the first `size` bytes. */
-  #openingOf({ sql, facts, unit }: PlainRequest, bytes: Uint8Array, size: number) {
+  #pipelinedBeginOf({ sql, analysis, batch }: StatelessRequest, bytes: Uint8Array, size: number) {
     const { router } = this.#session;
-    const { routes } = this.#ownRelay;
-    const named = unit?.request.parse === undefined ? unit?.statement : undefined;
-    const found = routes.openingIn(bytes);
-    if (found !== undefined && found.known.named === named) return found;
-    const form = unit ?? router.patternOf(sql);
+    const { routes } = this.#lazyFastPath;
+    const named = batch?.request.parse === undefined ? batch?.statement : undefined;
+    const found = routes.findPipelinedBegin(bytes);
+    if (found !== undefined && found.cached.named === named) return found;
+    const form = batch ?? router.patternOf(sql);
     if (form === undefined || (named !== undefined && this.#mayBeLost(named))) return undefined;
-    const request = Buffer.concat([bytes.subarray(0, size), ...(unit ? [syncMessage] : [])]);
-    const known = new KnownRequest(request, facts, form, router.encoding);
-    const boundary = known.boundaryOf(request);
-    const opening = boundary && new Opening(known, boundary, request, size);
-    if (opening !== undefined) routes.addOpening(opening, bytes);
-    return opening;
+    const request = Buffer.concat([bytes.subarray(0, size), ...(batch ? [syncMessage] : [])]);
+    const cached = new FastPathRequest(request, analysis, form, router.encoding);
+    const boundary = cached.boundaryOf(request);
+    const pipelined = boundary && new PipelinedBegin(cached, boundary, request, size);
+    if (pipelined !== undefined) routes.addPipelinedBegin(pipelined, bytes);
+    return pipelined;
   }
 
   /**
    * Tries to queue the request on the fast path until a connection is acquired, which is cheaper
    * than reading it again.
    */
-  waits(request: PlainRequest, bytes: Uint8Array): boolean {
-    const { cache, nodes, replies, router, stream } = this.#session;
-    const { facts, links, link, why, stage, next } = request;
-    if (!nodes.areShared || link.connection !== "sound" || !stream.isReadingLast) return false;
-    if (stage !== OUTSIDE || next !== OUTSIDE) return false;
-    if (cache !== undefined || seesEachRequest(this.#session)) return false;
-    const grounds = router.plain.groundsOf(facts, link.id);
-    const known = grounds && (this.#commonOf(request, bytes) ?? this.#bindOf(request, bytes));
-    if (grounds === undefined || known === undefined) return false;
-    const relay = this.#ownRelay;
-    const route = relay.routes.keep(known, { links, why, stage, next, grounds });
+  tryQueue(request: StatelessRequest, bytes: Uint8Array): boolean {
+    const { cache, nodes, responses, router, stream } = this.#session;
+    const { analysis, links, link, reason, stage, next } = request;
+    if (!nodes.isPooled || link.connection !== "sound" || !stream.isReadingLast) return false;
+    if (stage !== NO_TRANSACTION || next !== NO_TRANSACTION) return false;
+    if (cache !== undefined || needsEachRequest(this.#session)) return false;
+    const dependencies = router.stateless.dependenciesOf(analysis, link.id);
+    const cached = dependencies && (this.#sharedOf(request, bytes) ?? this.#bindOf(request, bytes));
+    if (dependencies === undefined || cached === undefined) return false;
+    const fastPath = this.#lazyFastPath;
+    const route = fastPath.routes.store(cached, { links, reason, stage, next, dependencies });
     if (route === undefined) return false;
-    relay.keepWaiting(known, route, bytes);
-    replies.isSteady = true;
-    this.#session.relay(relay);
+    fastPath.queue(cached, route, bytes);
+    responses.isSteady = true;
+    this.#session.useFastPath(fastPath);
     return true;
   }
 
   /** Frees the learned routes. The fast path must not be active. */
-  forget(): void {
-    this.#relay = this.#unanswered = this.#opening = undefined;
+  clear(): void {
+    this.#fastPath = this.#pending = this.#pipelined = undefined;
     this.#hasSent = false;
   }
 
-  get #ownRelay(): RequestRelay {
+  get #lazyFastPath(): FastPath {
     const { cache, nodes, ports, router } = this.#session;
-    if (this.#relay !== undefined) return this.#relay;
-    const routes = new RelayedRoutes(router.commonRequests, nodes);
-    this.#relay = new RequestRelay({
-      host: new RelayedSession(this.#sender, routes),
+    if (this.#fastPath !== undefined) return this.#fastPath;
+    const routes = new FastPathRoutes(router.commonRequests, nodes);
+    this.#fastPath = new FastPath({
+      host: new FastPathSession(this.#sender, routes),
       routes,
       client: ports.client,
       hiddenCode: ports.leases?.hiddenCode,
       reportsEachRead: cache !== undefined,
     });
-    return this.#relay;
+    return this.#fastPath;
   }
 
   /** Finds or creates the pattern of a Query, or of a request with a Parse. */
-  #commonOf({ sql, facts, unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
-    if (bytes[0] === FRONTEND.Bind || bytes.length > KNOWN_SIZE_MAX) return undefined;
+  #sharedOf(
+    { sql, analysis, batch }: StatelessRequest,
+    bytes: Uint8Array,
+  ): FastPathRequest | undefined {
+    if (bytes[0] === FRONTEND.Bind || bytes.length > CACHED_REQUEST_SIZE_MAX) return undefined;
     const { router } = this.#session;
-    const { commonRequests: common, encoding } = router;
-    const found = common.find(bytes);
-    if (found !== undefined) return found.isMeantIn(encoding) ? found : undefined;
-    const form = common.wants(bytes, sql) ? (unit ?? router.patternOf(sql)) : undefined;
+    const { commonRequests: entry, encoding } = router;
+    const found = entry.find(bytes);
+    if (found !== undefined) return found.matchesEncoding(encoding) ? found : undefined;
+    const form = entry.shouldAdd(bytes, sql) ? (batch ?? router.patternOf(sql)) : undefined;
     if (form === undefined) return undefined;
-    const known = new KnownRequest(bytes, facts, form, encoding);
-    common.add(known, bytes);
+    const cached = new FastPathRequest(bytes, analysis, form, encoding);
+    entry.add(cached, bytes);
     // A literal with a backslash does not match its own placeholder.
-    return known.matches(bytes) ? known : undefined;
+    return cached.matches(bytes) ? cached : undefined;
   }
 
   /** Finds or creates the pattern of a request that starts with a Bind. */
-  #bindOf({ unit }: PlainRequest, bytes: Uint8Array): KnownRequest | undefined {
-    if (unit === undefined || unit.request.parse || bytes.length > KNOWN_SIZE_MAX) return undefined;
-    const { statement } = unit;
+  #bindOf({ batch }: StatelessRequest, bytes: Uint8Array): FastPathRequest | undefined {
+    if (batch === undefined || batch.request.parse || bytes.length > CACHED_REQUEST_SIZE_MAX)
+      return undefined;
+    const { statement } = batch;
     if (this.#mayBeLost(statement)) return undefined;
-    const { routes } = this.#ownRelay;
+    const { routes } = this.#lazyFastPath;
     const found = routes.find(bytes);
     if (found?.named === statement) return found;
-    const known = new KnownRequest(bytes, statement.facts, unit, this.#session.router.encoding);
-    routes.addBind(known, bytes);
-    return known;
+    const cached = new FastPathRequest(
+      bytes,
+      statement.analysis,
+      batch,
+      this.#session.router.encoding,
+    );
+    routes.addBind(cached, bytes);
+    return cached;
   }
 
   /**
@@ -220,6 +242,6 @@ export class RepeatedRequests {
    * shared statements.
    */
   #mayBeLost({ name, shared }: Prepared): boolean {
-    return shared === undefined && (name === "" || this.#session.nodes.areShared);
+    return shared === undefined && (name === "" || this.#session.nodes.isPooled);
   }
 }

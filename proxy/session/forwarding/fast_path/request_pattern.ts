@@ -37,20 +37,21 @@ export class RequestPattern {
   }
 
   matches(bytes: Uint8Array): boolean {
-    const own = this.#bytes;
+    const pattern = this.#bytes;
     const messageAt = this.#messageAt;
     const bodyAt = messageAt + HEADER_SIZE;
     const headSize = this.#headSize;
-    const tailSize = this.#isQuery ? 0 : own.length - headSize;
+    const tailSize = this.#isQuery ? 0 : pattern.length - headSize;
     // The length of the message, which follows its type, depends on the values.
     const end = bytes.length - tailSize;
     if (end < headSize || int32(bytes, messageAt + 1) !== end - messageAt - 1) return false;
-    if (bytes[messageAt] !== own[messageAt]) return false;
-    if (!areEqualAt(bytes, bodyAt, own, bodyAt, headSize - bodyAt)) return false;
+    if (bytes[messageAt] !== pattern[messageAt]) return false;
+    if (!areEqualAt(bytes, bodyAt, pattern, bodyAt, headSize - bodyAt)) return false;
     if (this.#isQuery)
-      return bytes[end - 1] === 0 && matchesBytes(own, bytes, headSize, end - 1, headSize);
+      return bytes[end - 1] === 0 && matchesBytes(pattern, bytes, headSize, end - 1, headSize);
     return (
-      areEqualAt(bytes, 0, own, 0, messageAt) && areEqualAt(bytes, end, own, headSize, tailSize)
+      areEqualAt(bytes, 0, pattern, 0, messageAt) &&
+      areEqualAt(bytes, end, pattern, headSize, tailSize)
     );
   }
 
@@ -62,17 +63,17 @@ export class RequestPattern {
   }
 }
 
-const nothing = new Uint8Array(0);
+const empty = new Uint8Array(0);
 
 /** A copy of the most recent request. */
 export class LastRequest {
   #pattern: RequestPattern | undefined;
   /** Begins with the request, which has `#size` bytes. */
-  #copy: Uint8Array = nothing;
+  #copy: Uint8Array = empty;
   #size = 0;
 
   /** The request must match the pattern. */
-  keep(request: Uint8Array, pattern: RequestPattern): void {
+  store(request: Uint8Array, pattern: RequestPattern): void {
     if (request.length > this.#copy.length) this.#copy = new Uint8Array(request);
     else if (pattern === this.#pattern) pattern.copyValues(request, this.#copy);
     else this.#copy.set(request);
@@ -88,7 +89,7 @@ export class LastRequest {
 }
 
 /** Rewrites the statement name in Bind requests of one pattern. */
-export class Renaming {
+export class BindRenamer {
   /** The last rewritten request. Reused only after the server has responded. */
   #sent: Uint8Array;
   /** The position of the values in the client's requests, and how much longer the other name is. */

@@ -7,21 +7,21 @@
  * CPU cache misses dominate the cost of a query, since other processes evict the cache between
  * queries. This path touches about five per-client objects, the general path thirty.
  */
-import { isOnBoth, isOnNeither, OUTSIDE, type Stage } from "../../../routing/stage.ts";
+import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
 import { type ByteSink, IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/due_response.ts";
-import { isUsualAnswer, withoutLateBegin } from "../../protocol/usual_answer.ts";
+import { isSuccessResponse, stripDeferredBegin } from "../../protocol/usual_answer.ts";
 import { areCurrent } from "../../routing/remembered_routes.ts";
-import type { Boundary } from "./boundary.ts";
-import type { Way } from "./delivery.ts";
-import { KNOWN_SIZE_MAX, type KnownRequest } from "./known_requests.ts";
-import { OpeningAnswers } from "./opening.ts";
-import type { RelayHost } from "./relay_host.ts";
-import type { RelayedRoute, RelayedRoutes } from "./relayed_routes.ts";
-import { FirstAnswer, RelayedTransaction } from "./relayed_transaction.ts";
+import type { TransactionBoundary } from "./boundary.ts";
+import type { DeliveryMode } from "./delivery.ts";
+import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./known_requests.ts";
+import { PipelinedBeginResponses } from "./opening.ts";
+import type { FastPathHost } from "./relay_host.ts";
+import type { FastPathRoute, FastPathRoutes } from "./relayed_routes.ts";
+import { FastPathTransaction, FirstResponse } from "./relayed_transaction.ts";
 
-type HiddenCode = { readonly mayReadsLeave: boolean };
+type HiddenCode = { readonly readsChangeState: boolean };
 
-type Opened = { readonly begin: RelayedRoute; readonly answers: OpeningAnswers };
+type PendingBegin = { readonly begin: FastPathRoute; readonly responses: PipelinedBeginResponses };
 
 type State =
   /** The session may have changed, so the next request must be revalidated. */
@@ -31,42 +31,42 @@ type State =
   | "waiting"
   | "sent";
 
-export class RequestRelay {
+export class FastPath {
   #state: State = "unchecked";
   /**
    * Identifies one run of requests that bypass the session. Each run starts outside a transaction.
    */
-  #period = 0;
+  #epoch = 0;
   /** The stage after the last response. */
-  #stage: Stage = OUTSIDE;
+  #stage: Stage = NO_TRANSACTION;
   /** The route of the last request received. */
-  #last: RelayedRoute | undefined;
+  #last: FastPathRoute | undefined;
   /** Copied from the last route to save a memory load per response. */
   #link: NodeLink | undefined;
-  #way: Way = "alone";
-  #next: Stage = OUTSIDE;
+  #mode: DeliveryMode = "alone";
+  #next: Stage = NO_TRANSACTION;
   /** The last route used in this epoch, and the last one to a different node. */
-  #sent: RelayedRoute | undefined;
-  #elsewhere: RelayedRoute | undefined;
+  #sent: FastPathRoute | undefined;
+  #sentElsewhere: FastPathRoute | undefined;
   /** The last request in this epoch that replaced the unnamed statement, and its route. */
-  #unnamed: KnownRequest | undefined;
-  #unnamedRoute: RelayedRoute | undefined;
+  #unnamed: FastPathRequest | undefined;
+  #unnamedRoute: FastPathRoute | undefined;
   /** Created lazily. */
-  #transaction: RelayedTransaction | undefined;
-  #firstAnswer: FirstAnswer | undefined;
+  #transaction: FastPathTransaction | undefined;
+  #firstResponse: FirstResponse | undefined;
   /** Set if the request follows a pipelined BEGIN. */
-  #opened: Opened | undefined;
+  #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
   /** Set only under transaction pooling. */
   readonly #hiddenCode: HiddenCode | undefined;
   /** The session tracks what its client has read, so it must see every read and response. */
   readonly #reportsEachRead: boolean;
-  readonly #host: RelayHost;
-  readonly routes: RelayedRoutes;
+  readonly #host: FastPathHost;
+  readonly routes: FastPathRoutes;
 
   constructor(options: {
-    readonly host: RelayHost;
-    readonly routes: RelayedRoutes;
+    readonly host: FastPathHost;
+    readonly routes: FastPathRoutes;
     readonly client: ByteSink;
     readonly hiddenCode: HiddenCode | undefined;
     readonly reportsEachRead: boolean;
@@ -90,7 +90,7 @@ export class RequestRelay {
 
   /** Whether a transaction is open that the session has not recorded. */
   get inTransaction(): boolean {
-    return this.#stage !== OUTSIDE;
+    return this.#stage !== NO_TRANSACTION;
   }
 
   /** Whether the BEGIN is still deferred on all nodes and no statement is waiting. */
@@ -105,125 +105,136 @@ export class RequestRelay {
 
   /** Whether the last request has gone to two nodes. */
   get wasSentToBoth(): boolean {
-    return this.#way === "both";
+    return this.#mode === "both";
   }
 
   /** Returns false to fall back to the general path. */
   fromClient(bytes: Uint8Array): boolean {
     const state = this.#state;
-    if (state === "waiting" || state === "sent" || bytes.length > KNOWN_SIZE_MAX) return false;
+    if (state === "waiting" || state === "sent" || bytes.length > CACHED_REQUEST_SIZE_MAX)
+      return false;
     const last = this.#last;
     const expected = last?.successor;
-    const isExpected = expected?.stage === this.#stage && expected.known.matches(bytes);
-    const known = isExpected ? expected.known : this.routes.find(bytes);
-    if (known === undefined) return this.#stage === OUTSIDE && this.#open(bytes);
-    let route = isExpected ? expected : this.routes.of(known, this.#stage);
-    if (route === undefined || !this.#isValid(known, route)) route = this.#newRoute(known, bytes);
-    if (route === undefined || !this.#relay(known, route, bytes)) return false;
+    const isExpected = expected?.stage === this.#stage && expected.cached.matches(bytes);
+    const cached = isExpected ? expected.cached : this.routes.find(bytes);
+    if (cached === undefined)
+      return this.#stage === NO_TRANSACTION && this.#forwardWithBegin(bytes);
+    let route = isExpected ? expected : this.routes.of(cached, this.#stage);
+    if (route === undefined || !this.#isValid(cached, route)) route = this.#newRoute(cached, bytes);
+    if (route === undefined || !this.#forward(cached, route, bytes)) return false;
     if (last !== undefined) last.successor = route;
     return true;
   }
 
   /** Forwards a BEGIN together with the transaction's first statement. */
-  #open(bytes: Uint8Array): boolean {
+  #forwardWithBegin(bytes: Uint8Array): boolean {
     const { routes } = this;
-    const opening = routes.openingIn(bytes);
-    const begin = opening && routes.of(opening.known, OUTSIDE);
-    if (opening === undefined || begin === undefined) return false;
-    const request = bytes.subarray(opening.messages.length);
-    const known = routes.find(request);
-    const route = known?.messages && routes.of(known, begin.next);
-    if (known === undefined || route === undefined || route.next === OUTSIDE) return false;
-    if (!this.#isValid(opening.known, begin) || !this.#isValid(known, route)) return false;
-    const isLate = begin.way === "nowhere";
-    if (isLate && !this.#host.mayBeginLate(begin)) return false;
-    const answers = new OpeningAnswers(opening, route.link, isLate ? [] : begin.links);
-    this.#opened = { begin, answers };
-    if (this.#relay(known, route, request)) return true;
-    this.#opened = undefined;
+    const pipelined = routes.findPipelinedBegin(bytes);
+    const begin = pipelined && routes.of(pipelined.cached, NO_TRANSACTION);
+    if (pipelined === undefined || begin === undefined) return false;
+    const request = bytes.subarray(pipelined.messages.length);
+    const cached = routes.find(request);
+    const route = cached?.messages && routes.of(cached, begin.next);
+    if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
+    if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
+    const isDeferred = begin.mode === "nowhere";
+    if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;
+    const responses = new PipelinedBeginResponses(
+      pipelined,
+      route.link,
+      isDeferred ? [] : begin.links,
+    );
+    this.#pendingBegin = { begin, responses };
+    if (this.#forward(cached, route, request)) return true;
+    this.#pendingBegin = undefined;
     return false;
   }
 
-  #newRoute(known: KnownRequest, bytes: Uint8Array): RelayedRoute | undefined {
-    if (!known.isRead || this.#stage !== OUTSIDE) return undefined;
-    const route = this.#host.routeRead(known, bytes);
-    return route !== undefined && this.#isValid(known, route) ? route : undefined;
+  #newRoute(cached: FastPathRequest, bytes: Uint8Array): FastPathRoute | undefined {
+    if (!cached.isRead || this.#stage !== NO_TRANSACTION) return undefined;
+    const route = this.#host.routeRead(cached, bytes);
+    return route !== undefined && this.#isValid(cached, route) ? route : undefined;
   }
 
-  #relay(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): boolean {
-    const { way } = route;
-    if (way !== "alone" && way !== "behind_begin") {
-      const boundary = known.boundaryOf(bytes);
+  #forward(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): boolean {
+    const { mode } = route;
+    if (mode !== "alone" && mode !== "behind_begin") {
+      const boundary = cached.boundaryOf(bytes);
       if (boundary === undefined) return false;
-      if (way === "nowhere") return this.#beginLate(known, route, boundary);
+      if (mode === "nowhere") return this.#deferBegin(cached, route, boundary);
     }
-    const isHeld = this.#hiddenCode === undefined || this.#hold(route);
-    if (isHeld && !this.#hasStatements(known, route)) return false;
-    const opened = this.#opened;
-    if (opened?.answers.isLate === true) {
-      const { known: begin, boundary } = opened.answers.opening;
-      this.#noteLateBegin(begin, opened.begin, boundary, true);
+    const isAcquired = this.#hiddenCode === undefined || this.#acquire(route);
+    if (isAcquired && !this.#hasStatements(cached, route)) return false;
+    const pendingBegin = this.#pendingBegin;
+    if (pendingBegin?.responses.isDeferred === true) {
+      const { cached: begin, boundary } = pendingBegin.responses.pipelined;
+      this.#onDeferredBegin(begin, pendingBegin.begin, boundary, true);
     }
-    this.#keep(known, route, bytes);
-    if (isHeld) this.#send(route, bytes);
+    this.#store(cached, route, bytes);
+    if (isAcquired) this.#send(route, bytes);
     else this.#state = "waiting";
-    if (opened !== undefined) this.#answerBeginIfDue();
+    if (pendingBegin !== undefined) this.#ackBeginIfReady();
     if (this.#reportsEachRead) this.catchUp();
     return true;
   }
 
-  #beginLate(known: KnownRequest, route: RelayedRoute, begin: Boundary): boolean {
-    if (!this.#host.mayBeginLate(route)) return false;
+  #deferBegin(cached: FastPathRequest, route: FastPathRoute, begin: TransactionBoundary): boolean {
+    if (!this.#host.mayDeferBegin(route)) return false;
     this.#last = route;
-    this.#noteLateBegin(known, route, begin, false);
-    this.#answer(begin.answer);
+    this.#onDeferredBegin(cached, route, begin, false);
+    this.#respond(begin.response);
     return true;
   }
 
-  #noteLateBegin(known: KnownRequest, route: RelayedRoute, begin: Boundary, isFollowed: boolean) {
-    this.#host.noteLateBegin(begin, isFollowed);
-    route.known = known;
-    this.#noteRequest(route);
-    this.#noteTransaction(route).lateBegin = begin;
+  #onDeferredBegin(
+    cached: FastPathRequest,
+    route: FastPathRoute,
+    begin: TransactionBoundary,
+    isFollowed: boolean,
+  ) {
+    this.#host.onDeferredBegin(begin, isFollowed);
+    route.cached = cached;
+    this.#recordRequest(route);
+    this.#recordTransaction(route).deferredBegin = begin;
   }
 
-  #keep(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): void {
+  #store(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): void {
     this.#last = route;
-    route.known = known;
-    route.keep(bytes, known);
+    route.cached = cached;
+    route.store(bytes, cached);
   }
 
   /** Queues a routed read until a pooled connection is acquired. */
-  keepWaiting(known: KnownRequest, route: RelayedRoute, bytes: Uint8Array): void {
-    this.#noteChecked(route);
-    this.#keep(known, route, bytes);
+  queue(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): void {
+    this.#markChecked(route);
+    this.#store(cached, route, bytes);
     this.#state = "waiting";
   }
 
   /** Whether the session would send such a request to the same node again. */
-  #isValid(known: KnownRequest, route: RelayedRoute): boolean {
-    if (route.period !== this.#period || !areCurrent(route.grounds)) {
-      if (!this.#host.mayTake(known, route)) return false;
-      this.#noteChecked(route);
+  #isValid(cached: FastPathRequest, route: FastPathRoute): boolean {
+    if (route.epoch !== this.#epoch || !areCurrent(route.dependencies)) {
+      if (!this.#host.isRouteValid(cached, route)) return false;
+      this.#markChecked(route);
     }
-    return known.named === undefined || this.#mayBind(known, route);
+    return cached.named === undefined || this.#mayBind(cached, route);
   }
 
   /** Whether the name in the Bind still stands for the same statement, which the nodes may have. */
-  #mayBind(known: KnownRequest, { links }: RelayedRoute): boolean {
-    if (known.period !== this.#period) {
-      if (!this.#host.isNamed(known)) return false;
-      known.period = this.#period;
-      known.checkedOn = undefined;
+  #mayBind(cached: FastPathRequest, { links }: FastPathRoute): boolean {
+    if (cached.epoch !== this.#epoch) {
+      if (!this.#host.isNameCurrent(cached)) return false;
+      cached.epoch = this.#epoch;
+      cached.checkedOn = undefined;
     }
-    if (known.checkedOn === links || known.renaming !== undefined) return true;
-    if (known.named?.isOnAll(links) !== true) return false;
-    known.checkedOn = links;
+    if (cached.checkedOn === links || cached.renaming !== undefined) return true;
+    if (cached.named?.isOnAll(links) !== true) return false;
+    cached.checkedOn = links;
     return true;
   }
 
-  #noteChecked(route: RelayedRoute): void {
-    route.period = this.#period;
+  #markChecked(route: FastPathRoute): void {
+    route.epoch = this.#epoch;
     route.counter = undefined;
     route.node = route.link.sink;
   }
@@ -232,211 +243,228 @@ export class RequestRelay {
    * The first request of an epoch cancels waits for other nodes, so later ones can use their lease
    * directly.
    */
-  #hold(route: RelayedRoute): boolean {
+  #acquire(route: FastPathRoute): boolean {
     const { node } = route;
-    return this.#state === "idle" && node.hold !== undefined ? node.hold() : this.#host.hold(route);
+    return this.#state === "idle" && node.acquire !== undefined
+      ? node.acquire()
+      : this.#host.acquire(route);
   }
 
   /** Called when the connection is acquired. Returns whether a queued request was sent. */
   sendWaiting(node: ByteSink): boolean {
     const last = this.#last;
     if (this.#state !== "waiting" || last?.node !== node) return false;
-    if (!this.#isValid(last.known, last) || !this.#hasStatements(last.known, last)) return false;
+    if (!this.#isValid(last.cached, last) || !this.#hasStatements(last.cached, last)) return false;
     this.#send(last, last.request);
     return true;
   }
 
   /** Whether the pooled connections have the request's prepared statements. */
-  #hasStatements(known: KnownRequest, { link, other }: RelayedRoute): boolean {
-    const answers = this.#opened?.answers;
-    if (answers?.isLate === false && !this.#has(answers.opening.known, link)) return false;
-    return this.#has(known, link) && (other === undefined || this.#has(known, other));
+  #hasStatements(cached: FastPathRequest, { link, other }: FastPathRoute): boolean {
+    const responses = this.#pendingBegin?.responses;
+    if (responses?.isDeferred === false && !this.#has(responses.pipelined.cached, link))
+      return false;
+    return this.#has(cached, link) && (other === undefined || this.#has(cached, other));
   }
 
-  #has(known: KnownRequest, link: NodeLink): boolean {
-    return known.renaming === undefined || this.#host.hasShared(known, link);
+  #has(cached: FastPathRequest, link: NodeLink): boolean {
+    return cached.renaming === undefined || this.#host.hasShared(cached, link);
   }
 
-  #send(route: RelayedRoute, request: Uint8Array): void {
-    const opened = this.#opened;
-    const isBeginQuick =
-      opened === undefined || opened.answers.isLate || this.#sendBegin(opened, route);
-    this.#noteSent(route, request);
-    const bytes = route.known.renaming?.of(request) ?? request;
-    const isQuick =
-      route.way === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
-    if (isQuick && isBeginQuick) return;
+  #send(route: FastPathRoute, request: Uint8Array): void {
+    const pendingBegin = this.#pendingBegin;
+    const isBeginWritable =
+      pendingBegin === undefined ||
+      pendingBegin.responses.isDeferred ||
+      this.#sendBegin(pendingBegin, route);
+    this.#onSent(route, request);
+    const bytes = route.cached.renaming?.of(request) ?? request;
+    const isWritable =
+      route.mode === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
+    if (isWritable && isBeginWritable) return;
     this.catchUp();
-    this.#host.slowDown("node");
+    this.#host.applyBackpressure("node");
   }
 
   /** Sends the BEGIN that precedes the route's last request. Returns false on backpressure. */
-  #sendBegin({ begin, answers }: Opened, route: RelayedRoute): boolean {
-    const { opening, other } = answers;
-    const { known, request } = opening;
-    begin.known = known;
-    begin.keep(request, known);
-    this.#noteSent(begin, request);
+  #sendBegin({ begin, responses }: PendingBegin, route: FastPathRoute): boolean {
+    const { pipelined, other } = responses;
+    const { cached, request } = pipelined;
+    begin.cached = cached;
+    begin.store(request, cached);
+    this.#onSent(begin, request);
     const otherRole = route.role === "primary" ? "reader" : "primary";
-    const isQuick = other?.sink.send(opening.messagesFor(otherRole, false)) !== false;
-    return route.node.send(opening.messagesFor(route.role, true)) && isQuick;
+    const isWritable = other?.sink.send(pipelined.messagesFor(otherRole, false)) !== false;
+    return route.node.send(pipelined.messagesFor(route.role, true)) && isWritable;
   }
 
-  #noteSent(route: RelayedRoute, request: Uint8Array): void {
-    const { known, counter, link } = route;
-    if (counter === undefined) route.counter = this.#host.note(route, request, this.#transaction);
+  #onSent(route: FastPathRoute, request: Uint8Array): void {
+    const { cached, counter, link } = route;
+    if (counter === undefined) route.counter = this.#host.record(route, request, this.#transaction);
     else {
       counter.add();
       // A newly discovered trigger or view may leave state on a pooled connection.
       const hidden = this.#hiddenCode;
-      if (hidden && (!known.isRead || hidden.mayReadsLeave)) this.#host.noteShared(route, request);
+      if (hidden && (!cached.isRead || hidden.readsChangeState))
+        this.#host.recordOnLease(route, request);
     }
-    if (link !== this.#link || this.#way === "both") this.#elsewhere = this.#sent;
-    this.#noteRequest(route);
+    if (link !== this.#link || this.#mode === "both") this.#sentElsewhere = this.#sent;
+    this.#recordRequest(route);
     this.#sent = route;
     this.#link = link;
-    this.#way = route.way;
+    this.#mode = route.mode;
     this.#state = "sent";
   }
 
-  #noteRequest(route: RelayedRoute): void {
+  #recordRequest(route: FastPathRoute): void {
     this.#next = route.next;
-    if (route.known.named !== undefined) return;
-    this.#unnamed = route.known;
+    if (route.cached.named !== undefined) return;
+    this.#unnamed = route.cached;
     this.#unnamedRoute = route;
   }
 
   /** Sends `bytes` for the client's `request`. Returns false on backpressure. */
-  #deliver(route: RelayedRoute, request: Uint8Array, bytes: Uint8Array): boolean {
-    const { known, node, other, role, way } = route;
-    const begin = way === "behind_begin" ? this.#transaction?.lateBegin : undefined;
-    let isQuick = begin === undefined || node.send(begin.late(role));
-    if (!node.send(bytes)) isQuick = false;
-    if (other === undefined) return isQuick;
-    return other.sink.send(known.boundaryOf(request)?.forStandby ?? bytes) && isQuick;
+  #deliver(route: FastPathRoute, request: Uint8Array, bytes: Uint8Array): boolean {
+    const { cached, node, other, role, mode } = route;
+    const begin = mode === "behind_begin" ? this.#transaction?.deferredBegin : undefined;
+    let isWritable = begin === undefined || node.send(begin.withoutSync(role));
+    if (!node.send(bytes)) isWritable = false;
+    if (other === undefined) return isWritable;
+    return other.sink.send(cached.boundaryOf(request)?.forStandby ?? bytes) && isWritable;
   }
 
   /** Returns false to fall back to the general path. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
     if (this.#state !== "sent") return false;
-    if (this.#opened !== undefined) return this.#behindBegin(this.#opened, link, bytes);
-    const isOpen = this.#next !== OUTSIDE;
-    if (!isUsualAnswer(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
-    if (this.#way === "both") return this.#fromOneOfBoth(link, bytes);
-    const answer = this.#way === "behind_begin" ? withoutLateBegin(bytes) : bytes;
-    if (link !== this.#link || answer === undefined) return false;
-    if (isOpen || this.#stage !== OUTSIDE) this.#noteTransaction(this.#last as RelayedRoute);
-    this.#answer(answer);
+    if (this.#pendingBegin !== undefined)
+      return this.#receiveAfterBegin(this.#pendingBegin, link, bytes);
+    const isOpen = this.#next !== NO_TRANSACTION;
+    if (!isSuccessResponse(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
+    if (this.#mode === "both") return this.#fromOneOfBoth(link, bytes);
+    const response = this.#mode === "behind_begin" ? stripDeferredBegin(bytes) : bytes;
+    if (link !== this.#link || response === undefined) return false;
+    if (isOpen || this.#stage !== NO_TRANSACTION)
+      this.#recordTransaction(this.#last as FastPathRoute);
+    this.#respond(response);
     return true;
   }
 
   /** Forwards the response once both nodes have sent it. */
-  #fromOneOfBoth(link: NodeLink, answer: Uint8Array): boolean {
-    const last = this.#last as RelayedRoute;
+  #fromOneOfBoth(link: NodeLink, response: Uint8Array): boolean {
+    const last = this.#last as FastPathRoute;
     if (link !== last.link && link !== last.other) return false;
-    this.#firstAnswer ??= new FirstAnswer();
-    if (this.#firstAnswer.from === undefined) return this.#firstAnswer.keep(link, answer);
-    if (!this.#firstAnswer.isConfirmedBy(link, answer)) return false;
-    this.#noteTransaction(last);
-    this.#answer(answer);
+    this.#firstResponse ??= new FirstResponse();
+    if (this.#firstResponse.from === undefined) return this.#firstResponse.store(link, response);
+    if (!this.#firstResponse.isConfirmedBy(link, response)) return false;
+    this.#recordTransaction(last);
+    this.#respond(response);
     return true;
   }
 
-  #behindBegin({ begin, answers }: Opened, link: NodeLink, bytes: Uint8Array): boolean {
-    const answer = answers.receive(link, bytes);
-    if (answer === "incomplete") this.#answerBeginIfDue();
-    if (typeof answer === "string") return answer === "incomplete";
-    this.#opened = undefined;
-    if (!answers.isLate) this.#noteTransaction(begin);
-    this.#noteTransaction(this.#last as RelayedRoute);
-    this.#client.send(answers.opening.answer); // the next send detects backpressure
-    this.#answer(answer);
+  #receiveAfterBegin(
+    { begin, responses }: PendingBegin,
+    link: NodeLink,
+    bytes: Uint8Array,
+  ): boolean {
+    const response = responses.receive(link, bytes);
+    if (response === "incomplete") this.#ackBeginIfReady();
+    if (typeof response === "string") return response === "incomplete";
+    this.#pendingBegin = undefined;
+    if (!responses.isDeferred) this.#recordTransaction(begin);
+    this.#recordTransaction(this.#last as FastPathRoute);
+    this.#client.send(responses.pipelined.response); // the next send detects backpressure
+    this.#respond(response);
     return true;
   }
 
   /**
    * The statement may run for long, and Npgsql cannot cancel it until it has the BEGIN's response.
    */
-  #answerBeginIfDue(): void {
-    const opened = this.#opened;
-    if (opened?.answers.isBeginDue !== true) return;
-    this.#opened = undefined;
-    if (!opened.answers.isLate) this.#noteTransaction(opened.begin);
-    if (this.#client.send(opened.answers.opening.answer)) return;
+  #ackBeginIfReady(): void {
+    const pendingBegin = this.#pendingBegin;
+    if (pendingBegin?.responses.canAckBegin !== true) return;
+    this.#pendingBegin = undefined;
+    if (!pendingBegin.responses.isDeferred) this.#recordTransaction(pendingBegin.begin);
+    if (this.#client.send(pendingBegin.responses.pipelined.response)) return;
     this.catchUp();
-    this.#host.slowDown("client");
+    this.#host.applyBackpressure("client");
   }
 
   /** The last request of this route has begun, continued or ended a transaction. */
-  #noteTransaction(route: RelayedRoute): RelayedTransaction {
+  #recordTransaction(route: FastPathRoute): FastPathTransaction {
     const { stage, next } = route;
-    if (stage === OUTSIDE || next === OUTSIDE)
-      for (const link of route.links) link.status = next === OUTSIDE ? IDLE : IN_TRANSACTION;
+    if (stage === NO_TRANSACTION || next === NO_TRANSACTION)
+      for (const link of route.links) link.status = next === NO_TRANSACTION ? IDLE : IN_TRANSACTION;
     this.#stage = next;
-    this.#transaction ??= new RelayedTransaction();
+    this.#transaction ??= new FastPathTransaction();
     this.#transaction.succeeded(route);
     return this.#transaction;
   }
 
-  #answer(answer: Uint8Array): void {
+  #respond(response: Uint8Array): void {
     this.#state = "idle";
-    if (this.#client.send(answer)) return;
+    if (this.#client.send(response)) return;
     this.catchUp();
-    this.#host.slowDown("client");
+    this.#host.applyBackpressure("client");
   }
 
   /** Brings the session to the state that it would have if it had handled the requests itself. */
   catchUp(): void {
     const state = this.#state;
     const last = this.#last;
-    this.#period++; // a request may have been checked and not sent
+    this.#epoch++; // a request may have been checked and not sent
     if (state === "unchecked" || last === undefined) return;
     this.#state = "unchecked";
-    this.#tellAnswered(state === "sent" ? last.known : undefined);
-    this.#tellLast(this.#elsewhere);
+    this.#replayCompleted(state === "sent" ? last.cached : undefined);
+    this.#reportLast(this.#sentElsewhere);
     // The queued request has overwritten the sent one in the route.
-    if (state !== "waiting" || this.#sent !== last) this.#tellLast(this.#sent);
-    this.#elsewhere = this.#sent = undefined;
-    const opened = this.#opened;
-    this.#opened = undefined;
-    if (opened?.answers.isLate === false) this.#tellOpened(opened, last, state);
-    else this.#tellRequest(last, state);
-    if (opened?.answers.isLate && !this.#client.send(opened.answers.opening.answer))
-      this.#host.slowDown("client");
+    if (state !== "waiting" || this.#sent !== last) this.#reportLast(this.#sent);
+    this.#sentElsewhere = this.#sent = undefined;
+    const pendingBegin = this.#pendingBegin;
+    this.#pendingBegin = undefined;
+    if (pendingBegin?.responses.isDeferred === false)
+      this.#replayPendingBegin(pendingBegin, last, state);
+    else this.#replayRequest(last, state);
+    if (
+      pendingBegin?.responses.isDeferred &&
+      !this.#client.send(pendingBegin.responses.pipelined.response)
+    )
+      this.#host.applyBackpressure("client");
   }
 
   /** Applies the queued or in-flight request and its responses so far. */
-  #tellRequest(last: RelayedRoute, state: State): void {
+  #replayRequest(last: FastPathRoute, state: State): void {
     const host = this.#host;
     if (state === "waiting") host.stall(last.request);
     if (state === "sent") host.expect(last);
-    const first = this.#firstAnswer;
+    const first = this.#firstResponse;
     if (first?.from !== undefined) host.receive(first.from, first.take());
   }
 
   /** Like `#replayRequest`, with a BEGIN that is not deferred. */
-  #tellOpened({ begin, answers }: Opened, last: RelayedRoute, state: State): void {
+  #replayPendingBegin({ begin, responses }: PendingBegin, last: FastPathRoute, state: State): void {
     const host = this.#host;
-    if (state === "waiting") host.stall(Buffer.concat([answers.opening.messages, last.request]));
-    else host.expectBehind(begin, last);
-    answers.tell((link, answer) => host.receive(link, answer));
+    if (state === "waiting")
+      host.stall(Buffer.concat([responses.pipelined.messages, last.request]));
+    else host.expectAfterBegin(begin, last);
+    responses.replay((link, response) => host.receive(link, response));
   }
 
   /** Applies the open transaction and the unnamed statement. `running` is still pending. */
-  #tellAnswered(running: KnownRequest | undefined): void {
+  #replayCompleted(running: FastPathRequest | undefined): void {
     const host = this.#host;
     const transaction = this.inTransaction ? this.#transaction : undefined;
     const [stage, unnamed] = [this.#stage, this.#unnamed];
-    this.#stage = OUTSIDE;
+    this.#stage = NO_TRANSACTION;
     this.#unnamed = undefined;
-    if (transaction !== undefined) host.noteUnbegun(transaction, stage);
-    transaction?.tell((known, route) => host.ran(known, route));
+    if (transaction !== undefined) host.restoreDeferred(transaction, stage);
+    transaction?.replay((cached, route) => host.recordRun(cached, route));
     if (unnamed === undefined) return;
     const isOpen = unnamed === running || transaction?.has(unnamed) === true;
-    host.replaceUnnamed(unnamed, this.#unnamedRoute as RelayedRoute, !isOpen);
+    host.replaceUnnamed(unnamed, this.#unnamedRoute as FastPathRoute, !isOpen);
   }
 
-  #tellLast(route: RelayedRoute | undefined): void {
-    if (route?.counter !== undefined) this.#host.noteLast(route);
+  #reportLast(route: FastPathRoute | undefined): void {
+    if (route?.counter !== undefined) this.#host.recordLast(route);
   }
 }

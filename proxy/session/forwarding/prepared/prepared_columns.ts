@@ -4,21 +4,21 @@
  * SQL PREPARE are described for this purpose.
  */
 
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { SessionContext } from "../../handler/ports.ts";
-import { type DueResponse, IDLE, type NodeLink } from "../../protocol/due_response.ts";
+import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/due_response.ts";
 import { sendClose, sendDescribe, sendFlushOrSync } from "../../protocol/own_messages.ts";
 import {
-  areSame,
+  areSameColumns,
   type Columns,
-  columnsFor,
   columnsIn,
-  descriptionFor,
-  mayChange,
+  columnsReader,
+  descriptionReader,
+  mayChangeColumns,
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { AWAITED, askingFor } from "../questions.ts";
+import { AWAITED, queryMarker } from "../questions.ts";
 
 /** A statement whose columns differ on the node that last prepared it. */
 type Changed = {
@@ -32,7 +32,7 @@ export class PreparedColumns {
   /** By name. */
   readonly #changed = new Map<string, Changed>();
   /** Statements that could not be described right after their PREPARE, by name. */
-  readonly #unasked = new Map<string, NodeLink>();
+  readonly #undescribed = new Map<string, NodeLink>();
 
   constructor(session: SessionContext) {
     this.#session = session;
@@ -42,38 +42,38 @@ export class PreparedColumns {
    * Describes newly prepared statements. Under session pooling they stay on the node and can be
    * described on demand.
    */
-  learn(facts: StatementFacts, link: NodeLink | undefined): void {
+  onPrepare(analysis: StatementAnalysis, link: NodeLink | undefined): void {
     const isShared = this.#session.ports.statements !== undefined;
-    for (const { name, sql, changedTables } of facts.prepares) {
+    for (const { name, sql, changedTables } of analysis.prepares) {
       this.#changed.delete(name);
-      const usesTables = mayChange(facts) || changedTables.length > 0;
+      const usesTables = mayChangeColumns(analysis) || changedTables.length > 0;
       if (!isShared || link === undefined || !usesTables) continue;
-      if (mayAsk(facts, link)) this.#ask(link, name, sql);
-      else this.#unasked.set(name, link);
+      if (mayDescribe(analysis, link)) this.#describe(link, name, sql);
+      else this.#undescribed.set(name, link);
     }
   }
 
   /** Outside a transaction, a failed Describe is harmless. */
-  drained(): void {
-    for (const [name, link] of this.#unasked) {
+  onDrained(): void {
+    for (const [name, link] of this.#undescribed) {
       if (link.status !== IDLE || link.inSegment) continue;
-      this.#unasked.delete(name);
-      const known = this.#session.router.statements.bySql(name);
-      const isThere = known?.isOn(link) === true && this.#session.nodes.canAsk(link);
-      if (isThere && known.told === undefined) this.#ask(link, name, known.sql);
+      this.#undescribed.delete(name);
+      const prepared = this.#session.router.statements.bySql(name);
+      const isOnNode = prepared?.isOn(link) === true && this.#session.nodes.canQuery(link);
+      if (isOnNode && prepared.described === undefined) this.#describe(link, name, prepared.sql);
     }
   }
 
-  #ask(link: NodeLink, name: string, sql: string): void {
-    sendDescribe(this.#session, link, name, this.#remembering(name, sql));
+  #describe(link: NodeLink, name: string, sql: string): void {
+    sendDescribe(this.#session, link, name, this.#collector(name, sql));
     sendFlushOrSync(this.#session, link);
   }
 
   /** Stores a Describe response. */
-  #remembering(name: string, sql: string): DueResponse["collect"] {
-    return descriptionFor((description, columns) => {
+  #collector(name: string, sql: string): PendingResponse["collect"] {
+    return descriptionReader((description, columns) => {
       const statement = this.#session.router.statements.bySql(name);
-      if (statement?.sql === sql) statement.told = { description, columns };
+      if (statement?.sql === sql) statement.described = { description, columns };
     });
   }
 
@@ -81,51 +81,51 @@ export class PreparedColumns {
    * Before re-preparing on `to`, describes the statement on a node that has it, which raises an
    * error if the columns changed. Returns whether to wait for the response.
    */
-  askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
-    const { router, replies } = this.#session;
-    const known = router.statements.bySql(name);
-    if (known === undefined || known.told !== undefined) return false;
-    const { sql, nodes } = known;
-    if (!mayChange(router.facts(sql))) return false;
-    const holders = nodes.flatMap((id) => replies.links[id] ?? []);
-    return this.#askOld(holders, to, name, protocol, this.#remembering(name, sql));
+  describeOnHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
+    const { router, responses } = this.#session;
+    const prepared = router.statements.bySql(name);
+    if (prepared === undefined || prepared.described !== undefined) return false;
+    const { sql, nodes } = prepared;
+    if (!mayChangeColumns(router.analysis(sql))) return false;
+    const holders = nodes.flatMap((id) => responses.links[id] ?? []);
+    return this.#describeOld(holders, to, name, protocol, this.#collector(name, sql));
   }
 
   /** The same for a statement from Parse. Needed only after DDL. */
-  askHolderOf(statement: Prepared, to: NodeLink, protocol: Protocol): boolean {
-    if (!this.#mayDiffer(statement) || toldOf(statement) !== undefined) return false;
-    const collect = columnsFor((columns) => {
+  describeParsedOnHolder(statement: Prepared, to: NodeLink, protocol: Protocol): boolean {
+    if (!this.#mayDiffer(statement) || expectedColumns(statement) !== undefined) return false;
+    const collect = columnsReader((columns) => {
       statement.columns = columns;
     });
-    return this.#askOld(statement.on, to, statement.nameThere, protocol, collect);
+    return this.#describeOld(statement.on, to, statement.serverName, protocol, collect);
   }
 
-  #mayDiffer({ facts, generation }: Prepared): boolean {
-    return this.#session.router.catalog.mayHaveChanged(generation) && mayChange(facts);
+  #mayDiffer({ analysis, generation }: Prepared): boolean {
+    return this.#session.router.catalog.mayHaveChanged(generation) && mayChangeColumns(analysis);
   }
 
-  #askOld(
+  #describeOld(
     holders: readonly NodeLink[],
     to: NodeLink,
     name: string,
     protocol: Protocol,
-    collect: DueResponse["collect"],
+    collect: PendingResponse["collect"],
   ): boolean {
     const session = this.#session;
-    const holder = holders.find((link) => link !== to && session.nodes.canAsk(link));
+    const holder = holders.find((link) => link !== to && session.nodes.canQuery(link));
     if (holder === undefined) return false;
-    const asking = askingFor(session, protocol);
-    sendDescribe(session, holder, name, collect, asking).shows = "errors";
-    sendFlushOrSync(session, holder, protocol === "simple" ? AWAITED : asking);
+    const marker = queryMarker(session, protocol);
+    sendDescribe(session, holder, name, collect, marker).visibility = "errors";
+    sendFlushOrSync(session, holder, protocol === "simple" ? AWAITED : marker);
     return true;
   }
 
   /** Compares columns after re-preparing on this node. Returns whether to wait for the response. */
   compare(link: NodeLink, name: string): boolean {
     this.#changed.delete(name);
-    const told = this.#session.router.statements.bySql(name)?.told;
-    if (told === undefined || told.columns?.length === 0) return false;
-    this.#compare(told.columns, { link, parsed: undefined }, name);
+    const expected = this.#session.router.statements.bySql(name)?.described;
+    if (expected === undefined || expected.columns?.length === 0) return false;
+    this.#compare(expected.columns, { link, parsed: undefined }, name);
     return true;
   }
 
@@ -133,19 +133,19 @@ export class PreparedColumns {
   compareParsed(link: NodeLink, statement: Prepared): boolean {
     this.#changed.delete(statement.name);
     if (!this.#mayDiffer(statement)) return false;
-    const told = toldOf(statement);
-    if (told === undefined || told.length === 0) return false;
+    const expected = expectedColumns(statement);
+    if (expected === undefined || expected.length === 0) return false;
     const { catalog } = this.#session.router;
     const { generation } = catalog;
-    this.#compare(told, { link, parsed: statement }, statement.name, () => {
-      if (catalog.standbyKnows) statement.generation = generation;
+    this.#compare(expected, { link, parsed: statement }, statement.name, () => {
+      if (catalog.canUseStandby) statement.generation = generation;
     });
     return true;
   }
 
-  #compare(told: Columns, where: Changed, name: string, isSame = () => {}): void {
-    const collect = columnsFor((columns) => {
-      if (areSame(told, columns, this.#session.router.replaysWal)) isSame();
+  #compare(expected: Columns, where: Changed, name: string, onSame = () => {}): void {
+    const collect = columnsReader((columns) => {
+      if (areSameColumns(expected, columns, this.#session.router.replaysWal)) onSame();
       else this.#changed.set(name, where);
     });
     sendDescribe(this.#session, where.link, name, collect);
@@ -168,32 +168,32 @@ export class PreparedColumns {
   }
 
   /** Removes the statement from that node. On other nodes it is unchanged. */
-  takeBack(name: string): void {
+  closeChanged(name: string): void {
     const { router } = this.#session;
     const changed = this.#changed.get(name);
     this.#changed.delete(name);
     if (changed === undefined) return;
     const { link, parsed } = changed;
     if (parsed === undefined) router.statements.bySql(name)?.removeNode(link.id);
-    else if (parsed.shared === undefined) parsed.forget(link);
-    else parsed.unnameOn(link);
+    else if (parsed.shared === undefined) parsed.removeLink(link);
+    else parsed.removeAlias(link);
     sendClose(this.#session, link, name);
     sendFlushOrSync(this.#session, link);
   }
 }
 
 /** The original columns of a statement from Parse, if known. */
-function toldOf({ columns, description, isDescriptionRight }: Prepared): Columns {
-  if (columns !== undefined || isDescriptionRight !== true) return columns;
-  return description && columnsIn(description.answer);
+function expectedColumns({ columns, description, isDescriptionValid }: Prepared): Columns {
+  if (columns !== undefined || isDescriptionValid !== true) return columns;
+  return description && columnsIn(description.response);
 }
 
 /**
  * Whether a Describe cannot fail, since an error would abort the client's transaction. The same
  * query string or an in-flight message may have deallocated the statement.
  */
-function mayAsk(
-  { multiStatement }: StatementFacts,
+function mayDescribe(
+  { multiStatement }: StatementAnalysis,
   { queue, status, inSegment }: NodeLink,
 ): boolean {
   if (multiStatement && (status !== IDLE || inSegment)) return false;

@@ -4,7 +4,7 @@
  */
 
 import type { SessionContext } from "../../handler/ports.ts";
-import type { DueResponse, NodeLink } from "../../protocol/due_response.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/due_response.ts";
 import { sendClose } from "../../protocol/own_messages.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
@@ -14,21 +14,21 @@ import type { Prepared } from "../../statements/statements.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 
 /** Marks an internal Parse under the client's statement name, which SQL can refer to. */
-export class OwnName {
+export class ClientNameParse {
   /** `hasFailed`: the Parse failed or was skipped after an error. */
-  readonly settled: (hasFailed: boolean) => void;
+  readonly onComplete: (hasFailed: boolean) => void;
 
-  constructor(settled: OwnName["settled"]) {
-    this.settled = settled;
+  constructor(onComplete: ClientNameParse["onComplete"]) {
+    this.onComplete = onComplete;
   }
 }
 
-export class RepeatedParses {
+export class Repreparer {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
   readonly #reserved: ReservedNames;
   /** For each shared statement with a pending Parse, the client statement that last sent one. */
-  #renewing: Map<SharedStatement, Prepared> | undefined;
+  #pendingParses: Map<SharedStatement, Prepared> | undefined;
 
   constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
     this.#session = session;
@@ -46,9 +46,9 @@ export class RepeatedParses {
     if (shared === undefined) this.#reserved.free(link, statement.name);
     else this.makeRoom(link, shared, statement);
     const message = typedParse(statement, session.router.replaysWal);
-    const { otherMessage = message } = statement;
-    const own = link === session.nodes.primaryLink ? message : otherMessage;
-    this.#parseOn(link, statement, shared?.messagesOf(message) ?? own, statement);
+    const { standbyMessage = message } = statement;
+    const forNode = link === session.nodes.primaryLink ? message : standbyMessage;
+    this.#parseOn(link, statement, shared?.messagesOf(message) ?? forNode, statement);
     statement.addLink(link);
     if (statement.state === "confirmed") statement.state = "repeated";
     statement.parsedIn = session.segment.number;
@@ -62,11 +62,11 @@ export class RepeatedParses {
     }
     this.#reserved.free(link, statement.name);
     const message = typedParse(statement, this.#session.router.replaysWal);
-    const named = new OwnName((hasFailed) => {
-      if (hasFailed) statement.unnameOn(link);
+    const named = new ClientNameParse((hasFailed) => {
+      if (hasFailed) statement.removeAlias(link);
     });
     this.#parseOn(link, statement, message, named);
-    statement.nameOn(link);
+    statement.addAlias(link);
   }
 
   /**
@@ -75,9 +75,9 @@ export class RepeatedParses {
    */
   parseTyped(link: NodeLink, statement: SqlStatement): boolean {
     const { nodes, router } = this.#session;
-    const message = nodes.areShared ? typedParseOfSql(statement, router.replaysWal) : undefined;
+    const message = nodes.isPooled ? typedParseOfSql(statement, router.replaysWal) : undefined;
     if (message === undefined) return false;
-    const named = new OwnName((hasFailed) => {
+    const named = new ClientNameParse((hasFailed) => {
       if (!hasFailed) statement.addNode(link.id);
     });
     this.#parseOn(link, statement, message, named);
@@ -88,25 +88,25 @@ export class RepeatedParses {
     link: NodeLink,
     { sql }: Prepared | SqlStatement,
     message: Uint8Array,
-    subject: Prepared | OwnName,
+    subject: Prepared | ClientNameParse,
   ): void {
-    const { replies, observer, out } = this.#session;
-    replies.expect("Parse", link, link.alone, subject).shows = "errors";
+    const { responses, observer, out } = this.#session;
+    responses.expect("Parse", link, link.asList, subject).visibility = "errors";
     observer?.toNode(link.id, `Parse: ${sql}`);
     out.send(link, message);
   }
 
   /** Call before sending the Close and Parse of a shared statement. May evict the oldest one. */
   makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
-    const { ports, replies } = this.#session;
-    this.#renewing ??= new Map();
-    this.#renewing.set(shared, statement);
-    const oldest = ports.statements?.renew(link, shared);
+    const { ports, responses } = this.#session;
+    this.#pendingParses ??= new Map();
+    this.#pendingParses.set(shared, statement);
+    const oldest = ports.statements?.reprepare(link, shared);
     if (oldest !== undefined) {
-      this.#names.statements.loseShared(link, oldest);
+      this.#names.statements.evictShared(link, oldest);
       sendClose(this.#session, link, oldest.name);
     }
-    replies.expectOwn("Close", link);
+    responses.expectInternal("Close", link);
   }
 
   /**
@@ -114,21 +114,21 @@ export class RepeatedParses {
    * server-side name.
    */
   lastParsedOf(statement: Prepared): Prepared {
-    return (statement.shared && this.#renewing?.get(statement.shared)) ?? statement;
+    return (statement.shared && this.#pendingParses?.get(statement.shared)) ?? statement;
   }
 
   /** Called when the statement's Parse completes. */
-  settled(statement: Prepared, { links, failed, outcome }: DueResponse): void {
+  onComplete(statement: Prepared, { links, failed, outcome }: PendingResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
     if (shared === undefined || statements === undefined) return;
-    if (this.#renewing?.get(shared) === statement) this.#renewing.delete(shared);
-    if (this.#renewing?.size === 0) this.#renewing = undefined;
-    let isCommon = !this.#session.router.catalog.mayHaveChanged(statement.generation);
-    for (const link of links) if (!statements.parsed(link, shared, failed)) isCommon = false;
-    statement.isDescriptionRight ??= isCommon;
+    if (this.#pendingParses?.get(shared) === statement) this.#pendingParses.delete(shared);
+    if (this.#pendingParses?.size === 0) this.#pendingParses = undefined;
+    let isShareable = !this.#session.router.catalog.mayHaveChanged(statement.generation);
+    for (const link of links) if (!statements.parsed(link, shared, failed)) isShareable = false;
+    statement.isDescriptionValid ??= isShareable;
     if (outcome !== "failed") return;
     // The Close before the failed Parse also removed the client's other statements with this query.
-    for (const link of links) this.#names.statements.loseShared(link, shared, statement);
+    for (const link of links) this.#names.statements.evictShared(link, shared, statement);
   }
 }

@@ -6,17 +6,17 @@ import { type NodeLink, noLinks } from "../../protocol/due_response.ts";
 import {
   bindOf,
   closeOf,
-  OWN_NAME,
+  INTERNAL_NAME,
   parseOf,
   type Sender,
   sendClose,
 } from "../../protocol/own_messages.ts";
 
-const nothing: readonly never[] = [];
+const empty: readonly never[] = [];
 
 export class ReservedNames {
   readonly #session: Sender;
-  #reserved: readonly { readonly name: string; readonly link: NodeLink }[] = nothing;
+  #reserved: readonly { readonly name: string; readonly link: NodeLink }[] = empty;
 
   constructor(session: Sender) {
     this.#session = session;
@@ -34,8 +34,8 @@ export class ReservedNames {
    */
   reserve(link: NodeLink, name: string): void {
     if (!this.free(link, name)) this.#reserved = [...this.#reserved, { name, link }];
-    const { replies, out } = this.#session;
-    replies.expectOwn("Parse", link);
+    const { responses, out } = this.#session;
+    responses.expectInternal("Parse", link);
     out.send(link, parseOf(name, ""));
   }
 
@@ -44,11 +44,14 @@ export class ReservedNames {
    * portal with its transaction.
    */
   reservePortal(link: NodeLink, portal: string): void {
-    const { replies, out } = this.#session;
+    const { responses, out } = this.#session;
     for (const kind of ["Close", "Parse", "Bind", "Close"] as const)
-      replies.expectOwn(kind, link).shows = "errors";
-    const close = closeOf(OWN_NAME);
-    out.send(link, Buffer.concat([close, parseOf(OWN_NAME, ""), bindOf(portal, OWN_NAME), close]));
+      responses.expectInternal(kind, link).visibility = "errors";
+    const close = closeOf(INTERNAL_NAME);
+    out.send(
+      link,
+      Buffer.concat([close, parseOf(INTERNAL_NAME, ""), bindOf(portal, INTERNAL_NAME), close]),
+    );
   }
 
   /**
@@ -68,7 +71,7 @@ export class ReservedNames {
   }
 
   /** Called on connection release. Returns whether it has reserved names. */
-  take(link: NodeLink): boolean {
+  release(link: NodeLink): boolean {
     const { length } = this.#reserved;
     if (length > 0) this.#reserved = this.#reserved.filter((each) => each.link !== link);
     return this.#reserved.length < length;

@@ -3,16 +3,16 @@
  * on the primary before that executes it, and removes one from the other nodes when it was removed on one.
  */
 import type { NodeId } from "../../../../core/base/state.ts";
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
-import { leftPrepared } from "../../../../core/sql/analysis/prepared_facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import { stillPrepared } from "../../../../core/sql/analysis/prepared_facts.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { SessionContext } from "../../handler/ports.ts";
-import { type DueResponse, type NodeLink, noLinks } from "../../protocol/due_response.ts";
+import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/due_response.ts";
 import { mayUseNames } from "../../protocol/effects.ts";
 import { transactionFailed } from "../../protocol/messages.ts";
 import {
   BEFORE_QUERY,
-  OWN_NAME,
+  INTERNAL_NAME,
   sendClose,
   sendFlushOrSync,
   sendSync,
@@ -21,53 +21,58 @@ import type { ClientNames } from "../../statements/client_names.ts";
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { AWAITED, type Questions } from "../questions.ts";
-import { refuseColumns } from "./column_check.ts";
+import { AWAITED, type InternalQueries } from "../questions.ts";
+import { rejectChangedColumns } from "./column_check.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
-import type { RepeatedParses } from "./repeated_parses.ts";
+import type { Repreparer } from "./repeated_parses.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 
-export class StatementPlaces {
+export class StatementLocations {
   readonly #session: SessionContext;
   readonly #names: ClientNames;
-  readonly #questions: Questions;
-  readonly #parses: RepeatedParses;
+  readonly #internalQueries: InternalQueries;
+  readonly #repreparer: Repreparer;
   readonly #reserved: ReservedNames;
   get #statements(): StatementRegistry {
     return this.#names.statements;
   }
   /** Created lazily, since few sessions use PREPARE. */
   get #columns(): PreparedColumns {
-    this.#knownColumns ??= new PreparedColumns(this.#session);
-    return this.#knownColumns;
+    this.#lazyColumns ??= new PreparedColumns(this.#session);
+    return this.#lazyColumns;
   }
-  #knownColumns: PreparedColumns | undefined;
+  #lazyColumns: PreparedColumns | undefined;
 
   constructor(
     session: SessionContext,
     names: ClientNames,
-    questions: Questions,
-    parses: RepeatedParses,
+    internalQueries: InternalQueries,
+    repreparer: Repreparer,
     reserved: ReservedNames,
   ) {
     this.#session = session;
     this.#names = names;
-    this.#questions = questions;
-    this.#parses = parses;
+    this.#internalQueries = internalQueries;
+    this.#repreparer = repreparer;
     this.#reserved = reserved;
   }
 
   /** Records the statements that a successful query prepared. */
-  noteDone(facts: StatementFacts, links: readonly NodeLink[]): void {
-    if (facts.prepares.length > 0) this.#columns.learn(facts, links[0]);
+  onSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    if (analysis.prepares.length > 0) this.#columns.onPrepare(analysis, links[0]);
   }
 
   /** Records the statements that a query prepared before it failed. */
-  noteFailed(facts: StatementFacts, { completed, main }: DueResponse): void {
-    if (facts.prepares.length === 0 || completed === 0 || main === undefined) return;
+  onFailure(analysis: StatementAnalysis, { completed, main }: PendingResponse): void {
+    if (analysis.prepares.length === 0 || completed === 0 || main === undefined) return;
     const { ports, router } = this.#session;
-    this.#statements.prepared(facts, leftPrepared(facts, completed), [main.id], router.catalog);
-    this.noteDone(facts, main.alone);
+    this.#statements.prepared(
+      analysis,
+      stillPrepared(analysis, completed),
+      [main.id],
+      router.catalog,
+    );
+    this.onSuccess(analysis, main.asList);
     // A final PREPARE gets no CommandComplete if the commit fails. It must not leak to the next
     // client.
     ports.leases?.ranUnknown(main.id);
@@ -77,45 +82,45 @@ export class StatementPlaces {
    * The name of the executed statement, if its columns have changed. Only the first statement of a
    * query string counts, since PostgreSQL runs those before a rejected one.
    */
-  changedFor(facts: StatementFacts): string | undefined {
-    if (this.#knownColumns?.anyChanged !== true) return undefined;
+  changedFor(analysis: StatementAnalysis): string | undefined {
+    if (this.#lazyColumns?.anyChanged !== true) return undefined;
     const executing = [
-      facts,
-      ...this.#statements.executedBy(facts).map((executed) => executed.facts),
+      analysis,
+      ...this.#statements.executedBy(analysis).map((executed) => executed.analysis),
     ];
     return executing.map(nameExecuted).find((name) => this.hasChanged(name));
   }
 
   hasChanged(name = ""): boolean {
-    if (name === "" || this.#knownColumns?.anyChanged !== true) return false;
-    return this.#knownColumns.haveChanged(name, this.#statements.parsed(name));
+    if (name === "" || this.#lazyColumns?.anyChanged !== true) return false;
+    return this.#lazyColumns.haveChanged(name, this.#statements.parsed(name));
   }
 
   /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
   waitToPrepare(): boolean {
-    const { transaction, replies, segment } = this.#session;
-    if (!transaction.failed || !replies.empty) return this.#session.waitDrained();
-    return segment.refuse(transactionFailed);
+    const { transaction, responses, segment } = this.#session;
+    if (!transaction.failed || !responses.empty) return this.#session.waitDrained();
+    return segment.reject(transactionFailed);
   }
 
   /**
    * Rejects an extended-protocol message that uses a statement whose columns have changed.
    * `described`: the target of a Describe.
    */
-  refuseChanged(name: string, described?: string): boolean {
-    if (!this.#session.replies.empty) return this.#session.waitDrained();
-    this.takeBack(name);
-    return refuseColumns(this.#session, described);
+  rejectChanged(name: string, described?: string): boolean {
+    if (!this.#session.responses.empty) return this.#session.waitDrained();
+    this.closeChanged(name);
+    return rejectChangedColumns(this.#session, described);
   }
 
-  takeBack(name: string): void {
-    this.#knownColumns?.takeBack(name);
+  closeChanged(name: string): void {
+    this.#lazyColumns?.closeChanged(name);
   }
 
   /** The nodes on which SQL finds a statement of Parse; undefined when no node was sent its Parse. */
   nodesOf({ on, named }: Prepared): readonly NodeId[] | undefined {
     if (on.length === 0) return undefined;
-    const { links } = this.#session.replies;
+    const { links } = this.#session.responses;
     const known = named.filter((link) => links[link.id] === link);
     return known.map(({ id }) => id).sort((a, b) => a - b);
   }
@@ -125,22 +130,22 @@ export class StatementPlaces {
    * not possible yet.
    */
   prepareForBind(name: string): boolean {
-    const { transaction, replies, primaryLink } = this.#session;
+    const { transaction, responses, primaryLink } = this.#session;
     if (this.#statements.parsed(name) !== undefined) return true;
     const known = this.#statements.bySql(name);
     if (known === undefined || known.isOn(primaryLink)) return true;
-    if (transaction.failed || !replies.empty) return false;
-    if (!this.#session.nodes.mayFollow(this.#session.nodes.write, primaryLink)) return false;
-    if (this.#columns.askHolder(name, primaryLink, "extended")) return false;
+    if (transaction.failed || !responses.empty) return false;
+    if (!this.#session.nodes.mayFollow(this.#session.nodes.primaryOnly, primaryLink)) return false;
+    if (this.#columns.describeOnHolder(name, primaryLink, "extended")) return false;
     this.#prepareBySql(primaryLink, name);
     primaryLink.inSegment = true;
     return !this.#columns.compare(primaryLink, name);
   }
 
   /** Whether a SQL PREPARE statement exists only on lost or released connections. */
-  isNowhere(name: string): boolean {
+  isOnNoNode(name: string): boolean {
     const nodes = this.#statements.bySql(name)?.nodes;
-    return nodes?.every((id) => this.#session.replies.links[id] === undefined) === true;
+    return nodes?.every((id) => this.#session.responses.links[id] === undefined) === true;
   }
 
   /** The nodes on which SQL's PREPARE has made a statement of this name. */
@@ -153,7 +158,7 @@ export class StatementPlaces {
    * Prepares the statements that this one executes. Returns false if it must wait for responses.
    */
   prepareUsed(
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     sql: string,
     protocol: Protocol,
     links: readonly NodeLink[],
@@ -161,43 +166,49 @@ export class StatementPlaces {
     const { primaryLink } = this.#session;
     this.#toReserve = undefined;
     // A standby may lack the statement that it executes when it has the transaction's snapshot.
-    const executes = facts.statement.kind === "execute" || facts.executes !== undefined;
+    const executes = analysis.statement.kind === "execute" || analysis.executes !== undefined;
     return links.every(
       (link) =>
-        (link !== primaryLink && !executes) || this.#prepareUsedOn(link, facts, sql, protocol),
+        (link !== primaryLink && !executes) || this.#prepareUsedOn(link, analysis, sql, protocol),
     );
   }
 
-  #prepareUsedOn(to: NodeLink, facts: StatementFacts, sql: string, protocol: Protocol): boolean {
-    const { replies, transaction } = this.#session;
-    if (!mayUseNames(facts, sql)) return true;
-    const uses = namesUsed({ facts, sql }, this.#statements.executedBy(facts));
-    if (!replies.empty && [...uses.keys()].some((name) => this.#isUnsettled(name))) return false;
+  #prepareUsedOn(
+    to: NodeLink,
+    analysis: StatementAnalysis,
+    sql: string,
+    protocol: Protocol,
+  ): boolean {
+    const { responses, transaction } = this.#session;
+    if (!mayUseNames(analysis, sql)) return true;
+    const uses = namesUsed({ analysis, sql }, this.#statements.executedBy(analysis));
+    if (!responses.empty && [...uses.keys()].some((name) => this.#isUnconfirmed(name)))
+      return false;
     const missing = [...uses.keys()].filter((name) => this.#statements.isMissingOn(to, name));
     if (missing.length === 0) return true;
     // Only then is it known whether the transaction has failed: it may have ended before an error.
-    if (!replies.empty) return false;
+    if (!responses.empty) return false;
     const isNeeded = (name: string) => uses.get(name) === "statement";
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
-    const undone = missing.filter((name) => !isNeeded(name));
-    if (executed.length + undone.length === 0) return true;
-    if (!this.#session.nodes.mayFollow(to.alone, to)) return false;
-    if (executed.some((name) => this.#askHolder(name, to, protocol))) return false;
+    const nameOnly = missing.filter((name) => !isNeeded(name));
+    if (executed.length + nameOnly.length === 0) return true;
+    if (!this.#session.nodes.mayFollow(to.asList, to)) return false;
+    if (executed.some((name) => this.#describeOnHolder(name, to, protocol))) return false;
     if (executed.length > 0) {
       const inSegment = protocol === "extended" || to.inSegment;
-      const compared = executed.filter((name) => this.#prepareHere(to, name));
+      const compared = executed.filter((name) => this.#prepareOn(to, name));
       if (!inSegment) sendSync(this.#session, to, AWAITED);
       // After an error in the segment, the server would skip the Query and send no ReadyForQuery.
-      else if (protocol === "simple") sendClose(this.#session, to, OWN_NAME, BEFORE_QUERY);
+      else if (protocol === "simple") sendClose(this.#session, to, INTERNAL_NAME, BEFORE_QUERY);
       to.inSegment = inSegment;
       if (protocol === "simple" || compared.length > 0) return false;
     }
-    if (undone.length > 0) this.#toReserve = { link: to, names: undone, protocol };
+    if (nameOnly.length > 0) this.#toReserve = { link: to, names: nameOnly, protocol };
     return true;
   }
 
   /** Whether an error may still skip the client's Close of this name, or pgpool's Parse of it in an earlier segment. */
-  #isUnsettled(name: string): boolean {
+  #isUnconfirmed(name: string): boolean {
     const { state, parsedIn } = this.#statements.parsed(name) ?? {};
     const isRepeated = state === "repeated" && parsedIn !== this.#session.segment.number;
     return isRepeated || this.#names.isClosing(name);
@@ -225,51 +236,51 @@ export class StatementPlaces {
    * Reserves the internal statement names that the next statement uses, so that the server rejects
    * a PREPARE and accepts a DEALLOCATE.
    */
-  reserveOwnNames(facts: StatementFacts, links: readonly NodeLink[]): void {
-    const names = this.#statements.ownNamesIn(facts);
+  reserveInternalNames(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    const names = this.#statements.internalNamesIn(analysis);
     if (names.length === 0) return;
-    this.#ownNames ??= new Set();
-    for (const name of names) this.#ownNames.add(name);
+    this.#internalNames ??= new Set();
+    for (const name of names) this.#internalNames.add(name);
     for (const link of this.#session.nodes.begun(links)) {
       for (const name of names) this.#reserved.reserve(link, name);
       if (!link.inSegment) sendSync(this.#session, link);
     }
   }
-  #ownNames: Set<string> | undefined;
+  #internalNames: Set<string> | undefined;
 
   /**
    * Frees the reserved internal names, since a client's Close of one reaches no server. A name that
    * is no longer internal was deallocated by the server.
    */
-  drained(): void {
-    this.#knownColumns?.drained();
-    const names = this.#ownNames;
+  onDrained(): void {
+    this.#lazyColumns?.onDrained();
+    const names = this.#internalNames;
     if (names === undefined) return;
     // A server that skips messages until the Sync would skip the Close, too.
-    if (this.#session.replies.links.some((link) => link?.skipping)) return;
-    this.#ownNames = undefined;
+    if (this.#session.responses.links.some((link) => link?.skipping)) return;
+    this.#internalNames = undefined;
     for (const name of names) {
-      if (!this.#statements.isOwn(name)) continue;
-      const links = this.#linksKnowing(name, this.#reserved.linksOf(name));
-      for (const link of links) this.#forgetOn(link, name);
+      if (!this.#statements.isInternal(name)) continue;
+      const links = this.#linksWith(name, this.#reserved.linksOf(name));
+      for (const link of links) this.#closeOn(link, name);
     }
   }
 
   /**
    * Describes the statement on a node that has it, if needed. Returns whether a Describe was sent.
    */
-  #askHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
+  #describeOnHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
     const statement = this.#statements.parsed(name);
     return statement === undefined
-      ? this.#columns.askHolder(name, to, protocol)
-      : this.#columns.askHolderOf(statement, to, protocol);
+      ? this.#columns.describeOnHolder(name, to, protocol)
+      : this.#columns.describeParsedOnHolder(statement, to, protocol);
   }
 
   /** Returns whether to wait for the column comparison. */
-  #prepareHere(link: NodeLink, name: string): boolean {
+  #prepareOn(link: NodeLink, name: string): boolean {
     const statement = this.#statements.parsed(name);
     if (statement !== undefined) {
-      this.#parses.nameOn(link, statement);
+      this.#repreparer.nameOn(link, statement);
       return this.#columns.compareParsed(link, statement);
     }
     this.#prepareBySql(link, name);
@@ -280,54 +291,54 @@ export class StatementPlaces {
   #prepareBySql(link: NodeLink, name: string): void {
     const statement = this.#statements.bySql(name);
     this.#reserved.free(link, name);
-    if (statement === undefined || this.#parses.parseTyped(link, statement)) return;
-    this.#questions.run(link, statement.sql, () => statement.addNode(link.id));
+    if (statement === undefined || this.#repreparer.parseTyped(link, statement)) return;
+    this.#internalQueries.run(link, statement.sql, () => statement.addNode(link.id));
   }
 
   /**
    * DEALLOCATE has removed statements on the nodes that ran it: they are closed on the other nodes, too.
    */
-  noteForgotten(facts: StatementFacts, { completed, links, main }: DueResponse): void {
-    const { statement, multiStatement, deallocates, deallocatesAfter } = facts;
+  onDeallocate(analysis: StatementAnalysis, { completed, links, main }: PendingResponse): void {
+    const { statement, multiStatement, deallocates, deallocatesAfter } = analysis;
     if (statement.kind === "deallocate" && !multiStatement) {
       if (completed === 0) return;
-      this.#forget(statement.name ?? "", links);
+      this.#deallocate(statement.name ?? "", links);
       if (main && statement.name) this.#reserved.deallocated(main, statement.name);
       return;
     }
     for (const [index, name] of deallocates.entries()) {
-      if (completed < (deallocatesAfter[index] ?? 0)) this.#leavePlace(name);
-      else this.#forget(name, links);
+      if (completed < (deallocatesAfter[index] ?? 0)) this.#undoReservation(name);
+      else this.#deallocate(name, links);
     }
   }
 
   /** The query failed before its DEALLOCATE ran. */
-  #leavePlace(name: string): void {
+  #undoReservation(name: string): void {
     const { primaryLink } = this.#session;
-    const on = this.#linksKnowing(name);
+    const on = this.#linksWith(name);
     const isKnown = on.length > 0 || this.#statements.parsed(name)?.shared !== undefined;
-    if (isKnown && !on.includes(primaryLink)) this.#forgetOn(primaryLink, name);
+    if (isKnown && !on.includes(primaryLink)) this.#closeOn(primaryLink, name);
   }
 
   /** An empty `name` means all statements. `done`: nodes that have removed them already. */
-  #forget(name: string, done: readonly NodeLink[]): void {
+  #deallocate(name: string, done: readonly NodeLink[]): void {
     for (const each of name === "" ? this.#statements.names : [name]) {
-      for (const link of this.#linksKnowing(each, this.#reserved.linksOf(each))) {
-        if (!done.includes(link)) this.#forgetOn(link, each);
+      for (const link of this.#linksWith(each, this.#reserved.linksOf(each))) {
+        if (!done.includes(link)) this.#closeOn(link, each);
       }
       this.#statements.delete(each);
     }
   }
 
   /** The nodes with this statement, and those of `reserved`, where only its name is taken. */
-  #linksKnowing(name: string, reserved = noLinks): readonly NodeLink[] {
-    const { links } = this.#session.replies;
+  #linksWith(name: string, reserved = noLinks): readonly NodeLink[] {
+    const { links } = this.#session.responses;
     return links.filter(
       (link) => link && (this.#statements.isOn(link, name) || reserved.includes(link)),
     ) as NodeLink[];
   }
 
-  #forgetOn(link: NodeLink, name: string): void {
+  #closeOn(link: NodeLink, name: string): void {
     sendClose(this.#session, link, name);
     // The client's next message may wait for this response, which the server would otherwise
     // buffer.
@@ -335,5 +346,5 @@ export class StatementPlaces {
   }
 }
 
-const nameExecuted = ({ statement, executes }: StatementFacts): string | undefined =>
+const nameExecuted = ({ statement, executes }: StatementAnalysis): string | undefined =>
   statement.kind === "execute" ? statement.name : executes?.name;

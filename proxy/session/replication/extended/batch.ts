@@ -5,8 +5,8 @@
  * executed.
  */
 
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
-import { isSavepoint, mindsReads } from "../../protocol/effects.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import { isSavepoint, maySetTransactionMode } from "../../protocol/effects.ts";
 import { flushMessage } from "../../protocol/own_messages.ts";
 import { Closing } from "../../statements/client_names.ts";
 import type { StatementText } from "../../statements/statement_ahead.ts";
@@ -16,19 +16,19 @@ import { BatchRequests } from "./batch_requests.ts";
 import {
   areLeading,
   awaitsSnapshot,
+  isOrderIndependent,
   kindOf,
   mayFollow,
   mayFollowCommit,
   mayFollowLeading,
-  needsNoOrder,
   needsPreparation,
-  opens,
+  opensTransaction,
 } from "./batch_rules.ts";
 import { RepeatedBinds } from "./repeated_binds.ts";
 import {
+  type BatchMessage,
   extendedForm,
   needsSnapshot,
-  type Pending,
   ReplicatedStatement,
   sameNodes,
   snapshotInSegment,
@@ -37,15 +37,15 @@ import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
 /** Limits batches with several executions, to bound response latency. */
-const GATHERED_BYTES_MAX = 16 * 1024;
+const BATCH_BYTES_MAX = 16 * 1024;
 /** Limits pipelined requests, since each uses memory until its response. */
-const AHEAD_MAX = 256;
+const IN_FLIGHT_MAX = 256;
 
 export class Batch {
   readonly #session: SegmentsHost;
   readonly #copies: StatementCopies;
   readonly #binds: RepeatedBinds;
-  #pending: Pending[] = [];
+  #pending: BatchMessage[] = [];
   #bytes = 0;
   /**
    * The statements of the batched Execute messages. The next message shows whether the segment has
@@ -56,21 +56,21 @@ export class Batch {
    * If statements that `areLeading` are batched with a later one, the number of messages through
    * their last Execute; otherwise 0. The later statement is routed as if they had succeeded.
    */
-  #beginCount = 0;
+  #leadingCount = 0;
   /**
    * Runs the leading BEGIN alone. Set if it needs a separate ReadyForQuery because it came as a
    * Query or with a Sync.
    */
-  #alone: Script | undefined;
+  #standaloneBegin: Script | undefined;
   /** The suspended scripts of in-flight requests, and their node. */
-  #ahead: Script<unknown>[] = [];
-  #aheadOn: Replica | undefined;
+  #inFlight: Script<unknown>[] = [];
+  #inFlightNode: Replica | undefined;
   /** Whether the only suspended script is the one that waits for the `LastCommit`. */
   #followsCommit = false;
   /** The target nodes of the batch. A leading BEGIN goes to all nodes. */
   replicas: readonly Replica[] = [];
   /** The analysis of the last statement run. */
-  lastFacts: StatementFacts | undefined;
+  lastAnalysis: StatementAnalysis | undefined;
 
   constructor(session: SegmentsHost, copies: StatementCopies) {
     this.#session = session;
@@ -79,37 +79,37 @@ export class Batch {
   }
 
   get isEmpty(): boolean {
-    return this.#pending.length === 0 && this.#ahead.length === 0;
+    return this.#pending.length === 0 && this.#inFlight.length === 0;
   }
 
   /** Whether the batch is empty and at most the `LastCommit` is pending. */
   get isAtStart(): boolean {
-    return this.#pending.length === 0 && (this.#ahead.length === 0 || this.#followsCommit);
+    return this.#pending.length === 0 && (this.#inFlight.length === 0 || this.#followsCommit);
   }
 
   /** Whether the nodes take their missing snapshots after this batch's leading statements. */
   get takesSnapshots(): boolean {
     const { isSnapshotMode, hasSnapshot } = this.#session.group;
-    return this.#beginCount > 0 && isSnapshotMode && !hasSnapshot;
+    return this.#leadingCount > 0 && isSnapshotMode && !hasSnapshot;
   }
 
   /** Whether responses to earlier segments are pending. */
-  get isBehindOthers(): boolean {
-    return this.#ahead.length > 0;
+  get hasInFlight(): boolean {
+    return this.#inFlight.length > 0;
   }
 
   /** The statement's Parse message, if it is in the batch. */
-  parseOf(statement: ReplicatedStatement): Pending | undefined {
+  parseOf(statement: ReplicatedStatement): BatchMessage | undefined {
     return this.#pending.find((each) => each.label === "Parse" && each.statement === statement);
   }
 
   /** The nodes that will get this batched message. */
-  replicasOf(pending: Pending): readonly Replica[] {
-    const isLeading = this.#pending.indexOf(pending) < this.#beginCount;
+  replicasOf(pending: BatchMessage): readonly Replica[] {
+    const isLeading = this.#pending.indexOf(pending) < this.#leadingCount;
     return isLeading ? this.#session.group.members : this.replicas;
   }
 
-  concerns(statement: ReplicatedStatement): boolean {
+  references(statement: ReplicatedStatement): boolean {
     return this.#pending.some((each) => each.statement === statement);
   }
 
@@ -117,57 +117,62 @@ export class Batch {
    * Runs the batch if it has an Execute and `next` cannot be appended. Returns true if the batch
    * failed, so the next message must be discarded.
    */
-  *isCutOff(next?: StatementText): Script<boolean> {
+  *flushBefore(next?: StatementText): Script<boolean> {
     const executed = this.#executed.at(-1);
-    if (executed !== undefined && !(next && this.#goesOn(executed, next)))
+    if (executed !== undefined && !(next && this.#canAppend(executed, next)))
       yield* this.runPending(next);
-    else if (this.#mustHear(next)) yield* this.hearAhead();
+    else if (this.#mustDrain(next)) yield* this.drain();
     return this.#session.discarding;
   }
 
   /** Whether `next` joins the batch after `executed`. */
-  #goesOn(executed: ReplicatedStatement, next: StatementText): boolean {
+  #canAppend(executed: ReplicatedStatement, next: StatementText): boolean {
     const { group } = this.#session;
-    if (this.#bytes >= GATHERED_BYTES_MAX) return false;
+    if (this.#bytes >= BATCH_BYTES_MAX) return false;
     // Such a statement may need an internal query first (`ReplicaGroup.propagateReads`).
-    if (this.#beginCount > 0 && group.inTransaction && mindsReads(next.facts)) return false;
+    if (this.#leadingCount > 0 && group.inTransaction && maySetTransactionMode(next.analysis))
+      return false;
     const follows = mayFollow(executed, next, this.replicas, group);
     // A SET with the same nodes as the next statement need not lead, unless snapshots are taken in
     // between.
     const lacksSnapshot = group.isSnapshotMode && !group.hasSnapshot;
     if (follows && !(lacksSnapshot && kindOf(next) === "write"))
-      return this.#beginCount === 0 || !awaitsSnapshot(next, group);
+      return this.#leadingCount === 0 || !awaitsSnapshot(next, group);
     const mayLead = areLeading(this.#executed, group) && mayFollowLeading(executed, next, group);
-    return (mayLead && this.#lead(next)) || follows;
+    return (mayLead && this.#markLeading(next)) || follows;
   }
 
   /**
    * Marks the batched statements to be sent to all nodes in parallel, if possible. The router
    * assumes they succeed.
    */
-  #lead(next: StatementText): boolean {
+  #markLeading(next: StatementText): boolean {
     const { group, router } = this.#session;
     const count = this.#pending.findLastIndex(({ executes }) => executes) + 1;
-    if (isSavepoint(next.facts) || (count > this.#beginCount && this.#executed.length > 1)) {
+    if (isSavepoint(next.analysis) || (count > this.#leadingCount && this.#executed.length > 1)) {
       // Parsing a query takes locks. The segment after a standalone BEGIN may have to run without
       // it.
-      if (this.#alone !== undefined || this.#pending.some(needsSnapshot)) return false;
+      if (this.#standaloneBegin !== undefined || this.#pending.some(needsSnapshot)) return false;
     }
-    if (count === this.#beginCount) return true;
+    if (count === this.#leadingCount) return true;
     // A portal of an earlier batch is bound again by further messages (`RepeatedBinds`).
     const isNew = this.#pending.every(({ portal }) => (portal?.state ?? "sent") === "sent");
     if (!isNew || !sameNodes(this.replicas, group.members)) return false;
-    router.questions.doubtIsolation();
-    for (const { executes } of this.#pending.slice(this.#beginCount)) {
-      if (executes) router.assumeBegun(executes.facts);
+    router.lookups.expireIsolation();
+    for (const { executes } of this.#pending.slice(this.#leadingCount)) {
+      if (executes) router.assumeBegun(executes.analysis);
     }
-    this.#beginCount = count;
+    this.#leadingCount = count;
     return true;
   }
 
   /** `change` applies the message to the client's names. */
-  *add(pending: Pending, replicas: readonly Replica[], change?: () => Pending["change"]): Script {
-    if (this.#pending.length > 0 && this.#isApart(pending, replicas)) {
+  *add(
+    pending: BatchMessage,
+    replicas: readonly Replica[],
+    change?: () => BatchMessage["change"],
+  ): Script {
+    if (this.#pending.length > 0 && this.#needsNewBatch(pending, replicas)) {
       yield* this.runPendingBefore(needsSnapshot(pending) ? pending.statement : undefined);
     }
     if (this.#session.discarding) return;
@@ -179,16 +184,17 @@ export class Batch {
   }
 
   /** Whether the batch must complete before this message is sent. */
-  #isApart(pending: Pending, replicas: readonly Replica[]): boolean {
+  #needsNewBatch(pending: BatchMessage, replicas: readonly Replica[]): boolean {
     const [first] = this.#executed;
     if (first !== undefined && needsPreparation(pending, replicas, first)) return true;
-    if (this.#pending.length > this.#beginCount && !sameNodes(replicas, this.replicas)) return true;
+    if (this.#pending.length > this.#leadingCount && !sameNodes(replicas, this.replicas))
+      return true;
     // The internal transaction may have to end before this message, but not before the batched
     // ones.
     const { statement } = pending;
     return (
-      statement?.facts.inBlock === "refused" &&
-      !(this.#beginCount > 0 && isSavepoint(statement.facts)) &&
+      statement?.analysis.blockBehavior === "refused" &&
+      !(this.#leadingCount > 0 && isSavepoint(statement.analysis)) &&
       this.#pending.some((each) => (each.statement ?? each.portal?.statement) !== statement)
     );
   }
@@ -197,23 +203,23 @@ export class Batch {
    * Batches a BEGIN that came as a Query. It is sent in the extended protocol so that nodes discard
    * the following messages if it fails. `standaloneBegin` runs it if nothing is appended.
    */
-  *addBegin(begin: StatementText, alone: Script): Script {
+  *addBegin(begin: StatementText, standaloneBegin: Script): Script {
     for (const each of extendedForm(begin)) yield* this.add(each, this.#session.group.members);
-    this.#alone = alone;
+    this.#standaloneBegin = standaloneBegin;
   }
 
   /**
    * Defers a batched BEGIN to the next segment, like `addBegin`, replacing its Sync with a Flush.
    * Returns false if the batch has anything else.
    */
-  keepBegin(alone: Script): boolean {
-    const { group, hasNews } = this.#session;
+  deferBegin(standaloneBegin: Script): boolean {
+    const { group, hasAsyncMessages } = this.#session;
     const last = this.#pending.at(-1);
-    if (last?.executes === undefined || last.portal?.name !== "" || hasNews) return false;
-    if (!opens(last.executes.facts, group)) return false;
-    if (this.#ahead.length > 0 && !this.#followsCommit) return false;
+    if (last?.executes === undefined || last.portal?.name !== "" || hasAsyncMessages) return false;
+    if (!opensTransaction(last.executes.analysis, group)) return false;
+    if (this.#inFlight.length > 0 && !this.#followsCommit) return false;
     last.bytes = Buffer.concat([last.bytes, flushMessage]);
-    this.#alone = alone;
+    this.#standaloneBegin = standaloneBegin;
     return true;
   }
 
@@ -221,11 +227,15 @@ export class Batch {
    * Whether the statement must wait for in-flight segments. It can be pipelined only if it
    * `isOrderIndependent` and does not depend on a pending Parse, which may still fail.
    */
-  #mustHear(next: StatementText | undefined): boolean {
-    if (this.#ahead.length === 0) return false;
+  #mustDrain(next: StatementText | undefined): boolean {
+    if (this.#inFlight.length === 0) return false;
     if (next === undefined) return true;
     const { group } = this.#session;
-    if (!(this.#followsCommit ? mayFollowCommit(next.facts, group) : needsNoOrder(next, group)))
+    if (
+      !(this.#followsCommit
+        ? mayFollowCommit(next.analysis, group)
+        : isOrderIndependent(next, group))
+    )
       return true;
     if (!(next instanceof ReplicatedStatement)) return false;
     return next.state !== "confirmed" && this.parseOf(next) === undefined;
@@ -235,51 +245,52 @@ export class Batch {
    * Whether an order-independent request can be pipelined. It must go to the same node as the
    * in-flight ones, and need neither a snapshot nor an internal transaction.
    */
-  mayReadAhead(replicas: readonly Replica[]): boolean {
+  mayPipeline(replicas: readonly Replica[]): boolean {
     const { group } = this.#session;
-    if (replicas.length > 1 || this.#copies.hasLeftovers || group.internal || group.failed)
+    if (replicas.length > 1 || this.#copies.hasPendingCloses || group.internal || group.failed)
       return false;
     if (group.hasUnchecked || (group.isSnapshotMode && !group.hasSnapshot)) return false;
-    return this.#ahead.length === 0 || replicas[0] === this.#aheadOn;
+    return this.#inFlight.length === 0 || replicas[0] === this.#inFlightNode;
   }
 
   /** Sends the request, and waits for responses unless the client's next request has arrived. */
-  *readAhead(script: Script<unknown>, replica = this.replicas[0]): Script {
-    this.#sendAhead(script, replica);
-    if (!this.#session.isFollowed || this.#ahead.length >= AHEAD_MAX) yield* this.hearAhead();
+  *pipeline(script: Script<unknown>, replica = this.replicas[0]): Script {
+    this.#sendPipelined(script, replica);
+    if (!this.#session.hasNextRequest || this.#inFlight.length >= IN_FLIGHT_MAX)
+      yield* this.drain();
   }
 
   /**
    * Whether the batched segment can be pipelined. All its statements must be prepared on the node.
    */
-  get mayGoAhead(): boolean {
+  get mayPipelineSegment(): boolean {
     const { replicas } = this;
-    if (this.#executed.length === 0 || !this.mayReadAhead(replicas)) return false;
+    if (this.#executed.length === 0 || !this.mayPipeline(replicas)) return false;
     return this.#pending.every((each) => {
       const statement = each.statement ?? each.portal?.statement;
       if (each.change instanceof Closing) return false;
       return (
         statement?.isOnAll(replicas) &&
-        needsNoOrder(statement, this.#session.group) &&
-        !each.question
+        isOrderIndependent(statement, this.#session.group) &&
+        !each.lookup
       );
     });
   }
 
   /** Runs a script until it has sent its messages. `drain` runs the rest. */
-  #sendAhead(script: Script<unknown>, replica: Replica | undefined): void {
-    const ahead = this.#ahead;
-    this.#ahead = [];
-    this.#aheadOn = replica;
+  #sendPipelined(script: Script<unknown>, replica: Replica | undefined): void {
+    const inFlight = this.#inFlight;
+    this.#inFlight = [];
+    this.#inFlightNode = replica;
     this.#followsCommit = false;
     script.next();
-    ahead.push(script);
-    this.#ahead = ahead;
+    inFlight.push(script);
+    this.#inFlight = inFlight;
   }
 
   /** Lets the next messages be batched while the `LastCommit` is pending on the main node. */
   followCommit(): void {
-    this.#sendAhead(this.#session.lastCommit.hear(), this.#session.group.main);
+    this.#sendPipelined(this.#session.lastCommit.wait(), this.#session.group.main);
     this.#followsCommit = true;
   }
 
@@ -287,30 +298,30 @@ export class Batch {
    * Runs a script after the in-flight segments complete. After a commit it starts immediately if
    * `first`, the first node to run it, is the main node.
    */
-  *behindOthers(
+  *afterInFlight(
     script: Script<unknown>,
     first = this.#pending.length > 0 ? this.replicas[0] : undefined,
   ): Script {
-    const isNow = this.#followsCommit && first === this.#aheadOn;
-    if (isNow) this.#sendAhead(script, first);
-    yield* this.hearAhead();
+    const isNow = this.#followsCommit && first === this.#inFlightNode;
+    if (isNow) this.#sendPipelined(script, first);
+    yield* this.drain();
     if (!isNow) yield* script;
   }
 
   /** Waits for the responses to in-flight segments. */
-  *hearAhead(): Script {
-    if (this.#ahead.length === 0) return;
+  *drain(): Script {
+    if (this.#inFlight.length === 0) return;
     this.#followsCommit = false;
     yield "answers";
-    for (const script of this.#ahead.splice(0)) yield* script;
+    for (const script of this.#inFlight.splice(0)) yield* script;
   }
 
   /**
    * Runs the batch in the middle of a segment. A commit may stay pending if `next` can follow it.
    */
   *runPending(next?: StatementText): Script {
-    if (this.#pending.length > 0) yield* this.behindOthers(this.run(false));
-    if (this.#mustHear(next)) yield* this.hearAhead();
+    if (this.#pending.length > 0) yield* this.afterInFlight(this.run(false));
+    if (this.#mustDrain(next)) yield* this.drain();
   }
 
   /** Like `runPending`. If that begins a transaction, `next` has been routed without the snapshots that it needs. */
@@ -319,7 +330,7 @@ export class Batch {
     yield* this.runPending();
     if (next === undefined || !group.isSnapshotMode || this.#session.discarding) return;
     // The caller cannot fail its message, so retry after a cancel request.
-    while (!(yield* group.takeSnapshot({ facts: next.facts, protocol: "extended" })));
+    while (!(yield* group.takeSnapshot({ analysis: next.analysis, protocol: "extended" })));
   }
 
   /** Returns whether the client has received ReadyForQuery. */
@@ -327,66 +338,69 @@ export class Batch {
     const session = this.#session;
     const { replicas, takesSnapshots } = this;
     // When nothing has joined the leading statements, the last of them follows the others.
-    const end = Math.min(this.#beginCount, this.#pending.length - 1);
+    const end = Math.min(this.#leadingCount, this.#pending.length - 1);
     const count = this.#pending.findLastIndex(({ executes }, i) => executes && i < end) + 1;
-    const alone = this.#alone;
-    this.#alone = undefined;
-    if (alone !== undefined && count === 0) {
+    const standaloneBegin = this.#standaloneBegin;
+    this.#standaloneBegin = undefined;
+    if (standaloneBegin !== undefined && count === 0) {
       if (this.#pending.at(-1)?.label === "") this.#take(); // the Query is sent unchanged
-      yield* alone;
+      yield* standaloneBegin;
       return false;
     }
-    const gathered = this.#binds.complete(this.#take());
-    const looks = count > 0 && takesSnapshots && gathered.some(needsSnapshot);
-    const pending = looks ? gathered.toSpliced(count, 0, ...snapshotInSegment) : gathered;
-    const readyAfter = alone === undefined ? 0 : count;
+    const batched = this.#binds.withRebinds(this.#take());
+    const requiresSnapshot = count > 0 && takesSnapshots && batched.some(needsSnapshot);
+    const pending = requiresSnapshot ? batched.toSpliced(count, 0, ...snapshotInSegment) : batched;
+    const readyAfter = standaloneBegin === undefined ? 0 : count;
     const requests = new BatchRequests(session, this.#copies, pending, { last, readyAfter });
-    const unit = requests.request(count, looks ? count + snapshotInSegment.length : 0);
-    this.lastFacts = unit.facts;
-    const outcome = yield* session.runs.run(unit, replicas);
-    const { failed, completed, untold, readyTold, lostAfter } = outcome;
+    const request = requests.request(
+      count,
+      requiresSnapshot ? count + snapshotInSegment.length : 0,
+    );
+    this.lastAnalysis = request.analysis;
+    const outcome = yield* session.executor.run(request, replicas);
+    const { failed, completed, unsentCompletion, isReadySent, lostAfter } = outcome;
     // After a client disconnect, an internal cancel request may have failed the BEGIN, and nothing
     // may be committed.
     if (failed && completed < readyAfter && !session.isClientGone) {
       // The server discarded the segment after BEGIN, which PostgreSQL would have run as a separate
       // transaction.
-      this.#settle(pending.slice(0, count), completed, requests, replicas);
-      session.noteDone(unit.facts, true, replicas);
+      this.#resolveNames(pending.slice(0, count), completed, requests, replicas);
+      session.onDone(request.analysis, true, replicas);
       session.ready();
-      this.#pending = gathered.slice(count);
+      this.#pending = batched.slice(count);
       return yield* this.run(last);
     }
-    this.#settle(pending, failed ? completed : pending.length, requests, replicas);
-    if (lostAfter) this.#copies.doneBeforeError(unit, lostAfter, []);
+    this.#resolveNames(pending, failed ? completed : pending.length, requests, replicas);
+    if (lostAfter) this.#copies.onPartialSuccess(request, lostAfter, []);
     // After a failure the last statement does not count as done even if the main node completed it:
     // another node may have rejected it.
     const executions = pending.filter(({ executes }) => executes).length;
     const done = pending
       .slice(0, failed ? completed : undefined)
       .flatMap((each) => each.executes ?? []);
-    for (const { facts } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
-      session.noteDone(facts, false, replicas);
+    for (const { analysis } of new Set(done.slice(0, failed ? executions - 1 : undefined))) {
+      session.onDone(analysis, false, replicas);
     }
-    const read = failed ? undefined : gathered.find(needsSnapshot)?.statement;
-    if (read !== undefined) session.group.noteRead(read.facts, replicas);
-    if (looks) session.group.turn.tellRouter(); // `onDone` for the BEGIN reset it
-    if (untold !== undefined) session.toClient(untold);
-    if (!failed) return readyTold;
+    const read = failed ? undefined : batched.find(needsSnapshot)?.statement;
+    if (read !== undefined) session.group.recordRead(read.analysis, replicas);
+    if (requiresSnapshot) session.group.turn.updateRouter(); // `onDone` for the BEGIN reset it
+    if (unsentCompletion !== undefined) session.toClient(unsentCompletion);
+    if (!failed) return isReadySent;
     session.discarding = !last;
-    session.noteDone(unit.facts, true, replicas);
-    return readyTold;
+    session.onDone(request.analysis, true, replicas);
+    return isReadySent;
   }
 
   /** Empties the batch, and returns its messages. */
-  #take(): readonly Pending[] {
+  #take(): readonly BatchMessage[] {
     this.#executed = [];
-    this.#bytes = this.#beginCount = 0;
+    this.#bytes = this.#leadingCount = 0;
     return this.#pending.splice(0);
   }
 
   /** `completed` messages were executed, the next one has failed, and the following ones were discarded. */
-  #settle(
-    pending: readonly Pending[],
+  #resolveNames(
+    pending: readonly BatchMessage[],
     completed: number,
     requests: BatchRequests,
     replicas: readonly Replica[],
@@ -395,12 +409,13 @@ export class Batch {
     for (const [i, { change }] of pending.entries()) {
       if (change === undefined) continue;
       if (i < completed) {
-        names.settled(change, replicas, "good");
-        this.#copies.doneBy(change, requests.doneBy(i));
+        names.resolve(change, replicas, "good");
+        this.#copies.onExecuted(change, requests.executedOn(i));
         continue;
       }
-      if (change instanceof ReplicatedStatement) this.#copies.refused(change, requests.doneBy(i));
-      names.settled(change, replicas, i === completed ? "failed" : "skipped");
+      if (change instanceof ReplicatedStatement)
+        this.#copies.onParseFailed(change, requests.executedOn(i));
+      names.resolve(change, replicas, i === completed ? "failed" : "skipped");
     }
   }
 }

@@ -2,30 +2,30 @@
  * Converts a batch into node requests. A batch with leading statements such as BEGIN yields three:
  * the leading part, the rest, and the whole (pipelined_begin.ts).
  */
-import { withPlace } from "../../protocol/messages.ts";
+import { withPosition } from "../../protocol/messages.ts";
 import { syncMessage } from "../../protocol/own_messages.ts";
 import type { Exchange } from "../exchange.ts";
 import { preludeOf } from "../prelude.ts";
 import type { Replica } from "../replica.ts";
-import type { Asked, NodeRequest, Question, Values } from "../scripts.ts";
+import type { NodeExchange, NodeRequest, ValueLookup, Values } from "../scripts.ts";
 import {
-  describedAs,
+  type BatchMessage,
+  hideAddedParams,
   needsSnapshot,
-  type Pending,
   type ReplicatedStatement,
 } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 import type { StatementCopies } from "./statement_copies.ts";
 
-const binds = ({ label }: Pending): boolean => label === "Bind";
+const binds = ({ label }: BatchMessage): boolean => label === "Bind";
 /** Whether the message creates a portal that an internal transaction can keep open. */
-const bindsInBlock = (each: Pending): boolean =>
-  binds(each) && each.statement?.facts.inBlock !== "refused";
+const bindsInBlock = (each: BatchMessage): boolean =>
+  binds(each) && each.statement?.analysis.blockBehavior !== "refused";
 /** A portal that was bound in an earlier batch exists only on the nodes that bound it. */
-const executesOldPortal = ({ executes, portal }: Pending): boolean =>
+const executesOldPortal = ({ executes, portal }: BatchMessage): boolean =>
   executes !== undefined && portal?.state !== "sent";
 
-type BatchEnds = {
+type BatchEnding = {
   /** The client's Sync follows the messages. */
   readonly last: boolean;
   /** See `ExchangeEnd`. It is 0 when pgpool adds no ReadyForQuery. */
@@ -35,21 +35,21 @@ type BatchEnds = {
 export class BatchRequests {
   readonly #session: SegmentsHost;
   readonly #copies: StatementCopies;
-  readonly #pending: readonly Pending[];
-  readonly #ends: BatchEnds;
+  readonly #pending: readonly BatchMessage[];
+  readonly #ending: BatchEnding;
   /** `from` is the index of the first message that the node was sent. */
-  readonly #asked: (Asked & { readonly from: number })[] = [];
+  readonly #exchanges: (NodeExchange & { readonly from: number })[] = [];
 
   constructor(
     session: SegmentsHost,
     copies: StatementCopies,
-    pending: readonly Pending[],
-    ends: BatchEnds,
+    pending: readonly BatchMessage[],
+    ending: BatchEnding,
   ) {
     this.#session = session;
     this.#copies = copies;
     this.#pending = pending;
-    this.#ends = ends;
+    this.#ending = ending;
   }
 
   /**
@@ -65,9 +65,9 @@ export class BatchRequests {
   }
 
   /** The nodes that have executed the message at this index, or will do so in the `LastCommit`. */
-  doneBy(index: number): readonly Replica[] {
-    return this.#asked.flatMap(({ replica, exchange, from }) =>
-      from <= index && (exchange.isDue || index < exchange.completed) ? [replica] : [],
+  executedOn(index: number): readonly Replica[] {
+    return this.#exchanges.flatMap(({ replica, exchange, from }) =>
+      from <= index && (exchange.isPending || index < exchange.completed) ? [replica] : [],
     );
   }
 
@@ -76,67 +76,76 @@ export class BatchRequests {
     const executed = pending.findLast(({ executes }) => executes)?.executes;
     const bound = (pending.find(bindsInBlock) ?? pending.find(binds))?.statement;
     const subject = executed ?? bound ?? pending.find(({ statement }) => statement)?.statement;
-    const facts = subject?.facts ?? this.#session.router.facts("");
+    const analysis = subject?.analysis ?? this.#session.router.analysis("");
     // The later statements need no other locks than the first.
     const locks = pending.find(({ executes }) => executes)?.executes?.locks ?? [];
-    const hidden = pending.map(({ hides }) => hides).filter((first) => first !== undefined);
+    const hidden = pending
+      .map(({ firstHiddenParam }) => firstHiddenParam)
+      .filter((first) => first !== undefined);
     return {
       sql: subject?.sql ?? "",
-      facts,
+      analysis,
       statements: pending.flatMap(({ executes }, i) =>
-        executes ? { facts: executes.facts, sql: executes.sql, at: from + i } : [],
+        executes ? { analysis: executes.analysis, sql: executes.sql, at: from + i } : [],
       ),
       protocol: "extended",
       executes: executed !== undefined,
-      repeatable: facts.destination === "either" && !pending.some(executesOldPortal),
-      last: this.#ends.last,
-      lasting: executed !== undefined || bound !== undefined,
-      looks: pending.some(needsSnapshot),
+      repeatable: analysis.destination === "either" && !pending.some(executesOldPortal),
+      last: this.#ending.last,
+      needsTransaction: executed !== undefined || bound !== undefined,
+      requiresSnapshot: pending.some(needsSnapshot),
       prelude: this.#prelude(pending, locks),
-      along: undefined,
-      numbered: locks,
-      parameters: hidden.length === 0 ? undefined : (frame) => describedAs(frame, hidden.shift()),
+      onTimestamp: undefined,
+      sequenceLocks: locks,
+      parameters:
+        hidden.length === 0 ? undefined : (frame) => hideAddedParams(frame, hidden.shift()),
       message: () => Buffer.concat([...pending.map(({ bytes }) => bytes), syncMessage]),
-      before: (replica) => this.#copies.lacking(pending, replica),
-      note: (replica, exchange) => this.#note(pending, from, replica, exchange),
+      before: (replica) => this.#copies.missingForBatch(pending, replica),
+      onSend: (replica, exchange) => this.#recordSent(pending, from, replica, exchange),
     };
   }
 
-  #note(pending: readonly Pending[], from: number, replica: Replica, exchange: Exchange): void {
+  #recordSent(
+    pending: readonly BatchMessage[],
+    from: number,
+    replica: Replica,
+    exchange: Exchange,
+  ): void {
     const all = this.#pending;
-    this.#asked.push({ replica, exchange, from });
+    this.#exchanges.push({ replica, exchange, from });
     // This node may have received BEGIN in an earlier exchange. Count it here so that responses are
     // comparable across nodes.
     exchange.completed = from;
     for (const { executes } of all.slice(0, from)) if (executes) exchange.rowCounts.push(0);
-    if (pending.some(({ placeOf }) => placeOf !== undefined)) {
-      exchange.instead = (error) => {
-        const placeOf = all[exchange.completed]?.placeOf;
-        return placeOf && withPlace(error, placeOf);
+    if (pending.some(({ mapPosition }) => mapPosition !== undefined)) {
+      exchange.mapError = (error) => {
+        const mapPosition = all[exchange.completed]?.mapPosition;
+        return mapPosition && withPosition(error, mapPosition);
       };
     }
-    if (pending.some(({ isOwn }) => isOwn)) exchange.hidden = all.map(({ isOwn }) => isOwn);
-    const { readyAfter } = this.#ends;
+    if (pending.some(({ isInternal }) => isInternal))
+      exchange.hidden = all.map(({ isInternal }) => isInternal);
+    const { readyAfter } = this.#ending;
     if (readyAfter > 0) exchange.end = { kind: "sync", readyAfter };
     const { ports } = this.#session;
     for (const { label, statement, why } of pending) {
       if (label === undefined || statement === undefined) continue;
-      ports.notes.sent(replica, label, statement.sql, statement.facts, why);
+      ports.recorder.sent(replica, label, statement.sql, statement.analysis, why);
     }
   }
 
   #prelude(
-    pending: readonly Pending[],
+    pending: readonly BatchMessage[],
     locks: ReplicatedStatement["locks"],
   ): NodeRequest["prelude"] {
-    const questions = pending.flatMap((each): Question[] => {
-      const { question } = each;
-      if (question === undefined) return [];
-      const answer = (values: Values) => {
-        each.bytes = question.apply(values);
+    const lookups = pending.flatMap((each): ValueLookup[] => {
+      const { lookup } = each;
+      if (lookup === undefined) return [];
+      const onValues = (values: Values) => {
+        each.bytes = lookup.apply(values);
       };
-      return [{ asked: question.asked, answer }];
+      return [{ expressions: lookup.expressions, onValues }];
     });
-    return preludeOf({ group: this.#session.group, protocol: "extended", locks, questions });
+    return preludeOf({ group: this.#session.group, protocol: "extended", locks, lookups });
   }
 }

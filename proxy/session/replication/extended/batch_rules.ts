@@ -1,16 +1,18 @@
 /** Rules for which statements can be pipelined in native replication. */
 
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { IN_TRANSACTION } from "../../protocol/due_response.ts";
-import { isSavepoint, mayUseNames, mindsReads } from "../../protocol/effects.ts";
+import { isSavepoint, maySetTransactionMode, mayUseNames } from "../../protocol/effects.ts";
 import type { StatementText } from "../../statements/statement_ahead.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
-import type { Pending, ReplicatedStatement } from "./segment_messages.ts";
+import type { BatchMessage, ReplicatedStatement } from "./segment_messages.ts";
 
 /** Whether the statement is a BEGIN that opens a transaction. */
-export const opens = ({ plainKind }: StatementFacts, group: ReplicaGroup): boolean =>
-  plainKind === "begin" && !group.internal && !group.inTransaction;
+export const opensTransaction = (
+  { fastPathKind }: StatementAnalysis,
+  group: ReplicaGroup,
+): boolean => fastPathKind === "begin" && !group.internal && !group.inTransaction;
 
 /**
  * Whether the route depends on the snapshot query's result. In snapshot isolation a read may call
@@ -20,16 +22,16 @@ export const awaitsSnapshot = (statement: StatementText, group: ReplicaGroup): b
   group.isSnapshotMode &&
   !group.hasSnapshot &&
   kindOf(statement) === "read" &&
-  statement.facts.calledFunctions.length > 0;
+  statement.analysis.calledFunctions.length > 0;
 
 /** The empty name stands for RESET ALL. */
 const parsingSettings: readonly string[] = ["", "client_encoding", "standard_conforming_strings"];
 
 /** Whether this is a SET that changes neither how pgpool parses the next statement nor the modes of the transaction. */
-function isQuietSetting(text: StatementText): boolean {
-  const { statement } = text.facts;
+function isSimpleSet(text: StatementText): boolean {
+  const { statement } = text.analysis;
   if (statement.kind !== "set" || kindOf(text) !== "set") return false;
-  return !mindsReads(text.facts) && !parsingSettings.includes(statement.name);
+  return !maySetTransactionMode(text.analysis) && !parsingSettings.includes(statement.name);
 }
 
 /**
@@ -37,7 +39,7 @@ function isQuietSetting(text: StatementText): boolean {
  * run this one.
  */
 export const leadsInBlock = (text: StatementText): boolean =>
-  (isSavepoint(text.facts) && !text.facts.multiStatement) || isQuietSetting(text);
+  (isSavepoint(text.analysis) && !text.analysis.multiStatement) || isSimpleSet(text);
 
 /**
  * Whether all of these can lead a batch. The first may be BEGIN, optionally followed by SET
@@ -45,13 +47,13 @@ export const leadsInBlock = (text: StatementText): boolean =>
  */
 export function areLeading(executed: readonly StatementText[], group: ReplicaGroup): boolean {
   const [first] = executed;
-  if (first === undefined || !opens(first.facts, group))
+  if (first === undefined || !opensTransaction(first.analysis, group))
     return group.status === IN_TRANSACTION && executed.every(leadsInBlock);
   return executed.every((each, i) => i === 0 || leadsInBlock(each) || (i === 1 && setsModes(each)));
 }
 
 function setsModes(text: StatementText): boolean {
-  const { statement } = text.facts;
+  const { statement } = text.analysis;
   return statement.kind === "set" && statement.name === "transaction" && kindOf(text) === "set";
 }
 
@@ -65,7 +67,7 @@ export function mayFollowLeading(
 ): boolean {
   const kind = kindOf(next);
   if (kind === "read" || kind === "write") return !awaitsSnapshot(next, group);
-  return leadsInBlock(next) || (kind === "set" && opens(last.facts, group));
+  return leadsInBlock(next) || (kind === "set" && opensTransaction(last.analysis, group));
 }
 
 /** Whether `next` can be routed and sent while `executed` is pending on `replicas`. */
@@ -75,19 +77,22 @@ export function mayFollow(
   replicas: readonly Replica[],
   group: ReplicaGroup,
 ): boolean {
-  const { facts } = executed;
+  const { analysis } = executed;
   // Drivers execute one write many times to write many rows.
-  if (next === executed && facts.statement.kind === "write") return facts.inBlock === "undone";
+  if (next === executed && analysis.statement.kind === "write")
+    return analysis.blockBehavior === "undone";
   const kind = kindOf(next);
-  if (isQuietSetting(executed) && (kind === "set" || kind === "write")) return true;
+  if (isSimpleSet(executed) && (kind === "set" || kind === "write")) return true;
   // Nothing else is pipelined after a write. It might block on a lock on the main node and delay
   // the write on the others, where even INSERT triggers would then see different rows and sequence
   // values. Or it might fail, releasing the write's locks before the other nodes acquire them.
-  return replicas.length === 1 && needsNoOrder(executed, group) && needsNoOrder(next, group);
+  return (
+    replicas.length === 1 && isOrderIndependent(executed, group) && isOrderIndependent(next, group)
+  );
 }
 
 /** Whether the statement is a read, or a write for which only one node is left. */
-export function needsNoOrder(text: StatementText, { members }: ReplicaGroup): boolean {
+export function isOrderIndependent(text: StatementText, { members }: ReplicaGroup): boolean {
   const kind = kindOf(text);
   return kind === "read" || (kind === "write" && members.length === 1);
 }
@@ -96,16 +101,16 @@ export function needsNoOrder(text: StatementText, { members }: ReplicaGroup): bo
  * Whether the statement can be sent while the `LastCommit` is pending. If that commit fails the
  * session is terminated, so the statement must be one that a rollback undoes.
  */
-export const mayFollowCommit = (facts: StatementFacts, group: ReplicaGroup): boolean =>
-  facts.inBlock !== "refused" || opens(facts, group);
+export const mayFollowCommit = (analysis: StatementAnalysis, group: ReplicaGroup): boolean =>
+  analysis.blockBehavior !== "refused" || opensTransaction(analysis, group);
 
 /** The kind of a statement for these rules. `other` is never sent together with another statement. */
-export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" | "other" {
-  const { statement, multiStatement, reason, isPlain, plainKind } = facts;
+export function kindOf({ analysis, sql }: StatementText): "read" | "write" | "set" | "other" {
+  const { statement, multiStatement, reason, isStateless, fastPathKind } = analysis;
   if (statement.kind === "set")
     return multiStatement || reason === "snapshot_setting" ? "other" : "set";
-  if (!isPlain || mayUseNames(facts, sql)) return "other";
-  return plainKind === "read" || plainKind === "write" ? plainKind : "other";
+  if (!isStateless || mayUseNames(analysis, sql)) return "other";
+  return fastPathKind === "read" || fastPathKind === "write" ? fastPathKind : "other";
 }
 
 /**
@@ -114,12 +119,12 @@ export function kindOf({ facts, sql }: StatementText): "read" | "write" | "set" 
  * run.
  */
 export function needsPreparation(
-  pending: Pending,
+  pending: BatchMessage,
   replicas: readonly Replica[],
   first: ReplicatedStatement,
 ): boolean {
   const statement = pending.statement ?? pending.portal?.statement;
-  if (statement === undefined || pending.question !== undefined) return true;
+  if (statement === undefined || pending.lookup !== undefined) return true;
   if (statement === first) return false;
   if (statement.added !== undefined || !statement.isOnAll(replicas)) return true;
   return !statement.locks.every(({ kind, table }) =>

@@ -3,9 +3,9 @@
  * portal exists only where it was bound, whereas cursors from DECLARE or functions exist on all
  * nodes. A function may have reused the name for a cursor, so a node is queried.
  */
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { literal } from "../../../../core/sql/syntax/quoting.ts";
-import { declares } from "../../protocol/effects.ts";
+import { isDeclareCursor } from "../../protocol/effects.ts";
 import type { Names, Portal, Prepared } from "../../statements/statements.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
@@ -25,7 +25,7 @@ export class PortalHolders {
   }
 
   /** The nodes that may have the named portal; empty unless some node lacks it. */
-  possible({ cursor, multiStatement }: StatementFacts): readonly Replica[] {
+  candidates({ cursor, multiStatement }: StatementAnalysis): readonly Replica[] {
     if (cursor === undefined || multiStatement || this.#group.failed) return none;
     const portal = this.#portals.getNamed(cursor);
     if (portal === undefined || portal.isOpen === "no") return none;
@@ -36,18 +36,18 @@ export class PortalHolders {
   /**
    * Returns the only nodes that should run the statement (empty for all), or the lookup's error.
    */
-  *find(facts: StatementFacts): Script<readonly Replica[] | Uint8Array> {
+  *find(analysis: StatementAnalysis): Script<readonly Replica[] | Uint8Array> {
     const group = this.#group;
-    const sql = `SELECT EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(facts.cursor ?? "")})`;
+    const sql = `SELECT EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE name OPERATOR(pg_catalog.=) ${literal(analysis.cursor ?? "")})`;
     for (;;) {
-      const holders = this.possible(facts);
+      const holders = this.candidates(analysis);
       // A DECLARE fails where the name is taken. The other statements concern all nodes if another node has that name too.
-      const isDeclare = declares(facts);
-      const asked = group.members.find((each) => holders.includes(each) === isDeclare);
-      if (holders.length === 0 || asked === undefined) return none;
-      const answer = yield* group.askRow(asked, sql);
-      if (answer === undefined) continue;
-      return answer.error ?? ((answer.values?.[0] === "t") === isDeclare ? holders : none);
+      const isDeclare = isDeclareCursor(analysis);
+      const target = group.members.find((each) => holders.includes(each) === isDeclare);
+      if (holders.length === 0 || target === undefined) return none;
+      const response = yield* group.queryRow(target, sql);
+      if (response === undefined) continue;
+      return response.error ?? ((response.values?.[0] === "t") === isDeclare ? holders : none);
     }
   }
 }

@@ -2,14 +2,14 @@ import type { RouteReason } from "../../../../core/routing/reasons.ts";
 import type { InsertLock } from "../../../../core/sql/rewrite/insert_lock.ts";
 import {
   literals,
-  placeBefore,
+  originalPosition,
   type Rewriting,
   withLiterals,
   withParameters,
 } from "../../../../core/sql/rewrite/rewrite.ts";
 import {
   bindWithValues,
-  describedWithout,
+  hideAddedParameters,
   parseWithText,
 } from "../../../../core/wire/added_parameters.ts";
 import { decodeBackend, encodeBackend } from "../../../../core/wire/backend.ts";
@@ -19,18 +19,18 @@ import { decodeFrontend, encodeFrontend, type NameTarget } from "../../../../cor
 import type { NodeStatementLabel } from "../../handler/ports.ts";
 import {
   bindOf,
+  closeInternal,
   closeOf,
   describeOf,
   flushMessage,
-  forgetOwn,
-  OWN_NAME,
+  INTERNAL_NAME,
   parseOf,
   syncMessage,
 } from "../../protocol/own_messages.ts";
 import { int32 } from "../../protocol/server_frames.ts";
 import type { NameChange } from "../../statements/client_names.ts";
 import { type Portal, Prepared } from "../../statements/statements.ts";
-import { looksAtData } from "../node_requests.ts";
+import { readsData } from "../node_requests.ts";
 import type { Replica } from "../replica.ts";
 import type { Values } from "../scripts.ts";
 
@@ -42,21 +42,21 @@ export class ReplicatedStatement extends Prepared {
    * Builds the Parse with the main node's values as literals, where the grammar allows no
    * parameters (as in EXECUTE).
    */
-  constants: PendingQuestion | undefined;
+  constants: MessageValueLookup | undefined;
   /** The result of `StatementRewriter.dependenciesOf` at the last rewrite. */
-  basis: readonly unknown[] = none;
+  rewriteDeps: readonly unknown[] = none;
   /** The locks that its INSERT needs. */
   locks: readonly InsertLock[] = none;
 
   /** Sets `parse`, `added` and `constants`. Returns a mapper for error positions. */
-  rewrite(rewriting: Rewriting | undefined): Pending["placeOf"] {
+  rewrite(rewriting: Rewriting | undefined): BatchMessage["mapPosition"] {
     const { message, sql } = this;
     this.parse = message;
     this.added = this.constants = undefined;
     if (rewriting === undefined) return undefined;
     const parse = decodeFrontend(frameOf(message));
     if (parse.kind !== "Parse") return undefined;
-    const { asked } = rewriting;
+    const { expressions } = rewriting;
     let filling = literals([]);
     if (rewriting.literalsOnly) {
       const apply = (values: Values) => {
@@ -64,32 +64,32 @@ export class ReplicatedStatement extends Prepared {
         this.parse = encodeFrontend(parseWithText(parse, withLiterals(sql, rewriting, values)));
         return this.parse;
       };
-      this.constants = { asked, apply };
+      this.constants = { expressions, apply };
     } else {
       const changed = withParameters(sql, rewriting, parse.parameterTypes.length);
-      filling = changed.filling;
+      filling = changed.renderValue;
       this.parse = encodeFrontend(parseWithText(parse, changed.sql));
-      this.added = { asked, first: changed.first };
+      this.added = { expressions, first: changed.first };
     }
-    return (place) => placeBefore(sql, rewriting, filling, place);
+    return (position) => originalPosition(sql, rewriting, filling, position);
   }
 }
 
 /** Expressions that the main node evaluates. `apply` puts the values into the message. */
-export type PendingQuestion = {
-  readonly asked: readonly string[];
+export type MessageValueLookup = {
+  readonly expressions: readonly string[];
   apply(values: Values): Uint8Array;
 };
 
 /** A message queued in a `Batch`. */
-export type Pending = {
+export type BatchMessage = {
   /** The message for the nodes. Final once `lookup` has been applied. */
   bytes: Uint8Array;
-  readonly question?: PendingQuestion | undefined;
+  readonly lookup?: MessageValueLookup | undefined;
   /** Maps an error position in the rewritten SQL to the client's SQL. */
-  readonly placeOf?: ((place: number) => number) | undefined;
+  readonly mapPosition?: ((position: number) => number) | undefined;
   /** For a Describe of a statement with added parameters: the number of the first one. */
-  readonly hides?: number | undefined;
+  readonly firstHiddenParam?: number | undefined;
   readonly label: NodeStatementLabel | undefined;
   readonly statement: ReplicatedStatement | undefined;
   /** The portal in a Describe or an Execute. */
@@ -97,78 +97,81 @@ export type Pending = {
   /** The statement that the message executes. */
   readonly executes?: ReplicatedStatement;
   /** Added by pgpool; only errors are forwarded. */
-  readonly isOwn?: boolean;
+  readonly isInternal?: boolean;
   readonly why: RouteReason;
   /**
    * Closes an unnamed statement or portal on the node that the client has replaced on another one. It is
    * sent first.
    */
-  readonly forget?: Uint8Array | undefined;
+  readonly closeFirst?: Uint8Array | undefined;
   /** The change of the client's names, which is known when the message has been added to the batch. */
   change?: NameChange<ReplicatedStatement, Replica> | undefined;
 };
 
-export function unknown(
+export function unknownNameMessage(
   bytes: Uint8Array,
   label: "Bind" | "Execute",
   kind: NameTarget,
   name: string,
-): Pending {
-  const forget = forgets(kind, name);
-  return { bytes, label, statement: undefined, why: "unknown_statement", forget };
+): BatchMessage {
+  const closeFirst = closeIfUnnamed(kind, name);
+  return { bytes, label, statement: undefined, why: "unknown_statement", closeFirst };
 }
 
-export const ownPending = (bytes: Uint8Array): Pending => ({
+export const internalMessage = (bytes: Uint8Array): BatchMessage => ({
   bytes,
   label: undefined,
   statement: undefined,
   why: "read",
-  isOwn: true,
+  isInternal: true,
 });
 
 /** Whether the message makes a server take its snapshot, if the transaction has none. */
-export const needsSnapshot = ({ label, statement }: Pending): boolean =>
+export const needsSnapshot = ({ label, statement }: BatchMessage): boolean =>
   (label === "Parse" || label === "Bind") &&
   statement !== undefined &&
-  looksAtData(statement.facts);
+  readsData(statement.analysis);
 
 /**
  * Makes a server take its snapshot mid-segment by parsing a query, and flushes the confirmation.
  */
-export const snapshotInSegment: readonly Pending[] = [
-  closeOf(OWN_NAME),
-  parseOf(OWN_NAME, "SELECT 1"),
-  Buffer.concat([closeOf(OWN_NAME), flushMessage]),
-].map(ownPending);
+export const snapshotInSegment: readonly BatchMessage[] = [
+  closeOf(INTERNAL_NAME),
+  parseOf(INTERNAL_NAME, "SELECT 1"),
+  Buffer.concat([closeOf(INTERNAL_NAME), flushMessage]),
+].map(internalMessage);
 
 /** Parse, Bind and Execute in place of a Query for all nodes. Like it, they replace the unnamed statement. */
-export function extendedForm({ facts, sql }: Pick<Prepared, "facts" | "sql">): readonly Pending[] {
+export function extendedForm({
+  analysis,
+  sql,
+}: Pick<Prepared, "analysis" | "sql">): readonly BatchMessage[] {
   const message = parseOf("", sql);
   const why = "replicated";
-  const statement = new ReplicatedStatement({ name: "", sql, facts, message, links: none, why });
+  const statement = new ReplicatedStatement({ name: "", sql, analysis, message, links: none, why });
   const bytes = encodeFrontend({ kind: "Execute", portal: "", rowsMax: 0 });
   const execute = { bytes, label: "", statement, executes: statement, why } as const;
   return [
-    { ...ownPending(message), statement },
-    { ...ownPending(bindOf("", "")), statement },
+    { ...internalMessage(message), statement },
+    { ...internalMessage(bindOf("", "")), statement },
     execute,
   ];
 }
 
 /** Describes a statement under the internal name, so the client's statements are unaffected. */
-export function describeAnew(parse: Uint8Array): Uint8Array {
+export function parseAndDescribe(parse: Uint8Array): Uint8Array {
   const message = decodeFrontend(frameOf(parse));
   if (message.kind !== "Parse") throw new Error(`${message.kind} prepares nothing`);
   return Buffer.concat([
-    forgetOwn,
-    encodeFrontend({ ...message, statement: OWN_NAME }),
-    describeOf(OWN_NAME),
+    closeInternal,
+    encodeFrontend({ ...message, statement: INTERNAL_NAME }),
+    describeOf(INTERNAL_NAME),
     syncMessage,
   ]);
 }
 
 /** The unnamed statement or portal is known not to exist. */
-export const forgets = (target: NameTarget, name: string): Uint8Array | undefined =>
+export const closeIfUnnamed = (target: NameTarget, name: string): Uint8Array | undefined =>
   name === "" ? closeOf(name, target) : undefined;
 
 export function boundWith(raw: Uint8Array, first: number, values: Values): Uint8Array {
@@ -176,17 +179,21 @@ export function boundWith(raw: Uint8Array, first: number, values: Values): Uint8
   return bind.kind === "Bind" ? encodeFrontend(bindWithValues(bind, first, values)) : raw;
 }
 
-export function describedAs(frame: Uint8Array, first: number | undefined): Uint8Array {
+export function hideAddedParams(frame: Uint8Array, first: number | undefined): Uint8Array {
   const description = decodeBackend(frameOf(frame));
   if (first === undefined || description.kind !== "ParameterDescription") return frame;
-  return encodeBackend(describedWithout(description, first));
+  return encodeBackend(hideAddedParameters(description, first));
 }
 
 /**
  * The first message type from `at` on that is not in `types`; undefined if that message is
  * incomplete.
  */
-function typeBehind(types: readonly number[], bytes: Uint8Array, at: number): number | undefined {
+function nextTypeAfter(
+  types: readonly number[],
+  bytes: Uint8Array,
+  at: number,
+): number | undefined {
   for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
     const type = bytes[next] as number;
     const length = int32(bytes, next + 1);
@@ -198,15 +205,15 @@ function typeBehind(types: readonly number[], bytes: Uint8Array, at: number): nu
 }
 const { Parse, Bind, Describe, Execute, Close, Flush, Query, Sync } = FRONTEND;
 const executing: readonly number[] = [Parse, Bind, Describe, Execute];
-const gathered: readonly number[] = [...executing, Close];
+const batchable: readonly number[] = [...executing, Close];
 
 /** Whether a Sync follows `at`, preceded only by Parse, Bind, Describe and Execute. */
 export const hasSegmentAt = (bytes: Uint8Array, at: number): boolean =>
-  bytes[at] !== Sync && typeBehind(executing, bytes, at) === Sync;
+  bytes[at] !== Sync && nextTypeAfter(executing, bytes, at) === Sync;
 
 /** Whether all messages from `at` on have been received, up to one that makes the session wait for the nodes. */
 export function hasRequestAt(bytes: Uint8Array, at: number): boolean {
-  const type = typeBehind(gathered, bytes, at);
+  const type = nextTypeAfter(batchable, bytes, at);
   return type === Sync || type === Flush || type === Query;
 }
 

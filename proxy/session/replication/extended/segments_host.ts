@@ -1,44 +1,44 @@
 /** The functions of a session in native replication that `Segments` uses. */
 
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
-import type { OwnAnswers } from "../../handler/own_answers.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { InternalResponses } from "../../handler/own_answers.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import type { StatementText } from "../../statements/statement_ahead.ts";
 import type { Destinations } from "../destinations.ts";
-import type { GroupEnds } from "../group_ends.ts";
+import type { CommitCoordinator } from "../group_ends.ts";
 import type { LastCommit } from "../last_commit.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
 import type { ReplicaGroupHost } from "../scripts.ts";
-import type { UnitRuns } from "../unit_runs.ts";
+import type { RequestExecutor } from "../unit_runs.ts";
 import type { ReplicatedStatement } from "./segment_messages.ts";
 
 export interface SegmentsHost extends ReplicaGroupHost {
   readonly group: ReplicaGroup;
-  readonly ends: GroupEnds;
+  readonly coordinator: CommitCoordinator;
   readonly lastCommit: LastCommit;
-  readonly runs: UnitRuns;
+  readonly executor: RequestExecutor;
   readonly names: ClientNames<ReplicatedStatement, Replica>;
-  readonly own: OwnAnswers;
+  readonly internalResponses: InternalResponses;
   readonly destinations: Destinations;
   /** The segment has failed, so messages are ignored until Sync. */
   discarding: boolean;
   /** The client has disconnected; the session only finishes work that some nodes have started. */
   readonly isClientGone: boolean;
   /** Whether the client's next messages have been received, up to a Query, a Sync or a Flush. */
-  readonly isFollowed: boolean;
+  readonly hasNextRequest: boolean;
   /** The statement with which these messages begin, if they are a Query, a Parse or a Bind. */
   readonly nextStatement: StatementText | undefined;
   /** Whether changed parameters or notifications must come before the next ReadyForQuery. */
-  readonly hasNews: boolean;
+  readonly hasAsyncMessages: boolean;
   /** Keeps the client's next request from being sent with a commit (`LastCommit`), as other work may come first. */
-  forgetNextRequest(): void;
+  clearNextRequest(): void;
   /** `isParsed`: pgpool tried to parse the SQL. */
-  noteSent(facts: StatementFacts, sql: string, isParsed?: boolean): void;
+  onSent(analysis: StatementAnalysis, sql: string, isParsed?: boolean): void;
   /** Called when a statement's response is complete. */
-  noteDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  onDone(analysis: StatementAnalysis, failed: boolean, replicas: readonly Replica[]): void;
   /** Called when the response to a Query has been sent to the client. */
-  queryDone(facts: StatementFacts, failed: boolean, replicas: readonly Replica[]): void;
+  onQueryDone(analysis: StatementAnalysis, failed: boolean, replicas: readonly Replica[]): void;
   /** Sends ReadyForQuery to the client. `last` is the message that has completed the statement. */
   ready(last?: Uint8Array): void;
   /** Reports a protocol violation to the client and terminates the session. */

@@ -4,7 +4,7 @@
  */
 
 import type { NodeId } from "../../../../core/base/state.ts";
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { mayUseDefaults } from "../../../../core/sql/analysis/replicated_facts.ts";
 import { areSameSql } from "../../../../core/sql/syntax/any_encoding.ts";
 import { statementRanges } from "../../../../core/sql/syntax/query_string.ts";
@@ -12,15 +12,15 @@ import { quoteName } from "../../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { FAILED } from "../../protocol/due_response.ts";
 import { anyWriteSql, mayUseNames } from "../../protocol/effects.ts";
-import { endOfText, text } from "../../protocol/messages.ts";
-import { closeOf, forgetOwn, parseOf, runOwn } from "../../protocol/own_messages.ts";
-import { needsRenewal } from "../../routing/node_texts.ts";
+import { cstringEnd, text } from "../../protocol/messages.ts";
+import { closeInternal, closeOf, parseOf, runInternal } from "../../protocol/own_messages.ts";
+import { needsReprepare } from "../../routing/node_texts.ts";
 import { Closing, type NameChange } from "../../statements/client_names.ts";
 import { namesUsed, type Use } from "../../statements/names_used.ts";
 import type { StatementText } from "../../statements/statement_ahead.ts";
 import type { Replica } from "../replica.ts";
-import type { Asked, MissingStatements } from "../scripts.ts";
-import { type Pending, ReplicatedStatement } from "./segment_messages.ts";
+import type { MissingStatements, NodeExchange } from "../scripts.ts";
+import { type BatchMessage, ReplicatedStatement } from "./segment_messages.ts";
 import type { SegmentsHost } from "./segments_host.ts";
 
 const noMessage = new Uint8Array(0);
@@ -32,89 +32,94 @@ export class StatementCopies {
    * Names to close, with their nodes: the node missed the client's Close, ran a Parse that failed
    * for the client, or had the name reserved for one statement.
    */
-  readonly #leftovers = new Map<string, readonly Replica[]>();
+  readonly #pendingCloses = new Map<string, readonly Replica[]>();
 
   constructor(session: SegmentsHost) {
     this.#session = session;
   }
 
   /** The nodes that have the statement, or the main node when none has. */
-  knowing({ on }: ReplicatedStatement): readonly Replica[] {
+  holdersOf({ on }: ReplicatedStatement): readonly Replica[] {
     const { members } = this.#session.group;
     const known = members.filter((each) => on.includes(each));
     return known.length > 0 ? known : members.slice(0, 1);
   }
 
   nodesOf(statement: ReplicatedStatement): readonly NodeId[] {
-    return this.knowing(statement).map(({ id }) => id);
+    return this.holdersOf(statement).map(({ id }) => id);
   }
 
   /** Wraps the SQL-level prepared statement of this name. Binding it acts like EXECUTE. */
-  madeBySql(name: string): ReplicatedStatement | undefined {
+  preparedBySql(name: string): ReplicatedStatement | undefined {
     const { names, group, router } = this.#session;
     const known = names.statements.bySql(name);
     if (known === undefined) return undefined;
     const links = group.members.filter((each) => known.isOn(each));
     const sql = `EXECUTE ${quoteName(name)}`;
-    const facts = router.facts(sql);
-    const statement = unseen({ name, sql, facts, links });
+    const analysis = router.analysis(sql);
+    const statement = withoutParse({ name, sql, analysis, links });
     statement.added = this.addedBySql(name);
     return statement;
   }
 
   addedBySql(name: string): ReplicatedStatement["added"] {
-    const { added: asked = [], first = 0 } = this.#session.names.statements.bySql(name) ?? {};
-    return asked.length === 0 ? undefined : { asked, first };
+    const { added: requested = [], first = 0 } = this.#session.names.statements.bySql(name) ?? {};
+    return requested.length === 0 ? undefined : { expressions: requested, first };
   }
 
   /** A statement whose Parse pgpool has not seen, so it may have any effect. */
-  foreign(name: string): ReplicatedStatement {
-    return unseen({ name, sql: "", facts: this.#session.router.facts(anyWriteSql), links: [] });
+  unknownStatement(name: string): ReplicatedStatement {
+    return withoutParse({
+      name,
+      sql: "",
+      analysis: this.#session.router.analysis(anyWriteSql),
+      links: [],
+    });
   }
 
-  get hasLeftovers(): boolean {
-    return this.#leftovers.size > 0;
+  get hasPendingCloses(): boolean {
+    return this.#pendingCloses.size > 0;
   }
 
   // ---------------------------------------------------------------- schema changes
 
   /** Re-prepares the statements that this query executes if their tables have changed. */
-  renewExecuted({ executed }: StatementFacts): void {
+  reprepareExecuted({ executed }: StatementAnalysis): void {
     const { group, router, names } = this.#session;
     if (executed.length === 0 || group.failed) return;
     for (const name of executed) {
-      router.texts.renewPrepared(name);
+      router.rewriter.reprepare(name);
       const parsed = names.statements.parsedNamed(name);
-      if (parsed !== undefined && this.isOutdated(parsed)) this.renew(parsed, group.members);
+      if (parsed !== undefined && this.isOutdated(parsed)) this.reprepare(parsed, group.members);
     }
   }
 
   /** Whether the statement's rewrite may be stale. */
-  isOutdated({ facts, parse, basis }: ReplicatedStatement): boolean {
+  isOutdated({ analysis, parse, rewriteDeps }: ReplicatedStatement): boolean {
     const { group, router } = this.#session;
-    if (!mayUseDefaults(facts) || parse === undefined || group.failed) return false;
-    return needsRenewal(basis, router.texts.basisOf(facts));
+    if (!mayUseDefaults(analysis) || parse === undefined || group.failed) return false;
+    return needsReprepare(rewriteDeps, router.rewriter.dependenciesOf(analysis));
   }
 
   /** Re-prepares the statement if a timestamp default has changed since its Parse. */
-  renew(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
+  reprepare(statement: ReplicatedStatement, replicas: readonly Replica[]): void {
     const { router, destinations, discarding } = this.#session;
     if (discarding) return;
-    const { facts, sql } = statement;
+    const { analysis, sql } = statement;
     const before = sqlOnNodes(statement);
-    statement.basis = router.texts.basisOf(facts);
-    statement.rewrite(destinations.rewriting(facts, sql, replicas));
+    statement.rewriteDeps = router.rewriter.dependenciesOf(analysis);
+    statement.rewrite(destinations.rewriting(analysis, sql, replicas));
     if (areSameSql(sqlOnNodes(statement), before)) return;
-    for (const link of [...statement.on]) statement.moveAway(link);
+    for (const link of [...statement.on]) statement.evictFrom(link);
   }
 
   // ---------------------------------------------------------------- missing statements
 
   /** The statements that these messages bind and that this node lacks. */
-  lacking(pending: readonly Pending[], replica: Replica): MissingStatements {
-    const missing = this.#closingLeftovers(replica);
-    for (const { label, statement, forget, change, bytes } of pending) {
-      if (forget !== undefined) missing.messages.push(forget);
+  missingForBatch(pending: readonly BatchMessage[], replica: Replica): MissingStatements {
+    const missing = this.#takePendingCloses(replica);
+    for (const { label, statement, closeFirst, change, bytes } of pending) {
+      if (closeFirst !== undefined) missing.messages.push(closeFirst);
       if (statement === undefined || bytes[0] === FRONTEND.Close) continue;
       if (label === "Parse" && change !== statement) {
         this.#reserveIfMissing(statement.name, replica, missing);
@@ -122,9 +127,10 @@ export class StatementCopies {
       }
       // A node can describe an SQL-level prepared statement only if it has it.
       if (label === "Bind" || (bytes[0] === FRONTEND.Describe && statement.hasNoParse))
-        this.#carry(statement.facts, statement.sql, replica, missing);
-      if (label === "Execute") this.#reserveNames(statement.facts, statement.sql, replica, missing);
-      if (change !== statement) this.#bring(statement, replica, missing);
+        this.#prepareReferenced(statement.analysis, statement.sql, replica, missing);
+      if (label === "Execute")
+        this.#reserveNames(statement.analysis, statement.sql, replica, missing);
+      if (change !== statement) this.#prepareOn(statement, replica, missing);
       // one of the messages is its Parse
       else if (!statement.on.includes(replica)) statement.addLink(replica);
     }
@@ -132,10 +138,10 @@ export class StatementCopies {
   }
 
   /** Messages that prepare the statements that a query may execute and this node lacks. */
-  carried(facts: StatementFacts, sql: string, replica: Replica): MissingStatements {
-    const missing = this.#closingLeftovers(replica);
-    this.#carry(facts, sql, replica, missing);
-    this.#reserveNames(facts, sql, replica, missing);
+  missingForQuery(analysis: StatementAnalysis, sql: string, replica: Replica): MissingStatements {
+    const missing = this.#takePendingCloses(replica);
+    this.#prepareReferenced(analysis, sql, replica, missing);
+    this.#reserveNames(analysis, sql, replica, missing);
     return missing;
   }
 
@@ -144,21 +150,21 @@ export class StatementCopies {
    * internal statements. The server then rejects PREPARE and accepts DEALLOCATE.
    */
   #reserveNames(
-    facts: StatementFacts,
+    analysis: StatementAnalysis,
     sql: string,
     replica: Replica,
     missing: MissingStatements,
   ): void {
-    for (const name of this.#session.names.statements.ownNamesIn(facts))
+    for (const name of this.#session.names.statements.internalNamesIn(analysis))
       this.#reserve(name, replica, missing);
     if (replica.status === FAILED) return;
-    for (const name of this.#namesUsed(facts, sql, "name"))
+    for (const name of this.#namesUsed(analysis, sql, "name"))
       this.#reserveIfMissing(name, replica, missing);
   }
 
-  #namesUsed(facts: StatementFacts, sql: string, use: Use): readonly string[] {
-    if (!mayUseNames(facts, sql)) return none;
-    const uses = namesUsed({ facts, sql }, this.#session.names.statements.executedBy(facts));
+  #namesUsed(analysis: StatementAnalysis, sql: string, use: Use): readonly string[] {
+    if (!mayUseNames(analysis, sql)) return none;
+    const uses = namesUsed({ analysis, sql }, this.#session.names.statements.executedBy(analysis));
     return [...uses.keys()].filter((name) => uses.get(name) === use);
   }
 
@@ -172,29 +178,34 @@ export class StatementCopies {
 
   #reserve(name: string, replica: Replica, missing: MissingStatements): void {
     missing.messages.push(closeOf(name), parseOf(name, ""));
-    this.#leaveAlso(name, [replica]);
+    this.#addPendingClose(name, [replica]);
   }
 
-  #carry(facts: StatementFacts, sql: string, replica: Replica, missing: MissingStatements): void {
+  #prepareReferenced(
+    analysis: StatementAnalysis,
+    sql: string,
+    replica: Replica,
+    missing: MissingStatements,
+  ): void {
     const { names } = this.#session;
     // The main node runs a query first, so the transaction may have failed there but not yet here.
     if (replica.status === FAILED) return;
-    for (const name of this.#namesUsed(facts, sql, "statement")) {
+    for (const name of this.#namesUsed(analysis, sql, "statement")) {
       const statement = names.statements.parsedNamed(name);
-      if (statement !== undefined) this.#bring(statement, replica, missing);
+      if (statement !== undefined) this.#prepareOn(statement, replica, missing);
       const known = names.statements.bySql(name);
       if (known === undefined || known.isOn(replica)) continue;
       known.addNode(replica.id);
       missing.undo.push(() => known.removeNode(replica.id));
-      missing.messages.push(closeOf(name), forgetOwn, runOwn(known.text));
+      missing.messages.push(closeOf(name), closeInternal, runInternal(known.text));
     }
   }
 
-  #bring(statement: ReplicatedStatement, replica: Replica, missing: MissingStatements): void {
+  #prepareOn(statement: ReplicatedStatement, replica: Replica, missing: MissingStatements): void {
     const { parse, on } = statement;
     if (parse === undefined || on.includes(replica)) return;
     statement.addLink(replica);
-    missing.undo.push(() => statement.forget(replica));
+    missing.undo.push(() => statement.removeLink(replica));
     // The node may have another statement of this name.
     if (statement.name !== "") missing.messages.push(closeOf(statement.name));
     missing.messages.push(parse);
@@ -203,9 +214,9 @@ export class StatementCopies {
   /**
    * Stale statements must be closed before anything else is sent, or DEALLOCATE would find them.
    */
-  #closingLeftovers(replica: Replica): MissingStatements {
+  #takePendingCloses(replica: Replica): MissingStatements {
     const missing: MissingStatements = { messages: [], undo: [] };
-    for (const [name, on] of this.#leftovers) {
+    for (const [name, on] of this.#pendingCloses) {
       if (!on.includes(replica)) continue;
       // A query string may have deallocated a reserved name and prepared another statement under
       // it.
@@ -213,9 +224,9 @@ export class StatementCopies {
       if (!isPrepared) missing.messages.push(closeOf(name));
       // After a failed internal BEGIN the server discards the Close too.
       missing.undo.push(({ end, completed }) => {
-        if (end.kind === "flush" && completed === 0) this.#leaveAlso(name, [replica]);
+        if (end.kind === "flush" && completed === 0) this.#addPendingClose(name, [replica]);
       });
-      this.#leave(
+      this.#setPendingClose(
         name,
         on.filter((each) => each !== replica),
       );
@@ -223,17 +234,17 @@ export class StatementCopies {
     return missing;
   }
 
-  #leave(name: string, on: readonly Replica[]): void {
-    if (on.length > 0) this.#leftovers.set(name, on);
-    else this.#leftovers.delete(name);
+  #setPendingClose(name: string, on: readonly Replica[]): void {
+    if (on.length > 0) this.#pendingCloses.set(name, on);
+    else this.#pendingCloses.delete(name);
   }
 
-  #leaveAlso(name: string, on: readonly Replica[]): void {
-    this.#leave(name, [...(this.#leftovers.get(name) ?? []), ...on]);
+  #addPendingClose(name: string, on: readonly Replica[]): void {
+    this.#setPendingClose(name, [...(this.#pendingCloses.get(name) ?? []), ...on]);
   }
 
   /** These nodes have executed the message. Others did not receive it, as a later message has failed. */
-  doneBy(change: NameChange<ReplicatedStatement, Replica>, by: readonly Replica[]): void {
+  onExecuted(change: NameChange<ReplicatedStatement, Replica>, by: readonly Replica[]): void {
     if (change instanceof ReplicatedStatement) {
       change.setLinks(by);
       return;
@@ -241,10 +252,10 @@ export class StatementCopies {
     if (!(change instanceof Closing) || change.kind === "P") return;
     const { name, statement } = change;
     if (statement === undefined) return;
-    const before = this.#leftovers.get(name) ?? [];
+    const before = this.#pendingCloses.get(name) ?? [];
     const isThere = (each: Replica) => before.includes(each) || statement.isOn(each);
     const { members } = this.#session.group;
-    this.#leave(
+    this.#setPendingClose(
       name,
       members.filter((each) => isThere(each) && !by.includes(each)),
     );
@@ -253,49 +264,57 @@ export class StatementCopies {
   /**
    * The client's Parse failed or was skipped, but these nodes executed it and must close the name.
    */
-  refused(statement: ReplicatedStatement, by: readonly Replica[]): void {
+  onParseFailed(statement: ReplicatedStatement, by: readonly Replica[]): void {
     const { name } = statement;
     statement.setLinks([]);
-    if (name !== "") this.#leaveAlso(name, by);
+    if (name !== "") this.#addPendingClose(name, by);
   }
 
   /**
    * The query or its commit failed after `count` statements. PREPARE and DEALLOCATE are not
    * transactional, so nodes that missed them catch up on next use.
    */
-  doneBeforeError({ facts, sql }: StatementText, count: number, asked: readonly Asked[]): void {
-    if (facts.prepares.length === 0 && facts.deallocates.length === 0 && !removesNames(facts))
+  onPartialSuccess(
+    { analysis, sql }: StatementText,
+    count: number,
+    requested: readonly NodeExchange[],
+  ): void {
+    if (
+      analysis.prepares.length === 0 &&
+      analysis.deallocates.length === 0 &&
+      !removesNames(analysis)
+    )
       return;
     const { router, names, group } = this.#session;
     const { statements } = names;
     const ranges = statementRanges(sql, router.standardStrings).slice(0, count);
-    const prepares = [...facts.prepares];
+    const prepares = [...analysis.prepares];
     for (const [index, { from, to }] of ranges.entries()) {
       const before = statements.names;
-      const alone = router.facts(sql.slice(from, to));
-      const done = { ...alone, prepares: prepares.splice(0, alone.prepares.length) };
-      const by = asked.filter(
+      const single = router.analysis(sql.slice(from, to));
+      const done = { ...single, prepares: prepares.splice(0, single.prepares.length) };
+      const by = requested.filter(
         ({ exchange }) => !exchange.lost && exchange.rowCounts.length > index,
       );
       const nodes = by.map(({ replica }) => replica.id);
       const others = group.members.filter(({ id }) => !nodes.includes(id));
-      statements.sqlDone(done, nodes, router.catalog, router.texts.rewritten);
-      for (const name of before) if (!statements.isTaken(name)) this.#leave(name, others);
+      statements.onSqlDone(done, nodes, router.catalog, router.rewriter.rewritten);
+      for (const name of before) if (!statements.isTaken(name)) this.#setPendingClose(name, others);
     }
   }
 }
 
 function sqlOnNodes({ message, parse = message, added }: ReplicatedStatement): readonly string[] {
-  const from = endOfText(parse, 5, parse.length) + 1;
-  return [text(parse, from, endOfText(parse, from, parse.length)), ...(added?.asked ?? [])];
+  const from = cstringEnd(parse, 5, parse.length) + 1;
+  return [text(parse, from, cstringEnd(parse, from, parse.length)), ...(added?.expressions ?? [])];
 }
 
-const removesNames = ({ statement: { kind } }: StatementFacts): boolean =>
+const removesNames = ({ statement: { kind } }: StatementAnalysis): boolean =>
   kind === "deallocate" || kind === "discard";
 
 /** A statement whose Parse pgpool does not have. */
-function unseen(
-  given: Pick<ReplicatedStatement, "name" | "sql" | "facts" | "links">,
+function withoutParse(
+  given: Pick<ReplicatedStatement, "name" | "sql" | "analysis" | "links">,
 ): ReplicatedStatement {
   const statement = new ReplicatedStatement({
     ...given,

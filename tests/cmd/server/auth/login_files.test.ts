@@ -7,22 +7,22 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileProblem } from "../../../../cmd/cli/file_problem.ts";
 import { checkFiles } from "../../../../cmd/commands/check.ts";
-import { keepHba, readHbaFile, recallHba } from "../../../../cmd/server/auth/hba_file.ts";
+import { loadHbaBackup, readHbaFile, saveHbaBackup } from "../../../../cmd/server/auth/hba_file.ts";
 import { PasswordFile, readPoolKey } from "../../../../cmd/server/auth/pool_passwd.ts";
 import {
+  type LoadedTls,
   readTlsFiles,
-  type TlsOnDisk,
   type TlsParameters,
 } from "../../../../cmd/server/auth/tls_files.ts";
 import { derivePoolKey, encryptPassword } from "../../../../core/auth/pool_key.ts";
 import type { PgpoolError } from "../../../../core/base/errors.ts";
 import type { Log } from "../../../../core/base/ports.ts";
 import { encodeText } from "../../../../core/wire/text.ts";
-import { type Certificates, makeCertificates } from "../../../runtime/certificates.ts";
+import { type Certificates, createCertificates } from "../../../runtime/certificates.ts";
 
 let root = "";
 let dir = "";
-let said: string[] = [];
+let output: string[] = [];
 let count = 0;
 beforeAll(() => {
   root = mkdtempSync(join(tmpdir(), "pgpool-login-"));
@@ -31,13 +31,13 @@ afterAll(() => rmSync(root, { recursive: true }));
 beforeEach(() => {
   dir = join(root, String(count++));
   mkdirSync(dir);
-  said = [];
+  output = [];
 });
 
 const log: Log = {
   enabled: () => true,
   write: (severity, message, fields) =>
-    void said.push([severity, message, fields?.detail, fields?.hint].join("|")),
+    void output.push([severity, message, fields?.detail, fields?.hint].join("|")),
   as: () => log,
 };
 
@@ -90,23 +90,23 @@ describe("pool_hba.conf", () => {
     const copy = join(dir, "copy");
     put("users", "u v\n");
     const path = put("hba", "local all @users trust\n");
-    keepHba(copy, path, readHbaFile(path, options));
+    saveHbaBackup(copy, path, readHbaFile(path, options));
     rmSync(join(dir, "users"));
-    const lines = recallHba(copy, path, options)?.candidates(client);
+    const lines = loadHbaBackup(copy, path, options)?.candidates(client);
     expect(lines?.map(({ rule }) => rule.method)).toEqual(["trust"]);
-    expect(recallHba(copy, join(dir, "other"), options)).toBeUndefined();
+    expect(loadHbaBackup(copy, join(dir, "other"), options)).toBeUndefined();
   });
 
   test("is not restored from a copy that other users could have written", () => {
     const path = put("hba", "local all all trust\n");
     const copy = join(dir, "copy");
-    keepHba(copy, path, readHbaFile(path, options));
+    saveHbaBackup(copy, path, readHbaFile(path, options));
     symlinkSync(copy, join(dir, "link"));
-    expect(recallHba(join(dir, "link"), path, options)).toBeUndefined();
+    expect(loadHbaBackup(join(dir, "link"), path, options)).toBeUndefined();
     chmodSync(copy, 0o666);
-    expect(recallHba(copy, path, options)).toBeUndefined();
+    expect(loadHbaBackup(copy, path, options)).toBeUndefined();
     put("copy", "{", 0o600);
-    expect(recallHba(copy, path, options)).toBeUndefined();
+    expect(loadHbaBackup(copy, path, options)).toBeUndefined();
   });
 });
 
@@ -118,7 +118,7 @@ describe("pool_passwd", () => {
     const file = new PasswordFile(() => path);
     file.open(log, undefined);
     expect([file.credentialOf("u"), file.credentialOf("u")]).toEqual([clear("a"), clear("a")]);
-    expect(said).toEqual([
+    expect(output).toEqual([
       `WARNING|line 1 of pool_passwd "${path}": the password ends at its first colon||Write \\: for a colon in a password.`,
     ]);
     put("pool_passwd", "u:TEXTlonger\n");
@@ -132,10 +132,10 @@ describe("pool_passwd", () => {
     const file = new PasswordFile(() => path);
     const silent: Log = { enabled: () => false, write() {}, as: () => silent };
     file.open(silent, undefined, log);
-    expect([file.credentialOf("u"), said]).toEqual([clear("a"), []]);
+    expect([file.credentialOf("u"), output]).toEqual([clear("a"), []]);
     put("pool_passwd", "u:TEXTlonger:b\n");
     file.credentialOf("u");
-    expect(said).toHaveLength(1);
+    expect(output).toHaveLength(1);
   });
 
   test("that is unreadable is reported, as is each resulting rejection", () => {
@@ -145,7 +145,7 @@ describe("pool_passwd", () => {
     file.open(log, undefined);
     const problem = `could not read pool_passwd "${path}": Is a directory`;
     expect([file.credentialOf("u"), file.problem]).toEqual([undefined, problem]);
-    expect(said).toEqual([`WARNING|${problem}||`]);
+    expect(output).toEqual([`WARNING|${problem}||`]);
   });
 
   test("with AES entries reports a missing or wrong key file", () => {
@@ -164,13 +164,13 @@ describe("pool_passwd", () => {
       [put("right", "right\n"), undefined],
     ];
     for (const [name, why] of cases) {
-      said = [];
+      output = [];
       const file = new PasswordFile(() => path);
       file.open(log, join(dir, name.replace(dir, "")));
       const credential = why === undefined ? clear("secret") : { kind: "undecryptable", why };
       expect(file.credentialOf("u")).toEqual(credential as ReturnType<typeof clear>);
-      expect(said.join()).toContain(why ?? "");
-      expect(said.length).toBe(why === undefined ? 0 : 1);
+      expect(output.join()).toContain(why ?? "");
+      expect(output.length).toBe(why === undefined ? 0 : 1);
     }
   });
 
@@ -191,7 +191,7 @@ test("a permission error names the owner, the reader and the fix", () => {
 describe("TLS", () => {
   let certificates: Certificates;
   beforeAll(() => {
-    certificates = makeCertificates(root);
+    certificates = createCertificates(root);
   });
 
   const initial: TlsParameters = {
@@ -206,7 +206,7 @@ describe("TLS", () => {
     ssl_ecdh_curve: "prime256v1",
     ssl_passphrase_command: "",
   };
-  const read = (changes: Partial<TlsParameters>, inForce?: TlsOnDisk) =>
+  const read = (changes: Partial<TlsParameters>, inForce?: LoadedTls) =>
     readTlsFiles(
       { ...initial, ...changes },
       (name) => (name === "" ? "" : join(dir, name)),
@@ -239,8 +239,8 @@ describe("TLS", () => {
     putPair();
     put("ca", certificates.ca);
     const tls = read({ ssl_ca_cert: "ca", backend_sslmode: "require" });
-    expect([tls?.withServers?.ca, tls?.withPeers?.ca]).toEqual([undefined, certificates.ca]);
-    expect(read({ backend_sslmode: "disable" })).toMatchObject({ withServers: undefined });
+    expect([tls?.backendTls?.ca, tls?.peerTls?.ca]).toEqual([undefined, certificates.ca]);
+    expect(read({ backend_sslmode: "disable" })).toMatchObject({ backendTls: undefined });
   });
 
   test("that is misconfigured is rejected with parameter, file and cause", () => {
@@ -266,7 +266,7 @@ describe("TLS", () => {
     put("cert", server.cert);
     put("key", encryptedKey);
     const inForce = read({ ssl_passphrase_command: `echo ${passphrase}` });
-    const reload = () => read({ ssl_passphrase_command: "echo another" }, inForce)?.withClients;
+    const reload = () => read({ ssl_passphrase_command: "echo another" }, inForce)?.frontendTls;
     expect(reload()?.passphrase).toBe(passphrase);
     const form = { type: "pkcs8", format: "pem", cipher: "aes-128-cbc" } as const;
     put("key", String(createPrivateKey(server.key).export({ ...form, passphrase: "another" })));
@@ -287,7 +287,7 @@ describe("TLS", () => {
   test("uses the complete CA certificates of a truncated file, and warns", () => {
     put("ca", certificates.ca + certificates.otherCa.slice(0, 200));
     const tls = read({ ssl_cert: "", ssl_key: "", ssl_ca_cert: "ca" });
-    expect(tls?.withServers?.ca).toBe(certificates.ca);
+    expect(tls?.backendTls?.ca).toBe(certificates.ca);
     expect(tls?.messages).toContainEqual({
       severity: "WARNING",
       message: 'a certificate in ssl_ca_cert "ca" is cut off, and is passed over',
@@ -302,8 +302,8 @@ describe("TLS", () => {
     const message =
       'ssl_ca_cert "ca" has no whole certificate, so only the authorities in ssl_ca_cert_dir count';
     expect(read({ ssl_ca_cert: "ca", ssl_ca_cert_dir: "authorities" })).toMatchObject({
-      withServers: { ca: certificates.ca },
-      withClients: { ca: certificates.ca },
+      backendTls: { ca: certificates.ca },
+      frontendTls: { ca: certificates.ca },
       validities: [{ parameter: "ssl_cert" }, { parameter: "ssl_ca_cert_dir" }],
       messages: [{ severity: "WARNING", message }],
     });
@@ -343,12 +343,12 @@ describe("TLS", () => {
       [{ ssl_ca_cert_dir: "authorities" }, warning(1, `"${inDirectory}" in ssl_ca_cert_dir`)],
     ] as const) {
       const tls = read(changes);
-      expect([tls?.withServers?.ca, tls?.withClients?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
+      expect([tls?.backendTls?.ca, tls?.frontendTls?.ca]).toEqual([` ${ca}`, ` ${ca}`]);
       expect<unknown>(tls?.messages).toEqual([message]);
     }
     put("ca", `# ours\n ${ca}${otherCa}`);
     expect(read({ ssl_ca_cert: "ca" })).toMatchObject({
-      withServers: { ca: otherCa },
+      backendTls: { ca: otherCa },
       messages: [inFile],
     });
     put("ca", ca.replace(/^/gm, "#"));
@@ -372,7 +372,7 @@ describe("TLS", () => {
 
   test("is for the servers alone when there is neither key nor certificate", () => {
     const tls = read({ ssl_cert: "", ssl_key: "" });
-    expect(tls).toMatchObject({ withClients: undefined, withServers: {} });
+    expect(tls).toMatchObject({ frontendTls: undefined, backendTls: {} });
     expect(tls?.messages.length).toBe(1);
     expect(read({ ssl: false })).toBeUndefined();
   });
@@ -383,7 +383,7 @@ describe("TLS", () => {
     writeFileSync(join(dir, "ca", "root.crt"), certificates.ca);
     symlinkSync("nowhere", join(dir, "ca", "12345678.0"));
     const tls = read({ ssl_ca_cert_dir: "ca" });
-    expect(tls?.withServers?.ca).toBe(certificates.ca);
+    expect(tls?.backendTls?.ca).toBe(certificates.ca);
     expect(tls?.messages).toMatchObject([
       { message: expect.stringContaining('12345678.0" in ssl_ca_cert_dir is passed over') },
     ]);

@@ -1,6 +1,6 @@
 /** The clients that connect before the server can serve them. */
 import { expect, test } from "bun:test";
-import { holdingConns, ListenSockets } from "../../../../cmd/server/process/listen_sockets.ts";
+import { connOps, ListenSockets } from "../../../../cmd/server/process/listen_sockets.ts";
 import type { Conn, Listener } from "../../../../proxy/transport/conn.ts";
 
 /** Sockets at which a client connects each time they are opened. */
@@ -12,7 +12,7 @@ function withEagerClient() {
     const record = (what: string) => () => void events.push(`${name} ${what}`);
     add({ pause: record("waits"), resume: record("goes on"), destroy: record("ends") } as Conn);
     return [{ close: async () => void events.push("closed") } as Listener];
-  }, holdingConns);
+  }, connOps);
   return { sockets, events };
 }
 

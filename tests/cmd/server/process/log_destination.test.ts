@@ -227,10 +227,10 @@ describe("syslog", () => {
   });
 
   test("receives each message by way of logger, with its priority", async () => {
-    const heard = join(directory, "heard");
+    const observed = join(directory, "heard");
     writeFileSync(
       join(directory, "logger"),
-      `#!/bin/sh\necho odd >&2\n{ echo "$@"; cat; } > ${heard}\n`,
+      `#!/bin/sh\necho odd >&2\n{ echo "$@"; cat; } > ${observed}\n`,
       {
         mode: 0o755,
       },
@@ -246,7 +246,7 @@ describe("syslog", () => {
     await destination.close();
     const wanted = `--prio-prefix --id=${process.pid} --tag pgpool\n<142>[1-1] LOG:  a\n<142>[1-2] DETAIL:  b\n<139>[2] FATAL:  c\n`;
     await eventually(
-      () => readFileSync(heard, "utf8"), // it may take longer than its end is waited for
+      () => readFileSync(observed, "utf8"), // it may take longer than its end is waited for
       (text) => text === wanted,
       { what: wanted },
     );
@@ -262,18 +262,20 @@ describe("syslog", () => {
     reload({ syslog_ident: "other" });
     log.write("LOG", "b");
     await destination.close();
-    const heard = (ident: string) => readFileSync(join(directory, `heard-${ident}`), "utf8");
-    await eventually(() => heard("pgpool").includes("LOG:  a"));
-    expect(heard("pgpool")).not.toContain("LOG:  b");
-    await eventually(() => heard("other").includes("LOG:  b"));
+    const observed = (ident: string) => readFileSync(join(directory, `heard-${ident}`), "utf8");
+    await eventually(() => observed("pgpool").includes("LOG:  a"));
+    expect(observed("pgpool")).not.toContain("LOG:  b");
+    await eventually(() => observed("other").includes("LOG:  b"));
   });
 
   test("continues when there are file descriptors for logger again", async () => {
-    const heard = join(directory, "heard");
-    writeFileSync(join(directory, "logger"), `#!/bin/sh\nexec cat > ${heard}\n`, { mode: 0o755 });
+    const observed = join(directory, "heard");
+    writeFileSync(join(directory, "logger"), `#!/bin/sh\nexec cat > ${observed}\n`, {
+      mode: 0o755,
+    });
     setPath(`${directory}:${path}`);
     const settings = { ...usual, logging_collector: false, log_destination: ["syslog"] };
-    const said = await runWithFewDescriptors(`
+    const output = await runWithFewDescriptors(`
       import { openLogDestination } from "${import.meta.dir}/../../../../cmd/server/process/log_destination.ts";
       const settings = () => (${JSON.stringify(settings)});
       const destination = openLogDestination({ settings, directory: "${directory}", clock: Date.now, stderr: console.log });
@@ -288,13 +290,13 @@ describe("syslog", () => {
       log.write("LOG", "c");
       await destination.close();
     `);
-    expect(said.match(/could not start "logger"/g)).toHaveLength(1);
-    await eventually(() => /before this line: 2\n.* c\n$/.test(readFileSync(heard, "utf8")));
+    expect(output.match(/could not start "logger"/g)).toHaveLength(1);
+    await eventually(() => /before this line: 2\n.* c\n$/.test(readFileSync(observed, "utf8")));
   });
 
   test("drops messages when backlogged and logs their count", async () => {
-    const heard = join(directory, "heard");
-    const script = `#!/bin/sh\nuntil [ -e ${heard} ]; do sleep 0.02; done\nexec cat >> ${heard}\n`;
+    const observed = join(directory, "heard");
+    const script = `#!/bin/sh\nuntil [ -e ${observed} ]; do sleep 0.02; done\nexec cat >> ${observed}\n`;
     writeFileSync(join(directory, "logger"), script, { mode: 0o755 });
     setPath(`${directory}:${path}`);
     const { destination, log, stderr } = opened({
@@ -303,10 +305,12 @@ describe("syslog", () => {
     });
     destination.announce(log);
     for (let n = 0; n < 200; n++) log.write("WARNING", "x".repeat(100_000));
-    writeFileSync(heard, "");
+    writeFileSync(observed, "");
     await eventually(() => {
       log.write("WARNING", "later");
-      return /messages missing in syslog before this line: \d+/.test(readFileSync(heard, "utf8"));
+      return /messages missing in syslog before this line: \d+/.test(
+        readFileSync(observed, "utf8"),
+      );
     });
     expect(stderr()).not.toContain("messages missing");
     await destination.close();

@@ -12,23 +12,23 @@ function opened({ text = "", isTorn = false, free = 0 } = {}) {
     disk.text += Buffer.from(fits).toString();
     return fits.length;
   });
-  writer.isTorn = isTorn;
+  writer.hasPartialLine = isTorn;
   const settings = {
     log_line_prefix: "- ",
     log_min_messages: "warning",
     log_error_verbosity: "default",
     log_format: "text",
   } as const;
-  const said: (string | undefined)[] = [];
+  const output: (string | undefined)[] = [];
   const log = createLog(
     {
       settings: () => settings,
-      write: (lines) => void said.push(writer.write(lines, log)),
+      write: (lines) => void output.push(writer.write(lines, log)),
       clock: () => 0,
     },
     { processName: "MAIN", applicationName: "main", pid: 1 },
   );
-  return { disk, log, said };
+  return { disk, log, output };
 }
 
 describe("a full disk", () => {
@@ -62,9 +62,9 @@ describe("a full disk", () => {
   });
 
   test("is reported to the caller once", () => {
-    const { log, said } = opened();
+    const { log, output } = opened();
     for (const message of ["a", "b", "c"]) log.write("LOG", message);
-    expect(said.filter(Boolean)).toEqual(["no space left on device"]);
+    expect(output.filter(Boolean)).toEqual(["no space left on device"]);
   });
 });
 

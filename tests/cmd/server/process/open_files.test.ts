@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { openFilesOf, remarksOnOpenFiles } from "../../../../cmd/server/process/open_files.ts";
+import { openFileWarnings, requiredOpenFiles } from "../../../../cmd/server/process/open_files.ts";
 import { load } from "../../../core/config/files.ts";
 
 const limits = (soft: string) =>
@@ -12,11 +12,11 @@ const config = load(
 ).config;
 
 test("warns if the slots need more than the open file limit", () => {
-  expect(openFilesOf(config)).toBe(100 + 800 + 64);
-  expect(remarksOnOpenFiles(config, limits("963")).map(({ message }) => message)).toEqual([
+  expect(requiredOpenFiles(config)).toBe(100 + 800 + 64);
+  expect(openFileWarnings(config, limits("963")).map(({ message }) => message)).toEqual([
     "the open file limit is 963, but pgpool needs 964 at full load",
   ]);
   for (const enough of [limits("964"), limits("unlimited"), undefined]) {
-    expect(remarksOnOpenFiles(config, enough ?? "")).toEqual([]);
+    expect(openFileWarnings(config, enough ?? "")).toEqual([]);
   }
 });

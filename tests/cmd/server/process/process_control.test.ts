@@ -3,12 +3,12 @@ import { describe, expect, test } from "bun:test";
 import { ServerControl } from "../../../../cmd/server/process/process_control.ts";
 import type { Log, StopMode } from "../../../../core/base/ports.ts";
 
-function stage() {
-  const said: string[] = [];
+function fixture() {
+  const output: string[] = [];
   const log: Log = {
     enabled: () => true,
     write: (severity, message, fields) =>
-      void said.push(`${severity} ${message}${fields?.detail ? ` (${fields.detail})` : ""}`),
+      void output.push(`${severity} ${message}${fields?.detail ? ` (${fields.detail})` : ""}`),
     as: () => log,
   };
   const did: string[] = [];
@@ -23,7 +23,7 @@ function stage() {
       did.push("waits");
       return emptied;
     },
-    endClients: () => void did.push("ended"),
+    terminateClients: () => void did.push("ended"),
     reload: () => {
       throw new Error("no such file");
     },
@@ -37,7 +37,7 @@ function stage() {
     for (let turns = 0; turns < 10; turns++) await Promise.resolve();
     return stopped;
   };
-  return { control, did, said, empty, settle };
+  return { control, did, output, empty, settle };
 }
 
 describe("a stop", () => {
@@ -57,7 +57,7 @@ describe("a stop", () => {
     ["smart becomes immediate", ["smart", "immediate"], ["closed", "waits", "ended"], true],
   ];
   test.each(cases)("%s", async (_, modes, deeds, over) => {
-    const { control, did, empty, settle } = stage();
+    const { control, did, empty, settle } = fixture();
     expect(control.stopping).toBe(false);
     for (const mode of modes) {
       control.stop(mode);
@@ -71,11 +71,11 @@ describe("a stop", () => {
   });
 
   test("logs its signal and each escalation", () => {
-    const { control, said } = stage();
+    const { control, output } = fixture();
     control.stop("smart");
     control.stop("smart");
     control.stop("fast");
-    expect(said).toEqual([
+    expect(output).toEqual([
       "LOG exit handler called (signal: 15)",
       "LOG shutting down by signal 15",
       "LOG terminating all child processes",
@@ -85,12 +85,12 @@ describe("a stop", () => {
   });
 
   test("fails when the sockets cannot be closed", async () => {
-    const { control } = stage();
+    const { control } = fixture();
     const broken = new ServerControl({
       log: { enabled: () => false, write: () => undefined, as: () => broken as never },
       refuseClients: () => Promise.reject(new Error("stuck")),
       untilEmpty: () => Promise.resolve(),
-      endClients: () => undefined,
+      terminateClients: () => undefined,
       reload: () => undefined,
       rotateLog: () => true,
     });
@@ -101,7 +101,7 @@ describe("a stop", () => {
 });
 
 test("a failed reload logs a warning and is reported to the requester", () => {
-  const { control, said } = stage();
+  const { control, output } = fixture();
   expect(control.reload()?.message).toBe("no such file");
-  expect(said).toEqual(["WARNING reload failed (no such file)"]);
+  expect(output).toEqual(["WARNING reload failed (no such file)"]);
 });

@@ -2,15 +2,15 @@ import { describe, expect, test } from "bun:test";
 import {
   type Changes,
   cacheHintOf,
-  isSteadyText,
-  isSteadyValue,
+  isTimeIndependentSql,
+  isTimeIndependentValue,
   mergedChanges,
   noChanges,
 } from "../../../../core/sql/analysis/cache_facts.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
 const parser = await StatementParser.load();
-const of = (sql: string) => parser.facts(sql).cache;
+const of = (sql: string) => parser.analysis(sql).cache;
 
 describe("cacheable according to the SQL", () => {
   test.each([
@@ -24,7 +24,11 @@ describe("cacheable according to the SQL", () => {
     "SELECT my_function(a) FROM t",
     "SELECT extract(year FROM a) FROM t",
   ])("%s", (sql) => {
-    expect(of(sql)).toMatchObject({ mayKeep: true, mayForce: true, changes: noChanges });
+    expect(of(sql)).toMatchObject({
+      isCacheable: true,
+      isForceCacheable: true,
+      changes: noChanges,
+    });
   });
 });
 
@@ -57,7 +61,7 @@ describe("not cacheable", () => {
     ["SELCT", false],
     ["", false],
   ])("%s; forced: %p", (sql, mayForce) => {
-    expect(of(sql)).toMatchObject({ mayKeep: false, mayForce });
+    expect(of(sql)).toMatchObject({ isCacheable: false, isForceCacheable: mayForce });
   });
 });
 
@@ -126,19 +130,19 @@ describe("invalidation on success", () => {
   ];
   test.each(rows)("%s", (sql, expected) => {
     const { changes } = of(sql);
-    const told =
+    const received =
       changes.kind === "tables"
         ? [...changes.names]
-        : changes.kind === "database" && changes.definitions
+        : changes.kind === "database" && changes.isDdl
           ? "definitions"
           : changes.kind;
-    expect(told).toEqual(expected);
+    expect(received).toEqual(expected);
   });
 
   test("EXECUTE and FETCH inherit the effects of their statement or cursor", () => {
-    const facts = parser.facts("PREPARE p AS INSERT INTO t VALUES (1)");
-    expect(facts.prepares[0]?.changes).toEqual({ kind: "tables", names: ["t"] });
-    expect(of("DECLARE c CURSOR FOR SELECT f()").declared.kind).toBe("database");
+    const analysis = parser.analysis("PREPARE p AS INSERT INTO t VALUES (1)");
+    expect(analysis.prepares[0]?.changes).toEqual({ kind: "tables", names: ["t"] });
+    expect(of("DECLARE c CURSOR FOR SELECT f()").cursorChanges.kind).toBe("database");
     expect(of("FETCH 1 FROM c").fetches).toBe(true);
   });
 });
@@ -155,7 +159,7 @@ test.each([
   ["BEGIN", false],
   ["SELECT f()", false], // the catalog is asked
 ])("%s invalidates the session's settings: %p", (sql, unsettles) => {
-  expect(of(sql).unsettles).toBe(unsettles);
+  expect(of(sql).mayChangeSession).toBe(unsettles);
 });
 
 describe("time keywords", () => {
@@ -174,13 +178,13 @@ describe("time keywords", () => {
     ["SELECT $1, $a$today$a$", false],
     ['SELECT today, "now" FROM tomorrow WHERE yesterday = $1', true],
   ])("%s is stable: %p", (sql, steady) => {
-    expect(isSteadyText(sql)).toBe(steady);
+    expect(isTimeIndependentSql(sql)).toBe(steady);
   });
   test.each([
     ["\0\0\0\x05today", false],
     ["\0\0\0\x04\0\0\0\\", true],
   ])("a value %p: %p", (value, steady) => {
-    expect(isSteadyValue(value)).toBe(steady);
+    expect(isTimeIndependentValue(value)).toBe(steady);
   });
 });
 
@@ -198,8 +202,8 @@ test.each([
 test("merged changes include each input", () => {
   const t: Changes = { kind: "tables", names: ["t"] };
   const u: Changes = { kind: "tables", names: ["u", "t"] };
-  const database: Changes = { kind: "database", definitions: false };
-  const definitions: Changes = { kind: "database", definitions: true };
+  const database: Changes = { kind: "database", isDdl: false };
+  const definitions: Changes = { kind: "database", isDdl: true };
   const all: Changes = { kind: "all" };
   expect(mergedChanges(t, u)).toEqual({ kind: "tables", names: ["t", "u"] });
   expect(mergedChanges(t, database)).toEqual(database);

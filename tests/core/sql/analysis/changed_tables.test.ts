@@ -44,11 +44,11 @@ describe("changedTables", () => {
     ["no sql at all"],
   ];
   test.each(rows)("%s", (...[sql, ...names]) => {
-    expect([...parser.facts(sql).changedTables].sort()).toEqual(names);
+    expect([...parser.analysis(sql).changedTables].sort()).toEqual(names);
   });
 
   test("a PREPARE says what its EXECUTE will change", () => {
-    const [prepared] = parser.facts("PREPARE p AS UPDATE a SET i = $1").prepares;
+    const [prepared] = parser.analysis("PREPARE p AS UPDATE a SET i = $1").prepares;
     expect(prepared?.changedTables).toEqual(["a"]);
   });
 });

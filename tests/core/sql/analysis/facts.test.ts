@@ -3,10 +3,10 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import { noChanges } from "../../../../core/sql/analysis/cache_facts.ts";
 import type {
-  Leaves,
-  Redefines,
-  SetsHere,
-  StatementFacts,
+  DdlScope,
+  NodeSettingScope,
+  SessionStateLevel,
+  StatementAnalysis,
 } from "../../../../core/sql/analysis/facts.ts";
 import { isPoolShow, type Statement } from "../../../../core/sql/syntax/statement.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
@@ -93,7 +93,7 @@ describe("the statement", () => {
     ["DROP VIEW v", { kind: "other", tag: "DropStmt" }],
   ];
   test.each(cases)("of %j", (sql, statement) => {
-    expect(parser.facts(sql).statement).toEqual(statement);
+    expect(parser.analysis(sql).statement).toEqual(statement);
   });
 
   const copies: [sql: string, from: boolean, through: boolean, to: boolean, reads: boolean][] = [
@@ -106,7 +106,7 @@ describe("the statement", () => {
   ];
   test.each(copies)("%s", (sql, fromClient, throughClient, toClient, reads) => {
     const statement = { kind: "copy", fromClient, throughClient, toClient, reads };
-    expect(parser.facts(sql).statement).toEqual(statement as Statement);
+    expect(parser.analysis(sql).statement).toEqual(statement as Statement);
   });
 
   test.each([
@@ -115,12 +115,12 @@ describe("the statement", () => {
     ['SHOW "POOL_nodes"', false],
     ["SHOW port", false],
   ])("%s is answered by pgpool: %p", (sql, answered) => {
-    expect(isPoolShow(parser.facts(sql).statement)).toBe(answered);
+    expect(isPoolShow(parser.analysis(sql).statement)).toBe(answered);
   });
 });
 
 describe("names referenced by a statement", () => {
-  const namesOf = (names: StatementFacts["readTables"]) =>
+  const namesOf = (names: StatementAnalysis["readTables"]) =>
     names.map(({ schema, name }) => (schema === undefined ? name : `${schema}.${name}`)).sort();
 
   const tables: [sql: string, read: string[], written: string[]][] = [
@@ -137,8 +137,11 @@ describe("names referenced by a statement", () => {
     ["COPY a FROM STDIN", [], []],
   ];
   test.each(tables)("tables of %s", (sql, read, written) => {
-    const facts = parser.facts(sql);
-    expect([namesOf(facts.readTables), namesOf(facts.writtenTables)]).toEqual([read, written]);
+    const analysis = parser.analysis(sql);
+    expect([namesOf(analysis.readTables), namesOf(analysis.writtenTables)]).toEqual([
+      read,
+      written,
+    ]);
   });
 
   const functions: [sql: string, called: string[]][] = [
@@ -152,7 +155,7 @@ describe("names referenced by a statement", () => {
     ["COPY (SELECT f()) TO STDOUT", ["f"]],
   ];
   test.each(functions)("functions of %s", (sql, called) => {
-    expect(namesOf(parser.facts(sql).calledFunctions)).toEqual(called);
+    expect(namesOf(parser.analysis(sql).calledFunctions)).toEqual(called);
   });
 });
 
@@ -160,7 +163,7 @@ describe("several statements", () => {
   test.each(["INSERT INTO t VALUES (1)", "SET a.b TO 1", "BEGIN", "SELEC", "SELECT 1; COMMIT"])(
     "semicolons before %s change nothing",
     (sql) => {
-      expect(parser.facts(`;; ${sql}`)).toEqual(parser.facts(sql));
+      expect(parser.analysis(`;; ${sql}`)).toEqual(parser.analysis(sql));
     },
   );
 
@@ -178,7 +181,7 @@ describe("several statements", () => {
     ["ROLLBACK; SHOW transaction_isolation", false],
     ["SELECT set_config('a.b', '1', false); SHOW transaction_isolation", false],
   ])("%s only changes settings: %s", (sql, only) => {
-    expect(parser.facts(sql).onlySettings).toBe(only);
+    expect(parser.analysis(sql).onlySettings).toBe(only);
   });
 
   test.each([
@@ -193,7 +196,7 @@ describe("several statements", () => {
     ["DO $$a$$; DEALLOCATE a", ["a"], [1], []],
     ["EXPLAIN EXECUTE a; DEALLOCATE ALL; PREPARE b AS SELECT 1; EXECUTE b", [""], [2], ["a"]],
   ])("what several statements undo and execute: %s", (sql, deallocates, after, first) => {
-    expect(parser.facts(sql)).toMatchObject({
+    expect(parser.analysis(sql)).toMatchObject({
       deallocates,
       deallocatesAfter: after,
       executesFirst: first,
@@ -202,7 +205,7 @@ describe("several statements", () => {
 
   test("each PREPARE is found, with its text", () => {
     const sql = "/* é */ PREPARE a AS SELECT 'é'; SELECT 1; PREPARE b AS SELECT 2";
-    expect(parser.facts(sql).prepares).toEqual([
+    expect(parser.analysis(sql).prepares).toEqual([
       {
         name: "a",
         sql: "PREPARE a AS SELECT 'é'",
@@ -230,12 +233,12 @@ describe("several statements", () => {
     ["BEGIN; DELETE FROM t", true],
     ["SELECT 1; SELECT 1 FOR UPDATE", true],
   ])("%s writes later: %p", (sql, writes) => {
-    expect(parser.facts(sql).laterWrites).toBe(writes);
+    expect(parser.analysis(sql).laterWrites).toBe(writes);
   });
 });
 
 describe("invalidation on success", () => {
-  const cases: [sql: string, redefines: Redefines][] = [
+  const cases: [sql: string, redefines: DdlScope][] = [
     ["SELECT 1", "nothing"],
     ["INSERT INTO t VALUES (1)", "nothing"],
     ["SET search_path TO x", "nothing"],
@@ -271,7 +274,7 @@ describe("invalidation on success", () => {
     ["DROP TABLE t; DROP DATABASE d", "databases"],
   ];
   test.each(cases)("%s: %s", (sql, redefines) => {
-    expect(parser.facts(sql).redefines).toBe(redefines);
+    expect(parser.analysis(sql).ddlScope).toBe(redefines);
   });
 });
 
@@ -286,7 +289,7 @@ describe("pg_terminate_backend", () => {
     ["SELECT pg_cancel_backend(4711), nextval('s')", undefined],
     ["SELECT pg_cancel_backend(4711) FROM t FOR UPDATE", undefined],
   ])("%s names %p", (sql, pid) => {
-    expect(parser.facts(sql).signalledPid).toBe(pid as number);
+    expect(parser.analysis(sql).signalledPid).toBe(pid as number);
   });
 });
 
@@ -302,12 +305,12 @@ test.each([
   ["DO LANGUAGE plperl 'spi_rollback();'", "refused"],
   ["DO LANGUAGE plpython3u 'plpy.commit()'", "refused"],
 ] as const)("a transaction block around %s: %s", (sql, inBlock) => {
-  expect(parser.facts(sql).inBlock).toBe(inBlock);
+  expect(parser.analysis(sql).blockBehavior).toBe(inBlock);
 });
 
 test("a DO block runs whatever its code may call", () => {
   const code = `BEGIN PERFORM s.f(1); IF now() > "G h" (2) THEN SELECT F(3); END IF; END`;
-  const runs = (sql: string) => parser.facts(sql).runs.map(({ key }) => key);
+  const runs = (sql: string) => parser.analysis(sql).userFunctions.map(({ key }) => key);
   expect(runs(`DO $$${code}$$`)).toEqual(["f", "G h"]);
   expect(runs(`DO LANGUAGE plpgsql '${code}'; SELECT i()`)).toEqual(["f", "G h", "i"]);
 });
@@ -319,7 +322,7 @@ describe("session effects of a statement", () => {
     "CREATE TABLE u AS SELECT set_config('a.b', 'c', false)",
     "UPDATE pg_settings SET setting = 'c' WHERE name = 'a.b'",
   ])("%s", (sql) => {
-    expect(parser.facts(sql).leaves).toBe("state");
+    expect(parser.analysis(sql).stateLevel).toBe("state");
   });
 });
 
@@ -353,7 +356,7 @@ describe("settings changed only on the executing server", () => {
     ["SELECT 1; UPDATE pg_settings SET setting = 'c'", "session"],
     ["UPDATE t SET setting = 'c'", "nothing"],
   ])("%s: for the %s", (sql, sets) => {
-    expect(parser.facts(sql).setsHere).toBe(sets as SetsHere);
+    expect(parser.analysis(sql).nodeSettingScope).toBe(sets as NodeSettingScope);
   });
 
   test.each([
@@ -368,7 +371,9 @@ describe("settings changed only on the executing server", () => {
     ["'a.b', c /* ' */, false); PERFORM f(c /* ' */, true", true],
     ["'a.b', $c$'$c$, false); PERFORM f($c$'$c$, true", true],
   ])("a DO block with set_config(%s) sets something for the session: %p", (list, sets) => {
-    expect(parser.facts(`DO $$BEGIN PERFORM set_config(${list}); END$$`).setsByBlock).toBe(sets);
+    expect(parser.analysis(`DO $$BEGIN PERFORM set_config(${list}); END$$`).setsInDoBlock).toBe(
+      sets,
+    );
   });
 
   test.each([
@@ -379,12 +384,12 @@ describe("settings changed only on the executing server", () => {
     ["'SELECT set_config(''a.b'', ''('', false)'; PERFORM f('a', true)", true],
     ["format('SELECT set_config(''a.b'', ''['', false), %L', true)", true],
   ])("a DO block with EXECUTE %s sets something for the session: %p", (code, sets) => {
-    expect(parser.facts(`DO $$BEGIN EXECUTE ${code}; END$$`).setsByBlock).toBe(sets);
+    expect(parser.analysis(`DO $$BEGIN EXECUTE ${code}; END$$`).setsInDoBlock).toBe(sets);
   });
 });
 
 describe("session state left on the server", () => {
-  const cases: [sql: string, leaves: Leaves][] = [
+  const cases: [sql: string, leaves: SessionStateLevel][] = [
     ["SELECT 1", "nothing"],
     ["INSERT INTO t VALUES (1)", "nothing"],
     ["CREATE TABLE t (a int)", "nothing"],
@@ -422,6 +427,6 @@ describe("session state left on the server", () => {
     ["LOAD 'a'", "state"],
   ];
   test.each(cases)("%j leaves %s", (sql, leaves) => {
-    expect(parser.facts(sql).leaves).toBe(leaves);
+    expect(parser.analysis(sql).stateLevel).toBe(leaves);
   });
 });

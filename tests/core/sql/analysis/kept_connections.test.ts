@@ -23,7 +23,7 @@ describe("the database that must have no other connections", () => {
     ["SELECT 1; DROP DATABASE x", undefined], // PostgreSQL refuses this text
   ];
   test.each(rows)("%s", (sql, database) =>
-    expect(parser.facts(sql).kept.vacates.join()).toBe(database ?? ""),
+    expect(parser.analysis(sql).poolEffects.vacates.join()).toBe(database ?? ""),
   );
 });
 
@@ -37,5 +37,7 @@ describe("whether it may change who can log in", () => {
     ["ALTER TABLE a RENAME TO b", false],
     ["SELECT 1", false],
   ];
-  test.each(rows)("%s", (sql, alters) => expect(parser.facts(sql).kept.altersRoles).toBe(alters));
+  test.each(rows)("%s", (sql, alters) =>
+    expect(parser.analysis(sql).poolEffects.altersRoles).toBe(alters),
+  );
 });

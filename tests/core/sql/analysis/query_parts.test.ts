@@ -53,8 +53,8 @@ test.each([
 ] as const)("with the status %s: %s", (status, marked) => {
   const expected = marked.replaceAll(/\bW\b/g, "INSERT INTO t VALUES (';')").split("|");
   const sql = expected.join(";");
-  const context = { status, factsOf: (part: string) => parser.facts(part) };
-  const parts = needsParts(parser.facts(sql), sql, status)
+  const context = { status, analyze: (part: string) => parser.analysis(part) };
+  const parts = needsParts(parser.analysis(sql), sql, status)
     ? queryParts(sql, context).map(({ from, to }) => sql.slice(from, to))
     : [sql];
   expect(parts).toEqual(expected);
@@ -79,8 +79,8 @@ test.each([
 ] as const)("before the snapshot, with the status %s: %s", (status, marked) => {
   const expected = marked.replaceAll(/\bW\b/g, "INSERT INTO t VALUES (';')").split("|");
   const sql = expected.join(";");
-  const context = { status, factsOf: (part: string) => parser.facts(part) };
-  const parts = mayPrecedeSnapshot(parser.facts(sql), status)
+  const context = { status, analyze: (part: string) => parser.analysis(part) };
+  const parts = mayPrecedeSnapshot(parser.analysis(sql), status)
     ? partsBeforeSnapshot(sql, context).map(({ from, to }) => sql.slice(from, to))
     : [sql];
   expect(parts).toEqual(expected);

@@ -100,11 +100,11 @@ describe("readColumns", () => {
     ["(to_char(now(), 'YYYY'::text) || nextval('s'::regclass))", false],
     [null, false],
   ])("a default of %s varies: %p", (expression, varies) => {
-    expect(one(column("c", expression)).table.columns[0]?.varying !== undefined).toBe(varies);
+    expect(one(column("c", expression)).table.columns[0]?.timeDefault !== undefined).toBe(varies);
   });
 
   test("a generated column does not vary, and an identity is a serial", () => {
-    expect(one(column("c", "now()", "s")).table.columns[0]?.varying).toBeUndefined();
+    expect(one(column("c", "now()", "s")).table.columns[0]?.timeDefault).toBeUndefined();
     expect(one(column("c", null)).table.serial).toBe(false);
     expect(one(column("c", null, "", "d")).table.serial).toBe(true);
     expect(one(column("c", "nextval('s'::regclass)")).table.serial).toBe(true);
@@ -120,15 +120,15 @@ describe("readColumns", () => {
       ["a", "t", false, false, [column("x", null)], false],
       ["b", "t", false, true, [column("y", null)], false],
     ];
-    const answer = readColumns(qualifiedName(undefined, "t"), JSON.stringify(rows));
-    expect(answer.table.columns.map(({ name }) => name)).toEqual(["y"]);
-    expect(answer.ownOnly).toBe(true);
+    const response = readColumns(qualifiedName(undefined, "t"), JSON.stringify(rows));
+    expect(response.table.columns.map(({ name }) => name)).toEqual(["y"]);
+    expect(response.sessionOnly).toBe(true);
     expect(readColumns(qualifiedName(undefined, "t"), null).table).toBe(noTable);
   });
 
   test("a temporary table needs no lock", () => {
     const rows = [["pg_temp_3", "t", true, true, [column("x", null, "", "a")], false]];
-    const answer = readColumns(qualifiedName(undefined, "t"), JSON.stringify(rows));
-    expect(answer).toMatchObject({ ownOnly: true, table: { serial: false } });
+    const response = readColumns(qualifiedName(undefined, "t"), JSON.stringify(rows));
+    expect(response).toMatchObject({ sessionOnly: true, table: { serial: false } });
   });
 });

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { createWithNumber } from "../../../../core/sql/rewrite/large_objects.ts";
+import { createWithOid } from "../../../../core/sql/rewrite/large_objects.ts";
 import { frameOf } from "../../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../../core/wire/frontend.ts";
 
@@ -14,8 +14,8 @@ const call = {
 test.each([
   ["16400", [0, 0, 0x40, 0x10]],
   ["4294967295", [0xff, 0xff, 0xff, 0xff]],
-])("lo_creat becomes lo_create(%s)", (answer, bytes) => {
-  const message = createWithNumber(call, 715, answer);
+])("lo_creat becomes lo_create(%s)", (response, bytes) => {
+  const message = createWithOid(call, 715, response);
   if (message === undefined) throw new Error("no message");
   expect(decodeFrontend(frameOf(message))).toEqual({
     ...call,
@@ -24,6 +24,6 @@ test.each([
   });
 });
 
-test.each([null, "0", "-1", "4294967296", "x"])("%p is not a valid OID", (answer) => {
-  expect(createWithNumber(call, 715, answer)).toBeUndefined();
+test.each([null, "0", "-1", "4294967296", "x"])("%p is not a valid OID", (response) => {
+  expect(createWithOid(call, 715, response)).toBeUndefined();
 });

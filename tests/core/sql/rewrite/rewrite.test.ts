@@ -8,11 +8,11 @@ import { beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { needsRewriting } from "../../../../core/sql/analysis/replicated_facts.ts";
 import {
-  askedSql,
-  placeBefore,
+  originalPosition,
   type RewriteContext,
   type Rewriting,
   literals as rowOf,
+  valuesQuery,
   withLiterals,
   withParameters,
 } from "../../../../core/sql/rewrite/rewrite.ts";
@@ -23,21 +23,21 @@ import {
 } from "../../../../core/sql/rewrite/table_columns.ts";
 import { qualifiedName, type RelationName } from "../../../../core/sql/syntax/parse_tree.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
-import { type Afresh, loadAfresh } from "../afresh.ts";
+import { loadUncached, type Uncached } from "../afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
 
 let parser: StatementParser;
-let afresh: Afresh;
+let uncached: Uncached;
 beforeAll(async () => {
   parser = await StatementParser.load();
-  afresh = await loadAfresh();
+  uncached = await loadUncached();
 });
 
 const column = (name: string, type: string, varying?: string): Column => ({
   name,
   type,
   category: varying === undefined ? "U" : "D",
-  varying,
+  timeDefault: varying,
 });
 
 /** Table `t` has two columns that tell the time; any other table has none. */
@@ -53,11 +53,11 @@ const t: TableColumns = {
 
 const context: RewriteContext = {
   columnsOf: ({ name }: RelationName) => (name === "t" ? t : noTable),
-  addedTo: (name) => (name === "p" ? ["first", "second"] : []),
+  addedParameters: (name) => (name === "p" ? ["first", "second"] : []),
 };
 
 const rewrite = (sql: string): Rewriting | undefined =>
-  parser.rewriting(sql, parser.facts(sql), context);
+  parser.rewriting(sql, parser.analysis(sql), context);
 
 function literals(sql: string): string {
   const rewriting = rewrite(sql);
@@ -65,7 +65,7 @@ function literals(sql: string): string {
   return withLiterals(
     sql,
     rewriting,
-    rewriting.asked.map((_, index) => `v${index}`),
+    rewriting.expressions.map((_, index) => `v${index}`),
   );
 }
 
@@ -83,14 +83,15 @@ test("error positions are mapped back to the client's SQL", () => {
   ]) {
     const rewriting = rewrite(sql);
     if (rewriting === undefined) throw new Error(`${sql} is not rewritten`);
-    const row = rewriting.asked.map(() => "2026-01-01");
+    const row = rewriting.expressions.map(() => "2026-01-01");
     const filled = withParameters(sql, rewriting, 0);
     for (const [text, filling] of [
       [withLiterals(sql, rewriting, row), rowOf(row)],
-      [filled.sql, filled.filling],
+      [filled.sql, filled.renderValue],
     ] as const) {
       const placeIn = (whole: string, part: string) => [...(whole.split(part)[0] ?? "")].length + 1;
-      const placeOf = (part: string) => placeBefore(sql, rewriting, filling, placeIn(text, part));
+      const placeOf = (part: string) =>
+        originalPosition(sql, rewriting, filling, placeIn(text, part));
       expect([text, placeOf("wrong")]).toEqual([text, placeIn(sql, "wrong")]);
       const put = placeOf("::pg_catalog.text");
       if (text.includes("CAST(")) expect(put).toBeLessThan(placeIn(sql, "wrong"));
@@ -161,7 +162,7 @@ describe("the current time", () => {
     ],
   ])("%s", (sql, expected) => {
     expect(literals(sql)).toBe(expected);
-    expect(needsRewriting(parser.facts(sql), context)).toBe(true);
+    expect(needsRewriting(parser.analysis(sql), context)).toBe(true);
   });
 
   test.each([
@@ -177,7 +178,7 @@ describe("the current time", () => {
     "now() is not SQL",
   ])("there is none in %s", (sql) => {
     expect(rewrite(sql)).toBeUndefined();
-    expect(needsRewriting(parser.facts(sql), context)).toBe(false);
+    expect(needsRewriting(parser.analysis(sql), context)).toBe(false);
   });
 
   test("a column made of it keeps its name", () => {
@@ -199,7 +200,7 @@ describe("the current time", () => {
     const rewriting = rewrite(
       "INSERT INTO u VALUES (now(), CURRENT_DATE, clock_timestamp(), 'now'::date)",
     );
-    expect(askedSql(rewriting?.asked ?? [])).toBe(
+    expect(valuesQuery(rewriting?.expressions ?? [])).toBe(
       "SELECT pg_catalog.to_char(pg_catalog.now(), 'YYYY-MM-DD HH24:MI:SS.USOF'), " +
         "pg_catalog.to_char(pg_catalog.clock_timestamp(), 'YYYY-MM-DD HH24:MI:SS.USOF')",
     );
@@ -362,7 +363,7 @@ describe("parameters", () => {
   ])("%s", (sql, expected) => {
     expect(literals(sql)).toBe(expected);
     const rewriting = rewrite(sql);
-    expect(rewriting?.asked).toEqual([]);
+    expect(rewriting?.expressions).toEqual([]);
     expect(rewriting?.prepares.map(({ name }) => name)).toEqual(["q"]);
   });
 
@@ -379,7 +380,7 @@ describe("parameters", () => {
     ["EXECUTE p(now())", `EXECUTE p(${moment("timestamptz", "'v2'")}, 'v0', 'v1')`],
   ])("%s adds what its PREPARE added", (sql, expected) => {
     expect(literals(sql)).toBe(expected);
-    expect(needsRewriting(parser.facts(sql), context)).toBe(true);
+    expect(needsRewriting(parser.analysis(sql), context)).toBe(true);
   });
 });
 
@@ -443,11 +444,11 @@ describe("for any SQL", () => {
       fc.property(texts, (sql) => {
         const rewriting = rewrite(sql);
         if (rewriting === undefined) return;
-        const row = rewriting.asked.map(() => "2026-11-29T12:00:00+00:00");
+        const row = rewriting.expressions.map(() => "2026-11-29T12:00:00+00:00");
         for (const text of [withLiterals(sql, rewriting, row), parameters(sql)]) {
-          const facts = afresh.facts(text);
-          expect(facts.statement.kind).not.toBe("unparsable");
-          expect(facts.tellsTime).toBe(false);
+          const analysis = uncached.analysis(text);
+          expect(analysis.statement.kind).not.toBe("unparsable");
+          expect(analysis.usesCurrentTime).toBe(false);
           expect(rewrite(text)).toBeUndefined();
         }
       }),
@@ -464,7 +465,7 @@ describe("for any SQL", () => {
         let rest = withLiterals(
           sql,
           rewriting,
-          rewriting.asked.map(() => "v"),
+          rewriting.expressions.map(() => "v"),
         );
         for (const { from, to, pieces } of rewriting.edits) {
           expect(from).toBeGreaterThanOrEqual(at);
@@ -496,7 +497,7 @@ describe("for any SQL", () => {
       fc.property(texts, (sql) => {
         const renumbered = [7, 65432, 3].map((n) => sql.replace(/\b[12]\b/g, String(n)));
         for (const text of [sql, varied(sql), varied(varied(sql)), ...renumbered, sql]) {
-          expect(rewrite(text)).toEqual(afresh.rewriting(text, context));
+          expect(rewrite(text)).toEqual(uncached.rewriting(text, context));
         }
       }),
       { seed, numRuns: 600 },
@@ -515,13 +516,13 @@ describe("for any SQL", () => {
     ["INSERT INTO é VALUES ('ü', now())", "INSERT INTO é VALUES ('', now())"],
   ])("%s and %s", (one, other) => {
     for (const sql of [one, other, one]) {
-      expect(rewrite(sql)).toEqual(afresh.rewriting(sql, context));
+      expect(rewrite(sql)).toEqual(uncached.rewriting(sql, context));
     }
   });
 
   test("queries that differ in constants are parsed once", () => {
     const [one, other] = [1, 2].map((n) => rewrite(`INSERT INTO u VALUES (${n}, now())`));
-    expect(other?.asked).toBe(one?.asked as never);
+    expect(other?.expressions).toBe(one?.expressions as never);
     expect(other).toEqual(one as never);
   });
 
@@ -529,14 +530,14 @@ describe("for any SQL", () => {
     const insert = (n: number) =>
       `INSERT INTO t1 (a, b) VALUES (${n}, now()), (${n}, 'now'), (1, now())`;
     for (const n of [1, 22, 333, 4, 55555]) {
-      expect(rewrite(insert(n))).toEqual(afresh.rewriting(insert(n), context));
+      expect(rewrite(insert(n))).toEqual(uncached.rewriting(insert(n), context));
     }
   });
 
   test("cache entries are weighted by size", () => {
-    const before = parser.remembered.bytes;
+    const before = parser.cacheStats.bytes;
     rewrite(`INSERT INTO u (v) VALUES ${Array.from({ length: 500 }, () => "(now())").join(", ")}`);
-    expect(parser.remembered.bytes - before).toBeGreaterThan(500 * 100);
+    expect(parser.cacheStats.bytes - before).toBeGreaterThan(500 * 100);
   });
 
   test("tables of one name in two databases do not evict each other", () => {
@@ -544,10 +545,10 @@ describe("for any SQL", () => {
     const elsewhere: TableColumns = { ...t };
     const other: RewriteContext = { ...context, columnsOf: () => elsewhere };
     rewrite(sql);
-    parser.rewriting(sql, parser.facts(sql), other);
+    parser.rewriting(sql, parser.analysis(sql), other);
     const { parses } = parser;
     rewrite(sql);
-    parser.rewriting(sql, parser.facts(sql), other);
+    parser.rewriting(sql, parser.analysis(sql), other);
     expect(parser.parses).toBe(parses);
   });
 
@@ -560,22 +561,22 @@ describe("for any SQL", () => {
     ["SET TimeZone = 'UTC'; INSERT INTO u VALUES (now())", false],
     ["COPY u FROM STDIN WHERE v < now()", false],
   ])("%s is stable: %p", (sql, steady) => {
-    expect(rewrite(sql)?.steady).toBe(steady);
+    expect(rewrite(sql)?.stable).toBe(steady);
   });
 
   test("a changed table is analyzed again", () => {
     const sql = "INSERT INTO t (a) VALUES (5)";
-    expect(rewrite(sql)?.asked).toHaveLength(2);
+    expect(rewrite(sql)?.expressions).toHaveLength(2);
     const plain: RewriteContext = { ...context, columnsOf: () => noTable };
-    expect(parser.rewriting(sql, parser.facts(sql), plain)).toBeUndefined();
-    expect(rewrite(sql)?.asked).toHaveLength(2);
+    expect(parser.rewriting(sql, parser.analysis(sql), plain)).toBeUndefined();
+    expect(rewrite(sql)?.expressions).toHaveLength(2);
   });
 
   test("the analysis shows whether a rewrite is needed", () => {
     fc.assert(
       fc.property(texts, (sql) => {
         if (rewrite(sql) !== undefined)
-          expect(needsRewriting(parser.facts(sql), context)).toBe(true);
+          expect(needsRewriting(parser.analysis(sql), context)).toBe(true);
       }),
       { seed, numRuns: 400 },
     );
@@ -584,9 +585,9 @@ describe("for any SQL", () => {
 
 test("the catalog lookup uses the relation's name", () => {
   const sql = "WITH x AS (INSERT INTO a DEFAULT VALUES) INSERT INTO s.b SELECT 1";
-  const facts = parser.facts(sql);
+  const analysis = parser.analysis(sql);
   const names = [qualifiedName("s", "b"), qualifiedName(undefined, "a")];
-  expect([...facts.fills].sort((p, q) => (p.name < q.name ? 1 : -1))).toEqual(names);
-  expect(parser.facts("UPDATE a SET x = 1").fills).toEqual([]);
-  expect(parser.facts("UPDATE a SET x = DEFAULT").fills).toHaveLength(1);
+  expect([...analysis.fills].sort((p, q) => (p.name < q.name ? 1 : -1))).toEqual(names);
+  expect(parser.analysis("UPDATE a SET x = 1").fills).toEqual([]);
+  expect(parser.analysis("UPDATE a SET x = DEFAULT").fills).toHaveLength(1);
 });

@@ -9,7 +9,7 @@ import {
 import { RewritingTemplate } from "../../../../core/sql/rewrite/rewrite_template.ts";
 import { noTable, type TableColumns } from "../../../../core/sql/rewrite/table_columns.ts";
 import { matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
-import { momentText } from "../../../../core/sql/syntax/time_of_day.ts";
+import { timestampText } from "../../../../core/sql/syntax/time_of_day.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
 
@@ -19,16 +19,17 @@ const parser = await StatementParser.load();
 const t: TableColumns = {
   ...noTable,
   columns: [
-    { name: "a", type: "integer", category: "N", varying: undefined },
-    { name: "ts", type: "timestamp with time zone", category: "D", varying: "now()" },
+    { name: "a", type: "integer", category: "N", timeDefault: undefined },
+    { name: "ts", type: "timestamp with time zone", category: "D", timeDefault: "now()" },
   ],
 };
 const context: RewriteContext = {
   columnsOf: ({ name }) => (name === "t" ? t : noTable),
-  addedTo: () => [],
+  addedParameters: () => [],
 };
 
-const rewritingOf = (sql: string) => parser.rewriting(sql, parser.facts(sql), context) as Rewriting;
+const rewritingOf = (sql: string) =>
+  parser.rewriting(sql, parser.analysis(sql), context) as Rewriting;
 const queryOf = (sql: string) => encodeFrontend({ kind: "Query", sql });
 
 function templateOf(sql: string): RewritingTemplate | undefined {
@@ -42,7 +43,7 @@ const string = fc
   .array(fc.constantFrom(...'a1 ,)"é日😀', "now()", "--", "x".repeat(300)), { maxLength: 4 })
   .map((pieces) => pieces.join(""));
 const constants = fc.array(fc.tuple(number, string), { minLength: 6, maxLength: 6 });
-const moment = fc.integer({ min: 0, max: 2 ** 50 }).map(momentText);
+const moment = fc.integer({ min: 0, max: 2 ** 50 }).map(timestampText);
 
 /** In a form `#` stands for a number and `?` for a string. */
 function filled(form: string, values: readonly (readonly [number, string])[]): string {

@@ -2,30 +2,30 @@
 import { expect, test } from "bun:test";
 import {
   catchUpSql,
-  readSequenceLevels,
-  sequenceLevelsSql,
+  parseSequenceValues,
+  sequenceValuesSql,
 } from "../../../../core/sql/rewrite/sequences.ts";
 
 test("only used sequences are returned, with quoted names", () => {
-  const told =
+  const received =
     '[["public", "t_id_seq", 1, true, "7"], ["A\\"b", "s", 1, true, "-9223372036854775808"], ["x", "y", 1, true, null], ["x", "z", 20, true, "40"], ["x", "w", 1, false, null]]';
-  expect(readSequenceLevels(told)).toEqual({
-    levels: [
+  expect(parseSequenceValues(received)).toEqual({
+    values: [
       { name: '"public"."t_id_seq"', last: "7" },
       { name: '"A""b"."s"', last: "-9223372036854775808" },
     ],
-    unsure: [
+    unreadable: [
       'sequence "x"."z" gives 20 numbers at a time',
       'permission denied for sequence "x"."w"',
     ],
   });
   for (const nothing of [null, undefined, "null", "[]", "{}"]) {
-    expect(readSequenceLevels(nothing)).toEqual({ levels: [], unsure: [] });
+    expect(parseSequenceValues(nothing)).toEqual({ values: [], unreadable: [] });
   }
 });
 
 test("names that need quotes keep them", () => {
-  expect(sequenceLevelsSql([{ kind: "row", table: `"o'clock"."t"` }])).toContain(
+  expect(sequenceValuesSql([{ kind: "row", table: `"o'clock"."t"` }])).toContain(
     `to_regclass('"o''clock"."t"')`,
   );
   expect(catchUpSql([{ name: `"o'clock"."s"`, last: "7" }])).toContain(

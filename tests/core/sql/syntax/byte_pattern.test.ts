@@ -1,11 +1,11 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { bytePatternOf, matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
-import { shapeOf } from "../../../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../../../core/sql/syntax/shape.ts";
 
 function matches(first: string, other: string): boolean {
-  const { text, shareable } = shapeOf(first);
-  const pattern = bytePatternOf(first, (each) => shareable && shapeOf(each).text === text);
+  const { text, shareable } = normalizeQuery(first);
+  const pattern = bytePatternOf(first, (each) => shareable && normalizeQuery(each).text === text);
   const bytes = Buffer.from(other);
   return pattern !== undefined && matchesBytes(pattern, bytes, 0, bytes.length);
 }
@@ -53,7 +53,7 @@ test("queries that match a pattern normalize identically", () => {
     fc.property(frame, text, text, ([before, behind], one, other) => {
       const [first, second] = [one, other].map((each) => `SELECT ${before}'${each}'${behind}`);
       if (matches(first as string, second as string))
-        expect(shapeOf(second as string)).toEqual(shapeOf(first as string));
+        expect(normalizeQuery(second as string)).toEqual(normalizeQuery(first as string));
     }),
     { seed: 7, numRuns: 5000 },
   );

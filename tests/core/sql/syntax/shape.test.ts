@@ -5,13 +5,13 @@
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { shapeOf } from "../../../../core/sql/syntax/shape.ts";
-import { type Afresh, loadAfresh } from "../afresh.ts";
+import { normalizeQuery } from "../../../../core/sql/syntax/shape.ts";
+import { loadUncached, type Uncached } from "../afresh.ts";
 import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
 
-let afresh: Afresh;
+let uncached: Uncached;
 beforeAll(async () => {
-  afresh = await loadAfresh();
+  uncached = await loadUncached();
 });
 
 describe("query normalization", () => {
@@ -42,7 +42,7 @@ describe("query normalization", () => {
     ["SELECT 5::float(20)", "SELECT 1::float(20)"],
   ];
   test.each(cases)("of %j is %j", (text, shape) => {
-    expect(shapeOf(text).text).toBe(shape);
+    expect(normalizeQuery(text).text).toBe(shape);
   });
 
   const several: [string, boolean][] = [
@@ -53,7 +53,7 @@ describe("query normalization", () => {
     [";;SELECT 1", false],
   ];
   test.each(several)("%j holds several statements: %p", (text, multiStatement) => {
-    expect(shapeOf(text).multiStatement).toBe(multiStatement);
+    expect(normalizeQuery(text).multiStatement).toBe(multiStatement);
   });
 
   const unshared = [
@@ -70,20 +70,20 @@ describe("query normalization", () => {
     "DO $$begin end$$",
   ];
   test.each(unshared)("%j is not shared", (text) => {
-    expect(shapeOf(text).shareable).toBe(false);
+    expect(normalizeQuery(text).shareable).toBe(false);
   });
 
   test("a list of 100,000 constants normalizes like a list of three", () => {
     const list = Array.from({ length: 100_000 }, (_, i) => i * 3).join(", ");
-    const { text } = shapeOf(`SELECT 1 FROM t WHERE id IN (${list})`);
+    const { text } = normalizeQuery(`SELECT 1 FROM t WHERE id IN (${list})`);
     expect(text).toBe("SELECT 1 FROM t WHERE id IN (1,1,1)");
   });
 
   test("preserves the analysis for any constants in any position", () => {
     fc.assert(
       fc.property(sqlWithConstants, (sql) => {
-        const shape = shapeOf(sql);
-        if (shape.shareable) expect(afresh.facts(shape.text)).toEqual(afresh.facts(sql));
+        const shape = normalizeQuery(sql);
+        if (shape.shareable) expect(uncached.analysis(shape.text)).toEqual(uncached.analysis(sql));
       }),
       { numRuns: 3000 },
     );
@@ -92,8 +92,8 @@ describe("query normalization", () => {
   test("preserves the analysis for random token sequences", () => {
     fc.assert(
       fc.property(sqlFromTokens, (sql) => {
-        const shape = shapeOf(sql);
-        if (shape.shareable) expect(afresh.facts(shape.text)).toEqual(afresh.facts(sql));
+        const shape = normalizeQuery(sql);
+        if (shape.shareable) expect(uncached.analysis(shape.text)).toEqual(uncached.analysis(sql));
       }),
       { numRuns: 3000 },
     );
@@ -102,8 +102,8 @@ describe("query normalization", () => {
   test("is idempotent", () => {
     fc.assert(
       fc.property(sqlWithConstants, (sql) => {
-        const { text, shareable } = shapeOf(sql);
-        if (shareable) expect(shapeOf(text).text).toBe(text);
+        const { text, shareable } = normalizeQuery(sql);
+        if (shareable) expect(normalizeQuery(text).text).toBe(text);
       }),
     );
   });

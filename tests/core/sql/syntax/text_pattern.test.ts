@@ -1,14 +1,14 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { shapeOf } from "../../../../core/sql/syntax/shape.ts";
-import { PatternMemory, TextPattern } from "../../../../core/sql/syntax/text_pattern.ts";
+import { normalizeQuery } from "../../../../core/sql/syntax/shape.ts";
+import { PatternCache, TextPattern } from "../../../../core/sql/syntax/text_pattern.ts";
 import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
 
 /** Whether texts have the same shape as this one. */
 function sameAs(text: string): (other: string) => boolean {
-  const shape = shapeOf(text);
+  const shape = normalizeQuery(text);
   return (other) => {
-    const { text, shareable } = shapeOf(other);
+    const { text, shareable } = normalizeQuery(other);
     return shareable && text === shape.text;
   };
 }
@@ -46,11 +46,11 @@ describe("a pattern", () => {
         fc.array(fc.nat(2_000_000_000), { minLength: 1, maxLength: 4 }),
         (text, numbers) => {
           const isSame = sameAs(text);
-          const made = TextPattern.of(text, isSame);
-          if (made === undefined) return;
+          const created = TextPattern.of(text, isSame);
+          if (created === undefined) return;
           let next = 0;
           const other = text.replace(/(?<!\w)\d+/g, () => String(numbers[next++ % numbers.length]));
-          if (!made.matches(other)) return;
+          if (!created.matches(other)) return;
           matched++;
           expect(isSame(other)).toBe(true);
         },
@@ -62,25 +62,25 @@ describe("a pattern", () => {
 });
 
 test("the pattern cache finds its entries and accepts a new one in the same bucket", () => {
-  const memory = new PatternMemory<string>();
+  const memory = new PatternCache<string>();
   const texts = (id: number) => [
     `SELECT abalance FROM t1 WHERE a = ${id}`,
     `SELECT abalance FROM t1 x, b = ${id}`,
   ];
   const [first = "", second = ""] = texts(1);
-  memory.learn(first, "first", sameAs(first));
+  memory.add(first, "first", sameAs(first));
   expect(memory.get(texts(2)[0] ?? "")).toBe("first");
   expect(memory.get(second)).toBeUndefined();
-  for (let i = 0; i < 16; i++) memory.learn(second, "second", sameAs(second));
+  for (let i = 0; i < 16; i++) memory.add(second, "second", sameAs(second));
   expect(memory.get(texts(3)[1] ?? "")).toBe("second");
 });
 
 test("the pattern cache matches positive and negative numbers", () => {
-  const memory = new PatternMemory<string>();
+  const memory = new PatternCache<string>();
   const text = (id: number) => `UPDATE accounts SET balance = balance + ${id}`;
   for (let i = 1; i <= 17; i++) {
     for (const id of [i, -i]) {
-      if (memory.get(text(id)) === undefined) memory.learn(text(id), "known", sameAs(text(id)));
+      if (memory.get(text(id)) === undefined) memory.add(text(id), "known", sameAs(text(id)));
     }
   }
   expect([memory.get(text(100)), memory.get(text(-100))]).toEqual(["known", "known"]);

@@ -1,8 +1,15 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
-import { isTimeWord, mayBeTimeWord, momentText } from "../../../../core/sql/syntax/time_of_day.ts";
+import {
+  isTimeWord,
+  mayBeTimeWord,
+  timestampText,
+} from "../../../../core/sql/syntax/time_of_day.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
-import { timeIn, timeQuestion } from "../../../../proxy/session/replication/time_question.ts";
+import {
+  decodeTimestamp,
+  timestampRequest,
+} from "../../../../proxy/session/replication/time_question.ts";
 import { MODEL_TIME, ModelPostgres } from "../../../golden/model/model_postgres.ts";
 import { ModelStore } from "../../../golden/model/model_sql.ts";
 
@@ -15,13 +22,13 @@ test.each([
   [762_566_399_999_999, "2024-02-29 23:59:59.999999+00"],
   [762_566_400_000_000, "2024-03-01 00:00:00.000000+00"],
 ])("%d microseconds are %s", (microseconds, text) => {
-  expect(momentText(microseconds)).toBe(text);
+  expect(timestampText(microseconds)).toBe(text);
 });
 
 test("the model server returns its own time for the timestamp query", () => {
   const server = new ModelPostgres({ store: new ModelStore() });
-  server.feed(timeQuestion);
-  expect(timeIn(Buffer.concat(server.run()))).toBe(MODEL_TIME);
+  server.feed(timestampRequest);
+  expect(decodeTimestamp(Buffer.concat(server.run()))).toBe(MODEL_TIME);
 });
 
 test("the text has every microsecond of the binary value", () => {
@@ -30,7 +37,7 @@ test("the text has every microsecond of the binary value", () => {
     fc.property(fc.bigInt({ min: 0n, max: 2n ** 52n }), (microseconds) => {
       const value = Buffer.alloc(8);
       value.writeBigInt64BE(microseconds);
-      const text = timeIn(encodeBackend({ kind: "FunctionCallResponse", value }));
+      const text = decodeTimestamp(encodeBackend({ kind: "FunctionCallResponse", value }));
       const second = BigInt(Date.parse(`${text.slice(0, 10)}T${text.slice(11, 19)}Z`)) - epoch;
       expect(1000n * second + BigInt(text.slice(20, 26))).toBe(microseconds);
     }),

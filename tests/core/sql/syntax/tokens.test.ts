@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { TokenText, tokensOf } from "../../../../core/sql/syntax/tokens.ts";
+import { TokenizedSql, tokensOf } from "../../../../core/sql/syntax/tokens.ts";
 import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
 
 const texts = (sql: string): string[] => tokensOf(sql).map(({ from, to }) => sql.slice(from, to));
@@ -42,7 +42,7 @@ describe("tokensOf", () => {
 test("byte offsets are mapped in multibyte text", () => {
   const sql = "é '𝄞\udc80' now";
   const bytes = Buffer.from(sql).indexOf("now");
-  const text = new TokenText(sql);
+  const text = new TokenizedSql(sql);
   expect(text.tokenAtByte(bytes)).toBe(2);
   expect(text.tokenAtByte(bytes + 1)).toBeUndefined();
   expect(text.tokenAtByte(0)).toBe(0);

@@ -1,9 +1,9 @@
 /** PAM helper processes, mocked by a shell script. */
 import { expect, test } from "bun:test";
-import type { PamQuestion } from "../../../../core/auth/pam.ts";
+import type { PamRequest } from "../../../../core/auth/pam.ts";
 import { PamHelpers } from "../../../../proxy/auth/pam/helpers.ts";
 
-const questionOf = (user: string): PamQuestion => ({
+const lookupOf = (user: string): PamRequest => ({
   ...{ service: "pgpool", user, password: "", host: undefined },
 });
 
@@ -24,9 +24,11 @@ const reasonOf = (asking: Promise<void>): Promise<string> =>
 
 test("a process is reused for sequential clients, and concurrent ones get one each", async () => {
   const pam = helpers(tellPid);
-  const first = await reasonOf(pam.ask(questionOf("alice"), 10_000));
-  expect(await reasonOf(pam.ask(questionOf("bob"), 10_000))).toBe(first);
-  const many = Array.from({ length: 40 }, () => reasonOf(pam.ask(questionOf("alice"), 10_000)));
+  const first = await reasonOf(pam.authenticate(lookupOf("alice"), 10_000));
+  expect(await reasonOf(pam.authenticate(lookupOf("bob"), 10_000))).toBe(first);
+  const many = Array.from({ length: 40 }, () =>
+    reasonOf(pam.authenticate(lookupOf("alice"), 10_000)),
+  );
   expect(new Set(await Promise.all(many)).size).toBe(16);
   pam.close();
 });
@@ -35,13 +37,17 @@ test("success, timeout and process exit", async () => {
   const pam = helpers(
     `case "$question" in *alice*) echo '{"ok":true}' >&3;; *bob*) exit 7;; *) read -r never;; esac`,
   );
-  expect(await reasonOf(pam.ask(questionOf("alice"), 10_000))).toBe("let in");
-  expect(await reasonOf(pam.ask(questionOf("bob"), 10_000))).toBe(
+  expect(await reasonOf(pam.authenticate(lookupOf("alice"), 10_000))).toBe("let in");
+  expect(await reasonOf(pam.authenticate(lookupOf("bob"), 10_000))).toBe(
     "the process that speaks to PAM has ended with 7",
   );
-  expect(await reasonOf(pam.ask(questionOf("carol"), 50))).toBe("PAM does not answer in time");
-  expect(await reasonOf(pam.ask(questionOf("alice"), 10_000))).toBe("let in");
+  expect(await reasonOf(pam.authenticate(lookupOf("carol"), 50))).toBe(
+    "PAM does not answer in time",
+  );
+  expect(await reasonOf(pam.authenticate(lookupOf("alice"), 10_000))).toBe("let in");
   pam.close();
   const none = new PamHelpers({ file: "/nowhere/pgpool", args: [] });
-  expect(await reasonOf(none.ask(questionOf("alice"), 10_000))).toMatch(/does not start: .+/);
+  expect(await reasonOf(none.authenticate(lookupOf("alice"), 10_000))).toMatch(
+    /does not start: .+/,
+  );
 });

@@ -4,16 +4,16 @@ import { nodeId } from "../../../../core/base/state.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/frontend.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
-import { Stage, type StageOptions } from "../../../golden/stage.ts";
+import { Fixture, type FixtureOptions } from "../../../golden/stage.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
 
 /** A session with a primary and a standby that has replayed everything. */
-function sceneOf(more: Partial<StageOptions> = {}, memory_cache_enabled = false) {
+function sceneOf(more: Partial<FixtureOptions> = {}, memory_cache_enabled = false) {
   const { readConsistency: read_consistency = "global" } = more;
   const params = { ...cacheParams, memory_cache_enabled, read_consistency };
   const cache = new QueryCache({ params, clock: () => 0 });
   const sent: string[] = [];
-  const stage = new Stage({
+  const fixture = new Fixture({
     nodes: 2,
     cache,
     readConsistency: "global",
@@ -23,11 +23,11 @@ function sceneOf(more: Partial<StageOptions> = {}, memory_cache_enabled = false)
     },
     ...more,
   });
-  const say = (...messages: FrontendMessage[]) => {
-    stage.say(Buffer.concat(messages.map(encodeFrontend)));
+  const send = (...messages: FrontendMessage[]) => {
+    fixture.send(Buffer.concat(messages.map(encodeFrontend)));
   };
   const database = cache.versions.database("db");
-  return { cache, database, stage, say, sent };
+  return { cache, database, fixture, send, sent };
 }
 
 /** As drivers send it. */
@@ -47,64 +47,64 @@ const unit = (sql: string): readonly FrontendMessage[] => [
 
 test("a disconnected writer is tracked by its PID after the connection is gone", () => {
   let pid = 42;
-  const { cache, stage, say } = sceneOf({ pidOf: () => pid });
-  say({ kind: "Query", sql: "UPDATE t SET a = 1" });
+  const { cache, fixture, send } = sceneOf({ pidOf: () => pid });
+  send({ kind: "Query", sql: "UPDATE t SET a = 1" });
   pid = 0;
-  stage.session.nodeLost(stage.session.primaryLink, "lost");
-  stage.settle();
+  fixture.session.nodeLost(fixture.session.primaryLink, "lost");
+  fixture.settle();
   expect(cache.orphans()).toEqual([42]);
 });
 
 test("a statement parsed before another client's commit still sees it", () => {
-  const { cache, database, stage, say, sent } = sceneOf();
+  const { cache, database, fixture, send, sent } = sceneOf();
   const sql = "SELECT n FROM t";
-  say({ kind: "Parse", statement: "", sql, parameterTypes: [] }, { kind: "Flush" });
-  stage.settle();
+  send({ kind: "Parse", statement: "", sql, parameterTypes: [] }, { kind: "Flush" });
+  fixture.settle();
   expect(sent).toEqual(["1"]);
-  const flux = cache.versions.beginFlux(database, { kind: "tables", names: ["t"] });
-  cache.versions.endFlux(database, flux);
-  say(...unit(sql).slice(1));
-  stage.settle();
+  const flux = cache.versions.beginCommit(database, { kind: "tables", names: ["t"] });
+  cache.versions.endCommit(database, flux);
+  send(...unit(sql).slice(1));
+  fixture.settle();
   expect(sent).toEqual(["1", "0"]);
 });
 
 test("the replay LSN is also queried with the query cache on", () => {
-  const { stage, say, sent } = sceneOf({}, true);
-  say(...unit("SELECT n FROM t"));
-  stage.settle();
+  const { fixture, send, sent } = sceneOf({}, true);
+  send(...unit("SELECT n FROM t"));
+  fixture.settle();
   expect(sent).toEqual(["1"]);
 });
 
 test("session: cache hits and notifications count as seen", () => {
   const learns = {
-    kept: ({ stage, say }: ReturnType<typeof sceneOf>) => {
-      say({ kind: "Query", sql: "SELECT n FROM t" });
-      stage.settle();
+    kept: ({ fixture, send }: ReturnType<typeof sceneOf>) => {
+      send({ kind: "Query", sql: "SELECT n FROM t" });
+      fixture.settle();
     },
-    notified: ({ stage }: ReturnType<typeof sceneOf>) => {
-      const [primary] = stage.nodes;
-      const told = {
+    notified: ({ fixture }: ReturnType<typeof sceneOf>) => {
+      const [primary] = fixture.nodes;
+      const received = {
         kind: "NotificationResponse",
         processId: 7,
         channel: "u",
         payload: "",
       } as const;
-      primary?.put(encodeBackend(told));
-      if (primary !== undefined) stage.arrive(primary);
+      primary?.put(encodeBackend(received));
+      if (primary !== undefined) fixture.arrive(primary);
     },
   };
   for (const [how, learn] of Object.entries(learns)) {
     const scene = sceneOf({ readConsistency: "session" }, true);
-    const { cache, database, stage, say, sent } = scene;
-    say({ kind: "Query", sql: "SELECT n FROM t" });
-    stage.settle();
-    const flux = cache.versions.beginFlux(database, { kind: "tables", names: ["u"] });
-    cache.versions.endFlux(database, flux);
-    cache.standbys.notePosition(0, undefined); // it is too early to ask for one again
+    const { cache, database, fixture, send, sent } = scene;
+    send({ kind: "Query", sql: "SELECT n FROM t" });
+    fixture.settle();
+    const flux = cache.versions.beginCommit(database, { kind: "tables", names: ["u"] });
+    cache.versions.endCommit(database, flux);
+    cache.standbys.recordPosition(0, undefined); // it is too early to ask for one again
     const read = () => {
       sent.length = 0;
-      say({ kind: "Query", sql: "SELECT n FROM t, u" });
-      stage.settle();
+      send({ kind: "Query", sql: "SELECT n FROM t, u" });
+      fixture.settle();
       return [how, ...sent];
     };
     expect(read()).toEqual([how, "1"]);
@@ -114,76 +114,76 @@ test("session: cache hits and notifications count as seen", () => {
 });
 
 test("strict: nothing is answered from the cache", () => {
-  const { stage, say, sent } = sceneOf({ readConsistency: "strict" }, true);
+  const { fixture, send, sent } = sceneOf({ readConsistency: "strict" }, true);
   for (let i = 0; i < 3; i++) {
-    say({ kind: "Query", sql: "SELECT n FROM t" });
-    stage.settle();
+    send({ kind: "Query", sql: "SELECT n FROM t" });
+    fixture.settle();
   }
   expect(sent).toHaveLength(3);
 });
 
 test("strict: a statement parsed on another node is prepared again, without a lookup loop", () => {
-  const { stage, say, sent } = sceneOf({ readConsistency: "strict", nodes: 3 });
+  const { fixture, send, sent } = sceneOf({ readConsistency: "strict", nodes: 3 });
   const [parse, ...run] = unit("SELECT n FROM t");
-  const { session } = stage.router;
+  const { session } = fixture.router;
   session.loadBalanceNode = nodeId(1);
-  say(parse as FrontendMessage, { kind: "Sync" });
-  stage.settle();
+  send(parse as FrontendMessage, { kind: "Sync" });
+  fixture.settle();
   session.loadBalanceNode = nodeId(2);
-  say(...run);
-  stage.settle();
+  send(...run);
+  fixture.settle();
   expect(sent).toEqual(["1", "2"]);
-  expect(stage.session.busy).toBe(false);
+  expect(fixture.session.busy).toBe(false);
 });
 
 test("no catalog lookup runs on a standby if it would take the transaction's snapshot", () => {
-  const asked: number[] = [];
-  const { stage, say } = sceneOf({
+  const requested: number[] = [];
+  const { fixture, send } = sceneOf({
     settings: { relcache_query_target: "load_balance_node", check_temp_table: "none" },
     onNode: (node, bytes) => {
-      if (Buffer.from(bytes).includes("pg_catalog.pg_class")) asked.push(node);
+      if (Buffer.from(bytes).includes("pg_catalog.pg_class")) requested.push(node);
     },
   });
   const run = (sql: string) => {
-    say({ kind: "Query", sql });
-    stage.settle();
+    send({ kind: "Query", sql });
+    fixture.settle();
   };
   run("SELECT n FROM t");
-  expect(asked).toContain(1);
-  asked.length = 0;
-  const { session } = stage.router;
+  expect(requested).toContain(1);
+  requested.length = 0;
+  const { session } = fixture.router;
   for (const table of ["u", "w"]) {
     run("BEGIN");
     Object.assign(session, { isolation: "repeatable_read", readOnlyTransaction: true });
     run(`SELECT n FROM ${table}`);
     run("COMMIT");
   }
-  expect(asked).toContain(0);
-  expect(asked).not.toContain(1);
+  expect(requested).toContain(0);
+  expect(requested).not.toContain(1);
 });
 
 test("a read survives an internal query lost with the primary", () => {
-  const { stage, say, sent } = sceneOf();
-  say({ kind: "Query", sql: "SELECT n FROM t" });
-  stage.session.nodeLost(stage.session.primaryLink, "lost");
-  stage.settle();
+  const { fixture, send, sent } = sceneOf();
+  send({ kind: "Query", sql: "SELECT n FROM t" });
+  fixture.session.nodeLost(fixture.session.primaryLink, "lost");
+  fixture.settle();
   expect(sent).toEqual([]);
-  expect(Buffer.from(stage.seen).toString("latin1")).toBe("");
+  expect(Buffer.from(fixture.seen).toString("latin1")).toBe("");
 });
 
 test("the query cache detects external DDL after a minute", () => {
-  const { cache, database, stage, say, sent } = sceneOf(
+  const { cache, database, fixture, send, sent } = sceneOf(
     { nodes: 1, readConsistency: "eventual" },
     true,
   );
   const read = (now: number) => {
     cache.coarseNow = now;
-    say({ kind: "Query", sql: "SELECT n FROM t" });
-    stage.settle();
+    send({ kind: "Query", sql: "SELECT n FROM t" });
+    fixture.settle();
     return sent.length;
   };
   // The server knows of no such partition.
-  cache.learn(
+  cache.updateCatalog(
     database,
     { odd: false, wild: [], kin: [["t", "u"]], follows: [], rowFunctions: [] },
     database.generation,

@@ -1,6 +1,9 @@
 import { describe, expect, test } from "bun:test";
 import type { RelationName } from "../../../../core/sql/analysis/facts.ts";
-import { DatabaseCatalog, type Versioned } from "../../../../proxy/cache/cached_database.ts";
+import {
+  DatabaseCatalog,
+  type VersionedDependency,
+} from "../../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
 import type { SharedResults } from "../../../../proxy/cache/shared_results.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
@@ -20,7 +23,7 @@ const catalog = {
 type Step = "I" | "T" | "E" | "a function by its number" | "the server is lost" | (string & {});
 
 /** What has become of a result that reads `t`, and whether the session is as it was. */
-function play(steps: readonly Step[]): string {
+function runScenario(steps: readonly Step[]): string {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const { versions } = cache;
   const database = versions.database("db");
@@ -28,21 +31,21 @@ function play(steps: readonly Step[]): string {
   database.catalog = new DatabaseCatalog(none, 100);
   const space = cache.space(database, "settings");
   const mark = versions.begin(versions.reads(database, ["t"]));
-  if (mark !== undefined) cache.keep(space, "t", new Uint8Array(6), mark);
-  const transaction = { told: "I" };
+  if (mark !== undefined) cache.put(space, "t", new Uint8Array(6), mark);
+  const transaction = { reportedStatus: "I" };
   const session = { transaction, router: { catalog } } as unknown as CachedSession;
   const changes = new SessionChanges(cache, database, session);
   for (const step of steps) {
     if (step.length === 1) {
-      transaction.told = step;
-      changes.drained(step === "I");
-    } else if (step === "a function by its number") changes.sentUnknown();
-    else if (step === "the server is lost") changes.abandoned(7);
-    else changes.sent(parser.facts(step), true);
+      transaction.reportedStatus = step;
+      changes.onDrained(step === "I");
+    } else if (step === "a function by its number") changes.onFunctionCall();
+    else if (step === "the server is lost") changes.onAbandoned(7);
+    else changes.onSent(parser.analysis(step), true);
   }
   const result = cache.find(space, "t") === undefined ? "forgotten" : "kept";
   const flux = versions.begin(versions.reads(database, ["t"])) === undefined ? "in flux" : result;
-  return `${flux}, ${changes.none ? "clean" : "changed"}`;
+  return `${flux}, ${changes.isClean ? "clean" : "changed"}`;
 }
 
 const write = "UPDATE t SET a = 1";
@@ -79,7 +82,7 @@ describe("a read of a table that a session writes to is", () => {
     ["in flux, clean", [write, "the server is lost", "I"]],
     ["kept, changed", ["BEGIN", "T", write, "the server is lost"]],
   ])("%s after %j", (wanted, steps) => {
-    expect(play(steps)).toBe(wanted);
+    expect(runScenario(steps)).toBe(wanted);
   });
 });
 
@@ -88,26 +91,30 @@ describe("with memcached", () => {
     const writers = { count: 0 };
     const shared = {
       isReady: true,
-      countIn: async (_: unknown, targets: () => readonly Versioned[]) => {
+      registerWriter: async (_: unknown, targets: () => readonly VersionedDependency[]) => {
         writers.count += targets().length;
         return targets();
       },
-      countOut: async (targets: readonly Versioned[]) => {
+      unregisterWriter: async (targets: readonly VersionedDependency[]) => {
         writers.count -= targets.length;
       },
     } as unknown as SharedResults;
     const cache = new QueryCache({ params: cacheParams, clock: () => 0, shared: () => shared });
     let resume = () => {};
-    const session = { transaction: { told: "I" }, router: { catalog }, resume: () => resume() };
+    const session = {
+      transaction: { reportedStatus: "I" },
+      router: { catalog },
+      resume: () => resume(),
+    };
     const database = cache.versions.database("db");
     const changes = new SessionChanges(cache, database, session as unknown as CachedSession);
     /** Whether the statement may be sent, at the latest after one answer of memcached. */
     const mayGo = async (sql: string) => {
-      if (changes.mayGo(parser.facts(sql))) return true;
+      if (changes.maySend(parser.analysis(sql))) return true;
       await new Promise<void>((resolve) => {
         resume = resolve;
       });
-      return changes.mayGo(parser.facts(sql));
+      return changes.maySend(parser.analysis(sql));
     };
     return { changes, writers, mayGo };
   }
@@ -125,7 +132,7 @@ describe("with memcached", () => {
   test("a skipped statement does not count as a writer after its transaction", async () => {
     const { changes, writers, mayGo } = scene();
     await mayGo(write);
-    changes.drained(true);
+    changes.onDrained(true);
     expect(writers.count).toBe(0);
   });
 

@@ -2,29 +2,29 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import { noticeResponse } from "../../../../core/wire/backend.ts";
 import { ClientTransaction } from "../../../../proxy/routing/client_transaction.ts";
-import type { ReplyEvents } from "../../../../proxy/session/forwarding/due_order.ts";
-import { Replies } from "../../../../proxy/session/forwarding/replies.ts";
+import type { ResponseEvents } from "../../../../proxy/session/forwarding/due_order.ts";
+import { Responses } from "../../../../proxy/session/forwarding/replies.ts";
 
-const quiet: ReplyEvents = {
-  answers: {
-    settled() {},
+const quiet: ResponseEvents = {
+  effects: {
+    onComplete() {},
     failed: () => true,
-    refusedOwn: () => "none",
-    hasOtherSettings: () => false,
-    leavesNothing: () => false,
-    unasked: () => false,
-    noteFatal() {},
+    onInternalError: () => "none",
+    hasDivergedSettings: () => false,
+    leavesNoState: () => false,
+    onUnsolicitedError: () => false,
+    onFatal() {},
     parameterStatus: () => false,
-    notified() {},
+    onNotification() {},
   },
-  refusesBlocks: false,
+  rejectsBlocks: false,
   diverged() {},
-  broken() {},
-  farewell: () => false,
-  drained() {},
-  copyBegan() {},
-  takenApart() {},
-  answeredPlainly() {},
+  onInvalidMessage() {},
+  shutdownError: () => false,
+  onDrained() {},
+  onCopyIn() {},
+  onBatchSplit() {},
+  onStatelessResponse() {},
 };
 
 test("an internal message is never inserted inside a server message", () => {
@@ -37,7 +37,7 @@ test("an internal message is never inserted inside a server message", () => {
     pause() {},
     resume() {},
   });
-  const replies = new Replies(
+  const replies = new Responses(
     sink((bytes) => void seen.push(bytes.slice())),
     quiet,
     new ClientTransaction(),
@@ -52,10 +52,10 @@ test("an internal message is never inserted inside a server message", () => {
   const done = Buffer.concat([Buffer.from("C\0\0\0\rSELECT 1\0"), Buffer.from("Z\0\0\0\x05I")]);
 
   replies.expect("Query", link, [link], undefined);
-  replies.aside(notice);
+  replies.sendAsync(notice);
   replies.receive(link, new Uint8Array(row.subarray(0, 8)));
   expect(replies.midMessage).toBe(true);
-  replies.aside(notice);
+  replies.sendAsync(notice);
   replies.receive(link, new Uint8Array(row.subarray(8)));
   replies.receive(link, new Uint8Array(done));
   expect(Buffer.concat(seen)).toEqual(Buffer.concat([notice, row, done, notice]));

@@ -4,8 +4,8 @@ import { decodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
 import type { Frame } from "../../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import type { Client } from "../../../../proxy/frontend/client.ts";
-import { runInOwnGuard } from "../../../../proxy/session/handler/guarded.ts";
-import { type EngineStage, engineStage } from "../../engine_stage.ts";
+import { runIsolated } from "../../../../proxy/session/handler/guarded.ts";
+import { type EngineFixture, engineFixture } from "../../engine_stage.ts";
 
 const wordsOf = (frames: readonly Frame[]) =>
   frames.map((frame) => {
@@ -14,45 +14,45 @@ const wordsOf = (frames: readonly Frame[]) =>
     return message.fields.map(({ value }) => value).join(" ");
   });
 
-const mistake = () => {
+const error = () => {
   throw new TypeError("a mistake of ours");
 };
 
-type Unlucky = { readonly stage: EngineStage; readonly client: Client };
+type Unlucky = { readonly fixture: EngineFixture; readonly client: Client };
 
 /** Where it happens, and who calls us there. */
 const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => void])[] = [
   [
     "a statement of the client's",
-    ({ client }) => spyOn(client.session.router, "decide").mockImplementation(mistake),
+    ({ client }) => spyOn(client.session.router, "decide").mockImplementation(error),
   ],
   [
     "an answer of the server's",
-    ({ client }) => spyOn(client.session.router, "noteReady").mockImplementation(mistake),
+    ({ client }) => spyOn(client.session.router, "onReady").mockImplementation(error),
   ],
   [
     "what receives from the client, before its session",
-    ({ stage }) => spyOn(stage.engine.meters, "weigh").mockImplementationOnce(mistake),
+    ({ fixture }) => spyOn(fixture.engine.meters, "nextWeight").mockImplementationOnce(error),
   ],
   [
     "what receives from the server, before the session",
-    ({ client }) => spyOn(client.session, "fromNode").mockImplementation(mistake),
+    ({ client }) => spyOn(client.session, "fromNode").mockImplementation(error),
   ],
   [
     "what is done every second",
-    ({ client }) => spyOn(client.session, "tick").mockImplementation(mistake),
+    ({ client }) => spyOn(client.session, "tick").mockImplementation(error),
   ],
   [
     "what follows from a change of the cluster",
-    ({ stage, client }) => {
-      spyOn(client, "clusterChanged").mockImplementation(mistake);
-      stage.engine.publish(stage.engine.state);
+    ({ fixture, client }) => {
+      spyOn(client, "clusterChanged").mockImplementation(error);
+      fixture.engine.publish(fixture.engine.state);
     },
   ],
   [
     "what is awaited",
-    ({ stage, client }) => {
-      spyOn(stage.engine.servers, "takesConnections").mockRejectedValue(
+    ({ fixture, client }) => {
+      spyOn(fixture.engine.servers, "acceptsConnections").mockRejectedValue(
         new TypeError("a mistake of ours"),
       );
       const server = client.set.backends[0]?.conn.handler;
@@ -65,25 +65,25 @@ const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => 
 test.each(callbacks)(
   "an exception in %s terminates only that client, with XX000",
   async (_, make) => {
-    const stage = engineStage();
-    const [unlucky, other] = [await stage.enter(), await stage.enter()];
-    const [client] = stage.engine.clients.inSession;
+    const fixture = engineFixture();
+    const [unlucky, other] = [await fixture.connect(), await fixture.connect()];
+    const [client] = fixture.engine.clients.inSession;
     if (client === undefined) throw new Error("nobody is served");
-    make({ stage, client });
+    make({ fixture, client });
 
-    if (!unlucky.closed) unlucky.say(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
+    if (!unlucky.closed) unlucky.send(encodeFrontend({ kind: "Query", sql: "SELECT 1" }));
     const words = wordsOf(await unlucky.end());
     expect(words.at(-1)).toContain("FATAL");
     expect(words.at(-1)).toContain("XX000 internal error");
-    const lines = stage.logged.filter((line) => line.includes("a mistake of ours"));
+    const lines = fixture.logged.filter((line) => line.includes("a mistake of ours"));
     expect(lines).toHaveLength(1);
     expect(lines[0]).toContain("ERROR:  internal error");
 
-    const answer = ["RowDescription", "DataRow", "CommandComplete", "ReadyForQuery"];
-    expect(wordsOf(await other.query("SELECT 1"))).toEqual(answer);
-    expect(wordsOf(await (await stage.enter()).query("SELECT 2"))).toContain("ReadyForQuery");
-    stage.engine.terminateAll();
-    await stage.engine.untilEmpty();
+    const response = ["RowDescription", "DataRow", "CommandComplete", "ReadyForQuery"];
+    expect(wordsOf(await other.query("SELECT 1"))).toEqual(response);
+    expect(wordsOf(await (await fixture.connect()).query("SELECT 2"))).toContain("ReadyForQuery");
+    fixture.engine.terminateAll();
+    await fixture.engine.untilEmpty();
   },
 );
 
@@ -92,25 +92,25 @@ test.each([
   [
     "what follows from a change of the cluster",
     "clusterChanged",
-    ({ engine }: EngineStage) => engine.publish(engine.state),
+    ({ engine }: EngineFixture) => engine.publish(engine.state),
   ],
 ] as const)("an exception in %s does not abort the round", async (_, method, round) => {
   jest.useFakeTimers();
   try {
-    const stage = engineStage();
-    const [unlucky, other] = [await stage.enter(), await stage.enter()];
-    const [first, second] = stage.engine.clients.inSession;
+    const fixture = engineFixture();
+    const [unlucky, other] = [await fixture.connect(), await fixture.connect()];
+    const [first, second] = fixture.engine.clients.inSession;
     if (first === undefined || second === undefined) throw new Error("nobody is served");
     const [failed, went] = [first, second].map((client) =>
       method === "tick" ? spyOn(client.session, method) : spyOn(client, method),
     );
-    failed?.mockImplementation(mistake);
-    round(stage);
+    failed?.mockImplementation(error);
+    round(fixture);
     expect(failed).toHaveBeenCalledTimes(1);
     expect(went).toHaveBeenCalledTimes(1);
     expect([unlucky.closed, other.closed]).toEqual([true, false]);
-    stage.engine.terminateAll();
-    await stage.engine.untilEmpty();
+    fixture.engine.terminateAll();
+    await fixture.engine.untilEmpty();
   } finally {
     jest.useRealTimers();
   }
@@ -118,7 +118,7 @@ test.each([
 
 test("an exception in the work of one session does not reach another that has caused it", () => {
   const tasks: (() => void)[] = [];
-  const work = () => runInOwnGuard({ soon: (task) => tasks.push(task) }, mistake);
+  const work = () => runIsolated({ soon: (task) => tasks.push(task) }, error);
   expect(work).not.toThrow();
   expect(tasks).toHaveLength(1);
   expect(tasks[0]).toThrow("a mistake of ours");

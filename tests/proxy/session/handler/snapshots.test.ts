@@ -24,7 +24,7 @@ test("a commit does not wait for another that is blocked on its locks", () => {
     gate.enter("commit"),
   ];
   let turns = 0;
-  second.onTurn = () => turns++;
+  second.onGranted = () => turns++;
   gate.tick();
   expect(turns).toBe(1);
   expect([first, snapshot, second].map(({ state }) => state)).toEqual([

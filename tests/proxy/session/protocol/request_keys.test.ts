@@ -3,7 +3,7 @@
  * match.
  */
 import { expect, test } from "bun:test";
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { RecentParses } from "../../../../proxy/session/forwarding/fast_path/recent_parses.ts";
 import { requestKey } from "../../../../proxy/session/protocol/request_keys.ts";
@@ -24,8 +24,8 @@ test.each([
 
 function parsed(sql: string): Prepared {
   const message = encodeFrontend({ kind: "Parse", statement: "", sql, parameterTypes: [] });
-  const facts = {} as StatementFacts;
-  return new Prepared({ name: "", sql, facts, message, links: [], why: "read" });
+  const analysis = {} as StatementAnalysis;
+  return new Prepared({ name: "", sql, analysis, message, links: [], why: "read" });
 }
 
 /** The message stands between other bytes, as in a chunk. */

@@ -4,20 +4,20 @@ import {
   clientLengthMax,
   endOfSeries,
   fieldOf,
-  isFarewell,
   isFatal,
+  isShutdownError,
 } from "../../../../proxy/session/protocol/server_frames.ts";
 
 const shutdown = errorResponse({ severity: "FATAL", code: "57P01", message: "going down" });
 
 test("reads an error's severity and code", () => {
-  expect([isFatal(shutdown), isFarewell(shutdown), fieldOf(shutdown, "M")]).toEqual([
+  expect([isFatal(shutdown), isShutdownError(shutdown), fieldOf(shutdown, "M")]).toEqual([
     true,
     true,
     "going down",
   ]);
   const harmless = errorResponse({ severity: "ERROR", code: "42601", message: "FATAL" });
-  expect([isFatal(harmless), isFarewell(harmless)]).toEqual([false, false]);
+  expect([isFatal(harmless), isShutdownError(harmless)]).toEqual([false, false]);
 });
 
 test.each([

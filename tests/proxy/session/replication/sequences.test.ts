@@ -22,10 +22,10 @@ const rows: readonly (readonly [statements: string[], undo: string | undefined])
 ];
 test.each(rows)("%p → %p", (statements, undo) => {
   const savepoints = new Savepoints();
-  for (const sql of statements) savepoints.note(parser.facts(sql), sql, IN_TRANSACTION, false);
+  for (const sql of statements) savepoints.record(parser.analysis(sql), sql, IN_TRANSACTION, false);
   expect(savepoints.undo).toBe(undo as typeof savepoints.undo);
-  savepoints.note(parser.facts("SAVEPOINT late"), "SAVEPOINT late", FAILED, true);
+  savepoints.record(parser.analysis("SAVEPOINT late"), "SAVEPOINT late", FAILED, true);
   expect(savepoints.undo).toBe(undo as typeof savepoints.undo);
-  savepoints.note(parser.facts("COMMIT"), "COMMIT", IDLE, false);
+  savepoints.record(parser.analysis("COMMIT"), "COMMIT", IDLE, false);
   expect(savepoints.undo).toBe("ROLLBACK AND CHAIN");
 });

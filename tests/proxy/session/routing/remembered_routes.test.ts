@@ -1,13 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
-import { factsOf } from "../../../../core/sql/analysis/facts.ts";
-import {
-  areCurrent,
-  RememberedRoutes,
-} from "../../../../proxy/session/routing/remembered_routes.ts";
+import { analyzeSql } from "../../../../core/sql/analysis/facts.ts";
+import { areCurrent, RouteCache } from "../../../../proxy/session/routing/remembered_routes.ts";
 import { clusterOf, rulesOf } from "../../routing/rules.ts";
 
-const facts = factsOf("", { kind: "error", message: "empty" });
+const analysis = analyzeSql("", { kind: "error", message: "empty" });
 const rules = rulesOf({});
 const cluster = clusterOf([{}, {}]);
 const engine = { state: cluster, coarseNow: 999 };
@@ -20,12 +17,12 @@ test.each([
   ["the definitions of tables", { ...grounds, generation: 1 }, 0],
   ["the hour", grounds, 1000],
 ])("a route is cached until %s has changed", (_, changed, now) => {
-  const routes = new RememberedRoutes();
-  expect(routes.find(facts, grounds, 0)).toBeUndefined();
-  routes.keep(facts, route, grounds, 1000);
-  expect(routes.find(facts, grounds, 999)).toBe(route);
-  expect(routes.find(facts, changed, now)).toBeUndefined();
-  expect(routes.find(facts, grounds, 0)).toBeUndefined();
+  const routes = new RouteCache();
+  expect(routes.find(analysis, grounds, 0)).toBeUndefined();
+  routes.add(analysis, route, grounds, 1000);
+  expect(routes.find(analysis, grounds, 999)).toBe(route);
+  expect(routes.find(analysis, changed, now)).toBeUndefined();
+  expect(routes.find(analysis, grounds, 0)).toBeUndefined();
 });
 
 test.each([
@@ -34,5 +31,5 @@ test.each([
   ["the definitions of tables", { database: { generation: 1 } }, false],
   ["the hour", { engine: { ...engine, coarseNow: 1000 } }, false],
 ])("a fast-path read detects a change of %s without the session", (_, changed, isCurrent) => {
-  expect(areCurrent({ ...grounds, ...changed, until: 1000 })).toBe(isCurrent);
+  expect(areCurrent({ ...grounds, ...changed, expiresAt: 1000 })).toBe(isCurrent);
 });

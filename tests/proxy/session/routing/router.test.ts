@@ -6,8 +6,8 @@ import { nodeId } from "../../../../core/base/state.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../../proxy/cache/relcache.ts";
 import { StrictReads } from "../../../../proxy/cache/strict_reads.ts";
-import { CommonRequests } from "../../../../proxy/session/forwarding/fast_path/known_requests.ts";
-import { FirstRoutes } from "../../../../proxy/session/routing/remembered_routes.ts";
+import { SharedFastPathCache } from "../../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedRouteCaches } from "../../../../proxy/session/routing/remembered_routes.ts";
 import { SessionRouter } from "../../../../proxy/session/routing/router.ts";
 import { parser } from "../../../golden/stage.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
@@ -18,8 +18,8 @@ const nodes = [nodeId(0), nodeId(1)];
 
 /** Sessions of one engine, with a count of what they ask. */
 class Asking {
-  asked = 0;
-  readonly #firstRoutes: FirstRoutes | undefined;
+  requested = 0;
+  readonly #firstRoutes: SharedRouteCaches | undefined;
   readonly #engine = {
     coarseNow: 0,
     parser,
@@ -28,11 +28,11 @@ class Asking {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
-    commonRequests: new CommonRequests(),
+    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   };
 
-  constructor(firstRoutes?: FirstRoutes, relcache?: RelationCache) {
+  constructor(firstRoutes?: SharedRouteCaches, relcache?: RelationCache) {
     if (relcache !== undefined) this.#engine.relcache = relcache;
     this.#firstRoutes = firstRoutes;
   }
@@ -40,7 +40,7 @@ class Asking {
   session(log?: Log): SessionRouter {
     return new SessionRouter({
       ...(log && { log }),
-      engine: { ...this.#engine, firstRoutes: this.#firstRoutes },
+      engine: { ...this.#engine, sharedRoutes: this.#firstRoutes },
       user: "u",
       database: "d",
       applicationName: "",
@@ -50,8 +50,8 @@ class Asking {
   }
 
   run(router: SessionRouter, sql: string): void {
-    routed(router, sql, router.facts(sql), () => {
-      this.asked++;
+    routed(router, sql, router.analysis(sql), () => {
+      this.requested++;
     });
   }
 }
@@ -66,7 +66,7 @@ test("a table or function is looked up once across sessions", () => {
       asking.run(router, "SELECT 1");
     }
   }
-  expect(asking.asked).toBe(2);
+  expect(asking.requested).toBe(2);
 });
 
 test("temporary objects that a function may have created are looked up once per session", () => {
@@ -79,26 +79,27 @@ test("temporary objects that a function may have created are looked up once per 
     }
   }
   // a and b with f, c with g, all with the first session; then the temporary ones, once a session.
-  expect(asking.asked).toBe(2 + 1 + 19 * 2);
+  expect(asking.requested).toBe(2 + 1 + 19 * 2);
 });
 
 test("new sessions share the routes of simple reads until their state changes", () => {
-  const asking = new Asking(new FirstRoutes());
+  const asking = new Asking(new SharedRouteCaches());
   const sql = "SELECT * FROM a";
   const [first, second, third] = [asking.session(), asking.session(), asking.session()];
-  const route = (router: SessionRouter) => router.plain.decide(router.facts(sql), sql, "simple");
+  const route = (router: SessionRouter) =>
+    router.stateless.decide(router.analysis(sql), sql, "simple");
   expect(route(first).kind).toBe("ask");
   asking.run(first, sql);
   const known = route(first);
   expect(known).toMatchObject({ kind: "nodes", nodes: [1] });
   expect(route(second)).toBe(known);
   // A driver's first Parse of a read is handled message by message.
-  second.noteSent(second.facts(sql));
-  second.noteDone(second.facts(sql), [nodeId(1)]);
-  expect(second.plain.knownNode(second.facts(sql))).toBe(nodeId(1));
+  second.onSent(second.analysis(sql));
+  second.onDone(second.analysis(sql), [nodeId(1)]);
+  expect(second.stateless.cachedNode(second.analysis(sql))).toBe(nodeId(1));
   const setting = "SET work_mem = '1MB'; SELECT nextval('s')";
-  second.noteSent(second.facts(setting));
-  second.noteDone(second.facts(setting), [nodeId(0)]);
+  second.onSent(second.analysis(setting));
+  second.onDone(second.analysis(setting), [nodeId(0)]);
   expect(route(second)).not.toBe(known);
   expect(route(third)).toBe(known);
 });
@@ -107,15 +108,15 @@ test("a statement needs only one lookup", () => {
   const asking = new Asking();
   const tables = Array.from({ length: 100 }, (_, i) => `t${i}`).join(", ");
   asking.run(asking.session(), `SELECT f(1), g(2), h(3) FROM ${tables}`);
-  expect(asking.asked).toBe(1);
+  expect(asking.requested).toBe(1);
 });
 
 test("debug1 logs the chosen node, newly shared metadata, and why a read is not balanced", () => {
-  const said: string[] = [];
+  const output: string[] = [];
   const log: Log = {
     enabled: (severity) => severity === "DEBUG1",
     write: (severity, message, { detail } = {}) => {
-      if (severity === "DEBUG1") said.push(`${message}: ${detail?.replace(/".*"/s, '"…"')}`);
+      if (severity === "DEBUG1") output.push(`${message}: ${detail?.replace(/".*"/s, '"…"')}`);
     },
     as: () => log,
   };
@@ -126,24 +127,24 @@ test("debug1 logs the chosen node, newly shared metadata, and why a read is not 
   const why = "could not load balance because systems catalogs are used";
   const refused = `${why}: destination = PRIMARY for query= "…"`;
   asking.run(asking.session(log), sql);
-  expect(said.splice(0)).toEqual([chosen, kept, refused]);
+  expect(output.splice(0)).toEqual([chosen, kept, refused]);
   asking.run(asking.session(log), sql);
-  expect(said).toEqual([chosen, refused]);
+  expect(output).toEqual([chosen, refused]);
 });
 
 test("after a view whose function may have created a table, a cached route is recomputed", () => {
   const router = new Asking().session();
-  const decided = (sql: string, answer: string): string => {
-    const facts = router.facts(sql);
-    let route = router.plain.decide(facts, sql, "simple");
+  const decided = (sql: string, response: string): string => {
+    const analysis = router.analysis(sql);
+    let route = router.stateless.decide(analysis, sql, "simple");
     while (route.kind === "ask") {
-      const { questions } = route;
-      router.questions.sqlOf(questions);
-      router.questions.answered(
-        questions,
-        questions.map(() => answer),
+      const { lookups } = route;
+      router.lookups.sqlOf(lookups);
+      router.lookups.onResult(
+        lookups,
+        lookups.map(() => response),
       );
-      route = router.decide(facts, sql, "simple");
+      route = router.decide(analysis, sql, "simple");
     }
     return route.kind === "nodes" ? route.why : route.kind;
   };
@@ -159,32 +160,32 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   router.freshness = new StrictReads(cache, {
     serverOf: (id) => id,
     openSince: () => cache.standbys.since(connection),
-    tellsPosition: () => true,
-    mayAsk: () => true,
+    reportsWalPosition: () => true,
+    canQuery: () => true,
     mayReadCatalogs: () => true,
     uncommitted: () => ({ kind: "nothing" }),
     keepsSnapshot: () => false,
   });
   const sql = "SELECT * FROM t";
-  const facts = router.facts(sql);
+  const analysis = router.analysis(sql);
   let lsn = 0n;
   /** `lag` is what the standby has not replayed. */
   const decided = (lag: bigint): string => {
-    for (let questions = 0; questions < 20; questions++) {
-      const route = router.plain.decide(facts, sql, "simple");
+    for (let lookups = 0; lookups < 20; lookups++) {
+      const route = router.stateless.decide(analysis, sql, "simple");
       if (route.kind !== "ask") return route.kind === "nodes" ? route.why : route.kind;
       const { freshness } = route;
       if (freshness === undefined) {
-        router.questions.sqlOf(route.questions);
-        router.questions.answered(
-          route.questions,
-          route.questions.map(() => "e"),
+        router.lookups.sqlOf(route.lookups);
+        router.lookups.onResult(
+          route.lookups,
+          route.lookups.map(() => "e"),
         );
       } else if (freshness === "ahead") return freshness;
       else if (freshness.node === undefined) {
         lsn += 100n;
-        cache.standbys.notePosition(cache.versions.now, { lsn, timeline: 1 });
-      } else cache.standbys.noteReplayed(freshness.node, { lsn: lsn - lag, timeline: 1 });
+        cache.standbys.recordPosition(cache.versions.now, { lsn, timeline: 1 });
+      } else cache.standbys.recordReplayed(freshness.node, { lsn: lsn - lag, timeline: 1 });
     }
     return "asks without end";
   };
@@ -199,12 +200,12 @@ test("a route expires with the catalog entries it used", () => {
   const asking = new Asking(undefined, relcache);
   const router = asking.session();
   const sql = "SELECT * FROM a";
-  const decided = () => router.plain.decide(router.facts(sql), sql, "simple").kind;
+  const decided = () => router.stateless.decide(router.analysis(sql), sql, "simple").kind;
   asking.run(router, sql);
   now = 1500;
   expect(decided()).toBe("nodes");
   now = 1999;
-  expect(router.plain.knownNode(router.facts(sql))).toBe(nodeId(1));
+  expect(router.stateless.cachedNode(router.analysis(sql))).toBe(nodeId(1));
   now = 2000;
   expect(decided()).toBe("ask");
 });

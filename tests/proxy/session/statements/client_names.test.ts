@@ -9,13 +9,20 @@ import { parser } from "../../../golden/stage.ts";
 const link = new NodeLink(nodeId(0), { send: () => true, pause() {}, resume() {} });
 
 function statement(name: string, sql = "SELECT 1"): Prepared {
-  const facts = parser.facts(sql);
-  return new Prepared({ name, sql, facts, message: new Uint8Array(), links: [link], why: "read" });
+  const analysis = parser.analysis(sql);
+  return new Prepared({
+    name,
+    sql,
+    analysis,
+    message: new Uint8Array(),
+    links: [link],
+    why: "read",
+  });
 }
 
 /** The text has succeeded on the node. */
 function succeed({ statements }: ClientNames, sql: string): void {
-  statements.sqlDone(parser.facts(sql), [link.id], { columns: () => undefined });
+  statements.onSqlDone(parser.analysis(sql), [link.id], { columns: () => undefined });
 }
 
 const portal = (name: string) => new Portal(name, statement("s"), [link], "read", 1);
@@ -26,29 +33,29 @@ test("a Close that was discarded leaves the portal, whatever was bound by its na
   const closing = names.close("P", "p");
   expect(names.portals.get("p")).toBeUndefined();
   const later = names.bind(portal("p"));
-  names.settled(closing, [link], "skipped");
+  names.resolve(closing, [link], "skipped");
   expect(names.portals.get("p")).toBe(later);
-  names.settled(later, [link], "skipped");
+  names.resolve(later, [link], "skipped");
   expect(names.portals.get("p")).toBe(open);
 });
 
 test("the end of a transaction drops the portals that were bound before it, not those bound after it", () => {
   const names = new ClientNames(new StatementRegistry());
-  for (const name of ["p", "q"]) names.settled(names.bind(portal(name)), [link], "good");
+  for (const name of ["p", "q"]) names.resolve(names.bind(portal(name)), [link], "good");
   const [later, other] = [names.bind(portal("p")), names.bind(portal("r"))];
   names.portals.transactionEnded();
   expect(["p", "q", "r"].map((name) => names.portals.get(name))).toEqual([later, undefined, other]);
-  names.settled(later, [link], "skipped");
+  names.resolve(later, [link], "skipped");
   expect(names.portals.get("p")).toBeUndefined();
 });
 
 test("a query removes the unnamed statement and portal, though an earlier Close of them was discarded", () => {
   const names = new ClientNames(new StatementRegistry());
-  names.settled(names.parse(statement("")), [link], "good");
-  names.settled(names.bind(portal("")), [link], "good");
+  names.resolve(names.parse(statement("")), [link], "good");
+  names.resolve(names.bind(portal("")), [link], "good");
   const closings = [names.close("S", ""), names.close("P", "")];
-  names.querySent(parser.facts("SELECT 1"), false);
-  for (const closing of closings) names.settled(closing, [link], "skipped");
+  names.querySent(parser.analysis("SELECT 1"), false);
+  for (const closing of closings) names.resolve(closing, [link], "skipped");
   expect(names.statements.get("")).toBeUndefined();
   expect(names.portals.get("")).toBeUndefined();
 });
@@ -56,12 +63,12 @@ test("a query removes the unnamed statement and portal, though an earlier Close 
 test("a discarded Close keeps a statement from PREPARE", () => {
   const names = new ClientNames(new StatementRegistry());
   succeed(names, "PREPARE s AS SELECT 1");
-  const made = names.statements.bySql("s");
-  expect(made).toBeDefined();
+  const created = names.statements.bySql("s");
+  expect(created).toBeDefined();
   const closing = names.close("S", "s");
   expect(names.statements.isTaken("s")).toBe(false);
-  names.settled(closing, [link], "skipped");
-  expect(names.statements.bySql("s")).toBe(made);
+  names.resolve(closing, [link], "skipped");
+  expect(names.statements.bySql("s")).toBe(created);
 });
 
 test.each([
@@ -75,7 +82,7 @@ test.each([
     const names = new ClientNames(new StatementRegistry());
     names.parse(statement(""));
     names.bind(portal(""));
-    names.querySent(parser.facts(sql), isFailed);
+    names.querySent(parser.analysis(sql), isFailed);
     expect(names.statements.get("")).toBeUndefined();
     expect(names.portals.get("") !== undefined).toBe(stays);
   },
@@ -105,12 +112,12 @@ test.each(["before", "behind"])(
     const refused = names.parse(statement("s"));
     if (when === "behind") succeed(names, "PREPARE s AS SELECT 1");
     expect(statements.parsed("s")).toBe(refused);
-    expect(statements.known("s")?.sql).toBe("PREPARE s AS SELECT 1");
-    names.settled(refused, [link], "failed");
+    expect(statements.infoOf("s")?.sql).toBe("PREPARE s AS SELECT 1");
+    names.resolve(refused, [link], "failed");
     expect(statements.parsed("s")).toBeUndefined();
-    expect(statements.known("s")?.sql).toBe("PREPARE s AS SELECT 1");
+    expect(statements.infoOf("s")?.sql).toBe("PREPARE s AS SELECT 1");
     expect(statements.hasBySql).toBe(true);
-    names.settled(names.close("S", "s"), [link], "good");
+    names.resolve(names.close("S", "s"), [link], "good");
     expect([statements.isTaken("s"), statements.hasBySql]).toEqual([false, false]);
   },
 );
@@ -118,7 +125,7 @@ test.each(["before", "behind"])(
 test("a Parse that succeeds takes the name from a PREPARE that a function has deallocated", () => {
   const names = new ClientNames(new StatementRegistry());
   succeed(names, "PREPARE s AS SELECT 1");
-  names.settled(names.parse(statement("s")), [link], "good");
+  names.resolve(names.parse(statement("s")), [link], "good");
   expect(names.statements.bySql("s")).toBeUndefined();
   expect(names.statements.hasBySql).toBe(false);
 });

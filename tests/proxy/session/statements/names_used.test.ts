@@ -1,10 +1,10 @@
 import { describe, expect, spyOn, test } from "bun:test";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { namesUsed } from "../../../../proxy/session/statements/names_used.ts";
-import { parser, Stage } from "../../../golden/stage.ts";
+import { Fixture, parser } from "../../../golden/stage.ts";
 
 describe("namesUsed", () => {
-  const usesOf = (sql: string) => namesUsed({ facts: parser.facts(sql), sql }, []);
+  const usesOf = (sql: string) => namesUsed({ analysis: parser.analysis(sql), sql }, []);
   const named = (sql: string) => [...usesOf(sql).keys()];
 
   test.each([
@@ -44,13 +44,13 @@ describe("namesUsed", () => {
 });
 
 test("PREPARE and EXECUTE look at no other statement that the session has prepared", () => {
-  const stage = new Stage({ nodes: 2 });
+  const fixture = new Fixture({ nodes: 2 });
   const query = (sql: string) => {
-    stage.say(encodeFrontend({ kind: "Query", sql }));
-    stage.settle();
+    fixture.send(encodeFrontend({ kind: "Query", sql }));
+    fixture.settle();
   };
   for (let i = 0; i < 10; i++) query(`PREPARE q${i} AS SELECT ${i}`);
-  const { statements } = stage.router;
+  const { statements } = fixture.router;
   expect(statements.names.length).toBe(10);
   const walk = spyOn(statements, "values");
   for (const sql of ["PREPARE one AS SELECT 1", "EXECUTE one", "BEGIN; EXECUTE one; COMMIT"]) {

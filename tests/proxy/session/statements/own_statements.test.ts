@@ -3,20 +3,20 @@ import { expect, test } from "bun:test";
 import { decodeBackend } from "../../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
-import { OwnStatements } from "../../../../proxy/session/statements/own_statements.ts";
+import { InternalStatements } from "../../../../proxy/session/statements/own_statements.ts";
 import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
 import { parser } from "../../../golden/stage.ts";
 
 const table = { columns: ["a", "b"], rows: [["1", "x"]] };
 
-function answerTo(parameters: readonly string[], resultFormats: readonly (0 | 1)[]) {
-  const own = new OwnStatements(
+function responseTo(parameters: readonly string[], resultFormats: readonly (0 | 1)[]) {
+  const own = new InternalStatements(
     new StatementRegistry(),
     () => table,
     () => ({ kind: "table", table }),
   );
   const sql = "SHOW pool_nodes";
-  own.prepare("s", sql, parser.facts(sql));
+  own.prepare("s", sql, parser.analysis(sql));
   const bind = encodeFrontend({
     kind: "Bind",
     portal: "p",
@@ -25,9 +25,9 @@ function answerTo(parameters: readonly string[], resultFormats: readonly (0 | 1)
     parameters: parameters.map((value) => Buffer.from(value)),
     resultFormats: [...resultFormats],
   });
-  const bound = own.answer(frameOf(bind));
+  const bound = own.response(frameOf(bind));
   if (bound.kind !== "done") return bound.kind === "error" ? errorOf(bound.response) : bound.kind;
-  const described = own.answer(
+  const described = own.response(
     frameOf(encodeFrontend({ kind: "Describe", target: "P", name: "p" })),
   );
   if (described.kind !== "done") return described.kind;
@@ -59,5 +59,5 @@ test.each([
     'bind message supplies 1 parameters, but prepared statement "s" requires 0',
   ],
 ] as const)("%s", (_, parameters, formats, expected) => {
-  expect(answerTo(parameters, formats)).toEqual(expected as string | number[]);
+  expect(responseTo(parameters, formats)).toEqual(expected as string | number[]);
 });

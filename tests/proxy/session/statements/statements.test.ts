@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
-import type { StatementFacts } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
 import { NodeLink } from "../../../../proxy/session/protocol/due_response.ts";
 import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../../proxy/session/statements/statements.ts";
@@ -13,9 +13,9 @@ function statement(serial: number): Prepared {
   return new Prepared({
     name: "",
     sql: "SELECT 1",
-    facts: {} as StatementFacts,
+    analysis: {} as StatementAnalysis,
     message: new Uint8Array(),
-    otherMessage: undefined,
+    standbyMessage: undefined,
     serial,
     segment: 0,
     links: [],
@@ -29,7 +29,7 @@ test("a discarded Close keeps a statement served from the cache", () => {
   kept.origin = "cache";
   names.set("", kept);
   names.delete("");
-  names.notClosed(kept);
+  names.undoClose(kept);
   expect(names.get("")).toBe(kept);
 });
 
@@ -38,7 +38,7 @@ test("so does a discarded Parse that would have prepared it on a node", () => {
   const kept = statement(1);
   kept.origin = "cache";
   names.set("", kept);
-  names.notParsed(kept, [], true);
+  names.undoParse(kept, [], true);
   expect(names.get("")).toBe(kept);
 });
 
@@ -47,7 +47,7 @@ test("a discarded Close does not restore a statement whose Parse failed", () => 
   const failed = statement(1);
   names.set("", failed);
   names.delete("");
-  names.notClosed(failed);
+  names.undoClose(failed);
   expect(names.get("")).toBeUndefined();
 });
 
@@ -55,19 +55,19 @@ test("a discarded Parse restores the statement of a retried one", () => {
   const names = new StatementRegistry();
   const again = statement(1);
   names.set("", again);
-  names.notParsed(again, [], false);
-  again.parsedAnew([linkTo(1)], "read");
+  names.undoParse(again, [], false);
+  again.onReparsed([linkTo(1)], "read");
   names.set("", again);
   const discarded = statement(2);
   discarded.previous = again;
   names.set("", discarded);
-  names.notParsed(discarded, [], true);
+  names.undoParse(discarded, [], true);
   expect(names.get("")).toBe(again);
 });
 
 function named(name: string, link: NodeLink): Prepared {
-  const { sql, facts, message, why } = statement(0);
-  return new Prepared({ name, sql, facts, message, why, links: [link] });
+  const { sql, analysis, message, why } = statement(0);
+  return new Prepared({ name, sql, analysis, message, why, links: [link] });
 }
 
 test("releasing a connection affects only the statements used on it", () => {
@@ -75,19 +75,19 @@ test("releasing a connection affects only the statements used on it", () => {
   const link = linkTo(0);
   const all = Array.from({ length: 100 }, (_, at) => named(`s${at}`, link));
   for (const each of all) names.set(each.name, each);
-  names.moveAway(link);
-  const asked: string[] = [];
+  names.evictFrom(link);
+  const requested: string[] = [];
   for (const each of all) {
-    each.loseOn = (from) => {
-      asked.push(each.name);
-      return Prepared.prototype.loseOn.call(each, from);
+    each.markMissingOn = (from) => {
+      requested.push(each.name);
+      return Prepared.prototype.markMissingOn.call(each, from);
     };
   }
   all[7]?.addLink(link);
-  expect(names.moveAway(link)).toBe(true);
-  expect(names.moveAway(link)).toBe(false);
-  names.loseShared(link, undefined);
-  expect(asked).toEqual(["s7"]);
+  expect(names.evictFrom(link)).toBe(true);
+  expect(names.evictFrom(link)).toBe(false);
+  names.evictShared(link, undefined);
+  expect(requested).toEqual(["s7"]);
   expect(all.filter((each) => each.isOn(link))).toEqual([]);
 });
 
@@ -97,7 +97,7 @@ test("a statement leaves a second connection after it has left the first one", (
   const both = named("s", first);
   names.set("s", both);
   both.addLink(second);
-  expect([first, second, second].map((link) => names.moveAway(link))).toEqual([true, true, false]);
+  expect([first, second, second].map((link) => names.evictFrom(link))).toEqual([true, true, false]);
 });
 
 test("a statement leaves its connection when its Close was discarded", () => {
@@ -106,6 +106,6 @@ test("a statement leaves its connection when its Close was discarded", () => {
   const kept = named("s", link);
   names.set("s", kept);
   names.delete("s");
-  names.notClosed(kept);
-  expect(names.moveAway(link)).toBe(true);
+  names.undoClose(kept);
+  expect(names.evictFrom(link)).toBe(true);
 });

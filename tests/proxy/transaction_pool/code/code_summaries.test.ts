@@ -1,18 +1,18 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import { CodeSummaries } from "../../../../proxy/transaction_pool/code/code_summaries.ts";
-import { HiddenCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
+import { ImplicitCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
 import { parser } from "../../../golden/stage.ts";
 import { noCode } from "../no_code.ts";
 
 const [primary, standby] = [nodeId(0), nodeId(1)];
-const withView = { ...noCode, lastsInViews: true };
+const withView = { ...noCode, persistsInViews: true };
 
 function database() {
   const time = { now: 0 };
-  const code = new HiddenCode(() => time.now, new CodeSummaries({ write() {} }, "d"));
-  const read = parser.facts("TABLE t");
-  const asks = (node = primary) => code.mayLeave(node, read) || code.takeRenewal(node, read);
+  const code = new ImplicitCode(() => time.now, new CodeSummaries({ write() {} }, "d"));
+  const read = parser.analysis("TABLE t");
+  const asks = (node = primary) => code.mayChangeState(node, read) || code.claimRefresh(node, read);
   let version = 0;
   const learn = async (summary: typeof noCode | Promise<typeof noCode>, node = primary) => {
     const known = code.functionsOn(node);
@@ -21,8 +21,8 @@ function database() {
       effectsOf: async () => new Map(),
       settersAmong: async () => undefined,
     };
-    await known.learnVersion(`${++version}`, known.generation, reader);
-    code.summaries.learn(known, node === primary);
+    await known.updateVersion(`${++version}`, known.generation, reader);
+    code.summaries.update(known, node === primary);
   };
   return { time, asks, learn };
 }

@@ -1,8 +1,8 @@
 import { expect, test } from "bun:test";
 import type { NodeId } from "../../../../core/base/state.ts";
-import { ClientRemains } from "../../../../proxy/transaction_pool/client_remains.ts";
+import { SessionStateTracker } from "../../../../proxy/transaction_pool/client_remains.ts";
 import { CodeSummaries } from "../../../../proxy/transaction_pool/code/code_summaries.ts";
-import { HiddenCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
+import { ImplicitCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
 import type { ServerConnection } from "../../../../proxy/transaction_pool/server_connection.ts";
 import { noSettings } from "../../../../proxy/transaction_pool/session_settings.ts";
 
@@ -11,19 +11,19 @@ test.each([
   ["a standby is not asked, as it may lag", false, false, false],
   ["an answer is not believed when definitions have changed since its question", true, true, false],
 ])("about triggers, %s", async (_, isPrimary, isRedefined, isKnown) => {
-  const hiddenCode = new HiddenCode(() => 0, new CodeSummaries({ write() {} }, "d"));
-  const remains = new ClientRemains({
+  const hiddenCode = new ImplicitCode(() => 0, new CodeSummaries({ write() {} }, "d"));
+  const sessionState = new SessionStateTracker({
     client: { settings: noSettings },
-    pools: { hiddenCode, user: "u" },
+    pools: { implicitCode: hiddenCode, user: "u" },
     startup: noSettings,
-  } as unknown as ConstructorParameters<typeof ClientRemains>[0]);
+  } as unknown as ConstructorParameters<typeof SessionStateTracker>[0]);
   const server = {
     settings: noSettings,
-    async examine({ hidden: asksHidden }: { hidden: boolean }) {
-      if (isRedefined) hiddenCode.doubt();
+    async inspect({ hidden: asksHidden }: { hidden: boolean }) {
+      if (isRedefined) hiddenCode.invalidate();
       return { settings: noSettings, statements: 0, hidden: asksHidden ? false : undefined };
     },
   };
-  await remains.examine(0 as NodeId, server as unknown as ServerConnection, isPrimary);
+  await sessionState.inspect(0 as NodeId, server as unknown as ServerConnection, isPrimary);
   expect(hiddenCode.isKnown).toBe(isKnown);
 });

@@ -1,8 +1,8 @@
 import { expect, test } from "bun:test";
 import type { FunctionEffect } from "../../../../proxy/transaction_pool/code/function_effects.ts";
 import {
+  FunctionCache,
   type FunctionReader,
-  KnownFunctions,
 } from "../../../../proxy/transaction_pool/code/known_functions.ts";
 import { noCode } from "../no_code.ts";
 
@@ -17,11 +17,11 @@ const telling = (
 });
 
 test("clients that see a new version at the same time share one load of the functions", async () => {
-  const known = new KnownFunctions(() => 0);
+  const known = new FunctionCache(() => 0);
   const { promise, resolve } = Promise.withResolvers<string[]>();
   const readers = [telling(promise), telling(["app.second"]), telling(["app.third"])];
   const learned = readers.map((each) =>
-    known.learnVersion("a", 0, each).then(() => known.settings),
+    known.updateVersion("a", 0, each).then(() => known.settings),
   );
   expect(known.needsVersion).toBe(true);
   resolve(["app.tenant"]);
@@ -30,26 +30,26 @@ test("clients that see a new version at the same time share one load of the func
 });
 
 test("a failed load keeps the old settings and is retried", async () => {
-  const known = new KnownFunctions(() => 0);
-  await known.learnVersion("a", 0, telling(["app.old"]));
-  await known.learnVersion("b", 0, telling());
+  const known = new FunctionCache(() => 0);
+  await known.updateVersion("a", 0, telling(["app.old"]));
+  await known.updateVersion("b", 0, telling());
   expect(known.settings).toEqual(["app.old"]);
-  await known.learnVersion("b", 0, telling(["app.new"]));
+  await known.updateVersion("b", 0, telling(["app.new"]));
   known.effectOf(["f"]);
-  await known.learnEffects(telling());
+  await known.loadEffects(telling());
   expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "leaves"]);
-  await known.learnVersion("b", 0, telling([]));
+  await known.updateVersion("b", 0, telling([]));
   known.effectOf(["f"]);
-  await known.learnEffects(telling([], "nothing"));
+  await known.loadEffects(telling([], "nothing"));
   expect(known.effectOf(["f"])).toBe("nothing");
 });
 
 test("a version from before DDL is invalid, and its settings do not replace newer ones", async () => {
-  const known = new KnownFunctions(() => 0);
+  const known = new FunctionCache(() => 0);
   const { promise, resolve } = Promise.withResolvers<string[]>();
-  const old = known.learnVersion("a", 0, telling(promise));
-  known.doubt();
-  await known.learnVersion("b", 0, telling(["app.new"]));
+  const old = known.updateVersion("a", 0, telling(promise));
+  known.invalidate();
+  await known.updateVersion("b", 0, telling(["app.new"]));
   resolve(["app.old"]);
   await old;
   expect([known.settings, known.needsVersion]).toEqual([["app.new"], true]);
@@ -57,24 +57,24 @@ test("a version from before DDL is invalid, and its settings do not replace newe
 
 test("a function is trusted until DDL, another version, or a minute without a version", async () => {
   let now = 0;
-  const known = new KnownFunctions(() => now);
+  const known = new FunctionCache(() => now);
   const reader = telling([], "nothing");
   const effect = () => known.effectOf(["f"]);
   const learn = async (version?: string) => {
-    await known.learnVersion(version, known.generation, reader);
+    await known.updateVersion(version, known.generation, reader);
     return effect();
   };
   expect(await learn("a")).toBe("leaves");
-  await known.learnEffects(reader);
-  expect([effect(), known.effectOf(["f", "g"]), known.takeRenewal()]).toEqual([
+  await known.loadEffects(reader);
+  expect([effect(), known.effectOf(["f", "g"]), known.claimRefresh()]).toEqual([
     "nothing",
     "leaves",
     false,
   ]);
-  known.doubt();
+  known.invalidate();
   expect([effect(), await learn("a")]).toEqual(["leaves", "nothing"]);
   now = 10_000;
-  expect([known.takeRenewal(), known.takeRenewal(), await learn()]).toEqual([
+  expect([known.claimRefresh(), known.claimRefresh(), await learn()]).toEqual([
     true,
     false,
     "nothing",

@@ -3,7 +3,7 @@ import { afterEach, beforeEach, describe, expect, mock, spyOn, test } from "bun:
 import { readSync, writeSync } from "node:fs";
 import { KernelConn } from "../../../../proxy/transport/kernel/conn.ts";
 import { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
-import { libc, processor } from "../../../../proxy/transport/kernel/libc.ts";
+import { cpuArch, libc } from "../../../../proxy/transport/kernel/libc.ts";
 import { closeDescriptor, socketPair } from "../../../../proxy/transport/kernel/pair.ts";
 
 const bytesOf = (text: string) => new TextEncoder().encode(text);
@@ -22,9 +22,9 @@ function open(onData: (chunk: Uint8Array) => void = () => {}) {
   const socket = poller.open(ours, {
     delivery: { data: onData },
     onSent: () => events.push("sent"),
-    onPeerFinished: () => events.push("finished"),
-    onFinishedInPause() {},
-    onBroken: (error) => events.push(error.message),
+    onPeerEnd: () => events.push("finished"),
+    onPeerEndWhilePaused() {},
+    onError: (error) => events.push(error.message),
   });
   let isThere = true;
   const leave = () => {
@@ -32,7 +32,7 @@ function open(onData: (chunk: Uint8Array) => void = () => {}) {
     isThere = false;
   };
   cleanUps.push(leave, () => socket.close());
-  const heard = () => {
+  const observed = () => {
     const buffer = Buffer.alloc(1 << 20);
     try {
       return buffer.toString("latin1", 0, readSync(theirs, buffer));
@@ -40,7 +40,7 @@ function open(onData: (chunk: Uint8Array) => void = () => {}) {
       return "";
     }
   };
-  return { socket, events, heard, leave, say: (text: string) => writeSync(theirs, text) };
+  return { socket, events, observed, leave, send: (text: string) => writeSync(theirs, text) };
 }
 
 describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how) => {
@@ -49,7 +49,7 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     if (how === "failing") spyOn(libc(), "ioSubmit").mockReturnValue(-1);
     const [runtime, other] = socketPair();
     cleanUps.push(() => [runtime, other].forEach(closeDescriptor));
-    poller = new EpollPoller(runtime, processor ?? "x64");
+    poller = new EpollPoller(runtime, cpuArch ?? "x64");
   });
 
   test("each of many peers gets its own responses in order across batches", () => {
@@ -65,12 +65,14 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     });
     const last = open();
     for (let turn = 0; turn < 20; turn++) {
-      for (const [index, { say }] of peers.entries()) say(`<${turn} ${index}>`);
+      for (const [index, { send }] of peers.entries()) send(`<${turn} ${index}>`);
       poller.turn(0);
       const expected = (index: number) =>
         `<${turn} ${index}> from ${String(index).repeat(index * 70)}${turn} ${index}>`;
-      expect(peers.map(({ heard }) => heard())).toEqual(peers.map((_, index) => expected(index)));
-      expect(last.heard()).toBe(".".repeat(peers.length));
+      expect(peers.map(({ observed }) => observed())).toEqual(
+        peers.map((_, index) => expected(index)),
+      );
+      expect(last.observed()).toBe(".".repeat(peers.length));
     }
   });
 
@@ -78,9 +80,9 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     const listeners = Array.from({ length: 70 }, () => open());
     open((chunk) => {
       for (const { socket } of listeners) socket.send(chunk);
-    }).say("to all");
+    }).send("to all");
     poller.turn(0);
-    expect(listeners.map(({ heard }) => heard())).toEqual(listeners.map(() => "to all"));
+    expect(listeners.map(({ observed }) => observed())).toEqual(listeners.map(() => "to all"));
   });
 
   test("a slow peer gets everything, and the sender is paused and resumed", () => {
@@ -90,19 +92,19 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
       isFull = !slow.socket.send(chunk);
     });
     const beside = open((chunk) => beside.socket.send(chunk));
-    let said = "";
+    let output = "";
     for (let count = 0; !isFull && count < 1000; count++) {
       const text = `${count},`.repeat(1500);
-      said += text;
-      source.say(text);
-      beside.say("x");
+      output += text;
+      source.send(text);
+      beside.send("x");
       poller.turn(0);
-      expect(beside.heard()).toBe("x");
+      expect(beside.observed()).toBe("x");
     }
     expect(isFull).toBe(true);
-    const heard = slow.heard();
+    const observed = slow.observed();
     poller.turn(0);
-    expect(heard + slow.heard()).toBe(said);
+    expect(observed + slow.observed()).toBe(output);
     expect(slow.events).toEqual(["sent"]);
   });
 
@@ -113,10 +115,10 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
       second.socket.close();
     });
     const second = open((chunk) => reported.push(String(chunk)));
-    first.say("x");
-    second.say("y");
+    first.send("x");
+    second.send("y");
     poller.turn(0);
-    expect([second.heard(), reported]).toEqual(["goodbye", []]);
+    expect([second.observed(), reported]).toEqual(["goodbye", []]);
   });
 
   test("a socket that is detached after it was read takes its data along", async () => {
@@ -126,13 +128,13 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
       detaching = second.socket.detach();
     });
     const second = open(() => second.events.push("data"));
-    first.say("x");
-    second.say("hello");
+    first.send("x");
+    second.send("hello");
     poller.turn(0);
     const detached = await detaching;
     closeDescriptor(detached?.descriptor ?? -1);
     expect(detached?.received).toEqual(bytesOf("hello"));
-    expect([second.heard(), second.events]).toEqual(["S", []]);
+    expect([second.observed(), second.events]).toEqual(["S", []]);
   });
 
   test("a peer's disconnect affects only its connection", () => {
@@ -141,19 +143,19 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
       gone.leave();
       gone.socket.send(chunk);
       there.socket.send(chunk);
-    }).say("x");
+    }).send("x");
     poller.turn(0);
     poller.turn(0);
-    expect([gone.events, there.heard()]).toEqual([["connection lost: broken pipe"], "x"]);
+    expect([gone.events, there.observed()]).toEqual([["connection lost: broken pipe"], "x"]);
   });
 
   test("the last message of a peer is read before a failed write is reported", () => {
     const server = open((chunk) => server.events.push(Buffer.from(chunk).toString()));
     open((chunk) => {
-      server.say("FATAL");
+      server.send("FATAL");
       server.leave();
       server.socket.send(chunk);
-    }).say("x");
+    }).send("x");
     for (let turn = 0; turn < 3; turn++) poller.turn(0);
     expect(server.events).toEqual(["FATAL", "connection lost: broken pipe"]);
   });
@@ -167,9 +169,13 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
       throw new Error("out of memory");
     };
     const peers = [echoing(), open(throwing), echoing()];
-    for (const [index, { say }] of peers.entries()) say(String(index));
+    for (const [index, { send }] of peers.entries()) send(String(index));
     poller.turn(0);
-    expect(peers.map(({ heard, events }) => heard() + events)).toEqual(["0", "out of memory", "2"]);
+    expect(peers.map(({ observed, events }) => observed() + events)).toEqual([
+      "0",
+      "out of memory",
+      "2",
+    ]);
   });
 
   test("a connection that ends after a last message does not wait for the peer to read", () => {
@@ -199,24 +205,24 @@ describe.each(["permitted", "refused", "failing"])("where io_submit is %s", (how
     const peer = open((chunk) => {
       peer.socket.send(chunk);
       peer.events.push(`${peer.socket.unsent} unsent`);
-      peer.socket.tellWhenSent();
+      peer.socket.notifyWhenSent();
     });
-    peer.say("abc");
+    peer.send("abc");
     for (let turn = 0; turn < 3; turn++) poller.turn(0);
-    expect([peer.heard(), peer.events]).toEqual(["abc", ["3 unsent", "sent"]]);
+    expect([peer.observed(), peer.events]).toEqual(["abc", ["3 unsent", "sent"]]);
   });
 
   if (how !== "permitted") return;
   test("ten messages are passed on by two calls, without a copy", () => {
     const peers = Array.from({ length: 10 }, () => {
       const peer = open((chunk) => peer.socket.send(chunk));
-      peer.say("x");
+      peer.send("x");
       return peer;
     });
     const calls = (["ioSubmit", "recv", "send"] as const).map((name) => spyOn(libc(), name));
     const copies = spyOn(Object.getPrototypeOf(Uint8Array.prototype), "set");
     poller.turn(0);
     expect([...calls, copies].map((spy) => spy.mock.calls.length)).toEqual([2, 0, 0, 0]);
-    expect(peers.map(({ heard }) => heard()).join("")).toBe("x".repeat(10));
+    expect(peers.map(({ observed }) => observed()).join("")).toBe("x".repeat(10));
   });
 });

@@ -36,7 +36,7 @@ const sums: Readonly<Record<string, string>> = {
 };
 
 /** Structures in C, with the names that their members have there. */
-function structures(processor: layout.Processor) {
+function structures(processor: layout.CpuArch) {
   return [
     ["struct epoll_event", layout.epollEvent[processor], { data: "data" }],
     [
@@ -70,7 +70,7 @@ function structures(processor: layout.Processor) {
   ] as const;
 }
 
-function assertionsOf(processor: layout.Processor): string[] {
+function assertionsOf(processor: layout.CpuArch): string[] {
   const equals = [
     ...Object.entries(layout)
       .filter(([, value]) => typeof value === "number")

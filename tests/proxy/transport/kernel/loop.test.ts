@@ -15,9 +15,9 @@ afterEach(() => clock.mockRestore());
 const runtimesTurn = () => new Promise((resolve) => setImmediate(resolve));
 
 /** A loop whose turns take a millisecond each, and have events until the time is `busyUntil`. */
-function stage(busyUntil: number, runtimeReadyAt = -1) {
+function fixture(busyUntil: number, runtimeReadyAt = -1) {
   const poller = {
-    subjects: 0,
+    handleCount: 0,
     onWork() {},
     turn: () => (++now <= busyUntil ? 1 : 0),
     runtimeIsReady: () => now === runtimeReadyAt,
@@ -28,7 +28,7 @@ function stage(busyUntil: number, runtimeReadyAt = -1) {
 }
 
 test("under full load the runtime runs every 20 ms, and immediately when it has an event", async () => {
-  stage(70, 45);
+  fixture(70, 45);
   const turnsAt: number[] = [];
   while (now <= 70) {
     await runtimesTurn();
@@ -38,7 +38,7 @@ test("under full load the runtime runs every 20 ms, and immediately when it has 
 });
 
 test("without sockets the loop stops until one is added", async () => {
-  const poller = stage(0);
+  const poller = fixture(0);
   for (let count = 0; count < 5; count++) await runtimesTurn();
   expect(now).toBe(1);
   poller.onWork();
@@ -47,7 +47,7 @@ test("without sockets the loop stops until one is added", async () => {
 });
 
 test("the loop yields without blocking while an immediate is pending", async () => {
-  const turn = spyOn(stage(1), "turn");
+  const turn = spyOn(fixture(1), "turn");
   await new Promise<void>(scheduleImmediate);
   expect(turn).toHaveBeenCalledTimes(1);
   expect(turn).toHaveBeenCalledWith(0);

@@ -2,9 +2,9 @@
 import { describe, expect, test } from "bun:test";
 import { StatementParser } from "../../../../../proxy/parser/parser.ts";
 import {
-  CommonRequests,
-  KnownRequest,
-  KnownRequests,
+  FastPathCache,
+  FastPathRequest,
+  SharedFastPathCache,
 } from "../../../../../proxy/session/forwarding/fast_path/known_requests.ts";
 import { statementRequestAt } from "../../../../../proxy/session/protocol/statement_request.ts";
 import { Prepared } from "../../../../../proxy/session/statements/statements.ts";
@@ -21,26 +21,26 @@ import {
 const parser = await StatementParser.load();
 const byId = "SELECT n FROM t WHERE id = ";
 
-function withQuery(sql: string, table = new KnownRequests(100_000)) {
+function withQuery(sql: string, table = new FastPathCache(100_000)) {
   const pattern = parser.patternOf(sql);
   if (pattern)
-    table.add(new KnownRequest(query(sql), parser.facts(sql), pattern, "UTF8"), query(sql));
+    table.add(new FastPathRequest(query(sql), parser.analysis(sql), pattern, "UTF8"), query(sql));
   return table;
 }
 
 function unitOf(bytes: Uint8Array, sql: string, encoding = "UTF8") {
   const request = statementRequestAt(bytes, 0);
   if (request === undefined) throw new Error("not a request");
-  const facts = parser.facts(sql);
+  const analysis = parser.analysis(sql);
   const statement = new Prepared({
     name: "",
     sql,
-    facts,
+    analysis,
     message: parse("", sql),
     links: [],
     why: "read",
   });
-  return new KnownRequest(bytes, facts, { request, statement }, encoding);
+  return new FastPathRequest(bytes, analysis, { request, statement }, encoding);
 }
 
 describe("a similar Query matches", () => {
@@ -105,7 +105,7 @@ describe("a similar extended protocol request matches", () => {
     ["a part of it", prepared("s1", "1"), prepared("s1", "1").subarray(0, -3), false],
     ["a beginning alone", prepared("s1", "1"), prepared("s1", "1").subarray(0, 6), false],
   ])("with %s: %p", (_, before, bytes, isKnown) => {
-    const table = new KnownRequests(100_000);
+    const table = new FastPathCache(100_000);
     table.add(unitOf(before, sql), before);
     expect(table.find(bytes) !== undefined).toBe(isKnown);
   });
@@ -115,12 +115,15 @@ describe("a similar extended protocol request matches", () => {
     ["SELECT é", false],
   ])("%s is the same statement in another encoding: %p", (text, isSame) => {
     const known = unitOf(of(parse("", text), bind("", ""), execute(""), sync), text, "LATIN1");
-    expect([known.isMeantIn("LATIN1"), known.isMeantIn("UTF8")]).toEqual([true, isSame]);
+    expect([known.matchesEncoding("LATIN1"), known.matchesEncoding("UTF8")]).toEqual([
+      true,
+      isSame,
+    ]);
   });
 });
 
 test("a full cache is cleared", () => {
-  const table = new KnownRequests(10_000);
+  const table = new FastPathCache(10_000);
   const texts = Array.from({ length: 100 }, (_, at) => `SELECT a${at}`);
   for (const sql of texts) withQuery(sql, table);
   const known = texts.filter((sql) => table.find(query(sql)));
@@ -129,15 +132,15 @@ test("a full cache is cleared", () => {
 });
 
 describe("the shared cache", () => {
-  const wants = (table: CommonRequests, sql: string) => table.wants(query(sql), sql);
+  const wants = (table: SharedFastPathCache, sql: string) => table.shouldAdd(query(sql), sql);
 
   test.each(["SELECT 1234567890123", "SELECT 0.25"])("admits %s only if frequent", (sql) => {
-    const table = new CommonRequests();
+    const table = new SharedFastPathCache();
     expect(Array.from({ length: 100 }, () => wants(table, sql)).indexOf(true)).toBe(63);
   });
 
   test("admits no one-off query, and rarely one without a pattern", () => {
-    const table = new CommonRequests();
+    const table = new SharedFastPathCache();
     const times = Array.from({ length: 100 }, (_, at) => at + 1);
     expect(times.filter((time) => wants(table, `SELECT a${time}`))).toEqual([]);
     expect(times.filter((time) => wants(table, `SELECT é, ${time}`))).toEqual([
@@ -147,7 +150,7 @@ describe("the shared cache", () => {
 
   /** The texts that are known after each has come once. */
   function knownOf(texts: readonly string[]) {
-    const table = new CommonRequests();
+    const table = new SharedFastPathCache();
     for (const sql of texts)
       if (!table.find(query(sql)) && wants(table, sql)) withQuery(sql, table);
     return texts.filter((sql) => table.find(query(sql)));

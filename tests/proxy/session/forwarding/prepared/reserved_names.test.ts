@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import { frameOf } from "../../../../../core/wire/frame.ts";
 import { ReservedNames } from "../../../../../proxy/session/forwarding/prepared/reserved_names.ts";
-import { DueResponse, NodeLink } from "../../../../../proxy/session/protocol/due_response.ts";
+import { NodeLink, PendingResponse } from "../../../../../proxy/session/protocol/due_response.ts";
 import { traceFrontend } from "../../../../core/wire/trace.ts";
 
 const sink = { send: () => true, pause() {}, resume() {} };
@@ -10,7 +10,7 @@ const sink = { send: () => true, pause() {}, resume() {} };
 test("a released connection has no reserved name", () => {
   const sent: string[] = [];
   const names = new ReservedNames({
-    replies: { expectOwn: () => new DueResponse() },
+    responses: { expectInternal: () => new PendingResponse() },
     out: { send: (_link, bytes) => void sent.push(traceFrontend(frameOf(bytes))) },
   });
   const [first, second] = [new NodeLink(nodeId(0), sink), new NodeLink(nodeId(1), sink)];
@@ -18,8 +18,8 @@ test("a released connection has no reserved name", () => {
   names.reserve(second, "s");
   expect(names.linksOf("s")).toEqual([first, second]);
 
-  expect(names.take(first)).toBe(true);
-  expect(names.take(first)).toBe(false);
+  expect(names.release(first)).toBe(true);
+  expect(names.release(first)).toBe(false);
   expect(names.linksOf("s")).toEqual([second]);
 
   sent.length = 0;
